@@ -75,6 +75,7 @@ use crate::stdx::tasks::{RESTART, Tasks};
 
 use cidr::Cidr;
 use dns::forward::Forwarder;
+use dns::pods::PodResolvers;
 use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
 use netlink::{Notifications, Socket};
@@ -193,11 +194,13 @@ impl Network {
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let (pods, proxy) = tokio::task::spawn_blocking(prepare).await??;
+        let resolvers = Arc::new(PodResolvers::new(config.cluster_dns));
+        let pods = pods.with_resolvers(resolvers.clone());
         let policy_settings = config.policy_settings(settings.disable_network_policy);
         let pods = policy::start(policy_settings, pods, informers, tasks).await?;
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
-        let (dns, zone) = open_dns(&config, informers, tasks, clock)?;
+        let (dns, zone) = open_dns(&config, resolvers, informers, tasks, clock)?;
         let health = HealthChecks::new(tasks, config.node_info());
         let status = ProxyStatus {
             node_name: config.node_name.clone(),
@@ -258,6 +261,7 @@ fn set_up_kernel_networking(
 
 fn open_dns(
     config: &Config,
+    resolvers: Arc<PodResolvers>,
     informers: &Informers,
     tasks: &Tasks,
     clock: SharedClock,
@@ -269,7 +273,8 @@ fn open_dns(
     })?;
     let server = Arc::new(Server {
         snapshot: ArcSwap::from_pointee(zone.snapshot()),
-        forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock),
+        forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock)
+            .with_pods(resolvers),
     });
     dns::overrides::start(config, server.clone(), informers, tasks);
     let address = SocketAddrV4::new(config.cluster_dns, DNS_SERVER_PORT);

@@ -1,7 +1,7 @@
 //! Builds a DNS response from a request and a zone snapshot. Does no I/O: queries that need an upstream
 //! server are returned to the caller.
 
-use super::wire::{Code, HEADER, InvalidQuery, Name, OPT_BYTES, Question, kind};
+use super::wire::{Code, HEADER, InvalidQuery, Name, OPT_BYTES, Question, kind, labels};
 use super::zone::{Lookup, RecordSet, Snapshot, TTL_SECONDS, record_bytes};
 
 /// Maximum UDP response size for a client without EDNS.
@@ -90,6 +90,28 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
         response.append_soa(&question, apex_len(&question, snapshot), snapshot);
     }
     Outcome::Send(response.finish(Code::NoError))
+}
+
+/// Answers a question with the records of `full_name`, if it has any.
+pub(super) fn answer_as(
+    full_name: Name,
+    request: &[u8],
+    question: &Question,
+    snapshot: &Snapshot,
+    transport: Transport,
+) -> Option<Outcome> {
+    let response = Response::new(request, question, transport);
+    match snapshot.find(&full_name) {
+        Lookup::Node(_) => {
+            let question = Question { name: full_name, ..question.clone() };
+            Some(follow_cnames(question, snapshot, response))
+        }
+        // It may be a Service that is not known yet, and the client would cache an upstream NXDOMAIN.
+        _ if !snapshot.complete && labels(&question.name).count() == 1 => {
+            Some(Outcome::Send(response.finish(Code::ServFail)))
+        }
+        _ => None,
+    }
 }
 
 const OWNER: [u8; 2] = [0xc0, HEADER as u8];

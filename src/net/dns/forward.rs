@@ -18,13 +18,14 @@ use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
 use super::metrics::ForwardEvent;
 use super::overrides::Overrides;
+use super::pods::{NetworkNamespace, OwnServers, PodResolver, PodResolvers};
 use super::wire::{Code, HEADER, Name, Question, kind, question, record};
 use crate::stdx::clock::SharedClock;
 
@@ -100,6 +101,7 @@ pub struct Forwarder {
     overrides: ArcSwap<Overrides>,
     /// False while queries wait for the first overrides.
     has_overrides: watch::Sender<bool>,
+    pods: Option<Arc<PodResolvers>>,
 }
 
 impl Forwarder {
@@ -116,7 +118,17 @@ impl Forwarder {
             servers: Mutex::default(),
             overrides: ArcSwap::default(),
             has_overrides: watch::Sender::new(true),
+            pods: None,
         }
+    }
+
+    /// Returns a forwarder that treats the queries of these pods as Docker's resolver does.
+    pub(in crate::net) fn with_pods(self, pods: Arc<PodResolvers>) -> Self {
+        Self { pods: Some(pods), ..self }
+    }
+
+    pub(super) fn resolver_of(&self, client: IpAddr) -> Option<Arc<PodResolver>> {
+        self.pods.as_ref()?.of_client(client)
     }
 
     /// Makes queries wait for [`Self::set_overrides`]. The host's name servers would give wrong answers for
@@ -141,17 +153,35 @@ impl Forwarder {
         question: &Question,
         transport: Transport,
     ) -> Vec<u8> {
-        let Some(bytes) = self.resolve(request, question, transport).await else {
-            return Response::new(request, question, transport).finish(Code::ServFail);
+        let response = self.resolve(request, question, transport).await;
+        fit_to_client(response, request, question, transport)
+    }
+
+    /// Like [`Self::forward`], but asks a pod's own name servers if it has any. Their responses are not
+    /// cached, because they are only for that pod.
+    pub(super) async fn forward_for_pod(
+        &self,
+        pod: &PodResolver,
+        request: &[u8],
+        question: &Question,
+        transport: Transport,
+    ) -> Vec<u8> {
+        let (Some(pods), Some(servers)) = (&self.pods, &pod.own_servers) else {
+            return self.forward(request, question, transport).await;
         };
-        if bytes.len() > limit(question, transport) {
-            // The response may have been cached for a client with a larger buffer. Set TC so that this
-            // client retries over TCP.
-            let mut truncated = Response::new(request, question, transport).finish(Code::NoError);
-            truncated[2] |= 2;
-            return truncated;
+        if let Some(response) = self.overrides.load().answer(request, question, transport) {
+            return response;
         }
-        bytes
+
+        let response = match pods.charge_query(pod) {
+            Ok(_charge) => query_own_servers(servers, request, question, transport).await,
+            Err(error) => {
+                ForwardEvent::Rejected.count();
+                tracing::debug!(%error, "refused a DNS query");
+                None
+            }
+        };
+        fit_to_client(response, request, question, transport)
     }
 
     /// Resolves the external target of a CNAME chain and appends its records to `response`.
@@ -229,9 +259,8 @@ impl Forwarder {
         let servers = self.overrides.load().servers.find(&question.name);
         let servers = servers.unwrap_or_else(|| self.upstream_servers());
         for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
-            match timeout(ATTEMPT_TIMEOUT, query_server(*server, request, question, transport))
-                .await
-            {
+            let query = query_server(*server, None, request, question, transport);
+            match timeout(ATTEMPT_TIMEOUT, query).await {
                 Ok(Ok(response)) => {
                     self.cache_insert(key, &response, question.end);
                     return Some(for_client(response));
@@ -297,6 +326,51 @@ impl Forwarder {
     }
 }
 
+/// Returns a response that the client can take, or SERVFAIL if there is none.
+fn fit_to_client(
+    response: Option<Vec<u8>>,
+    request: &[u8],
+    question: &Question,
+    transport: Transport,
+) -> Vec<u8> {
+    let Some(bytes) = response else {
+        return Response::new(request, question, transport).finish(Code::ServFail);
+    };
+
+    if bytes.len() > limit(question, transport) {
+        // The response may have been cached for a client with a larger buffer. Set TC so that this
+        // client retries over TCP.
+        let mut truncated = Response::new(request, question, transport).finish(Code::NoError);
+        truncated[2] |= 2;
+        return truncated;
+    }
+    bytes
+}
+
+/// Tries each of a pod's own name servers once. As in Docker, one that fails or refuses leaves the query to
+/// the next.
+async fn query_own_servers(
+    servers: &OwnServers,
+    request: &[u8],
+    question: &Question,
+    transport: Transport,
+) -> Option<Vec<u8>> {
+    for server in &servers.addresses {
+        let query = query_server(*server, Some(&servers.netns), request, question, transport);
+        let Ok(Ok(mut response)) = timeout(ATTEMPT_TIMEOUT, query).await else {
+            tracing::debug!(%server, "a pod's own name server did not respond");
+            continue;
+        };
+
+        let code = response[3] & 0xf;
+        if code != Code::ServFail as u8 && code != Code::Refused as u8 {
+            response[..2].copy_from_slice(&request[..2]);
+            return Some(response);
+        }
+    }
+    None
+}
+
 /// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
 fn parse_name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
     const PORT: u16 = 53;
@@ -311,8 +385,10 @@ fn parse_name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
 }
 
 /// Queries one server over UDP. Retries over TCP if the response is truncated and the client uses TCP.
+/// The query is sent from `netns`, or from the host.
 async fn query_server(
     server: SocketAddr,
+    netns: Option<&NetworkNamespace>,
     request: &[u8],
     question: &Question,
     transport: Transport,
@@ -320,19 +396,31 @@ async fn query_server(
     let id: [u8; 2] = rand::rng().random();
     let mut sent = request.to_vec();
     sent[..2].copy_from_slice(&id);
-    let response = query_udp(server, &sent, question).await?;
+    let response = query_udp(server, netns, &sent, question).await?;
     let truncated = response[2] & 2 != 0;
     if truncated && transport == Transport::Tcp {
-        query_tcp(server, &sent, question).await
+        query_tcp(server, netns, &sent, question).await
     } else {
         Ok(response)
     }
 }
 
-async fn query_udp(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
+async fn query_udp(
+    server: SocketAddr,
+    netns: Option<&NetworkNamespace>,
+    sent: &[u8],
+    question: &Question,
+) -> io::Result<Vec<u8>> {
     let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     // A new connected socket per query has a random source port and only receives from this server.
-    let socket = UdpSocket::bind(any).await?;
+    let socket = match netns {
+        None => UdpSocket::bind(any).await?,
+        Some(netns) => {
+            let socket = netns.open(move || std::net::UdpSocket::bind(any)).await?;
+            socket.set_nonblocking(true)?;
+            UdpSocket::from_std(socket)?
+        }
+    };
     socket.connect(server).await?;
     socket.send(sent).await?;
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX.max(CACHE_ENTRY_BYTES_MAX)];
@@ -345,8 +433,17 @@ async fn query_udp(server: SocketAddr, sent: &[u8], question: &Question) -> io::
     }
 }
 
-async fn query_tcp(server: SocketAddr, sent: &[u8], question: &Question) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
+async fn query_tcp(
+    server: SocketAddr,
+    netns: Option<&NetworkNamespace>,
+    sent: &[u8],
+    question: &Question,
+) -> io::Result<Vec<u8>> {
+    let create = if server.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
+    let mut stream = match netns {
+        None => TcpStream::connect(server).await?,
+        Some(netns) => netns.open(create).await?.connect(server).await?,
+    };
     let framed = [&(sent.len() as u16).to_be_bytes()[..], sent].concat();
     stream.write_all(&framed).await?;
     let length = stream.read_u16().await?;

@@ -2,7 +2,7 @@
 //!
 //! `records` computes the records of one Service, `zone` merges and encodes them, `answer` builds
 //! responses, `forward` queries the host's name servers, `overrides` adds node names, custom hosts and stub
-//! domains, and `server` owns the sockets.
+//! domains, `pods` gives the pods of stacks Docker's resolver, and `server` owns the sockets.
 
 pub mod answer;
 pub mod forward;
@@ -10,6 +10,7 @@ pub mod forward;
 mod fuzz;
 pub(crate) mod metrics;
 pub(super) mod overrides;
+pub(super) mod pods;
 pub mod records;
 pub mod server;
 #[cfg(test)]

@@ -25,9 +25,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::{Outcome, STREAM_BYTES_MAX, Transport, answer};
+use super::answer::{Outcome, STREAM_BYTES_MAX, Transport, answer, answer_as};
 use super::forward::Forwarder;
 use super::metrics::{ForwardEvent, Tally};
+use super::pods::PodResolver;
+use super::wire::Question;
 use super::zone::Snapshot;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -58,7 +60,7 @@ impl Server {
     /// Returns the response to a request, or `None` if the request should be dropped.
     pub async fn respond(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let outcome = answer(request, &self.snapshot.load(), transport);
-        self.response_for_outcome(request, transport, outcome).await
+        self.response_for_outcome(request, transport, outcome, None).await
     }
 
     async fn response_for_outcome(
@@ -66,14 +68,26 @@ impl Server {
         request: &[u8],
         transport: Transport,
         outcome: Outcome,
+        client: Option<SocketAddr>,
     ) -> Option<Vec<u8>> {
+        let pod = client.and_then(|client| self.forwarder.resolver_of(client.ip()));
+        let outcome = match (&pod, outcome) {
+            (Some(pod), Outcome::Forward(question)) => self
+                .answer_short_name(pod, request, &question, transport)
+                .unwrap_or(Outcome::Forward(question)),
+            (_, outcome) => outcome,
+        };
+
         let mut tally = Tally::start();
         let response = match outcome {
             Outcome::Send(response) => response,
             Outcome::Drop => return None,
-            Outcome::Forward(question) => {
-                self.forwarder.forward(request, &question, transport).await
-            }
+            Outcome::Forward(question) => match &pod {
+                Some(pod) => {
+                    self.forwarder.forward_for_pod(pod, request, &question, transport).await
+                }
+                None => self.forwarder.forward(request, &question, transport).await,
+            },
             Outcome::Chase(question, target, response) => {
                 self.forwarder.chase(request, &question, target, response).await
             }
@@ -81,6 +95,19 @@ impl Server {
         tally.add(request, &response);
         tally.finish(transport);
         Some(response)
+    }
+
+    /// Answers a pod of a stack that asks for a Service of its namespace without any domain.
+    fn answer_short_name(
+        &self,
+        pod: &PodResolver,
+        request: &[u8],
+        question: &Question,
+        transport: Transport,
+    ) -> Option<Outcome> {
+        let snapshot = self.snapshot.load();
+        let full_name = pod.full_name(&question.name, &snapshot.zone)?;
+        answer_as(full_name, request, question, &snapshot, transport)
     }
 }
 
@@ -199,8 +226,9 @@ fn serve_batch(
             outcome if pending.len() < PENDING_MAX => {
                 let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
                 pending.push(Box::pin(async move {
-                    let result =
-                        server.response_for_outcome(&request, Transport::Udp, outcome).await;
+                    let result = server
+                        .response_for_outcome(&request, Transport::Udp, outcome, Some(client))
+                        .await;
                     if let Some(response) = result {
                         send_udp_responses(socket.get_ref(), &[(response, client)]);
                     }
@@ -251,7 +279,7 @@ async fn serve_tcp(
                 let (stream, client) = accepted?;
                 let server = server.clone();
                 open.push(Box::pin(async move {
-                    if let Err(error) = serve_connection(&server, stream).await {
+                    if let Err(error) = serve_connection(&server, stream, client).await {
                         tracing::debug!(%client, %error, "DNS TCP connection failed");
                     }
                 }));
@@ -262,14 +290,20 @@ async fn serve_tcp(
     }
 }
 
-async fn serve_connection(server: &Server, mut stream: TcpStream) -> io::Result<()> {
+async fn serve_connection(
+    server: &Server,
+    mut stream: TcpStream,
+    client: SocketAddr,
+) -> io::Result<()> {
     loop {
         let request = match timeout(TCP_IDLE_TIMEOUT, read_request(&mut stream)).await {
             Ok(Ok(Some(request))) => request,
             Ok(Ok(None)) | Err(_) => return Ok(()),
             Ok(Err(error)) => return Err(error),
         };
-        let Some(response) = server.respond(&request, Transport::Tcp).await else { return Ok(()) };
+        let outcome = answer(&request, &server.snapshot.load(), Transport::Tcp);
+        let response = server.response_for_outcome(&request, Transport::Tcp, outcome, Some(client));
+        let Some(response) = response.await else { return Ok(()) };
         let length = response.len().min(STREAM_BYTES_MAX) as u16;
         let framed = [&length.to_be_bytes()[..], &response].concat();
         timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;

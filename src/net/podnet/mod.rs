@@ -26,6 +26,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::{Notify, watch};
 
 use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::net::dns::pods::PodResolvers;
 use crate::net::policy::Enforcer;
 use crate::stdx::cidr::Cidr;
 
@@ -59,6 +60,7 @@ pub struct Network {
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
     policies: Option<Arc<Enforcer>>,
+    resolvers: Option<Arc<PodResolvers>>,
 }
 
 impl Network {
@@ -83,12 +85,17 @@ impl Network {
         let ipam = Ipam::open(directory, &live)?;
         tracing::info!(pods = ipam.leases().len(), "pod network initialized");
         let ipam = Arc::new(Mutex::new(ipam));
-        Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None })
+        Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None, resolvers: None })
     }
 
     /// Returns a pod network that applies a pod's policies before it creates the pod's link.
     pub(super) fn with_policies(self, policies: Arc<Enforcer>) -> Self {
         Self { policies: Some(policies), ..self }
+    }
+
+    /// Returns a pod network that gives the pods of stacks Docker's resolver.
+    pub(super) fn with_resolvers(self, resolvers: Arc<PodResolvers>) -> Self {
+        Self { resolvers: Some(resolvers), ..self }
     }
 
     pub(super) fn ipam(&self) -> Arc<Mutex<Ipam>> {
@@ -135,12 +142,18 @@ impl Network {
         let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;
         let result =
             self.ensure_pod_veth_pair(&mut links, pod, address, mtu, &netns).and_then(|()| {
-                configure_pod_veth_pair(&mut links, &lease, address, gateway, mtu, netns)
+                configure_pod_veth_pair(&mut links, &lease, address, gateway, mtu, &netns)
             });
         if let Err(error) = result {
             // Remove the partly configured link, but keep the address for the pod's next attempt.
             links.remove_link(&pod_link(address))?;
             return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
+        }
+        if let Some(resolvers) = &self.resolvers
+            && let Err(error) = resolvers.attach(&pod.uid, address, netns)
+        {
+            // Most pods of a stack never use the address.
+            tracing::warn!(pod = %pod.name, namespace = %pod.namespace, "127.0.0.11 will not answer: {error:#}");
         }
         if !ports.is_empty() {
             self.ports_changed.notify_one();
@@ -187,11 +200,20 @@ impl Network {
             Some((address, _)) => {
                 // The pod has a new sandbox. Release the old sandbox's link and address.
                 links.remove_link(&pod_link(address))?;
-                self.ipam.lock().release(address)?;
+                self.release(address)?;
             }
             None => {}
         }
         Ok(self.ipam.lock().allocate(range, lease.clone())?)
+    }
+
+    fn release(&self, address: Ipv4Addr) -> anyhow::Result<()> {
+        // First, because the next pod may get the address at once.
+        if let Some(resolvers) = &self.resolvers {
+            resolvers.detach(address);
+        }
+        self.ipam.lock().release(address)?;
+        Ok(())
     }
 
     fn detach_blocking(&self, uid: &str) -> anyhow::Result<()> {
@@ -199,7 +221,7 @@ impl Network {
             self.ipam.lock().of(uid).map(|(address, lease)| (address, lease.ports.len()));
         let Some((address, ports)) = existing else { return Ok(()) };
         Links::open()?.remove_link(&pod_link(address))?;
-        self.ipam.lock().release(address)?;
+        self.release(address)?;
         if let Some(policies) = &self.policies {
             policies.addresses_changed();
         }
@@ -238,6 +260,9 @@ impl PodNetwork for Network {
     }
 
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
+        if let Some(resolvers) = &self.resolvers {
+            resolvers.set_pods(&pods);
+        }
         if let Some(policies) = &self.policies {
             policies.set_pods(pods, is_complete);
         }
@@ -269,7 +294,7 @@ fn configure_pod_veth_pair(
     address: Ipv4Addr,
     gateway: Ipv4Addr,
     mtu: u32,
-    netns: File,
+    netns: &File,
 ) -> anyhow::Result<()> {
     let name = pod_link(address);
     disable_ipv6(&name);
@@ -280,6 +305,7 @@ fn configure_pod_veth_pair(
     links.add_neighbour(link.index, address, pod_mac(address))?;
     links.add_route(Cidr::new(address, 32), link.index, None, Some(gateway))?;
     let mut monitor = LinkMonitor::open()?;
+    let netns = netns.try_clone()?;
     // Use a short-lived thread, so that no pooled thread is left in the pod's network namespace.
     let thread = std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
         move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;

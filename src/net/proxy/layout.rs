@@ -227,7 +227,7 @@ const FORWARD: u32 = 2;
 pub(crate) const OUTPUT: u32 = 3;
 pub(crate) const POSTROUTING: u32 = 4;
 const PRIORITY_RAW: i32 = -300;
-const PRIORITY_DNAT: i32 = -100;
+pub(crate) const PRIORITY_DNAT: i32 = -100;
 const PRIORITY_FILTER: i32 = 0;
 pub(crate) const PRIORITY_SNAT: i32 = 100;
 

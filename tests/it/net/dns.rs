@@ -1,6 +1,7 @@
 //! Tests that a node's DNS server follows Node objects and the `kube-dns` ConfigMap.
 
 use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterd::net::PodNetworkMode;
@@ -14,12 +15,16 @@ use super::podnet::DNS;
 
 /// Returns the last address in the response to an A query.
 fn resolve(space: &Namespace, name: &str) -> Option<Ipv4Addr> {
+    resolve_at(DNS, space, name)
+}
+
+fn resolve_at(server: Ipv4Addr, space: &Namespace, name: &str) -> Option<Ipv4Addr> {
     let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     let query = [&header[..], &wire::name(name).unwrap()[..], &[0, 1, 0, 1][..]].concat();
     space.run(move || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        socket.send_to(&query, (DNS, 53)).unwrap();
+        socket.send_to(&query, (server, 53)).unwrap();
         let mut response = [0; 512];
         let length = socket.recv(&mut response).ok()?;
         let address = Ipv4Addr::from(*response[..length].last_chunk::<4>()?);
@@ -27,9 +32,9 @@ fn resolve(space: &Namespace, name: &str) -> Option<Ipv4Addr> {
     })
 }
 
-/// Starts a name server on port 8600 that answers every query with 192.0.2.7.
-fn serve_dns(space: &Namespace) {
-    let socket = space.run(|| UdpSocket::bind("0.0.0.0:8600").unwrap());
+/// Starts a name server that answers every query with 192.0.2.7.
+fn serve_dns(space: &Namespace, address: &'static str) {
+    let socket = space.run(move || UdpSocket::bind(address).unwrap());
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((length, client)) = socket.recv_from(&mut query) {
@@ -44,7 +49,7 @@ fn serve_dns(space: &Namespace) {
 fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
     let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
     let (mut host, outside) = (lan.host(1), lan.outsider());
-    serve_dns(&outside);
+    serve_dns(&outside, "0.0.0.0:8600");
     let (pod, _) = host.pod("client", &[]);
     assert_eq!(resolve(&pod, "node-1"), Some(host.address));
     for address in [[192, 168, 7, 2], [192, 168, 7, 3]].map(Ipv4Addr::from) {
@@ -66,4 +71,44 @@ fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
     configure(json!({"hosts": "192.0.2.2 db.test", "stubDomains": "{"}));
     until(Some(Ipv4Addr::new(192, 0, 2, 2)), || resolve(&pod, "db.test"));
     assert_eq!(resolve(&pod, "web.service.consul"), None);
+}
+
+#[test]
+fn the_pods_of_a_stack_have_dockers_resolver() {
+    const DOCKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let host = lan.host(1);
+    let outside = lan.outsider();
+    serve_dns(&outside, "0.0.0.0:53");
+    serve_dns(&host.space, "127.0.0.1:53");
+
+    let service = json!({"metadata": {"name": "db", "namespace": "shop"},
+        "spec": {"clusterIP": "10.43.1.1", "ports": [{"port": 9}]}});
+    lan.server.put(&Gvr::new("", "v1", "services"), service);
+    let pods = [("lan", "192.168.7.200"), ("loopback", "127.0.0.1")].map(|(uid, servers)| {
+        let metadata = json!({"uid": uid, "name": uid, "namespace": "shop",
+            "labels": {"stack.clusterd.io/name": "shop"},
+            "annotations": {"clusterd.io/dns-servers": servers}});
+        Arc::new(serde_json::from_value(json!({"metadata": metadata})).unwrap())
+    });
+    host.pod_network().set_pods(pods.into(), true);
+
+    let db = Some(Ipv4Addr::new(10, 43, 1, 1));
+    let answered = Some(Ipv4Addr::new(192, 0, 2, 7));
+    let (pod, _) = host.pod("lan", &[]);
+    until(db, || resolve_at(DOCKER, &pod, "db"));
+    assert_eq!(resolve(&pod, "db.shop.svc.cluster.local"), db);
+    assert_eq!(resolve(&pod, "printer.lan"), answered);
+    assert_eq!(resolve_at(DOCKER, &pod, "printer.lan"), answered);
+
+    // The loopback address is the pod's own, and not that of the node.
+    let (pod, _) = host.pod("loopback", &[]);
+    assert_eq!(resolve(&pod, "printer.lan"), None);
+    serve_dns(&pod, "0.0.0.0:53");
+    assert_eq!(resolve(&pod, "printer.lan"), answered);
+    assert_eq!(resolve_at(DOCKER, &pod, "db"), db);
+
+    let (other, _) = host.pod("other", &[]);
+    assert_eq!(resolve(&other, "db"), None);
+    assert_eq!(resolve(&other, "printer.lan"), None);
 }
