@@ -188,6 +188,8 @@ pub(crate) struct FileMount {
     /// Absolute.
     pub target: String,
     pub mode: Option<u32>,
+    pub uid: Option<String>,
+    pub gid: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

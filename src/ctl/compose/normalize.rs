@@ -137,6 +137,10 @@ impl Normalizer<'_> {
         for (key, value) in map {
             let child = join(path, key);
             if let Some((_, shape)) = fields.iter().find(|(name, _)| name == key) {
+                // The content of a config may well be empty.
+                if key != "content" {
+                    self.unset_if_empty(value, shape, &child);
+                }
                 self.visit(value, shape, &child);
             } else if self.errors.len() < ERRORS_MAX {
                 let advice = match closest_name(key, fields.iter().map(|(name, _)| *name)) {
@@ -148,6 +152,33 @@ impl Normalizer<'_> {
             }
         }
         Ok(())
+    }
+
+    /// An unset variable leaves an empty value. The key is then not set, whatever an earlier file has.
+    fn unset_if_empty(&mut self, node: &mut Node, shape: &Shape, path: &str) {
+        if !matches!(&node.content, Content::Scalar(value) if *value == "") {
+            return;
+        }
+
+        match shape {
+            Shape::Then(inner, _) => return self.unset_if_empty(node, inner, path),
+            Shape::Text | Shape::OneOf(_) | Shape::LocalPath => {}
+            // Docker Compose refuses these, so the variable has probably been forgotten.
+            Shape::Flag
+            | Shape::Count
+            | Shape::Cpus
+            | Shape::Bytes
+            | Shape::Duration
+            | Shape::Mode => {
+                let text = format!("{}: it is empty, so it is not set", node.at.describe(path));
+                self.shared.warnings.push(text);
+            }
+            // An empty command clears that of the image.
+            _ => return,
+        }
+
+        node.content = Content::Null;
+        node.tag = Tag::Override;
     }
 
     fn map(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
@@ -414,7 +445,7 @@ pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), String> {
 pub(super) fn restart(node: &mut Node, _: &Scope) -> Result<(), String> {
     let text = node.text().unwrap_or_default();
     match text.split_once(':').unwrap_or((&text, "0")) {
-        ("false" | "", "0") => node.content = Content::Scalar("no".into()),
+        ("false", "0") => node.content = Content::Scalar("no".into()),
         ("no" | "always" | "unless-stopped", "0") => {}
         ("on-failure", attempts) if attempts.parse::<u32>().is_ok() => {}
         _ => {

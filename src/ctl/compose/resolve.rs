@@ -65,12 +65,6 @@ fn select_profiles(root: &mut Node, active: &[String]) -> Result<Pairs> {
 }
 
 fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
-    // An unset variable leaves an empty value.
-    for key in ["image", "network_mode", "container_name", "hostname", "user", "working_dir"] {
-        if service.text_of(key).is_some_and(|text| text.is_empty()) {
-            service.take(key);
-        }
-    }
     if ["image", "build", "provider"].iter().all(|key| service.get(key).is_none()) {
         return Err(service.error(path, "the service needs `image` or `build`"));
     }
@@ -126,6 +120,9 @@ fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader)
             |name: &str| outer.get(name).cloned().or_else(|| service.get(key)?.text_of(name));
         for (index, entry) in service.items(files).iter().enumerate() {
             let Some(file) = entry.text_of("path").or_else(|| entry.text()) else {
+                if entry.is("required", false) {
+                    continue;
+                }
                 return Err(entry.error(&format!("{path}.{files}[{index}]"), "`path` is missing"));
             };
             if entry.is("required", false) && !Path::new(&file).exists() {

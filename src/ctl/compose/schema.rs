@@ -45,10 +45,9 @@ pub(super) enum Shape {
 }
 
 /// Without the empty items that unset variables leave.
-const TEXTS: Shape =
-    List(&Short(|text| Ok(if text.is_empty() { json!([]) } else { json!([text]) }), &Text));
+const TEXTS: Shape = List(&Short(one_unless_empty, &Text));
 const TEXT_OR_LIST: Shape = Short(|text| Ok(json!([text])), &TEXTS);
-const PATHS: Shape = Short(|text| Ok(json!([text])), &List(&LocalPath));
+const PATHS: Shape = Short(one_unless_empty, &List(&Short(one_unless_empty, &LocalPath)));
 
 const CGROUP: Shape = Warn("a pod has only requests and limits for CPU and memory");
 const PIDS: Shape = Warn("the limit on processes is a setting of the node");
@@ -60,7 +59,6 @@ const DEVICES: Shape = Refuse("a pod gets devices from a device plugin or a Reso
 const HOOK_USER: Shape = Refuse("a hook runs with the user and environment of its container");
 const DATA_DRIVER: Shape = Refuse("create the Secret or ConfigMap yourself, and set `external`");
 const MODELS: Shape = Refuse("it needs Docker's model runner");
-const OWNER: Shape = Warn("the file belongs to root, so let `mode` allow others to read it");
 const BACK_OFF: Shape = Warn("the node restarts containers with exponential back-off");
 
 pub(super) const PROJECT: Shape = Fields(&[
@@ -110,7 +108,7 @@ const SERVICE: Shape = Fields(&[
     ("dns_search", TEXT_OR_LIST),
     ("domainname", Warn("a pod's domain is that of the cluster")),
     ("entrypoint", Command),
-    ("env_file", Short(|path| Ok(json!([path])), &List(&ENV_FILE))),
+    ("env_file", Short(one_unless_empty, &List(&ENV_FILE))),
     ("environment", Variables),
     ("expose", List(&Short(forms::expose, &Text))),
     ("extends", Short(|service| Ok(json!({"service": service})), &EXTENDS)),
@@ -173,6 +171,10 @@ const SERVICE: Shape = Fields(&[
     ("working_dir", Text),
 ]);
 
+fn one_unless_empty(text: &str) -> Result<Value, String> {
+    Ok(if text.is_empty() { json!([]) } else { json!([text]) })
+}
+
 fn source(name: &str) -> Result<Value, String> {
     Ok(json!({"source": name}))
 }
@@ -180,7 +182,7 @@ fn source(name: &str) -> Result<Value, String> {
 const EXTENDS: Shape = Fields(&[("service", Text), ("file", LocalPath)]);
 
 const ENV_FILE: Shape = Short(
-    |path| Ok(json!({"path": path})),
+    |path| Ok(if path.is_empty() { json!([]) } else { json!({"path": path}) }),
     &Fields(&[("path", LocalPath), ("required", Flag), ("format", OneOf(&["raw"]))]),
 );
 
@@ -259,7 +261,7 @@ const VOLUME_MOUNT: Shape = Fields(&[
 ]);
 
 const FILE_MOUNT: Shape =
-    Fields(&[("gid", OWNER), ("mode", Mode), ("source", Text), ("target", Text), ("uid", OWNER)]);
+    Fields(&[("gid", Text), ("mode", Mode), ("source", Text), ("target", Text), ("uid", Text)]);
 
 const HEALTHCHECK: Shape = Fields(&[
     ("disable", Flag),

@@ -361,3 +361,32 @@ fn expansion_is_bounded() {
         "a.yaml:1: include[0]: compose.yaml includes itself"
     );
 }
+
+#[test]
+fn a_key_with_an_empty_value_is_not_set() {
+    let plain = web("").unwrap().document;
+    let texts = "platform runtime restart pull_policy stop_signal pid ipc user hostname \
+                 container_name network_mode working_dir env_file label_file";
+    let typed = "privileged scale cpus mem_limit shm_size stop_grace_period";
+    for (keys, warnings) in [(texts, 0), (typed, 1)] {
+        for key in keys.split(' ') {
+            let project = web(&format!("{key}: ${{UNSET:-}}")).unwrap();
+            let mut document = project.document;
+            let service = document["services"]["web"].as_object_mut().unwrap();
+            service.retain(|_, value| *value != json!({}));
+
+            assert_eq!(document, plain, "{key}");
+            assert_eq!(project.warnings.len(), warnings, "{key}");
+        }
+    }
+
+    assert_eq!(web_key("deploy: {mode: '', endpoint_mode: ''}"), json!({}));
+    assert_eq!(web_key("ports: [{target: 80, host_ip: '', protocol: ''}]"), web_key("ports: [80]"));
+    assert_eq!(web_key("command: ''"), json!([]));
+
+    let files: [(&str, &[u8]); 2] = [
+        ("compose.yaml", b"services: {web: {image: x, user: root}}"),
+        ("compose.override.yaml", b"services: {web: {user: ''}}"),
+    ];
+    assert_eq!(load_files(&files, Options::default()).unwrap().services["web"].user, None);
+}
