@@ -1,6 +1,6 @@
 //! `ctl stack`: deploys, lists and removes Compose projects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use clap::{Args, Subcommand};
 use crate::ctl::compose::{self, model::Project};
 use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::{GlobalFlags, Session};
-use crate::ctl::stack::convert::{Inputs, convert};
+use crate::ctl::stack::convert::{Cluster, Inputs, Manifests, convert};
 use crate::ctl::stack::{
-    SERVICE_LABEL, STACK_LABEL, build, deploy, files, label, objects, progress,
+    SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, objects, progress,
 };
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
@@ -80,7 +80,7 @@ struct Source {
     /// Base of relative paths [default: the directory of the first file]
     #[arg(long, value_name = "DIR")]
     project_directory: Option<PathBuf>,
-    /// The node that has the project's directory and the built images [default: this machine]
+    /// The node that has the bind mounts and the built images [default: this machine]
     #[arg(long, value_name = "NAME")]
     local_node: Option<String>,
     /// StorageClass of new volumes [default: that of the cluster]
@@ -182,6 +182,7 @@ impl Source {
             storage_class: self.storage_class.clone(),
             volume_size: self.volume_size.clone(),
             start_timeout: self.start_timeout,
+            cluster: Cluster { preferred_node: self.local_node.clone(), ..Cluster::default() },
             ..Inputs::default()
         }
     }
@@ -212,36 +213,20 @@ impl Deploy {
         inputs.secrets = stack.list(&["secrets"]).await?;
         inputs.salt = ids::uid();
         let builds = !self.no_build && project.services.values().any(|it| it.build.is_some());
-        let mut mounts = project.services.values().flat_map(|service| &service.volumes);
-        let mut nodes = Vec::new();
-        if builds || mounts.any(|mount| mount.bind.relative) {
-            // A user who may not list nodes can pass --local-node.
-            nodes = objects::list(session, &["nodes"], "", "").await.unwrap_or_default();
-            if let Some(name) = &inputs.local_node {
-                let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
-                ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
-            }
-            let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-            let found = find_local_node(&nodes, boot_id.trim(), &hostname());
-            inputs.local_node = inputs.local_node.or(found);
-        }
+        read_cluster(&stack, &mut inputs).await?;
+
         // Convert before building, so that an unsupported key is reported at once.
         let mut manifests = convert(&project, &inputs)?;
         print_warnings(&manifests.warnings);
         if builds {
             self.build_images(&project, &mut inputs).await?;
+            let printed = manifests.warnings;
             manifests = convert(&project, &inputs)?;
+            manifests.warnings.retain(|warning| !printed.contains(warning));
+            print_warnings(&manifests.warnings);
         }
-        if let Some(node) = inputs.local_node.as_ref().filter(|_| nodes.len() > 1) {
-            for workload in &manifests.workloads {
-                let service = &workload.service;
-                if workload.needs_local_files {
-                    notice!("{service} runs only on {node}, which has its bind mounts.");
-                } else if workload.needs_local_image {
-                    notice!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
-                }
-            }
-        }
+        report_bound_services(&manifests, &inputs);
+
         let options =
             deploy::Options { prune: self.prune, detach: self.detach, timeout: self.timeout };
         deploy::run(&stack, &project, &manifests, &options).await
@@ -279,6 +264,44 @@ impl Deploy {
     }
 }
 
+/// Adds to `inputs` which nodes there are, and where the stack and its data are.
+async fn read_cluster(stack: &objects::Stack<'_>, inputs: &mut Inputs) -> Result<()> {
+    // A user who may not list nodes can pass --local-node.
+    let nodes = objects::list(stack.session, &["nodes"], "", "").await.unwrap_or_default();
+    if let Some(name) = &inputs.local_node {
+        let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
+        ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
+    } else {
+        let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        inputs.local_node = find_local_node(&nodes, boot_id.trim(), &hostname());
+    }
+
+    let claims = objects::list(stack.session, &[objects::CLAIMS], stack.namespace, "").await;
+    inputs.cluster = Cluster {
+        nodes,
+        claims: claims.unwrap_or_default(),
+        deployed: stack.list(&[&objects::WORKLOADS[..], &["pods"]].concat()).await?,
+        preferred_node: inputs.local_node.clone(),
+    };
+    Ok(())
+}
+
+fn report_bound_services(manifests: &Manifests, inputs: &Inputs) {
+    for workload in manifests.workloads.iter().filter(|_| inputs.cluster.nodes.len() > 1) {
+        let service = &workload.service;
+        match (&inputs.local_node, &workload.data_node) {
+            (Some(node), _) if workload.needs_local_files => {
+                notice!("{service} runs only on {node}, which has its bind mounts.");
+            }
+            (Some(node), _) if workload.needs_local_image => {
+                notice!("{service} runs only on {node}, which has its image. {SHARE_IMAGES}");
+            }
+            (_, Some(node)) => notice!("{service} runs only on {node}, which has its data."),
+            _ => {}
+        }
+    }
+}
+
 const SHARE_IMAGES: &str = "To run it on any node, name a registry in `image` and pass --push, or \
                             load the image on each node and pass --no-build.";
 
@@ -295,14 +318,24 @@ fn find_local_node(nodes: &[Value], boot_id: &str, hostname: &str) -> Option<Str
     }
 }
 
+/// Returns the namespace, stack and service of a workload or pod.
+fn service_of(object: &Value) -> [&str; 3] {
+    [meta::namespace(object), label(object, STACK_LABEL), label(object, SERVICE_LABEL)]
+}
+
 async fn list_stacks(global: &GlobalFlags) -> Result<()> {
     let (session, namespace) = (Session::open(global)?, explicit_namespace(global).unwrap_or(""));
     let workloads = objects::list(&session, &objects::WORKLOADS, namespace, STACK_LABEL).await?;
+    let pods = objects::list(&session, &["pods"], namespace, STACK_LABEL).await.unwrap_or_default();
+    let completed = pods.iter().filter(|pod| containers::final_exit_code(pod) == Some(0));
+    let completed: BTreeSet<_> = completed.map(service_of).collect();
+
     let mut stacks = BTreeMap::new();
     for workload in &workloads {
         let key = (label(workload, STACK_LABEL), meta::namespace(workload));
         let (ready, all) = stacks.entry(key).or_insert((0, 0));
-        *ready += usize::from(progress::is_ready(workload));
+        *ready +=
+            usize::from(progress::is_ready(workload) || completed.contains(&service_of(workload)));
         *all += 1;
     }
     let rows = stacks.into_iter().map(|((name, namespace), (ready, all))| {

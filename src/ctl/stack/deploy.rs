@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use jiff::Timestamp;
 use tokio::time::Instant;
 
+use super::containers::{self, Uptimes};
 use super::convert::{Manifests, Workload};
 use super::objects::{POLL_INTERVAL, Stack, WORKLOADS, is_same};
 use super::progress::{self, Phase, State};
-use super::{SERVICE_LABEL, items, label};
+use super::{SERVICE_LABEL, items, kind, label};
+use crate::client::Propagation;
 use crate::ctl::compose::model::{Dependency, Project};
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::watcher::WatchRetry;
@@ -36,12 +39,54 @@ struct Service<'a> {
     applied: Option<Value>,
     state: State,
     overdue_since: Option<Instant>,
+    uptimes: Uptimes,
+    /// Whether the containers have run long enough not to be crashing.
+    keeps_running: bool,
 }
 
-impl Service<'_> {
+impl<'a> Service<'a> {
+    fn new(workload: &'a Workload) -> Self {
+        Self {
+            workload,
+            applied: None,
+            state: State { phase: Phase::Starting, text: String::new() },
+            overdue_since: None,
+            uptimes: Uptimes::default(),
+            keeps_running: false,
+        }
+    }
+
+    async fn apply(&mut self, stack: &Stack<'_>) -> Result<()> {
+        let applied = stack.apply_workload(self.workload).await?;
+        self.uptimes.were_running = progress::is_ready(&applied);
+
+        let is_unchanged = kind(&applied) != "Job" && progress::is_observed(&applied);
+        if is_unchanged && !progress::is_ready(&applied) {
+            stack.start_stopped_pods(&applied).await?;
+        }
+        self.applied = Some(applied);
+        Ok(())
+    }
+
+    /// A pod that has ended is never available, so its Deployment would keep the earlier pods for ever.
+    async fn finish_update(&self, stack: &Stack<'_>, live: &[Value]) -> Result<()> {
+        let Some(applied) = &self.applied else { return Ok(()) };
+        let Some(workload) = live.iter().find(|object| is_same(object, applied)) else {
+            return Ok(());
+        };
+
+        let pods = containers::current_pods(workload, live);
+        if !pods.is_empty() && pods.iter().all(|pod| containers::final_exit_code(pod) == Some(0)) {
+            for set in containers::earlier_sets(workload, live) {
+                stack.delete(set, Propagation::Background).await?;
+            }
+        }
+        Ok(())
+    }
+
     fn is_settled(&self) -> bool {
         match self.state.phase {
-            Phase::Ready => !self.workload.runs_to_completion,
+            Phase::Ready => self.keeps_running && !self.workload.runs_to_completion,
             phase => matches!(phase, Phase::Completed | Phase::Failed),
         }
     }
@@ -66,7 +111,16 @@ impl Service<'_> {
             object["kind"] == "Pod" && label(object, SERVICE_LABEL) == label(applied, SERVICE_LABEL)
         };
         let pods: Vec<&Value> = live.iter().filter(is_own_pod).collect();
-        let mut state = progress::state(applied, workload, &pods);
+        let current = containers::current_pods(workload, live);
+        let mut state = containers::outcome(workload, &current)
+            .unwrap_or_else(|| progress::state(applied, workload, &pods));
+
+        // The lists are not of one moment, so a ready workload may have only pods that have ended. A
+        // federated one may have none here.
+        let [wanted, ..] = progress::counts(workload);
+        let has_pods = !current.is_empty() || pods.is_empty() || wanted == 0;
+        self.keeps_running = self.uptimes.have_settled(&current, Timestamp::now()) && has_pods;
+
         if state.phase != Phase::Overdue {
             self.overdue_since = None;
         } else if self.overdue_since.get_or_insert_with(Instant::now).elapsed() > ROLLBACK_WAIT {
@@ -102,9 +156,7 @@ pub(crate) async fn run(
     }
     let mut services = BTreeMap::new();
     for workload in &manifests.workloads {
-        let state = State { phase: Phase::Starting, text: String::new() };
-        let service = Service { workload, applied: None, state, overdue_since: None };
-        services.insert(workload.service.as_str(), service);
+        services.insert(workload.service.as_str(), Service::new(workload));
     }
     let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
     let rollout = roll_out(stack, project, &mut services, options.detach);
@@ -119,6 +171,7 @@ pub(crate) async fn run(
     };
     result?;
     stack.delete_unused_data(manifests).await?;
+    services.values().for_each(warn_of_ended_deployment);
     let failed = names(|service| service.state.phase == Phase::Failed);
     anyhow::ensure!(failed.is_empty(), "failed to deploy {failed}; {hint}");
     if !options.detach {
@@ -150,7 +203,7 @@ async fn roll_out(
                 Some((other, None)) => (Phase::Starting, format!("waiting for {other}")),
                 Some((other, _)) => (Phase::Failed, format!("not deployed, as {other} failed")),
                 None => {
-                    service.applied = Some(stack.apply(&service.workload.object).await?);
+                    service.apply(stack).await?;
                     (Phase::Starting, "applied".to_owned())
                 }
             };
@@ -161,13 +214,27 @@ async fn roll_out(
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        match stack.list(&[&WORKLOADS[..], &["pods"][..]].concat()).await {
+        match stack.list(&[&WORKLOADS[..], &["replicasets.apps", "pods"][..]].concat()).await {
             Ok(live) => {
                 retry = WatchRetry::default();
-                services.values_mut().try_for_each(|service| service.observe(&live))?;
+                for service in services.values_mut() {
+                    service.observe(&live)?;
+                    service.finish_update(stack, &live).await?;
+                }
             }
             Err(error) => retry.wait(error.downcast::<Status>()?).await?,
         }
+    }
+}
+
+fn warn_of_ended_deployment(service: &Service<'_>) {
+    let workload = service.workload;
+    if service.state.phase == Phase::Completed && kind(&workload.object) == "Deployment" {
+        notice!(
+            "Warning: {} has ended, and runs again if its node restarts; set `deploy.mode: \
+             replicated-job` to make it a Job",
+            workload.service
+        );
     }
 }
 

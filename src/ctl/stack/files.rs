@@ -2,22 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::ctl::compose::model::Project;
 use crate::ctl::compose::read_file;
+use crate::object::annotations::FileAccess;
 
 /// The content of a Secret or ConfigMap is limited to 1 MiB.
 const BYTES_MAX: u64 = 1 << 20;
 /// Each file of a directory is listed in the pod's spec.
 const ENTRIES_MAX: usize = 200;
 
+/// A file or a directory.
 pub(crate) struct File {
-    /// The path below the directory, or "" if the source is this one file.
+    /// The path below the source, or "" for the source itself.
     pub path: String,
-    pub bytes: Vec<u8>,
-    pub is_executable: bool,
+    /// `None` for a directory.
+    pub bytes: Option<Vec<u8>>,
+    pub access: FileAccess,
 }
 
 /// The files at each source, or why they cannot be copied.
@@ -43,6 +46,13 @@ fn read_tree(source: &Path) -> io::Result<Vec<File>> {
     while let Some(path) = pending.pop() {
         let is_top = path == source;
         let metadata = if is_top { path.metadata()? } else { path.symlink_metadata()? };
+        let relative = path.strip_prefix(source).ok().and_then(Path::to_str);
+        let Some(relative) = relative.filter(|_| metadata.is_file() || metadata.is_dir()) else {
+            return Err(io::Error::other(format!("{} is not a plain file", path.display())));
+        };
+        let mode = metadata.mode() & 0o777;
+        let access = FileAccess { uid: metadata.uid(), gid: metadata.gid(), mode };
+
         if metadata.is_dir() {
             let before = entries;
             for entry in std::fs::read_dir(&path)? {
@@ -55,19 +65,14 @@ fn read_tree(source: &Path) -> io::Result<Vec<File>> {
             if entries == before {
                 return Err(io::Error::other(format!("{} is empty", path.display())));
             }
+            files.push(File { path: relative.to_owned(), bytes: None, access });
             continue;
         }
-        let relative = path.strip_prefix(source).ok().and_then(Path::to_str);
-        let Some(relative) = relative.filter(|_| metadata.is_file()) else {
-            return Err(io::Error::other(format!("{} is not a plain file", path.display())));
-        };
+
         let left = bytes_left.checked_sub(metadata.len());
         bytes_left = left.ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
-        files.push(File {
-            path: relative.to_owned(),
-            bytes: read_file(&path, BYTES_MAX)?,
-            is_executable: metadata.permissions().mode() & 0o100 != 0,
-        });
+        let bytes = Some(read_file(&path, BYTES_MAX)?);
+        files.push(File { path: relative.to_owned(), bytes, access });
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
@@ -88,7 +93,7 @@ mod tests {
             read_tree(source).map(|files| files.into_iter().map(|file| file.path).collect())
         };
         let found: Vec<String> = paths(dir.path()).unwrap();
-        assert_eq!(found, ["a", "sub/b", "z"]);
+        assert_eq!(found, ["", "a", "sub", "sub/b", "z"]);
         assert_eq!(paths(&dir.path().join("a")).unwrap(), [""]);
         std::fs::write(dir.path().join("large"), vec![0; 1 << 20]).unwrap();
         assert_eq!(paths(dir.path()).unwrap_err().to_string(), "it is larger than 1 MiB");

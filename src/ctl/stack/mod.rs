@@ -8,18 +8,19 @@
 //! | `objects` | finds, validates, applies and deletes the objects of a stack |
 //! | `deploy` | applies services in the order of `depends_on`, and reports their progress |
 //! | `progress` | derives the state of a service from its workload and pods |
+//! | `containers` | tells whether the containers of a service have ended, crash or keep running |
 
 pub(super) mod build;
+pub(super) mod containers;
 pub(super) mod convert;
 pub(super) mod deploy;
 pub(super) mod files;
 pub(super) mod objects;
 pub(super) mod progress;
 
+pub(super) use crate::object::annotations::STACK_LABEL;
 use crate::object::{Value, meta};
 
-/// The label with the name of an object's stack.
-pub(super) const STACK_LABEL: &str = "stack.clusterd.io/name";
 /// The label with the name of an object's service. Volumes, secrets and configs belong to no service.
 pub(super) const SERVICE_LABEL: &str = "stack.clusterd.io/service";
 /// The annotation with a hash of a Job's spec, which cannot be updated.

@@ -6,13 +6,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::convert::{External, Manifests};
-use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, items, kind, label};
+use super::convert::{External, Manifests, Workload};
+use super::{
+    SERVICE_LABEL, SPEC_HASH, STACK_LABEL, annotation, containers, items, kind, label, progress,
+};
 use crate::client::{
     Client, DeleteOptions, ListOptions, PatchKind, Propagation, Target, WriteOptions,
 };
 use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
+use crate::object::annotations::RESTART;
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::status::{self, Status};
@@ -21,7 +24,7 @@ use crate::object::{Value, meta};
 pub(crate) const WORKLOADS: [&str; 3] = ["deployments.apps", "daemonsets.apps", "jobs.batch"];
 const NETWORK: [&str; 2] = ["services", "networkpolicies.networking.k8s.io"];
 const DATA: [&str; 2] = ["secrets", "configmaps"];
-const CLAIMS: &str = "persistentvolumeclaims";
+pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
 const FIELD_MANAGER: &str = "clusterd-stack";
 const DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -106,6 +109,18 @@ fn take_template(applied: &Value, wanted: &Value) -> Value {
         {"op": "replace", "path": "/spec/template", "value": wanted["spec"]["template"]},
         {"op": "add", "path": "/metadata/managedFields", "value": managers},
     ])
+}
+
+/// Returns a workload without the restart annotation of its pods, if it has one.
+fn without_restart(workload: &Value) -> Option<Value> {
+    const ANNOTATIONS: [&str; 4] = ["spec", "template", "metadata", "annotations"];
+    let mut workload = workload.clone();
+
+    meta::remove(&mut workload, &[&ANNOTATIONS[..], &[RESTART]].concat())?;
+    if meta::at(&workload, &ANNOTATIONS) == Some(&json!({})) {
+        meta::remove(&mut workload, &ANNOTATIONS);
+    }
+    Some(workload)
 }
 
 /// A stack in a cluster.
@@ -218,7 +233,39 @@ impl Stack<'_> {
         Ok(self.patch(&target, PatchKind::Json, take_template(&applied, object), false).await?)
     }
 
-    async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
+    /// Applies a workload. A running service whose file names no restart policy is not replaced only to get
+    /// the implied one, which a template from an earlier version of this command lacks.
+    pub(super) async fn apply_workload(&self, workload: &Workload) -> Result<Value> {
+        let wanted = &workload.object;
+        let Some(without) = without_restart(wanted).filter(|_| !workload.has_restart_policy) else {
+            return self.apply(wanted).await;
+        };
+
+        let target = self.target(wanted).await?;
+        if let Some(live) = if_found(self.session.get(&target).await)?
+            && progress::is_ready(&live)
+            && without_restart(&live).is_none()
+        {
+            let result = self.patch(&target, PatchKind::Apply, without.clone(), true).await?;
+            if result["spec"]["template"] == live["spec"]["template"] {
+                return self.apply(&without).await;
+            }
+        }
+        self.apply(wanted).await
+    }
+
+    /// Replaces the pods of a workload whose containers have stopped, or wait to be restarted.
+    pub(super) async fn start_stopped_pods(&self, workload: &Value) -> Result<()> {
+        for pod in self.list(&["pods"]).await? {
+            let is_own = label(&pod, SERVICE_LABEL) == label(workload, SERVICE_LABEL);
+            if is_own && containers::needs_new_start(&pod) {
+                self.delete(&pod, Propagation::Background).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, object: &Value, propagation: Propagation) -> Result<()> {
         let uid = Some(meta::uid(object).to_owned());
         let options = DeleteOptions { uid, propagation: Some(propagation), ..Default::default() };
         if_found(self.session.http.delete(&self.target(object).await?, &options).await)?;

@@ -1,5 +1,6 @@
 //! Derives the state of a service from its workload and pods. Pure functions.
 
+use super::containers::final_exit_code;
 use super::{annotation, items, kind};
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
 use crate::object::{Value, meta};
@@ -24,13 +25,13 @@ pub(crate) struct State {
     pub text: String,
 }
 
-fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
+pub(super) fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
     let mut conditions = items(&object["status"]["conditions"]).iter();
     conditions.find(|condition| condition["type"] == name).unwrap_or(&Value::Null)
 }
 
 /// Returns the numbers of pods that are wanted, up to date, available and present.
-fn counts(workload: &Value) -> [i64; 4] {
+pub(super) fn counts(workload: &Value) -> [i64; 4] {
     let status = |field: &str| workload["status"][field].as_i64().unwrap_or(0);
     let spec = |field: &str| workload["spec"][field].as_i64().unwrap_or(1);
     match kind(workload) {
@@ -57,7 +58,7 @@ pub(crate) fn is_ready(workload: &Value) -> bool {
     is_observed(workload) && updated >= wanted && present <= updated && available >= wanted
 }
 
-fn is_observed(workload: &Value) -> bool {
+pub(super) fn is_observed(workload: &Value) -> bool {
     kind(workload) == "Job"
         || workload["status"]["observedGeneration"].as_i64() >= Some(meta::generation(workload))
 }
@@ -107,6 +108,10 @@ fn pod_phase(pod: &Value) -> &str {
     meta::text(pod, &["status", "phase"])
 }
 
+fn has_completed(pod: &Value) -> bool {
+    pod_phase(pod) == "Succeeded" || final_exit_code(pod) == Some(0)
+}
+
 /// Returns what keeps a pod from running, if it is more than time.
 fn problem(pod: &Value) -> Option<String> {
     let container = &pod["status"]["containerStatuses"][0];
@@ -116,7 +121,7 @@ fn problem(pod: &Value) -> Option<String> {
     let exit_code = container[state]["terminated"]["exitCode"].as_i64();
     let scheduled = condition(pod, "PodScheduled");
     Some(match (exit_code, reason) {
-        (Some(0), _) if pod_phase(pod) == "Succeeded" => return None,
+        (Some(0), _) if has_completed(pod) => return None,
         (Some(0), _) => "exited with code 0; if it runs once, set restart: \"no\"".to_owned(),
         (Some(code), _) => format!("exited with code {code}"),
         (_, "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull") => {
@@ -136,7 +141,7 @@ pub(crate) fn pod_status(pod: &Value) -> String {
     match (pod_phase(pod), problem(pod)) {
         _ if meta::is_deleting(pod) => "Terminating".to_owned(),
         (_, Some(problem)) => format!("Not running: {problem}"),
-        ("Succeeded", _) => "Completed".to_owned(),
+        _ if has_completed(pod) => "Completed".to_owned(),
         ("Running", _) if is_ready => "Running".to_owned(),
         _ => "Starting".to_owned(),
     }

@@ -1,5 +1,6 @@
 //! Converts a Compose project to manifests. A pure function, which reports all errors at once.
 
+mod colocation;
 mod container;
 mod network;
 mod placement;
@@ -14,8 +15,9 @@ use std::time::Duration;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
+pub(crate) use self::colocation::Cluster;
 use super::files::Files;
-use super::{SERVICE_LABEL, STACK_LABEL, items, kind};
+use super::{SERVICE_LABEL, SPEC_HASH, STACK_LABEL, items, kind};
 use crate::ctl::compose::model::{Pairs, Project, Service};
 use crate::object::{Value, meta, names};
 use crate::stdx::ids;
@@ -43,6 +45,7 @@ pub(crate) struct Inputs {
     pub volume_size: String,
     /// How long a pod may take to start before an update is rolled back.
     pub start_timeout: Duration,
+    pub cluster: Cluster,
 }
 
 pub(crate) struct Manifests {
@@ -66,6 +69,10 @@ pub(crate) struct Workload {
     pub object: Value,
     /// Whether it is a Job that the deployment waits for until it ends.
     pub runs_to_completion: bool,
+    /// Whether the file has `restart` or `deploy.restart_policy`.
+    pub has_restart_policy: bool,
+    /// The node to which it is bound by its absolute bind mounts, or by data that it shares.
+    pub data_node: Option<String>,
     /// Whether it mounts a path of the local node.
     pub needs_local_files: bool,
     /// Whether its image was built and not pushed.
@@ -99,7 +106,15 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
         };
         converter.convert()
     };
-    let workloads = project.services.iter().map(convert_service).collect();
+    let mut workloads: Vec<Workload> = project.services.iter().map(convert_service).collect();
+    colocation::keep_with_data(project, inputs, &mut workloads, &mut output);
+
+    let objects = workloads.iter_mut().map(|workload| &mut workload.object);
+    for job in objects.filter(|object| kind(object) == "Job") {
+        let hash = short_hash(job["spec"].to_string().as_bytes());
+        job["metadata"]["annotations"][SPEC_HASH] = json!(hash);
+    }
+
     let errors = [project.unsupported.clone(), output.errors].concat();
     anyhow::ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {}", errors.join("\n  "));
     Ok(Manifests {

@@ -1,13 +1,16 @@
 //! Converts a service's names, ports and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde_json::json;
 
 use super::{Converter, append, label_value, object_name, push};
 use crate::ctl::compose::model::{Port, Service};
 use crate::ctl::stack::STACK_LABEL;
-use crate::object::annotations::{ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX};
+use crate::object::annotations::{
+    ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX,
+};
 use crate::object::{Value, names};
 use crate::stdx::limits::RESERVED_PORTS;
 
@@ -178,18 +181,45 @@ impl Converter<'_> {
         }
     }
 
-    fn convert_resolver(&mut self) {
+    /// As in Docker, the pod lists only one resolver, which forwards other names to these servers. musl
+    /// would ask all that are listed at once, and take the first NXDOMAIN for the name of a service.
+    fn convert_name_servers(&mut self) {
         let service = self.service;
-        for (field, values) in [("nameservers", &service.dns), ("searches", &service.dns_search)] {
-            if !values.is_empty() {
-                self.template["spec"]["dnsConfig"][field] = json!(values);
+        let mut servers = Vec::new();
+        for server in &service.dns {
+            match server.parse() {
+                Ok(IpAddr::V4(_)) => servers.push(server.as_str()),
+                Ok(IpAddr::V6(_)) => {
+                    self.warn("dns", &format!("pods have no IPv6, so {server} is left out"))
+                }
+                Err(_) => self.refuse("dns", &format!("`{server}` is not an IP address")),
             }
         }
-        if !service.dns.is_empty() {
+        if servers.len() > DNS_SERVERS_MAX {
+            self.warn("dns", &format!("only the first {DNS_SERVERS_MAX} servers are asked"));
+            servers.truncate(DNS_SERVERS_MAX);
+        }
+        if servers.is_empty() {
+            return;
+        }
+
+        if service.network_mode.as_deref() == Some("host") {
+            self.template["spec"]["dnsPolicy"] = json!("None");
+            self.template["spec"]["dnsConfig"]["nameservers"] = json!(servers);
             self.warn(
                 "dns",
-                "these servers are asked only while the cluster's DNS does not answer",
+                "on the network of the host, the names of services then do not resolve",
             );
+        } else {
+            self.template["metadata"]["annotations"][DNS_SERVERS] = json!(servers.join(","));
+        }
+    }
+
+    fn convert_resolver(&mut self) {
+        let service = self.service;
+        self.convert_name_servers();
+        if !service.dns_search.is_empty() {
+            self.template["spec"]["dnsConfig"]["searches"] = json!(service.dns_search);
         }
         for option in &service.dns_opt {
             let option = match option.split_once(':') {

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{Converter, push};
 use crate::object::Value;
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 const ARCHITECTURE: &str = "kubernetes.io/arch";
 const MASTER: &str = "node-role.kubernetes.io/control-plane";
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Converter, External, object_name, push, quantity, short_hash};
 use crate::ctl::compose::model::{Data, FileMount, Mount, Volume};
 use crate::ctl::stack::files::File;
-use crate::object::annotations::COPY_FROM_IMAGE;
+use crate::object::annotations::{COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable};
 use crate::object::{Value, meta};
 
 /// The key of a Secret or ConfigMap that holds one file.
@@ -141,6 +141,17 @@ impl Converter<'_> {
         } else if is_claim && is_ours && deploy.replicas > Some(1) {
             self.warn(key, "all replicas share this volume, and run on its node");
         }
+        if named.is_none() {
+            self.warn(
+                key,
+                "an anonymous volume is emptied by each update; name it to keep its data",
+            );
+        } else if source.get("emptyDir").is_some() && self.is_mounted_by_other_pods(mount) {
+            self.warn(
+                key,
+                "each pod gets a tmpfs of its own; remove driver_opts to share the volume",
+            );
+        }
         let fields = json!({"readOnly": mount.read_only, "subPath": mount.volume.subpath});
         let name =
             self.mount(named.map(|(name, _)| object_name(name)), source, &mount.target, fields);
@@ -148,6 +159,12 @@ impl Converter<'_> {
             let list = &mut self.template["metadata"]["annotations"][COPY_FROM_IMAGE];
             *list = json!(list.as_str().map_or(name.clone(), |others| format!("{others},{name}")));
         }
+    }
+
+    fn is_mounted_by_other_pods(&self, mount: &Mount) -> bool {
+        let others = self.project.services.iter().filter(|(name, _)| *name != self.name);
+        let mut mounts = others.flat_map(|(_, service)| &service.volumes);
+        self.service.deploy.replicas > Some(1) || mounts.any(|other| other.source == mount.source)
     }
 
     /// Returns the source of a named volume, and adds its claim if it needs one.
@@ -252,20 +269,34 @@ impl Converter<'_> {
     /// Copies files to a Secret, because they may include keys.
     fn copy_bind(&mut self, key: &str, mount: &Mount, files: &[File]) {
         let is_one_file = files.iter().all(|file| file.path.is_empty());
-        let (mut content, mut items) = (Vec::new(), Value::Null);
-        for (index, file) in files.iter().enumerate() {
-            let key = if is_one_file { CONTENT.to_owned() } else { format!("file-{index}") };
+        let mut content = Vec::new();
+        let mut items = Value::Null;
+        let mut table = FileTable::new();
+        for file in files {
             let path = if is_one_file { CONTENT } else { &file.path };
-            let mode = if file.is_executable { 0o555 } else { 0o444 };
+            table.insert(path.to_owned(), file.access);
+            let Some(bytes) = &file.bytes else { continue };
+
+            let key =
+                if is_one_file { CONTENT.to_owned() } else { format!("file-{}", content.len()) };
+            // A node that does not know the table gives the file to root, so everybody must be able to read it.
+            let mode = if file.access.mode & 0o100 != 0 { 0o555 } else { 0o444 };
             push(&mut items, json!({"key": key, "path": path, "mode": mode}));
-            content.push((key, file.bytes.as_slice()));
+            content.push((key, bytes.as_slice()));
         }
+
         let base = mount.source.as_deref().and_then(|source| source.rsplit('/').next());
         let secret = self.data_object("Secret", &format!("bind-{}", base.unwrap_or("")), &content);
         let source = data_source("Secret", meta::name(&secret), items);
         self.add(&self.locate(key), secret);
         let fields = json!({"readOnly": true, "subPath": is_one_file.then_some(CONTENT)});
-        self.mount(None, source, &mount.target, fields);
+        let volume = self.mount(None, source, &mount.target, fields);
+        self.set_file_table(&volume, &table);
+    }
+
+    fn set_file_table(&mut self, volume: &str, table: &FileTable) {
+        let key = format!("{FILES_PREFIX}{volume}");
+        self.template["metadata"]["annotations"][key] = json!(json!(table).to_string());
     }
 
     /// Returns a Secret or ConfigMap whose name changes with its content. A change then replaces the pods,
@@ -293,8 +324,19 @@ impl Converter<'_> {
         object
     }
 
+    fn owner_id(&mut self, location: &str, given: Option<&str>) -> u32 {
+        let text = given.unwrap_or("0");
+        text.parse().unwrap_or_else(|_| {
+            let warning =
+                format!("{location}: uid and gid must be numbers, so root replaces {text:?}");
+            super::push_new(&mut self.output.warnings, warning);
+            0
+        })
+    }
+
     fn convert_data(&mut self, location: &str, kind: &'static str, data: &Data, mount: &FileMount) {
         let name = data.name.as_deref().unwrap_or(&mount.source);
+        let mut access_of_file = None;
         let (name, key) = if data.external {
             let (key, name) = (name.to_owned(), name.to_lowercase().replace('_', "-"));
             let location = location.to_owned();
@@ -306,7 +348,8 @@ impl Converter<'_> {
             let bytes = match data.file.as_ref().map(|path| (path, inputs.files.get(path))) {
                 None => data.content.as_deref().unwrap_or("").as_bytes(),
                 Some((_, Some(Ok(files)))) if files.len() == 1 && files[0].path.is_empty() => {
-                    files[0].bytes.as_slice()
+                    access_of_file = Some(files[0].access);
+                    files[0].bytes.as_deref().unwrap_or_default()
                 }
                 Some((path, files)) => {
                     let reason = files.and_then(|files| files.as_ref().err());
@@ -323,6 +366,17 @@ impl Converter<'_> {
         };
         let mode = mount.mode.unwrap_or(0o444) & 0o555;
         let source = data_source(kind, &name, json!([{"key": key, "path": CONTENT, "mode": mode}]));
-        self.mount(None, source, &mount.target, json!({"readOnly": true, "subPath": CONTENT}));
+        let fields = json!({"readOnly": true, "subPath": CONTENT});
+        let volume = self.mount(None, source, &mount.target, fields);
+
+        // Docker Compose binds a file, so it keeps its owner and mode.
+        let is_given = mount.uid.is_some() || mount.gid.is_some() || mount.mode.is_some();
+        let uid = self.owner_id(location, mount.uid.as_deref());
+        let gid = self.owner_id(location, mount.gid.as_deref());
+        let given = FileAccess { uid, gid, mode };
+        let access = access_of_file.filter(|_| !is_given).unwrap_or(given);
+        if access != FileAccess::of_root(mode) {
+            self.set_file_table(&volume, &[(CONTENT.to_owned(), access)].into());
+        }
     }
 }

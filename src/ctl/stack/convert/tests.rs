@@ -3,9 +3,13 @@
 use super::*;
 use crate::ctl::compose::from_text;
 use crate::ctl::stack::files::File;
+use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTable, RESTART};
+
+mod colocation;
 
 fn inputs() -> Inputs {
-    let file = |path: &str| File { path: path.into(), bytes: b"text".into(), is_executable: false };
+    let access = FileAccess { uid: 70, gid: 71, mode: 0o600 };
+    let file = |path: &str| File { path: path.into(), bytes: Some(b"text".into()), access };
     Inputs {
         stack: "app".to_owned(),
         namespace: "app".to_owned(),
@@ -317,4 +321,83 @@ fn all_refusals_are_reported_with_their_locations() {
     for location in ["yaml:4: services.web.platform", "yaml:7: services.web.ports[1]"] {
         assert!(error.contains(location), "{error}");
     }
+}
+
+fn pod_annotations(manifests: &Manifests) -> &Value {
+    &manifests.workloads[0].object["spec"]["template"]["metadata"]["annotations"]
+}
+
+#[test]
+fn every_restart_policy_reaches_the_node() {
+    for (keys, policy) in [
+        ("", Some("on-failure")),
+        ("restart: ''", Some("on-failure")),
+        ("ports: [80]", None),
+        ("deploy: {replicas: 2}", None),
+        ("restart: unless-stopped", None),
+        ("restart: 'no', ports: [80]", Some("no")),
+        ("restart: 'on-failure:3'", Some("on-failure:3")),
+        ("restart: 'no', deploy: {restart_policy: {condition: any}}", None),
+        ("deploy: {mode: global, restart_policy: {condition: none}}", Some("no")),
+        (
+            "deploy: {restart_policy: {condition: on-failure, max_attempts: 2}}",
+            Some("on-failure:2"),
+        ),
+        ("deploy: {restart_policy: {max_attempts: 2}}", Some("always:2")),
+    ] {
+        let manifests = web(keys);
+        assert_eq!(pod_annotations(&manifests)[RESTART].as_str(), policy, "{keys}");
+        assert_eq!(manifests.warnings, [""; 0], "{keys}");
+    }
+}
+
+#[test]
+fn name_servers_are_not_listed_beside_the_clusters() {
+    let manifests = web("dns: [192.0.2.1, 192.0.2.2]");
+    assert_eq!(pod_annotations(&manifests)[DNS_SERVERS], "192.0.2.1,192.0.2.2");
+    assert!(pod(&manifests)["dnsConfig"].is_null());
+    assert_eq!(manifests.warnings, [""; 0]);
+
+    let manifests = web("dns: 192.0.2.1, network_mode: host");
+    assert_eq!(pod(&manifests)["dnsPolicy"], "None");
+    assert_eq!(pod(&manifests)["dnsConfig"]["nameservers"], json!(["192.0.2.1"]));
+
+    let error = try_convert("services: {web: {image: x, dns: resolver}}", &inputs()).err();
+    assert!(error.unwrap().contains("`resolver` is not an IP address"));
+}
+
+#[test]
+fn files_keep_their_owner_and_mode_unless_the_service_gives_others() {
+    let of_file = FileAccess { uid: 70, gid: 71, mode: 0o600 };
+    let given = FileAccess { uid: 5, gid: 0, mode: 0o440 };
+    for (keys, path, access) in [
+        ("volumes: ['./file:/key:ro']", "content", Some(of_file)),
+        ("volumes: ['./dir:/conf:ro']", "sub/b", Some(of_file)),
+        ("secrets: [s]", "content", Some(of_file)),
+        ("secrets: [{source: s, uid: '5', mode: '0440'}]", "content", Some(given)),
+        ("configs: [{source: c, uid: '5', mode: '0440'}]", "content", Some(given)),
+        ("secrets: [{source: s, mode: '0444'}]", "content", None),
+        ("configs: [c]", "content", None),
+    ] {
+        let manifests = converted(&format!(
+            "{{configs: {{c: {{content: ''}}}}, secrets: {{s: {{file: ./file}}}},
+              services: {{web: {{image: x, {keys}}}}}}}"
+        ));
+
+        let volume = pod(&manifests)["volumes"][0]["name"].as_str().unwrap();
+        let text = pod_annotations(&manifests)[format!("{FILES_PREFIX}{volume}")].as_str();
+        let table = text.map(|text| serde_json::from_str::<FileTable>(text).unwrap());
+        assert_eq!(table.map(|table| table[path]), access, "{keys}");
+    }
+}
+
+#[test]
+fn volumes_that_keep_or_share_nothing_get_warnings() {
+    assert!(web("volumes: [/data]").warnings[0].contains("anonymous volume"));
+
+    let manifests = converted(
+        "{volumes: {run: {driver_opts: {type: tmpfs}}},
+          services: {a: {image: x, volumes: ['run:/run']}, b: {image: x, volumes: ['run:/run']}}}",
+    );
+    assert!(manifests.warnings[0].contains("a tmpfs of its own"));
 }

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{Converter, Workload, object_name, seconds, short_hash};
+use super::{Converter, Workload, object_name, seconds};
 use crate::ctl::compose::model::{Healthcheck, Service, UpdateConfig};
-use crate::ctl::stack::SPEC_HASH;
 use crate::object::Value;
+use crate::object::annotations::{RESTART, Restart};
 use crate::object::rollout::AUTO_ROLLBACK;
 
 /// Swarm's default for `update_config.monitor`, in milliseconds.
@@ -13,23 +13,31 @@ const MONITOR: u64 = 5_000;
 /// Kubernetes' default for `progressDeadlineSeconds`.
 const DEADLINE_SECONDS: u64 = 600;
 
-#[derive(Clone, Copy, PartialEq)]
-enum Restart {
-    Never,
-    /// With the limit of retries.
-    OnFailure(Option<u32>),
-    Always,
-}
-
+/// Returns the policy that the file gives. As in Compose, `deploy.restart_policy` takes precedence.
 fn restart_policy(service: &Service) -> Option<Restart> {
     let policy = &service.deploy.restart_policy;
-    let text = policy.condition.as_deref().or(service.restart.as_deref())?;
-    let (condition, limit) = text.split_once(':').unwrap_or((text, ""));
-    Some(match condition {
-        "no" | "none" => Restart::Never,
-        "on-failure" => Restart::OnFailure(limit.parse().ok()),
-        _ => Restart::Always,
+    let limit = policy.max_attempts.filter(|limit| *limit > 0);
+
+    let restart = match policy.condition.as_deref().or(service.restart.as_deref()) {
+        None if limit.is_none() => return None,
+        Some("none") => Restart::Never,
+        None | Some("any" | "unless-stopped") => Restart::Always(None),
+        Some(text) => Restart::parse(text)?,
+    };
+    Some(match restart {
+        Restart::Never => Restart::Never,
+        Restart::OnFailure(own) => Restart::OnFailure(limit.or(own)),
+        Restart::Always(_) => Restart::Always(limit),
     })
+}
+
+/// Whether the file shows that a service is meant to keep running.
+fn is_server(service: &Service) -> bool {
+    let deploy = &service.deploy;
+    !service.ports.is_empty()
+        || deploy.replicas > Some(1)
+        || deploy.update_config.is_some()
+        || deploy.mode.as_deref() == Some("global")
 }
 
 impl Converter<'_> {
@@ -48,12 +56,7 @@ impl Converter<'_> {
             }
             self.job(restart)
         } else {
-            let policy = &service.deploy.restart_policy;
-            if restart.is_some_and(|it| it != Restart::Always) || policy.max_attempts.is_some() {
-                let key =
-                    if service.restart.is_some() { "restart" } else { "deploy.restart_policy" };
-                self.warn(key, "the container is restarted whenever it exits");
-            }
+            self.limit_restarts(restart);
             self.long_running(mode == "global")
         };
         self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
@@ -61,8 +64,24 @@ impl Converter<'_> {
             service: self.name.to_owned(),
             object,
             runs_to_completion,
+            has_restart_policy: restart.is_some(),
+            data_node: None,
             needs_local_files: self.needs_local_files,
             needs_local_image: self.needs_local_image,
+        }
+    }
+
+    /// Without a policy, nothing tells a task that runs once from a server, which must survive a crash. So
+    /// the service has ended when it exits with 0.
+    fn limit_restarts(&mut self, restart: Option<Restart>) {
+        let implied = match is_server(self.service) {
+            true => Restart::Always(None),
+            false => Restart::OnFailure(None),
+        };
+
+        let restart = restart.unwrap_or(implied);
+        if restart != Restart::Always(None) {
+            self.template["metadata"]["annotations"][RESTART] = json!(restart.to_string());
         }
     }
 
@@ -92,10 +111,11 @@ impl Converter<'_> {
         if deploy.update_config.is_some() {
             self.warn("deploy.update_config", "has no effect on a service that runs once");
         }
-        let retries = match (restart, deploy.restart_policy.max_attempts) {
-            (Some(Restart::Never), _) | (None, None) => 0,
-            (_, Some(limit @ 1..)) | (Some(Restart::OnFailure(Some(limit @ 1..))), _) => limit,
-            _ => i32::MAX as u32,
+        let retries = match restart {
+            None | Some(Restart::Never) => 0,
+            Some(Restart::OnFailure(limit) | Restart::Always(limit)) => {
+                limit.unwrap_or(u32::MAX).min(i32::MAX as u32)
+            }
         };
         let mut template = self.template.take();
         template["spec"]["restartPolicy"] = json!(if retries == 0 { "Never" } else { "OnFailure" });
@@ -103,7 +123,6 @@ impl Converter<'_> {
         let spec = json!({"completions": replicas, "parallelism": replicas,
             "backoffLimit": retries, "template": template});
         let mut job = self.service_object("batch/v1", "Job", "");
-        job["metadata"]["annotations"][SPEC_HASH] = json!(short_hash(spec.to_string().as_bytes()));
         job["spec"] = spec;
         job
     }
