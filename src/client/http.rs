@@ -34,6 +34,7 @@ use super::{
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
+use crate::stdx::tls::TrustedCertificates;
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -80,7 +81,7 @@ impl Http {
     ) -> anyhow::Result<Self> {
         let mut roots = trusted_roots(access)?;
         if access.authority.is_empty() {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots = TrustedCertificates::of_system();
         } else if roots.is_empty() {
             anyhow::bail!("the kubeconfig's certificate-authority is not in PEM format");
         }
@@ -108,7 +109,7 @@ impl Http {
 
     fn with_roots(
         access: &Access,
-        roots: rustls::RootCertStore,
+        roots: TrustedCertificates,
         user_agent: &str,
         tasks: Tasks,
         on_warning: Option<fn(&str)>,
@@ -233,23 +234,20 @@ pub(super) fn bearer_header(token: &str) -> anyhow::Result<HeaderValue> {
     Ok(header)
 }
 
-fn trusted_roots(access: &Access) -> anyhow::Result<rustls::RootCertStore> {
-    let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&access.authority) {
-        roots.add(certificate?).context("invalid CA certificate")?;
-    }
+fn trusted_roots(access: &Access) -> anyhow::Result<TrustedCertificates> {
+    let listed = CertificateDer::pem_slice_iter(&access.authority);
+    let listed = listed.collect::<std::result::Result<Vec<_>, _>>()?;
+    let roots = TrustedCertificates::new(listed.as_slice());
+    anyhow::ensure!(roots.len() == listed.len(), "invalid CA certificate");
     Ok(roots)
 }
 
 /// `identity` is the client's certificate chain and key in PEM.
 pub(super) fn tls_config_with_roots(
-    roots: rustls::RootCertStore,
+    roots: TrustedCertificates,
     identity: Option<&(Vec<u8>, Vec<u8>)>,
 ) -> anyhow::Result<rustls::ClientConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
+    let builder = roots.client_builder()?;
     let mut config = match identity {
         Some((chain, key)) => {
             let chain =

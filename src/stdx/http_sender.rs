@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use url::{Host, Url};
@@ -22,6 +22,7 @@ use url::{Host, Url};
 use super::background_job::BackgroundJob;
 use super::backoff::Backoff;
 use super::text;
+use super::tls::TrustedCertificates;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The longest `Retry-After` that is honoured.
@@ -169,19 +170,23 @@ impl Destination {
         &self.url[..url::Position::AfterPath]
     }
 
-    fn tls_config(&self) -> anyhow::Result<ClientConfig> {
-        let mut roots = RootCertStore::empty();
+    fn trusted_certificates(&self) -> anyhow::Result<TrustedCertificates> {
         if let Some(path) = &self.ca_file {
-            roots.add_parsable_certificates(parse_certificates(&read_file(path)?, path)?);
-            ensure!(!roots.is_empty(), "{} contains no valid certificate", path.display());
-        } else if self.url.scheme() == "https" {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            ensure!(!roots.is_empty(), "no system CA certificates found: install ca-certificates");
+            let trusted = TrustedCertificates::new(parse_certificates(&read_file(path)?, path)?);
+            ensure!(!trusted.is_empty(), "{} contains no valid certificate", path.display());
+            return Ok(trusted);
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+        if self.url.scheme() != "https" {
+            return Ok(TrustedCertificates::new(Vec::new()));
+        }
+
+        let trusted = TrustedCertificates::of_system();
+        ensure!(!trusted.is_empty(), "no system CA certificates found: install ca-certificates");
+        Ok(trusted)
+    }
+
+    fn tls_config(&self) -> anyhow::Result<ClientConfig> {
+        let builder = self.trusted_certificates()?.client_builder()?;
         let Some(path) = &self.certificate_file else { return Ok(builder.with_no_client_auth()) };
         let pem = read_file(path)?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok();

@@ -19,10 +19,9 @@ use object_store::client::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
 
-use crate::api::pki::provider;
 use crate::stdx::text;
+use crate::stdx::tls::TrustedCertificates;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for sending one part of an upload, and for the server to assemble the parts.
@@ -55,10 +54,7 @@ impl Transport {
             !roots.is_empty() || url.starts_with("http:"),
             "no system CA certificates found: install ca-certificates, or add ?ca=FILE"
         );
-        let tls = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let tls = roots.client_builder()?.with_no_client_auth();
         let client = |read_timeout| {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone())
@@ -84,19 +80,18 @@ fn is_localhost(url: &str) -> bool {
         .is_ok_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")))
 }
 
-fn trusted_roots(ca_file: Option<&Path>) -> anyhow::Result<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    let Some(path) = ca_file else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(roots);
-    };
+fn trusted_roots(ca_file: Option<&Path>) -> anyhow::Result<TrustedCertificates> {
+    let Some(path) = ca_file else { return Ok(TrustedCertificates::of_system()) };
+
     let pem = text::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let invalid = || format!("invalid certificate in {}", path.display());
-        roots.add(certificate.with_context(invalid)?).with_context(invalid)?;
-    }
-    ensure!(!roots.is_empty(), "{} contains no PEM certificate", path.display());
-    Ok(roots)
+    let listed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let listed = listed.with_context(|| format!("invalid certificate in {}", path.display()))?;
+    ensure!(!listed.is_empty(), "{} contains no PEM certificate", path.display());
+
+    let count = listed.len();
+    let trusted = TrustedCertificates::new(listed);
+    ensure!(trusted.len() == count, "invalid certificate in {}", path.display());
+    Ok(trusted)
 }
 
 impl HttpConnector for Transport {

@@ -12,6 +12,7 @@ use tokio_rustls::TlsConnector;
 
 use super::connections::Connections;
 use super::http::{bearer_header, tls_config_with_roots};
+use crate::stdx::tls::TrustedCertificates;
 
 pub(crate) use exec::ExecPlugin;
 
@@ -59,14 +60,14 @@ impl CredentialSource {
 /// Keeps the credentials of a connection pool valid.
 pub(super) struct CredentialRefresher {
     source: CredentialSource,
-    roots: rustls::RootCertStore,
+    roots: TrustedCertificates,
     /// The cached credential. Its lock is held while an exec plugin runs, so that concurrent requests
     /// start the plugin only once.
     current: tokio::sync::Mutex<Option<Arc<Credential>>>,
 }
 
 impl CredentialRefresher {
-    pub(super) fn new(source: CredentialSource, roots: rustls::RootCertStore) -> Self {
+    pub(super) fn new(source: CredentialSource, roots: TrustedCertificates) -> Self {
         Self { source, roots, current: tokio::sync::Mutex::default() }
     }
 

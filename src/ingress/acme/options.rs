@@ -7,11 +7,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use instant_acme::{ExternalAccountKey, LetsEncrypt};
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::stdx::text;
+use crate::stdx::tls::TrustedCertificates;
 
 const HEADING: &str = "Automatic certificates";
 const SERVER: &str = "acme_server";
@@ -46,7 +46,7 @@ pub(crate) struct AcmeConfig {
     pub(super) server: String,
     pub(super) email: Option<String>,
     /// `None` selects the host's root CAs.
-    pub(super) roots: Option<RootCertStore>,
+    pub(super) roots: Option<TrustedCertificates>,
     pub(super) external_account: Option<ExternalAccountKey>,
 }
 
@@ -76,13 +76,11 @@ fn parse_email(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn read_roots(path: &Path) -> Result<RootCertStore, String> {
+fn read_roots(path: &Path) -> Result<TrustedCertificates, String> {
     let invalid = |what: &str| format!("--acme-ca-file {}: {what}", path.display());
     let pem = text::read(path).map_err(|error| invalid(&error.to_string()))?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(
-        CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok),
-    );
+    let listed = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
+    let roots = TrustedCertificates::new(listed.collect::<Vec<_>>());
     if roots.is_empty() { Err(invalid("holds no PEM certificate")) } else { Ok(roots) }
 }
 

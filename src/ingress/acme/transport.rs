@@ -3,7 +3,6 @@
 //! Requests to the server use the proxy in `HTTPS_PROXY`, unless `NO_PROXY` excludes it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,12 +13,12 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use jiff::{SignedDuration, Timestamp};
-use rustls::{ClientConfig, RootCertStore};
 
 use super::AcmeConfig;
 use super::annotations::challenge_path;
 use super::failure::{Failure, describe_problem, printable};
 use crate::ingress::control::ServingNode;
+use crate::stdx::tls::TrustedCertificates;
 
 const SERVER_TIMEOUT: Duration = Duration::from_secs(30);
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,29 +41,18 @@ fn transient(error: impl Into<anyhow::Error>) -> Failure {
     Failure::Transient(printable(&format!("{:#}", error.into())))
 }
 
-fn host_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
-}
-
 impl Transport {
     pub(super) async fn new(config: &AcmeConfig) -> Result<Self, Failure> {
         let roots = match &config.roots {
             Some(roots) => roots.clone(),
-            None => tokio::task::spawn_blocking(host_roots).await.map_err(transient)?,
+            None => tokio::task::spawn_blocking(TrustedCertificates::of_system).await.map_err(transient)?,
         };
         if roots.is_empty() {
             let message =
                 "this master has no root CAs: install ca-certificates, or set acme-ca-file";
             return Err(Failure::Transient(message.to_owned()));
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(transient)?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let tls = roots.client_builder().map_err(transient)?.with_no_client_auth();
         let build = |timeout: Duration, is_direct: bool| {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone())

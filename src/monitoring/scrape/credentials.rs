@@ -9,12 +9,12 @@ use http::HeaderValue;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 
 use crate::client::error::is_retryable;
 use crate::client::{SharedClient, Target};
 use crate::object::{Gvr, meta};
-use crate::stdx::tls::unverified_client_config;
+use crate::stdx::tls::{TrustedCertificates, unverified_client_config};
 
 /// One key of a Secret or ConfigMap.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,9 +140,7 @@ impl CredentialsSpec {
             true => unverified_client_config(),
             false => {
                 let roots = self.load_roots(client).await?;
-                ClientConfig::builder_with_provider(provider.clone())
-                    .with_safe_default_protocol_versions()
-                    .map(|builder| builder.with_root_certificates(roots).with_no_client_auth())
+                roots.client_builder().map(|builder| builder.with_no_client_auth())
             }
         };
         let mut config = config.map_err(|error| invalid("tlsConfig", error))?;
@@ -157,16 +155,14 @@ impl CredentialsSpec {
         Ok(config)
     }
 
-    async fn load_roots(&self, client: &SharedClient) -> Result<RootCertStore, LoadError> {
+    async fn load_roots(&self, client: &SharedClient) -> Result<TrustedCertificates, LoadError> {
         let authorities = match &self.ca {
             Some(ca) => certificates(&self.read(client, ca).await?, "tlsConfig.ca")?,
             None => tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs)
                 .await
                 .unwrap_or_default(),
         };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities);
-        Ok(roots)
+        Ok(TrustedCertificates::new(authorities))
     }
 }
 

@@ -1,20 +1,38 @@
-//! TLS towards pods, whose certificates nothing can vouch for.
+//! How outbound TLS clients judge a server: by trusted certificates, or not at all, as for pods, whose
+//! certificates nothing can vouch for.
+
+mod trust;
 
 use std::sync::Arc;
 
+use rustls::client::WantsClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme};
+
+pub(crate) use self::trust::TrustedCertificates;
 
 /// Returns a client configuration that encrypts, but does not authenticate the server.
 pub(crate) fn unverified_client_config() -> Result<ClientConfig, Error> {
+    Ok(unverified_client_builder()?.with_no_client_auth())
+}
+
+/// Like [`unverified_client_config`], for a client that may have a certificate.
+pub(crate) fn unverified_client_builder()
+-> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    Ok(ClientConfig::builder_with_provider(provider.clone())
+    builder_with_verifier(Arc::new(AcceptAnyCertificate { provider }))
+}
+
+fn builder_with_verifier(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    Ok(ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate { provider }))
-        .with_no_client_auth())
+        .with_custom_certificate_verifier(verifier))
 }
 
 /// Signatures are not checked either: that would prove nothing, and would refuse X.509 v1 certificates.
