@@ -4,6 +4,7 @@
 //! sent as a multipart upload with only a few parts in memory; one that fits into a single part uses a
 //! plain PUT.
 
+mod checksum;
 mod credentials;
 mod location;
 #[cfg(test)]
@@ -17,7 +18,7 @@ use std::{fmt, io};
 
 use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
+use self::checksum::UploadSigner;
 use self::location::Location;
 use self::transport::{IsTruncated, Transport};
 use super::chunks::{self, Chunk};
@@ -66,6 +68,14 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
+fn copy_of(credentials: &AwsCredential) -> AwsCredential {
+    AwsCredential {
+        key_id: credentials.key_id.clone(),
+        secret_key: credentials.secret_key.clone(),
+        token: credentials.token.clone(),
+    }
+}
+
 impl Bucket {
     /// Parses `s3://BUCKET/PREFIX?endpoint=URL&region=NAME&credentials=FILE&ca=FILE`.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
@@ -86,13 +96,16 @@ impl Bucket {
     fn build_client(&self) -> anyhow::Result<AmazonS3> {
         let Location { name, url, region, credentials_file, ca_file, .. } = &*self.location;
         let credentials = credentials::load(credentials_file.as_deref(), env_var)?;
+        let signer = UploadSigner { credentials: Arc::new(copy_of(&credentials)), region: region.clone() };
+        let transport = Transport::new(url, ca_file.as_deref(), self.stall_timeout, signer)?;
+
         let backoff =
             BackoffConfig { init_backoff: self.first_retry_delay, ..BackoffConfig::default() };
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
         let builder = AmazonS3Builder::new()
             // Without a provider, `object_store` would ask the cloud's instance metadata service.
             .with_credentials(Arc::new(StaticCredentialProvider::new(credentials)))
-            .with_http_connector(Transport::new(url, ca_file.as_deref(), self.stall_timeout)?)
+            .with_http_connector(transport)
             .with_retry(retry)
             .with_region(region)
             .with_bucket_name(name)

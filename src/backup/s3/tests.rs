@@ -4,6 +4,8 @@ use std::convert::Infallible;
 use std::io::Read;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Frame;
@@ -13,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use md5::{Digest, Md5};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -48,7 +51,9 @@ impl MockServer {
             let (log, respond) = (log.clone(), respond.clone());
             async move {
                 let line = format!("{} {}", request.method(), request.uri());
-                request.into_body().collect().await?;
+                if !has_required_checksum(request).await? {
+                    return Ok(error_reply(400, "InvalidRequest"));
+                }
                 let earlier = log.borrow().iter().filter(|other| **other == line).count();
                 let reply = respond(&line, earlier);
                 log.send_modify(|lines| lines.push(line));
@@ -75,6 +80,19 @@ impl MockServer {
     async fn list_error(&self) -> String {
         self.bucket.list().await.unwrap_err().to_string()
     }
+}
+
+/// Amazon's rule for a bucket with Object Lock, which the mock applies to the uploads of every test.
+async fn has_required_checksum(request: Request<Incoming>) -> hyper::Result<bool> {
+    let (parts, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    if parts.method != http::Method::PUT {
+        return Ok(true);
+    }
+
+    let expected = STANDARD.encode(Md5::digest(&body));
+    let is_signed = parts.headers["authorization"].to_str().unwrap().contains("content-md5;");
+    Ok(is_signed && parts.headers.get("content-md5").is_some_and(|sent| *sent == expected))
 }
 
 fn reply(status: u16, body: impl Into<Bytes>) -> Reply {

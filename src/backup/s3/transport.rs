@@ -20,6 +20,7 @@ use object_store::client::{
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use super::checksum::UploadSigner;
 use crate::stdx::text;
 use crate::stdx::tls::TrustedCertificates;
 
@@ -39,6 +40,7 @@ pub(super) struct IsTruncated(pub(super) bool);
 pub(super) struct Transport {
     uploads: reqwest::Client,
     others: reqwest::Client,
+    signer: UploadSigner,
 }
 
 impl Transport {
@@ -48,6 +50,7 @@ impl Transport {
         url: &str,
         ca_file: Option<&Path>,
         stall_timeout: Duration,
+        signer: UploadSigner,
     ) -> anyhow::Result<Self> {
         let roots = trusted_roots(ca_file)?;
         ensure!(
@@ -70,7 +73,7 @@ impl Transport {
                 builder.build()
             }
         };
-        Ok(Self { uploads: client(UPLOAD_TIMEOUT)?, others: client(stall_timeout)? })
+        Ok(Self { uploads: client(UPLOAD_TIMEOUT)?, others: client(stall_timeout)?, signer })
     }
 }
 
@@ -102,7 +105,11 @@ impl HttpConnector for Transport {
 
 #[async_trait]
 impl HttpService for Transport {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if request.method() == Method::PUT {
+            request = self.signer.add_checksum(request).await?;
+        }
+
         let is_get = request.method() == Method::GET;
         let is_list = is_get && request.uri().query().is_some();
         let is_upload = request.body().content_length() > 0;
