@@ -14,13 +14,17 @@ use crate::object::{Value, meta};
 use crate::stdx::http_sender::{Outcome, Response};
 
 pub(super) const DEFAULT_INDEX: &str = "clusterd-logs-%Y.%m.%d";
-/// The errors that one document causes. Others, such as a closed index or a lack of rights, are retried.
-const DOCUMENT_ERRORS: [&str; 4] = [
-    "document_parsing_exception",
-    "mapper_parsing_exception",
-    "strict_dynamic_mapping_exception",
-    "illegal_argument_exception",
-];
+/// The errors of a document that does not fit the mapping.
+const MAPPING_ERRORS: [&str; 3] =
+    ["document_parsing_exception", "mapper_parsing_exception", "strict_dynamic_mapping_exception"];
+/// The error that Elasticsearch uses both for documents and for its own set-up.
+const AMBIGUOUS_ERROR: &str = "illegal_argument_exception";
+/// Parts of reasons that blame the set-up, whatever the error's type.
+const SETUP_REASONS: [&str; 4] =
+    ["pipeline with id", "no write index", "Failed to parse mapping", "shards open"];
+/// Parts of the reasons for [`AMBIGUOUS_ERROR`] that blame the document.
+const DOCUMENT_REASONS: [&str; 5] =
+    ["mapper [", "object mapping", "immense term", "Limit of total fields", "failed to parse"];
 
 /// The encoder of bulk requests.
 pub(super) struct Bulk {
@@ -115,21 +119,58 @@ impl ExportProtocol for Bulk {
         if !result["errors"].is_boolean() && !result["items"].is_array() {
             return Err(format!("not a response of the bulk API: {}", response.describe()));
         }
-        let (mut count, mut first_reason) = (0, None);
-        for item in result["items"].as_array().into_iter().flatten() {
-            let item = item.get("create").unwrap_or(&item["index"]);
-            if matches!(item["status"].as_u64(), Some(200..=299 | 409) | None) {
-                continue;
-            }
-            let kind = meta::text(item, &["error", "type"]);
-            let reason = format!("{kind}: {}", meta::text(item, &["error", "reason"]));
-            if item["status"] != 400 || !DOCUMENT_ERRORS.contains(&kind) {
-                return Err(format!("{} {reason}", item["status"]));
+
+        let items = result["items"].as_array().map_or(&[][..], Vec::as_slice);
+        let last_stored = items.iter().rposition(|item| ItemFailure::of(item).is_none());
+
+        let mut count = 0;
+        let mut first_reason = None;
+        for (index, item) in items.iter().enumerate() {
+            let Some(failure) = ItemFailure::of(item) else { continue };
+            let reason = format!("{}: {}", failure.kind, failure.reason);
+            if !failure.is_final(last_stored.is_some_and(|stored| stored > index)) {
+                return Err(format!("{} {reason}", failure.status));
             }
             count += 1;
             first_reason.get_or_insert(reason);
         }
         Ok(first_reason.map_or(Outcome::Accepted, |reason| Outcome::Rejected { count, reason }))
+    }
+}
+
+/// Why one document of a request was not stored.
+struct ItemFailure<'a> {
+    status: u64,
+    kind: &'a str,
+    reason: &'a str,
+}
+
+impl<'a> ItemFailure<'a> {
+    fn of(item: &'a Value) -> Option<Self> {
+        let item = item.get("create").unwrap_or(&item["index"]);
+        let status = item["status"].as_u64().filter(|status| !matches!(status, 200..=299 | 409))?;
+        Some(Self {
+            status,
+            kind: meta::text(item, &["error", "type"]),
+            reason: meta::text(item, &["error", "reason"]),
+        })
+    }
+
+    /// Whether the document is at fault, so that a retry cannot help. In doubt it is kept: a later
+    /// document that is stored shows that the set-up works, and each retry takes the new entries along.
+    fn is_final(&self, is_later_one_stored: bool) -> bool {
+        if self.status != 400 || self.mentions(&SETUP_REASONS) {
+            return false;
+        }
+
+        match self.kind {
+            AMBIGUOUS_ERROR => is_later_one_stored || self.mentions(&DOCUMENT_REASONS),
+            kind => MAPPING_ERRORS.contains(&kind),
+        }
+    }
+
+    fn mentions(&self, parts: &[&str]) -> bool {
+        parts.iter().any(|part| self.reason.contains(part))
     }
 }
 
@@ -176,5 +217,37 @@ mod tests {
         for invalid in ["", "Logs", "logs-%b", "logs-%", "a/b", "_a"] {
             assert!(parse_index(invalid).is_err(), "{invalid}");
         }
+    }
+
+    /// Returns whether entries are dropped. An empty reason stands for a stored document.
+    fn drops(kind: &str, reasons: &[&str]) -> bool {
+        let items = reasons.iter().map(|reason| match reason.is_empty() {
+            true => json!({"create": {"status": 201}}),
+            false => json!({"create": {"status": 400, "error": {"type": kind, "reason": reason}}}),
+        });
+        let body = json!({"errors": true, "items": items.collect::<Value>()}).to_string().into();
+
+        let bulk = Bulk { node: String::new(), labels: Vec::new(), index: String::new() };
+        bulk.interpret(&Response { status: http::StatusCode::OK, body, retry_after: None }).is_ok()
+    }
+
+    #[test]
+    fn a_fault_of_the_setup_is_retried() {
+        for reason in [
+            "pipeline with id [sieve] does not exist",
+            "no write index is defined for alias [logs]",
+            "Validation Failed: 1: this cluster currently has [1000]/[1000] maximum shards open;",
+            "unknown setting [index.sieve]",
+        ] {
+            assert!(!drops(AMBIGUOUS_ERROR, &[reason, reason]), "{reason}");
+            assert!(!drops(AMBIGUOUS_ERROR, &["", reason]), "a new index: {reason}");
+        }
+        assert!(!drops("mapper_parsing_exception", &["Failed to parse mapping: no analyzer [a]"]));
+    }
+
+    #[test]
+    fn a_bad_document_does_not_block_the_export() {
+        assert!(drops(AMBIGUOUS_ERROR, &["mapper [a] cannot be changed from type [long] to [text]"]));
+        assert!(drops(AMBIGUOUS_ERROR, &["Provided Grok expressions do not match", ""]));
     }
 }

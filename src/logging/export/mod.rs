@@ -25,7 +25,7 @@ use super::entry::Entry;
 use super::index::Store;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::http_sender::{
-    DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
+    Attempt, DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
 };
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -45,6 +45,13 @@ trait ExportProtocol: Send + Sync {
     fn encode(&self, entries: &[Entry]) -> Vec<u8>;
     /// Returns the final outcome, or the reason to retry.
     fn interpret(&self, response: &Response) -> Result<Outcome, String>;
+}
+
+/// How far the sending of some entries got.
+enum Progress {
+    Complete,
+    /// The sequence number of the first entry that is still to be sent.
+    FailedAt(u64),
 }
 
 /// A node's log exporter.
@@ -115,26 +122,18 @@ impl Exporter {
                     );
                 }
             }
-            let entries: Arc<[Entry]> = batch.entries.into();
-            let mut sent = 0;
-            while sent < entries.len() {
-                let Some(count) = self.send_some(&mut sender, &entries, sent).await? else {
-                    return Ok(());
-                };
-                sent += count;
-                let saved = entries.get(sent).map_or(batch.next, |entry| entry.sequence);
-                let exporter = self.clone();
-                let result = spawn_blocking(move || position::save(&exporter.position_file, saved));
-                if let Err(error) = result.await?
-                    && position_warnings.allows()
-                {
-                    tracing::warn!(%error, "cannot save the log export's position; a restart repeats entries");
-                }
+
+            let entries = batch.entries.into();
+            let sending = self.send_all(&mut sender, entries, batch.next, &mut position_warnings);
+            if let Progress::FailedAt(sequence) = sending.await? {
+                // Read again, so that the retry includes the entries that have arrived since.
+                next = sequence;
+                continue;
             }
+
             let has_more = next < batch.next && batch.next < newest;
             next = batch.next;
             if !has_more {
-                drop(entries);
                 stop.run_until_cancelled(arrivals.changed()).await.transpose()?;
                 stop.run_until_cancelled(tokio::time::sleep(BATCH_DELAY)).await;
             }
@@ -142,8 +141,36 @@ impl Exporter {
         Ok(())
     }
 
+    /// Sends entries until a request fails, and saves the position after each request. `end` is the
+    /// position after the last entry.
+    async fn send_all(
+        self: &Arc<Self>,
+        sender: &mut HttpSender,
+        entries: Arc<[Entry]>,
+        end: u64,
+        position_warnings: &mut WarningLimiter,
+    ) -> anyhow::Result<Progress> {
+        let mut sent = 0;
+        while sent < entries.len() {
+            let Some(count) = self.send_some(sender, &entries, sent).await? else {
+                return Ok(Progress::FailedAt(entries[sent].sequence));
+            };
+            sent += count;
+
+            let position = entries.get(sent).map_or(end, |entry| entry.sequence);
+            let exporter = self.clone();
+            let saving = spawn_blocking(move || position::save(&exporter.position_file, position));
+            if let Err(error) = saving.await?
+                && position_warnings.allows()
+            {
+                tracing::warn!(%error, "cannot save the log export's position; a restart repeats entries");
+            }
+        }
+        Ok(Progress::Complete)
+    }
+
     /// Sends entries from index `first` on, in one request that is small enough for the receiver. Returns
-    /// their number, or `None` at shutdown.
+    /// their number, or `None` if the request has failed or the node is shutting down.
     async fn send_some(
         self: &Arc<Self>,
         sender: &mut HttpSender,
@@ -164,13 +191,13 @@ impl Exporter {
                 }
                 _ => self.protocol.interpret(response).map(Some),
             };
-            match sender.deliver(&headers, body, interpret).await {
-                Some(Some(outcome)) => {
+            match sender.attempt(&headers, body, interpret).await {
+                Attempt::Answered(Some(outcome)) => {
                     sender.record(count as u64, &outcome);
                     return Ok(Some(count));
                 }
-                Some(None) => count /= 2,
-                None => return Ok(None),
+                Attempt::Answered(None) => count /= 2,
+                Attempt::Failed | Attempt::ShuttingDown => return Ok(None),
             }
         }
     }
