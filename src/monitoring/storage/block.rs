@@ -55,7 +55,28 @@ pub(super) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
     Ok(block)
 }
 
-/// The fixed part of a block. The functions that read a block return `None` for a damaged part.
+/// Why a part of a block could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    /// The file's content is wrong, for good.
+    #[error("is damaged")]
+    Damaged,
+    /// The disk or the system failed. The data may be intact.
+    #[error("cannot be read: {0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            // The file is shorter than its blocks say.
+            io::ErrorKind::UnexpectedEof => Self::Damaged,
+            _ => Self::Io(error),
+        }
+    }
+}
+
+/// The fixed part of a block.
 pub(super) struct BlockHeader {
     pub(super) range: TimeRange,
     /// The position of the next block.
@@ -85,9 +106,13 @@ pub(super) struct Page {
 }
 
 impl BlockHeader {
-    pub(super) fn read(file: &File, position: u64) -> Option<Self> {
+    pub(super) fn read(file: &File, position: u64) -> Result<Self, ReadError> {
         let mut bytes = [0; HEADER_BYTES];
-        file.read_exact_at(&mut bytes, position).ok()?;
+        file.read_exact_at(&mut bytes, position)?;
+        Self::parse(&bytes, position).ok_or(ReadError::Damaged)
+    }
+
+    fn parse(bytes: &[u8], position: u64) -> Option<Self> {
         let (fields, checksum) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(fields) != u32::from_le_bytes(*checksum) {
             return None;
@@ -106,10 +131,14 @@ impl BlockHeader {
         })
     }
 
-    pub(super) fn read_index(&self, file: &File) -> Option<BlockIndex> {
+    pub(super) fn read_index(&self, file: &File) -> Result<BlockIndex, ReadError> {
         let bytes =
             read_checked(file, self.index_position, self.index_length, self.index_checksum)?;
-        let mut reader = Reader(&bytes);
+        self.parse_index(&bytes).ok_or(ReadError::Damaged)
+    }
+
+    fn parse_index(&self, bytes: &[u8]) -> Option<BlockIndex> {
+        let mut reader = Reader(bytes);
         let common = pairs(reader.text()?).collect();
         let has_overrides = reader.byte()? != 0;
         let mut times = TimeDeltas::default();
@@ -139,27 +168,38 @@ impl Page {
         Some(page)
     }
 
-    pub(super) fn read(&self, file: &File, decompressor: &mut Decompressor<'_>) -> Option<Vec<u8>> {
+    pub(super) fn read(&self, file: &File, decompressor: &mut Decompressor<'_>) -> Result<Vec<u8>, ReadError> {
         let bytes = read_checked(file, self.position, self.length, self.checksum)?;
-        decompressor.decompress(&bytes, self.plain_length).ok()
+        decompressor.decompress(&bytes, self.plain_length).map_err(|_| ReadError::Damaged)
     }
 }
 
-fn read_checked(file: &File, position: u64, length: usize, checksum: u32) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; Some(length).filter(|length| *length <= PAGE_BYTES_MAX)?];
-    file.read_exact_at(&mut bytes, position).ok()?;
-    (crc32fast::hash(&bytes) == checksum).then_some(bytes)
+fn read_checked(
+    file: &File,
+    position: u64,
+    length: usize,
+    checksum: u32,
+) -> Result<Vec<u8>, ReadError> {
+    if length > PAGE_BYTES_MAX {
+        return Err(ReadError::Damaged);
+    }
+
+    let mut bytes = vec![0; length];
+    file.read_exact_at(&mut bytes, position)?;
+    if crc32fast::hash(&bytes) == checksum { Ok(bytes) } else { Err(ReadError::Damaged) }
 }
 
 /// Returns the position of the first block signature after `position`.
-pub(super) fn find_next(file: &File, mut position: u64) -> Option<u64> {
+pub(super) fn find_next(file: &File, mut position: u64) -> io::Result<Option<u64>> {
     let mut bytes = vec![0; SEARCH_BYTES];
     position += 1;
     loop {
-        let length =
-            file.read_at(&mut bytes, position).ok().filter(|read| *read >= HEADER_BYTES)?;
+        let length = file.read_at(&mut bytes, position)?;
+        if length < HEADER_BYTES {
+            return Ok(None);
+        }
         if let Some(found) = memchr::memmem::find(&bytes[..length], &SIGNATURE) {
-            return Some(position + found as u64);
+            return Ok(Some(position + found as u64));
         }
         position += (length - SIGNATURE.len()) as u64;
     }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::Duration;
 
+use super::block::ReadError;
 use super::frame::TimeRange;
 use super::segments::Segment;
 use super::wal::{self, Replay};
@@ -67,10 +68,16 @@ impl Shared {
     }
 
     fn load_log(&self, path: PathBuf, length: u64) {
-        let frame = match wal::replay(&fs::read(&path).unwrap_or_default()) {
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            // The file stays, so that the next start can try again.
+            Err(error) => return self.report_unread(&path, &ReadError::Io(error)),
+        };
+
+        let frame = match wal::replay(&bytes) {
             Replay::Complete(frame) => frame,
             Replay::Damaged(frame) => {
-                self.report_damage(&path);
+                self.report_unread(&path, &ReadError::Damaged);
                 frame
             }
             Replay::UnknownVersion => {
@@ -246,10 +253,15 @@ impl Shared {
         }
     }
 
-    pub(super) fn report_damage(&self, path: &Path) {
-        self.counters.damaged_reads.fetch_add(1, Relaxed);
+    pub(super) fn report_unread(&self, path: &Path, error: &ReadError) {
+        let counter = match error {
+            ReadError::Damaged => &self.counters.damaged_reads,
+            ReadError::Io(_) => &self.counters.read_failures,
+        };
+        counter.fetch_add(1, Relaxed);
+
         if self.is_warning_due() {
-            tracing::warn!(path = %path.display(), "skipped a damaged part of a metrics file");
+            tracing::warn!(path = %path.display(), "skipped a part of a metrics file that {error}");
         }
     }
 

@@ -111,6 +111,7 @@ struct Counters {
     write_failures: AtomicU64,
     dropped_blocks: AtomicU64,
     damaged_reads: AtomicU64,
+    read_failures: AtomicU64,
     deleted_by_age: AtomicU64,
     deleted_by_size: AtomicU64,
 }
@@ -208,6 +209,11 @@ impl Storage {
                 "clusterd_tsdb_damaged_reads_total",
                 "Reads that skipped a damaged part of a file.",
                 &counters.damaged_reads,
+            ),
+            (
+                "clusterd_tsdb_read_failures_total",
+                "Reads that skipped a part of a file because of an I/O error.",
+                &counters.read_failures,
             ),
         ] {
             write(name, help, number.load(Relaxed));

@@ -10,7 +10,7 @@ use foldhash::HashSet;
 use zstd::bulk::Decompressor;
 
 use super::Shared;
-use super::block::{self, BlockHeader, BlockIndex};
+use super::block::{self, BlockHeader, BlockIndex, ReadError};
 use super::cells::STRIPE_SERIES;
 use super::frame::{Frame, FrameHeader, LabelReader, NameFilter, TimeRange};
 use super::labels::{Labels, METRIC_NAME, NAMESPACE, find_value, strings};
@@ -40,6 +40,8 @@ pub(super) struct Scan<'a> {
     name: NameFilter,
     /// The common labels, checksum and length of the label pages that a scan for labels has visited.
     seen_pages: HashSet<(Labels, u32, usize)>,
+    /// Why a part of the current file was skipped.
+    skipped: Option<ReadError>,
 }
 
 impl<'a> Scan<'a> {
@@ -54,10 +56,10 @@ impl<'a> Scan<'a> {
         let name = name.map(|name| NameFilter::for_name(name.value())).unwrap_or_default();
         let range = TimeRange { min: selection.start, max: selection.end };
         let seen_pages = HashSet::default();
-        Self { selection, deadline, needs_samples, visit, range, name, seen_pages }
+        Self { selection, deadline, needs_samples, visit, range, name, seen_pages, skipped: None }
     }
 
-    /// Visits every stripe with selected series, and returns a warning for each damaged file.
+    /// Visits every stripe with selected series, and returns a warning for each file not read in full.
     pub(super) fn run(mut self, shared: &Shared) -> Result<Vec<String>, SelectError> {
         shared.recover();
         self.range.min = self.range.min.max(shared.oldest_retained_time());
@@ -69,15 +71,15 @@ impl<'a> Scan<'a> {
                 continue;
             }
             let start = shared.segments.skip_older(segment.number, self.range.min);
-            let is_intact = match shared.segments.open(segment.number) {
+            match shared.segments.open(segment.number) {
                 Some(Ok(file)) => self.scan_segment(&file, start, segment.length)?,
-                Some(Err(_)) => false,
-                None => true,
-            };
-            if !is_intact {
+                Some(Err(error)) => self.skip(ReadError::Io(error)),
+                None => {}
+            }
+            if let Some(error) = self.skipped.take() {
                 let name = segment.file_name();
-                shared.report_damage(&shared.config.dir.join(&name));
-                warnings.push(format!("samples may be missing: the file {name} is damaged"));
+                shared.report_unread(&shared.config.dir.join(&name), &error);
+                warnings.push(format!("samples may be missing: the file {name} {error}"));
             }
         }
         for head in frames {
@@ -97,25 +99,35 @@ impl<'a> Scan<'a> {
         if Instant::now() < self.deadline { Ok(()) } else { Err(SelectError::Timeout) }
     }
 
-    /// Returns whether all parts that were read are intact.
-    fn scan_segment(&mut self, file: &File, start: u64, length: u64) -> Result<bool, SelectError> {
-        let Ok(mut decompressor) = Decompressor::new() else { return Ok(false) };
-        let (mut position, mut is_intact) = (start, true);
+    /// Notes that a part of the current file is skipped. An I/O error says more than damage does.
+    fn skip(&mut self, error: ReadError) {
+        if !matches!(self.skipped, Some(ReadError::Io(_))) {
+            self.skipped = Some(error);
+        }
+    }
+
+    fn or_skip<T>(&mut self, read: Result<T, impl Into<ReadError>>) -> Option<T> {
+        read.map_err(|error| self.skip(error.into())).ok()
+    }
+
+    fn scan_segment(&mut self, file: &File, start: u64, length: u64) -> Result<(), SelectError> {
+        let Some(mut decompressor) = self.or_skip(Decompressor::new()) else { return Ok(()) };
+
+        let mut position = start;
         while position < length {
             self.check_deadline()?;
-            let Some(header) = BlockHeader::read(file, position) else {
-                (position, is_intact) = (block::find_next(file, position).unwrap_or(length), false);
+            let Some(header) = self.or_skip(BlockHeader::read(file, position)) else {
+                position = self.or_skip(block::find_next(file, position)).flatten().unwrap_or(length);
                 continue;
             };
-            if self.overlaps(header.range) {
-                is_intact &= match header.read_index(file) {
-                    Some(index) => self.scan_block(file, &index, &mut decompressor)?,
-                    None => false,
-                };
+            if self.overlaps(header.range)
+                && let Some(index) = self.or_skip(header.read_index(file))
+            {
+                self.scan_block(file, &index, &mut decompressor)?;
             }
             position = header.end;
         }
-        Ok(is_intact)
+        Ok(())
     }
 
     fn scan_block(
@@ -123,33 +135,32 @@ impl<'a> Scan<'a> {
         file: &File,
         index: &BlockIndex,
         decompressor: &mut Decompressor<'_>,
-    ) -> Result<bool, SelectError> {
-        let Some(filter) = SeriesFilter::new(self.selection, &index.header) else {
-            return Ok(true);
-        };
-        let (header, name, mut is_intact) = (&index.header, self.name, true);
+    ) -> Result<(), SelectError> {
+        let header = &index.header;
+        let Some(filter) = SeriesFilter::new(self.selection, header) else { return Ok(()) };
+
+        let name = self.name;
         for stripe in index.stripes.iter().filter(|stripe| stripe.names.may_contain(name)) {
             let page = (header.common.clone(), stripe.labels.checksum, stripe.labels.plain_length);
             if !self.needs_samples && !self.seen_pages.insert(page) {
                 continue;
             }
             self.check_deadline()?;
-            let Some(Ok(labels)) = stripe.labels.read(file, decompressor).map(String::from_utf8)
-            else {
-                is_intact = false;
-                continue;
-            };
+
+            let labels = stripe.labels.read(file, decompressor);
+            let labels = labels.and_then(|page| String::from_utf8(page).or(Err(ReadError::Damaged)));
+            let Some(labels) = self.or_skip(labels) else { continue };
+
             let series = filter.select(&labels);
             let rows = match self.needs_samples && !series.is_empty() {
                 true => stripe.rows.read(file, decompressor),
-                false => Some(Vec::new()),
+                false => Ok(Vec::new()),
             };
-            match rows {
-                Some(rows) => self.visit_stripe(header, stripe.first_row, &series, &rows)?,
-                None => is_intact = false,
+            if let Some(rows) = self.or_skip(rows) {
+                self.visit_stripe(header, stripe.first_row, &series, &rows)?;
             }
         }
-        Ok(is_intact)
+        Ok(())
     }
 
     fn scan_frame(&mut self, frame: &Frame) -> Result<(), SelectError> {

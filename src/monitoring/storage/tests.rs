@@ -279,6 +279,29 @@ fn a_damaged_byte_loses_only_its_block_and_is_reported() {
 }
 
 #[test]
+fn an_io_error_is_reported_with_its_cause_and_not_as_damage() {
+    let fixture = Fixture::new(|_| {});
+    fixture.write_block("a", 2);
+    let path = fixture.files("blocks").remove(0);
+    let intact = fs::read(&path).unwrap();
+
+    // A directory can be opened, but not read.
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    let warnings = fixture.storage.select(&matching(""), &limits()).unwrap().warnings;
+    assert!(warnings[0].contains("cannot be read: Is a directory"), "{warnings:?}");
+
+    let mut text = String::new();
+    fixture.storage.write_metrics(&mut text);
+    let counts = ["clusterd_tsdb_read_failures_total 1", "clusterd_tsdb_damaged_reads_total 0"];
+    crate::stdx::metrics::assert_lines(&text, &counts);
+
+    fs::remove_dir(&path).unwrap();
+    fs::write(&path, intact).unwrap();
+    assert_eq!(fixture.select(&matching("")).len(), 2);
+}
+
+#[test]
 fn a_truncated_log_keeps_its_complete_rows() {
     let mut fixture = Fixture::new(|_| {});
     let mut writer = fixture.storage.writer(labels("job=a"));
