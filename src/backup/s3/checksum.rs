@@ -21,7 +21,10 @@ pub(super) struct UploadSigner {
 }
 
 impl UploadSigner {
-    pub(super) async fn add_checksum(&self, request: HttpRequest) -> Result<HttpRequest, HttpError> {
+    pub(super) async fn add_checksum(
+        &self,
+        request: HttpRequest,
+    ) -> Result<HttpRequest, HttpError> {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let mut request = HttpRequest::from_parts(parts, body.clone().into());

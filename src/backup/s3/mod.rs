@@ -96,7 +96,8 @@ impl Bucket {
     fn build_client(&self) -> anyhow::Result<AmazonS3> {
         let Location { name, url, region, credentials_file, ca_file, .. } = &*self.location;
         let credentials = credentials::load(credentials_file.as_deref(), env_var)?;
-        let signer = UploadSigner { credentials: Arc::new(copy_of(&credentials)), region: region.clone() };
+        let signer =
+            UploadSigner { credentials: Arc::new(copy_of(&credentials)), region: region.clone() };
         let transport = Transport::new(url, ca_file.as_deref(), self.stall_timeout, signer)?;
 
         let backoff =

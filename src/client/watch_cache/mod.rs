@@ -8,11 +8,11 @@
 //! Service account token responses are cached too, because a crashed container cannot be restarted
 //! without its token. Secrets are encrypted.
 //!
-//! File names and contents are a stored format. Names are digests that include the `Debug` output of
-//! [`Target`], so changing that output orphans existing files.
+//! File names and contents are a stored format.
 
 mod encryption;
 mod journal;
+mod names;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
 use self::encryption::{Cipher, KEY_FILE};
@@ -36,6 +35,7 @@ use super::{
 };
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -70,6 +70,7 @@ struct CacheDir {
     /// The time at which any watch last received an event.
     last_event: Mutex<Option<Instant>>,
     retries: WatchRetries,
+    job: BackgroundJob,
 }
 
 /// The retry state that all watchers of an unavailable API server share.
@@ -99,6 +100,7 @@ impl CachingClient {
             files: Mutex::default(),
             last_event: Mutex::default(),
             retries: WatchRetries::default(),
+            job: BackgroundJob::new(JobKind::OFFLINE_CACHE),
         });
         let cleanup_cache = cache.clone();
         tasks.spawn("watch cache cleanup", RESTART, move |stop| {
@@ -168,13 +170,11 @@ impl CachingClient {
             }
             Ok(cipher)
         };
-        ok_or_warn(tokio::task::spawn_blocking(prepare).await)
+        self.cache.write(prepare).await
     }
 
     fn token_file(&self, target: &Target, body: &Value) -> PathBuf {
-        let spec = body.get("spec").unwrap_or(&Value::Null);
-        let identity = format!("{target:?} {} {}", spec["audiences"], spec["boundObjectRef"]);
-        self.cache.dir.join(format!("{TOKEN_PREFIX}{}", short_sha256_hex(&identity)))
+        self.cache.dir.join(format!("{TOKEN_PREFIX}{}", names::token_digest(target, body)))
     }
 }
 
@@ -183,11 +183,20 @@ const TOKEN_PREFIX: &str = "token-";
 const WATCH_PREFIX: &str = "watch-";
 const SECRET_PREFIX: &str = "secret-";
 
-fn short_sha256_hex(text: &str) -> String {
-    Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 impl CacheDir {
+    /// Runs a file operation on a blocking thread. A failure is reported and gives `None`. A journal that
+    /// fails has removed its file, and the next relist creates a new one.
+    async fn write<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let result = tokio::task::spawn_blocking(operation).await;
+        let result = result.unwrap_or_else(|error| Err(error.into()));
+
+        self.job.record(&result);
+        result.inspect_err(|error| tracing::warn!(%error, "failed to persist watch cache")).ok()
+    }
+
     /// Marks a cache file as used and tries to lock it for writing.
     fn try_lock(self: &Arc<Self>, name: &str) -> Option<FileLock> {
         let mut files = self.files.lock();
@@ -301,7 +310,7 @@ impl RecordingWatch {
                     let path = self.path.clone();
                     let make =
                         move || Journal::replace(&path, revision, &items.unwrap_or_default());
-                    self.journal = ok_or_warn(tokio::task::spawn_blocking(make).await);
+                    self.journal = self.cache.write(make).await;
                 }
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
@@ -318,22 +327,8 @@ impl RecordingWatch {
     async fn flush(&mut self) {
         let Some(mut journal) = self.journal.take() else { return };
         let write = move || journal.flush().map(|()| journal);
-        self.journal = ok_or_warn(tokio::task::spawn_blocking(write).await);
+        self.journal = self.cache.write(write).await;
         self.next_flush = tokio::time::Instant::now() + FLUSH_INTERVAL;
-    }
-}
-
-/// Logs a failed file operation and returns `None`. A journal that fails has removed its file, and the
-/// next relist creates a new one.
-fn ok_or_warn<T>(
-    result: std::result::Result<std::io::Result<T>, tokio::task::JoinError>,
-) -> Option<T> {
-    match result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-        Ok(value) => Some(value),
-        Err(error) => {
-            tracing::warn!(%error, "failed to persist watch cache");
-            None
-        }
     }
 }
 
@@ -348,8 +343,7 @@ impl Client for CachingClient {
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
-        let identity = format!("{target:?} {} {}", options.label_selector, options.field_selector);
-        let digest = short_sha256_hex(&identity);
+        let digest = names::watch_digest(target, options);
         let is_secret = target.gvr.group.is_empty() && target.gvr.resource == "secrets";
         let name = format!("{}{digest}", if is_secret { SECRET_PREFIX } else { WATCH_PREFIX });
         let lock = self.cache.try_lock(&name);
@@ -407,13 +401,12 @@ impl Client for CachingClient {
         let file = self.token_file(target, &body);
         match self.inner.create(target, body, options).await {
             Ok(response) => {
-                if let Err(error) = journal::write_atomic(&file, response.to_string().as_bytes()) {
-                    tracing::warn!(%error, "failed to cache service account token");
-                }
+                let text = response.to_string();
+                self.cache.write(move || journal::write_atomic(&file, text.as_bytes())).await;
                 Ok(response)
             }
             Err(status) if is_retryable(&status) => {
-                let cached = std::fs::read(&file).ok();
+                let cached = tokio::fs::read(&file).await.ok();
                 cached.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(status)
             }
             Err(status) => Err(status),
@@ -456,7 +449,10 @@ async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     }
     let (path, from) = (path.to_owned(), revision.parse().unwrap_or(u64::MAX));
     let open = move || Journal::resume(&path, from);
-    ok_or_warn(tokio::task::spawn_blocking(open).await)
+
+    // Not a failure of the background job: an outdated journal is normal after a crash.
+    let resumed = tokio::task::spawn_blocking(open).await.ok()?;
+    resumed.inspect_err(|error| tracing::warn!(%error, "failed to resume the watch cache")).ok()
 }
 
 /// Returns a watch that replays the cached objects and then ends, or the error `status` if there is no

@@ -162,7 +162,7 @@ async fn clear_text_secrets_of_an_older_release_are_used_and_encrypted() {
     let network = FlakyClient::new(FakeServer::new(SystemClock::shared()).client());
     network.set_offline(true);
     let secret = json!({"metadata": {"name": "a"}, "data": {"key": "b2xkIGtleQ=="}}).to_string();
-    let name = format!("watch-{}", short_sha256_hex(&format!("{:?}  ", secrets_target())));
+    let name = format!("watch-{}", names::watch_digest(&secrets_target(), &ListOptions::default()));
     std::fs::write(dir.path().join(name), format!("+/a {secret}\n=7\n")).unwrap();
     let tasks = Tasks::new();
     for _ in 0..2 {
@@ -204,6 +204,7 @@ fn journal_survives_truncation_at_any_byte() {
 fn cleanup_keeps_locked_files() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Arc::new(CacheDir {
+        job: BackgroundJob::new(JobKind::OFFLINE_CACHE),
         dir: dir.path().to_owned(),
         opened: Instant::now().checked_sub(2 * UNUSED_AGE_MAX).unwrap(),
         files: Mutex::default(),

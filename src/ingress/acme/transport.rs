@@ -45,7 +45,9 @@ impl Transport {
     pub(super) async fn new(config: &AcmeConfig) -> Result<Self, Failure> {
         let roots = match &config.roots {
             Some(roots) => roots.clone(),
-            None => tokio::task::spawn_blocking(TrustedCertificates::of_system).await.map_err(transient)?,
+            None => tokio::task::spawn_blocking(TrustedCertificates::of_system)
+                .await
+                .map_err(transient)?,
         };
         if roots.is_empty() {
             let message =

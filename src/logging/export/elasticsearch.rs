@@ -247,7 +247,10 @@ mod tests {
 
     #[test]
     fn a_bad_document_does_not_block_the_export() {
-        assert!(drops(AMBIGUOUS_ERROR, &["mapper [a] cannot be changed from type [long] to [text]"]));
+        assert!(drops(
+            AMBIGUOUS_ERROR,
+            &["mapper [a] cannot be changed from type [long] to [text]"]
+        ));
         assert!(drops(AMBIGUOUS_ERROR, &["Provided Grok expressions do not match", ""]));
     }
 }

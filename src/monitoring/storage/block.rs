@@ -168,7 +168,11 @@ impl Page {
         Some(page)
     }
 
-    pub(super) fn read(&self, file: &File, decompressor: &mut Decompressor<'_>) -> Result<Vec<u8>, ReadError> {
+    pub(super) fn read(
+        &self,
+        file: &File,
+        decompressor: &mut Decompressor<'_>,
+    ) -> Result<Vec<u8>, ReadError> {
         let bytes = read_checked(file, self.position, self.length, self.checksum)?;
         decompressor.decompress(&bytes, self.plain_length).map_err(|_| ReadError::Damaged)
     }

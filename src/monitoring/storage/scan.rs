@@ -117,7 +117,8 @@ impl<'a> Scan<'a> {
         while position < length {
             self.check_deadline()?;
             let Some(header) = self.or_skip(BlockHeader::read(file, position)) else {
-                position = self.or_skip(block::find_next(file, position)).flatten().unwrap_or(length);
+                position =
+                    self.or_skip(block::find_next(file, position)).flatten().unwrap_or(length);
                 continue;
             };
             if self.overlaps(header.range)
@@ -148,7 +149,8 @@ impl<'a> Scan<'a> {
             self.check_deadline()?;
 
             let labels = stripe.labels.read(file, decompressor);
-            let labels = labels.and_then(|page| String::from_utf8(page).or(Err(ReadError::Damaged)));
+            let labels =
+                labels.and_then(|page| String::from_utf8(page).or(Err(ReadError::Damaged)));
             let Some(labels) = self.or_skip(labels) else { continue };
 
             let series = filter.select(&labels);

@@ -140,7 +140,13 @@ impl ServerCertVerifier for TrustedCertificates {
             check_purpose(&leaf)?;
         } else {
             let algorithms = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.anchors, intermediates, now, algorithms)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.anchors,
+                intermediates,
+                now,
+                algorithms,
+            )?;
         }
 
         verify_server_name(&parsed, name)?;

@@ -86,7 +86,10 @@ fn json_levels_are_recognized() {
     assert_level(Level::Error, &errors);
     assert_level(Level::Warn, &[r#"{"log.level":"warn"}"#]);
     assert_level(Level::Info, &[r#"{"msg":"no ERROR","level": "INFO"}"#]);
-    assert_level(Level::Unknown, &[r#"{"sealevel":50}"#, r#"{"s":"E"}"#, r#"{"a":"level","b":50}"#]);
+    assert_level(
+        Level::Unknown,
+        &[r#"{"sealevel":50}"#, r#"{"s":"E"}"#, r#"{"a":"level","b":50}"#],
+    );
 }
 
 #[test]

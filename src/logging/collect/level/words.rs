@@ -88,7 +88,8 @@ impl Word<'_> {
         // A rarer name such as `ALERT` may be meant as a word, so capitals are enough only at the start,
         // or in Monolog's `channel.ALERT:`.
         let follows_channel = self.before.ends_with('.') && self.after.starts_with(':');
-        let stands_out = is_capitals && (is_common_name || follows_channel || self.begins_message());
+        let stands_out =
+            is_capitals && (is_common_name || follows_channel || self.begins_message());
         (stands_out || self.is_enclosed() || self.is_value() || self.is_label()).then_some(level)
     }
 
@@ -117,7 +118,8 @@ impl Word<'_> {
     /// `error: text`, Go's `fatal error: text`, rustc's `error[E0308]`, or `npm error text`.
     fn is_label(&self) -> bool {
         let has_colon = self.after.starts_with(':') && !self.after.starts_with("::");
-        let is_label = has_colon || self.after.starts_with(" error:") || self.after.starts_with('[');
+        let is_label =
+            has_colon || self.after.starts_with(" error:") || self.after.starts_with('[');
 
         // The word may also be the end of a path or of a logger's name.
         let is_whole = !self.before.ends_with(['/', '.', '_', '-']);
@@ -135,7 +137,9 @@ impl Word<'_> {
         let is_wrapper = matches!(self.name, "NOTICE" | "WARNING");
         let text = match self.name {
             "PHP" => self.after,
-            "Parse" if !self.follows_text => return self.after.starts_with(" error:").then_some(Level::Error),
+            "Parse" if !self.follows_text => {
+                return self.after.starts_with(" error:").then_some(Level::Error);
+            }
             _ if is_wrapper => self.after.split_once("PHP message: PHP")?.1,
             _ => return None,
         };
