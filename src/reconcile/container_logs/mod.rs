@@ -128,7 +128,7 @@ impl ContainerLogs {
         state.subscribers.iter().for_each(|subscriber| send(subscriber, &change));
     }
 
-    /// Subscribes the log collector. The first change lists the containers that the kubelet found at its start.
+    /// Subscribes the log collector. The first change lists the containers found at the start.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<ContainerChange> {
         let mut state = self.state.lock();
         state.has_collector = true;
