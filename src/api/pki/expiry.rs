@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use rcgen::{KeyPair, PublicKeyData};
+use rcgen::PublicKeyData;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -99,7 +99,7 @@ impl ExpiryCheck {
                 .is_ok_and(|(_, issuer)| parsed.verify_signature(Some(issuer.public_key())).is_ok())
         };
         let is_key = |pem: &str| {
-            KeyPair::from_pem(pem)
+            super::read_key_pair(pem)
                 .is_ok_and(|key| key.subject_public_key_info() == parsed.public_key().raw)
         };
         let (validity, now) = (parsed.validity(), self.now.as_second());

@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Error, Identity, Result, files};
+use super::{Error, Identity, Result, files, keys};
 use crate::client::kubeconfig::MASTERS;
 
 /// A kubeconfig with one cluster and one user.
@@ -30,7 +30,8 @@ impl Kubeconfig {
         let Self { server, user, .. } = self;
         let ca = STANDARD.encode(&self.ca_pem);
         let certificate = STANDARD.encode(&self.identity.certificate_pem);
-        let key = STANDARD.encode(&self.identity.key_pem);
+        // The fabric8 Java client takes every PKCS#8 key for RSA.
+        let key = STANDARD.encode(keys::with_algorithm_label(&self.identity.key_pem));
         let mut extensions = String::new();
         if !self.masters.is_empty() {
             let urls: String =
@@ -90,8 +91,13 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap();
         let value = yaml_documents(text.as_bytes()).unwrap().remove(0);
         assert_eq!(value["clusters"][0]["cluster"]["server"], "https://127.0.0.1:6443");
-        let key = STANDARD.encode(&kubeconfig.identity.key_pem);
-        assert_eq!(value["users"][0]["user"]["client-key-data"], key);
+        let key = STANDARD.decode(value["users"][0]["user"]["client-key-data"].as_str().unwrap());
+        let key = String::from_utf8(key.unwrap()).unwrap();
+        assert!(key.starts_with("-----BEGIN EC PRIVATE KEY-----"));
+        assert_eq!(
+            keys::read_key_pair(&key).unwrap().public_key_pem(),
+            keys::read_key_pair(&kubeconfig.identity.key_pem).unwrap().public_key_pem()
+        );
         assert_eq!(value["current-context"], "clusterd");
         let access = crate::client::kubeconfig::load(&path, None).unwrap();
         assert_eq!(access.server, kubeconfig.server);

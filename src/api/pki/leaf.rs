@@ -27,7 +27,7 @@ const RENEW_BELOW_FRACTION: i64 = 3;
 pub struct Identity {
     /// The certificate.
     pub certificate_pem: String,
-    /// The private key, as PKCS#8 in PEM.
+    /// The private key, in PEM.
     pub key_pem: String,
 }
 
@@ -219,7 +219,7 @@ impl Leaf {
         if certificate.verify_signature(Some(issuer.public_key())).is_err() {
             return Some("it was signed by another CA".to_owned());
         }
-        let key = rcgen::KeyPair::from_pem(&identity.key_pem);
+        let key = super::read_key_pair(&identity.key_pem);
         let spki = key.map(|key| rcgen::PublicKeyData::subject_public_key_info(&key));
         if spki.ok().as_deref() != Some(certificate.public_key().raw) {
             return Some("it does not match its private key".to_owned());

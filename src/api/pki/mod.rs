@@ -9,6 +9,7 @@
 pub mod ca_hash;
 pub(crate) mod expiry;
 mod files;
+mod keys;
 mod kubeconfig;
 mod leaf;
 pub mod member;
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 
 pub use crate::object::csr::common_name;
 pub use files::{make_dir, read as read_secret, write as write_secret};
+pub(crate) use keys::read_key_pair;
 pub use kubeconfig::{Kubeconfig, write as write_kubeconfig};
 pub use leaf::{Identity, Leaf};
 pub use shared::Shared;
@@ -126,7 +128,7 @@ impl Authority {
             // certificate reissued from it still verifies the existing leaf certificates.
             (None, key_pem) => {
                 let key = match key_pem {
-                    Some(pem) => KeyPair::from_pem(&pem)?,
+                    Some(pem) => read_key_pair(&pem)?,
                     None => KeyPair::generate()?,
                 };
                 let certificate = ca_params(common_name, now).self_signed(&key)?;
@@ -138,7 +140,7 @@ impl Authority {
         let bad = |why: String| Error::Malformed { path: paths.certificate.clone(), why };
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| bad(error.to_string()))?;
-        let key = KeyPair::from_pem(&key_pem).map_err(|error| bad(error.to_string()))?;
+        let key = read_key_pair(&key_pem).map_err(|error| bad(error.to_string()))?;
         leaf::check_ca_matches_key(&certificate, &key.subject_public_key_info()).map_err(bad)?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key)?;
         Ok(Self { certificate_pem, certificate, issuer })
@@ -336,7 +338,7 @@ impl Pki {
 fn open_signing_key(dir: &Path) -> Result<KeyPair> {
     let path = dir.join("sa.key");
     let key = match files::read(&path)? {
-        Some(pem) => KeyPair::from_pem(&pem)
+        Some(pem) => read_key_pair(&pem)
             .map_err(|error| Error::Malformed { path: path.clone(), why: error.to_string() })?,
         None => {
             let key = KeyPair::generate()?;
@@ -345,7 +347,7 @@ fn open_signing_key(dir: &Path) -> Result<KeyPair> {
         }
     };
     if !key.is_compatible(&rcgen::PKCS_ECDSA_P256_SHA256) {
-        let why = "must be an ECDSA P-256 key in PKCS#8".to_owned();
+        let why = "must be an ECDSA P-256 key".to_owned();
         return Err(Error::Malformed { path, why });
     }
     let public = dir.join("sa.pub");

@@ -74,7 +74,7 @@ impl Files {
     pub fn key(&self) -> anyhow::Result<KeyPair> {
         let path = self.path("node.key");
         if let Some(pem) = self.read("node.key")? {
-            return KeyPair::from_pem(&pem).with_context(|| format!("{}", path.display()));
+            return pki::read_key_pair(&pem).with_context(|| format!("{}", path.display()));
         }
         let key = KeyPair::generate()?;
         pki::write_secret(&path, &key.serialize_pem())?;

@@ -48,7 +48,7 @@ pub struct ServingCertificate {
 impl ServingCertificate {
     pub fn load(owner: Owner, directory: &Path) -> anyhow::Result<Self> {
         let path = directory.join("kubelet.key");
-        let key = match pki::read_secret(&path)?.and_then(|pem| KeyPair::from_pem(&pem).ok()) {
+        let key = match pki::read_secret(&path)?.and_then(|pem| pki::read_key_pair(&pem).ok()) {
             Some(key) => key,
             None => {
                 let key = KeyPair::generate()?;
