@@ -69,7 +69,7 @@ impl OidcAuthenticator {
 
     /// Returns whether `token` is a JWT that claims to be from this issuer.
     pub(super) fn is_issuer_of(&self, token: &str) -> bool {
-        Signer::issuer_of(token).is_some_and(|issuer| issuer == self.config.issuer)
+        Signer::issuer_of(token).is_some_and(|issuer| self.config.is_issuer(&issuer))
     }
 
     /// Verifies an ID token and returns its user. Errors never quote the token.
@@ -121,6 +121,12 @@ fn string_or_list(claim: &Value) -> Option<Vec<&str>> {
 }
 
 impl OidcConfig {
+    /// Google sends some of its tokens with an issuer that lacks the scheme. No other issuer may.
+    fn is_issuer(&self, claimed: &str) -> bool {
+        claimed == self.issuer
+            || (self.issuer == "https://accounts.google.com" && claimed == "accounts.google.com")
+    }
+
     fn validate_claims(&self, claims: &Value, now: Timestamp) -> Result<(), String> {
         let audiences = string_or_list(&claims["aud"]).unwrap_or_default();
         if !audiences.contains(&self.client_id.as_str()) {

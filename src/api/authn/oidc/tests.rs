@@ -134,3 +134,14 @@ async fn keys_follow_the_issuer_at_a_limited_rate() {
     assert!(oidc.authenticate(&new).await.is_err(), "a withdrawn key stops working");
     assert_eq!(issuer.lock().refreshes, 5);
 }
+
+#[test]
+fn only_google_may_omit_the_scheme_of_its_issuer() {
+    let google = OidcConfig { issuer: "https://accounts.google.com".into(), ..Default::default() };
+    assert!(google.is_issuer("https://accounts.google.com"));
+    assert!(google.is_issuer("accounts.google.com"));
+
+    let other = OidcConfig { issuer: ISSUER.to_owned(), ..Default::default() };
+    assert!(!other.is_issuer("issuer.test"));
+    assert!(!other.is_issuer("accounts.google.com"));
+}
