@@ -5,6 +5,7 @@
 
 mod autoscaler;
 mod certificates;
+mod cluster_info;
 mod common;
 mod cronjob;
 mod daemonset;
@@ -36,6 +37,7 @@ mod taint_eviction;
 #[cfg(test)]
 mod tests;
 mod token_cleaner;
+pub(crate) mod token_secrets;
 mod volumes;
 
 use std::sync::Arc;
@@ -217,6 +219,7 @@ fn controller_entries(
         entry("certificate-controller", "", certificates::Approver::new(informers)),
         entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
         entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
+        entry("bootstrap-signer", "", cluster_info::ClusterInfo::new(context)),
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
         entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);

@@ -16,8 +16,8 @@ use crate::reconcile::{Change, Informer, Informers, Object, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
 
 /// The namespace of bootstrap token Secrets.
-const NAMESPACE: &str = "kube-system";
-const TYPE: &str = "bootstrap.kubernetes.io/token";
+pub(super) const NAMESPACE: &str = "kube-system";
+pub(super) const TYPE: &str = "bootstrap.kubernetes.io/token";
 
 /// The token cleaner controller.
 pub struct TokenCleaner {
@@ -32,7 +32,7 @@ impl TokenCleaner {
 }
 
 /// A token's expiration time, if it has one. As upstream, an invalid time counts as expired.
-fn expiration(secret: &Secret) -> Option<Timestamp> {
+pub(super) fn expiration(secret: &Secret) -> Option<Timestamp> {
     let text = &secret.data.as_ref()?.get("expiration")?.0;
     if text.is_empty() {
         return None;

@@ -29,6 +29,7 @@ pub(crate) mod raw_json;
 pub(crate) mod rollout;
 pub mod schedule;
 pub mod schema;
+pub(crate) mod secret_token;
 pub mod selector;
 pub mod status;
 pub(crate) mod storage_class;

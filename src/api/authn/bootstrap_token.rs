@@ -56,7 +56,7 @@ impl BootstrapTokens {
 }
 
 /// Compares two token secrets in constant time, to prevent timing attacks.
-fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
+pub(super) fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left.iter().zip(right).fold(0, |seen, (left, right)| seen | (left ^ right)) == 0
 }

@@ -3,18 +3,26 @@
 //! No JWT library is used: supporting a single algorithm and key takes little code, and rules out `alg:
 //! none` and algorithm confusion attacks.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use parking_lot::Mutex;
 use ring::rand::SystemRandom;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair,
     UnparsedPublicKey,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::object::Value;
+
+/// The capacity of a cache of verified tokens, which is cleared when full.
+const VERIFIED_TOKENS_MAX: usize = 4096;
 
 /// The name and uid of an object that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +119,11 @@ impl Signer {
 
     /// Returns a signed token with these claims.
     pub fn sign(&self, claims: &Claims) -> Result<String, String> {
+        self.sign_payload(claims)
+    }
+
+    /// Like [`Self::sign`], for claims of any form.
+    pub(crate) fn sign_payload(&self, claims: &impl Serialize) -> Result<String, String> {
         let header = json!({"alg": "ES256", "kid": self.id});
         let claims = serde_json::to_vec(claims).map_err(|error| error.to_string())?;
         let mut token = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims));
@@ -134,6 +147,11 @@ impl Signer {
 
     /// Verifies a token's signature and returns its claims. The caller must validate the claims.
     pub fn verify(&self, token: &str) -> Result<Claims, String> {
+        self.verify_payload(token)
+    }
+
+    /// Like [`Self::verify`], for claims of any form.
+    fn verify_payload<T: DeserializeOwned>(&self, token: &str) -> Result<T, String> {
         let malformed = || "malformed token".to_owned();
         let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
         let (header, payload) = signed.split_once('.').ok_or_else(malformed)?;
@@ -160,5 +178,31 @@ impl Signer {
             "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
             "x": BASE64.encode(x), "y": BASE64.encode(y),
         }]})
+    }
+}
+
+/// The claims of the tokens whose signature has been verified, by the token's hash.
+pub(super) struct VerifiedTokens<T>(Mutex<HashMap<[u8; 32], Arc<T>>>);
+
+impl<T: DeserializeOwned> VerifiedTokens<T> {
+    pub(super) fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// Returns a token's claims. Its signature is verified only the first time.
+    pub(super) fn verify(&self, signer: &Signer, token: &str) -> Result<Arc<T>, String> {
+        let digest: [u8; 32] = Sha256::digest(token).into();
+        if let Some(claims) = self.0.lock().get(&digest) {
+            return Ok(claims.clone());
+        }
+
+        let claims: Arc<T> = Arc::new(signer.verify_payload(token)?);
+
+        let mut verified = self.0.lock();
+        if verified.len() >= VERIFIED_TOKENS_MAX {
+            verified.clear();
+        }
+        verified.insert(digest, claims.clone());
+        Ok(claims)
     }
 }

@@ -9,6 +9,7 @@ pub mod bootstrap_token;
 pub mod jwt;
 pub(crate) mod oidc;
 pub mod review;
+mod secret_token;
 pub mod service_account;
 pub mod x509;
 

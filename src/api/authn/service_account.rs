@@ -3,18 +3,14 @@
 //! The service account and any bound pod, Secret or node are looked up on every request, so deleting one
 //! revokes the token immediately. Only the signature check is cached, because its result cannot change.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-
-use parking_lot::Mutex;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
-use super::jwt::{Bindings, Claims, Reference, Signer};
-use super::{Accepted, AuthnError, TokenAuthenticator};
+use super::jwt::{Bindings, Claims, Reference, Signer, VerifiedTokens};
+use super::{Accepted, AuthnError, TokenAuthenticator, secret_token};
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
 use crate::client::User;
+use crate::object::secret_token::{ISSUER as SECRET_TOKEN_ISSUER, SecretTokenClaims};
 use crate::object::status::{FieldError, Result};
 use crate::object::{GroupVersion, Gvr, Status, Value, meta, time};
 use crate::stdx::clock::SharedClock;
@@ -28,8 +24,6 @@ pub(crate) const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 /// The maximum `expirationSeconds`.
 const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
-/// The capacity of the cache of verified tokens, which is cleared when full.
-const VERIFIED_TOKENS_MAX: usize = 4096;
 
 /// The prefix of a service account's user name.
 pub const USER_PREFIX: &str = "system:serviceaccount:";
@@ -53,7 +47,8 @@ pub struct ServiceAccounts {
     issuer: String,
     objects: SharedObjects,
     clock: SharedClock,
-    verified: Mutex<HashMap<[u8; 32], Arc<Claims>>>,
+    verified: VerifiedTokens<Claims>,
+    verified_secret_tokens: VerifiedTokens<SecretTokenClaims>,
 }
 
 impl ServiceAccounts {
@@ -67,7 +62,14 @@ impl ServiceAccounts {
     ) -> std::result::Result<Self, String> {
         let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())?;
         let issuer = format!("https://kubernetes.default.svc.{domain}");
-        Ok(Self { signer, issuer, objects, clock, verified: Mutex::default() })
+        Ok(Self {
+            signer,
+            issuer,
+            objects,
+            clock,
+            verified: VerifiedTokens::new(),
+            verified_secret_tokens: VerifiedTokens::new(),
+        })
     }
 
     /// Returns the issuer URL, which is also the default audience.
@@ -231,19 +233,38 @@ impl ServiceAccounts {
         })
     }
 
-    /// Verifies the token's signature, using the cache, and returns its claims.
-    fn verify_token(&self, token: &str) -> std::result::Result<Arc<Claims>, String> {
-        let digest: [u8; 32] = Sha256::digest(token).into();
-        if let Some(claims) = self.verified.lock().get(&digest) {
-            return Ok(claims.clone());
+    /// Returns the audiences that a token has and a caller accepts. An empty list means the API server.
+    fn shared_audiences(
+        &self,
+        given: &[String],
+        wanted: &[String],
+    ) -> std::result::Result<Vec<String>, AuthnError> {
+        let own = std::slice::from_ref(&self.issuer);
+        let wanted = if wanted.is_empty() { own } else { wanted };
+        let given = if given.is_empty() { own } else { given };
+
+        let shared: Vec<String> =
+            given.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
+        if shared.is_empty() {
+            return Err(AuthnError(format!(
+                "token audiences {given:?} is invalid for the target audiences {wanted:?}"
+            )));
         }
-        let claims = Arc::new(self.signer.verify(token)?);
-        let mut verified = self.verified.lock();
-        if verified.len() >= VERIFIED_TOKENS_MAX {
-            verified.clear();
-        }
-        verified.insert(digest, claims.clone());
-        Ok(claims)
+        Ok(shared)
+    }
+
+    fn authenticate_secret_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> std::result::Result<Accepted, AuthnError> {
+        let claims = self.verified_secret_tokens.verify(&self.signer, token)?;
+        let audiences = self.shared_audiences(&[], audiences)?;
+        secret_token::check_in_force(&*self.objects, token, &claims)
+            .map_err(|revoked| revoked.to_string())?;
+
+        let user = user(&claims.namespace, &claims.account, &claims.account_uid);
+        Ok(Accepted { user, audiences })
     }
 
     /// Checks that every object that the token is bound to still exists.
@@ -303,20 +324,16 @@ impl TokenAuthenticator for ServiceAccounts {
         token: &str,
         audiences: &[String],
     ) -> std::result::Result<Option<Accepted>, AuthnError> {
-        if Signer::issuer_of(token).as_deref() != Some(self.issuer.as_str()) {
-            return Ok(None);
+        match Signer::issuer_of(token).as_deref() {
+            Some(issuer) if issuer == self.issuer => {}
+            Some(SECRET_TOKEN_ISSUER) => {
+                return self.authenticate_secret_token(token, audiences).map(Some);
+            }
+            _ => return Ok(None),
         }
-        let claims = self.verify_token(token)?;
-        let own = std::slice::from_ref(&self.issuer);
-        let wanted = if audiences.is_empty() { own } else { audiences };
-        let given = if claims.aud.is_empty() { own } else { claims.aud.as_slice() };
-        let shared: Vec<String> =
-            given.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
-        if shared.is_empty() {
-            return Err(AuthnError(format!(
-                "token audiences {given:?} is invalid for the target audiences {wanted:?}"
-            )));
-        }
+
+        let claims = self.verified.verify(&self.signer, token)?;
+        let shared = self.shared_audiences(&claims.aud, audiences)?;
         let now = self.clock.now().as_second();
         if now > claims.exp + LEEWAY_SECONDS {
             return Err(AuthnError("service account token has expired".to_owned()));
@@ -375,6 +392,8 @@ mod tests {
     use crate::api::objects::MemoryObjects;
     use crate::api::pki::tests::temporary_pki;
     use crate::stdx::clock::ManualClock;
+    use base64::Engine;
+    use std::sync::Arc;
     use std::time::Duration;
 
     struct TokenFixture {
@@ -506,6 +525,54 @@ mod tests {
                 json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Service"}}})
             ),
             "cannot bind token to object of type v1, Kind=Service"
+        );
+    }
+
+    /// Signs a token for "sa" with the key of `signing`, and stores it in "secret".
+    fn store_secret_token(setup: &TokenFixture, signing: &TokenFixture, labels: Value) -> String {
+        let claims = SecretTokenClaims::new("ns", "secret", "sa", "sa-uid");
+        let token = signing.accounts.signer.sign_payload(&claims).unwrap();
+
+        let metadata = json!({"namespace": "ns", "name": "secret", "labels": labels});
+        let data = json!({"token": base64::engine::general_purpose::STANDARD.encode(&token)});
+        setup.objects.put("secrets", "", json!({"metadata": metadata, "data": data}));
+        token
+    }
+
+    #[test]
+    fn the_token_of_a_secret_does_not_expire_and_is_only_for_the_api_server() {
+        let setup = token_fixture();
+        let token = store_secret_token(&setup, &setup, json!({}));
+        setup.clock.advance(Duration::from_secs(20 * 365 * 86_400));
+
+        let accepted = setup.accounts.authenticate_token(&token, &[]).unwrap().unwrap();
+        assert_eq!(accepted.user, user("ns", "sa", "sa-uid"));
+        assert!(setup.accounts.authenticate_token(&token, &["vault".to_owned()]).is_err());
+
+        let foreign = store_secret_token(&setup, &token_fixture(), json!({}));
+        assert_eq!(rejection_message(&setup, &foreign), "invalid signature, no keys found");
+    }
+
+    #[test]
+    fn the_token_of_a_secret_ends_with_the_secret_or_the_account() {
+        let setup = token_fixture();
+        let first = store_secret_token(&setup, &setup, json!({}));
+        assert!(setup.accounts.authenticate_token(&first, &[]).unwrap().is_some());
+
+        setup.objects.remove("secrets", "", "ns", "secret");
+        assert_eq!(rejection_message(&setup, &first), "Token has been invalidated");
+
+        let labels = json!({"kubernetes.io/legacy-token-invalid-since": "2026-01-01"});
+        let suspended = store_secret_token(&setup, &setup, labels);
+        assert_eq!(rejection_message(&setup, &first), "Token does not match server's copy");
+        assert!(rejection_message(&setup, &suspended).contains("marked invalid"));
+
+        let token = store_secret_token(&setup, &setup, json!({}));
+        let successor = json!({"metadata": {"namespace": "ns", "name": "sa", "uid": "another"}});
+        setup.objects.put("serviceaccounts", "", successor);
+        assert_eq!(
+            rejection_message(&setup, &token),
+            "the token's ServiceAccount has been deleted"
         );
     }
 }

@@ -71,6 +71,8 @@ pub struct Dependencies {
     pub pin: String,
     /// Signs certificates with the cluster CA.
     pub sign: controllers::Sign,
+    /// Signs the tokens of service account Secrets.
+    pub sign_token: controllers::token_secrets::SignToken,
     /// The kinds that the API serves.
     pub kinds: controllers::Kinds,
     /// Looks up one of those kinds in a given version.
@@ -194,6 +196,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     if !deps.additional.disable.contains(disable::QUEUES) {
         controllers::queues::start(&context, tasks);
     }
+    controllers::token_secrets::start(&context, deps.sign_token.clone(), tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
 }

@@ -29,17 +29,20 @@ use self::listeners::{api_tls_config, kubelet_listener, listen};
 use self::open::open_data_dir;
 use self::telemetry::Telemetry;
 use crate::api::audit::AuditLog;
+use crate::api::authn::jwt::Signer;
 use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
 use crate::config::{self, Server};
 use crate::controllers::Sign;
+use crate::controllers::token_secrets::SignToken;
 use crate::membership::peers::Peers;
 use crate::membership::tunnel::master::TunnelAcceptor;
 use crate::membership::tunnel::node::Credentials;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
+use crate::object::Status;
 use crate::reconcile::Informer;
 use crate::roles::process::{ShutdownSignals, finish_startup, notify_systemd};
 use crate::roles::settings;
@@ -260,6 +263,7 @@ fn component_dependencies(
         bootstrapped: Arc::default(),
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
         sign: csr_signer(pki.clone(), clock),
+        sign_token: token_signer(pki)?,
         kinds: served_kinds(api),
         resource_of: resource_lookup(api),
         snapshots: plan.map(|plan| (backup_source(master), plan)),
@@ -307,6 +311,12 @@ fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
 fn csr_signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
     let clock = clock.clone();
     Arc::new(move |request, usages, life| pki.ca().sign(request, usages, life, clock.now()))
+}
+
+fn token_signer(pki: &pki::Pki) -> anyhow::Result<SignToken> {
+    let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())
+        .map_err(anyhow::Error::msg)?;
+    Ok(Arc::new(move |claims| signer.sign_payload(claims).map_err(Status::internal)))
 }
 
 fn announce_ready(options: &Server, started_at: std::time::Instant) {
