@@ -24,10 +24,12 @@ pub(crate) mod pacer;
 pub(crate) mod percent;
 pub(crate) mod progress;
 pub(crate) mod regex;
+pub(crate) mod relay;
 pub mod spdy;
 pub mod tasks;
 pub(crate) mod text;
 pub(crate) mod tls;
+pub(crate) mod websocket;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]

@@ -21,6 +21,7 @@ use clusterd::runtime::{Node, NodeConfig, labels};
 use clusterd::stdx::clock::SystemClock;
 use clusterd::stdx::spdy::{self, Connection, Headers, Side, Stream};
 use clusterd::stdx::tasks::Tasks;
+use futures::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
@@ -29,6 +30,8 @@ use parking_lot::RwLock;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
 use super::support::api::Server;
 
@@ -338,6 +341,40 @@ async fn a_client_disconnect_closes_stdin_or_hangs_up_the_tty() {
         let mut check = pods.exec("p", script, &read).await.unwrap();
         let (out, _) = tokio::join!(text(check.stdout()), text(check.stderr()));
         !out.is_empty() && !out.contains("777")
+    })
+    .await;
+    fixture.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn input_that_precedes_a_close_reaches_the_process() {
+    let Some(fixture) = Fixture::new("close").await else { return };
+    fixture.pod("p", &["/bin/sleep", "1000"], json!({})).await;
+
+    // The command starts to read late, and its output has no reader by then.
+    let script = "sleep+1;tee+/dev/shm/file";
+    let query = format!("stdin=true&stdout=true&command=/bin/sh&command=-c&command={script}");
+    let request = Request::get(format!("/api/v1/namespaces/default/pods/p/exec?{query}"))
+        .header("connection", "Upgrade")
+        .header("upgrade", "websocket")
+        .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==")
+        .header("sec-websocket-protocol", "v4.channel.k8s.io");
+    let response = fixture.server.send("admin", request.body(Vec::new()).unwrap()).await;
+    let stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
+    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
+
+    // The first byte of a message is its channel, and 0 is stdin.
+    for _ in 0..3 {
+        socket.send(Message::binary(vec![0; 1 + 1_000_000])).await.unwrap();
+    }
+    socket.close(None).await.unwrap();
+    while let Some(Ok(_)) = socket.next().await {}
+
+    wait_until("the file is complete", async || {
+        let count = ["/bin/sh", "-c", "wc -c < /dev/shm/file"];
+        let mut check = fixture.pods().exec("p", count, &AttachParams::default()).await.unwrap();
+        let (out, _) = tokio::join!(text(check.stdout()), text(check.stderr()));
+        out.trim() == "3000000"
     })
     .await;
     fixture.shutdown().await;

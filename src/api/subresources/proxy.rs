@@ -30,6 +30,7 @@ use crate::api::storage;
 use crate::client::node::Connection;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
+use crate::stdx::relay::relay;
 use crate::stdx::tls::unverified_client_config;
 
 /// How long a pod may take to accept a connection.
@@ -322,15 +323,7 @@ pub(crate) fn copy_upgraded_streams(api: &Api, client: OnUpgrade, server: OnUpgr
     let stop = api.tasks.stop_token();
     let copy = async move {
         let (Ok(client), Ok(server)) = tokio::join!(client, server) else { return };
-        let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
-        tokio::select! {
-            end = tokio::io::copy_bidirectional(&mut client, &mut server) => {
-                if let Err(error) = end {
-                    tracing::debug!(%error, "proxied stream failed");
-                }
-            }
-            () = stop.cancelled() => {}
-        }
+        stop.run_until_cancelled(relay(TokioIo::new(client), TokioIo::new(server))).await;
     };
     api.tasks.spawn_once("api proxy stream", copy.in_current_span());
 }

@@ -19,7 +19,7 @@ use super::sessions::Sessions;
 use super::stream::NodeStream;
 use super::{
     ALPN, CONNECTION_WINDOW_BYTES, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, KUBELET, SESSIONS_ALPN,
-    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES, copy_both_directions,
+    STATUS_MEDIA_TYPE, STREAM_WINDOW_BYTES,
 };
 use crate::api::authz::node::node_of;
 use crate::api::pki::member;
@@ -28,6 +28,7 @@ use crate::client::User;
 use crate::client::http::status_from_response;
 use crate::client::node::{Connection, NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
+use crate::stdx::relay::relay;
 use crate::stdx::tasks::Tasks;
 
 /// Maximum size of the body of a node's error response.
@@ -204,7 +205,7 @@ impl TunnelledNode {
             let node = hyper::upgrade::on(&mut response);
             self.tasks.spawn_once("upgraded node stream", async move {
                 let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
-                copy_both_directions(TokioIo::new(client), TokioIo::new(node)).await;
+                relay(TokioIo::new(client), TokioIo::new(node)).await;
             });
         }
         Ok(response)

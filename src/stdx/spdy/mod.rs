@@ -296,6 +296,28 @@ where
     W: AsyncWrite + Unpin,
     F: Future<Output = T>,
 {
+    let drain = match side {
+        Side::Client => Drain::Yes,
+        Side::Server => Drain::No,
+    };
+    run_connection(reader, writer, side, drain, work).await
+}
+
+/// Whether a session goes on after the peer has closed the connection, to consume what was received.
+#[derive(Clone, Copy)]
+pub(crate) enum Drain {
+    Yes,
+    No,
+}
+
+/// Like [`run`], with a choice of what happens when the peer closes first.
+pub(crate) async fn run_connection<T, F: Future<Output = T>>(
+    reader: impl AsyncRead + Unpin,
+    writer: impl AsyncWrite + Unpin,
+    side: Side,
+    drain: Drain,
+    work: impl FnOnce(Connection) -> F,
+) -> Option<T> {
     // The queue is bounded indirectly: data and replies need a send permit, and each stream adds at most
     // two more frames (FIN and RST_STREAM).
     let (queue, outgoing) = mpsc::unbounded_channel();
@@ -316,9 +338,9 @@ where
             end = async { tokio::select! { end = &mut read => end, end = &mut write => end } } => {
                 tracing::debug!(result = ?end, "SPDY connection closed by peer");
                 guard.reset_all_streams();
-                return match side {
-                    Side::Client => Some(work.await),
-                    Side::Server => None,
+                return match drain {
+                    Drain::Yes => Some(work.await),
+                    Drain::No => None,
                 };
             }
         }

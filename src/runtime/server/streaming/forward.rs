@@ -251,7 +251,7 @@ pub async fn serve_channels(
         running.push(forward_channel(&pod, port, channel, receiver, outgoing.clone()));
     }
     drop(outgoing);
-    let dispatch = async {
+    let dispatch = async move {
         while let Some((channel, bytes)) = incoming.recv().await {
             if let Some(input) = inputs.get(usize::from(channel / 2))
                 && channel % 2 == 0
@@ -259,6 +259,10 @@ pub async fn serve_channels(
                 input.send(bytes).await.ok();
             }
         }
+
+        // Each connection ends when it has written the rest of its input.
+        drop(inputs);
+        std::future::pending().await
     };
     tokio::select! {
         () = async { while running.next().await.is_some() {} } => {}
@@ -288,17 +292,14 @@ async fn forward_channel(
     let (mut from_pod, mut to_pod) = socket.split();
     let inbound = async {
         while let Some(bytes) = input.recv().await {
-            if to_pod.write_all(&bytes).await.is_err() {
-                break;
-            }
+            // A pod that has stopped reading may still write.
+            to_pod.write_all(&bytes).await.ok();
         }
-        std::future::pending().await
     };
     let outbound = async {
         while let Ok(Some(bytes)) = read_chunk(&mut from_pod).await {
-            if outgoing.send(channel, &bytes).await.is_err() {
-                return;
-            }
+            // A client that has left may still have input on its way.
+            outgoing.send(channel, &bytes).await.ok();
         }
     };
     tokio::select! {

@@ -25,7 +25,7 @@ use crate::reconcile::Object;
 use crate::runtime::engine::State;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, SharedHost, labels};
-use crate::stdx::spdy::{self, Side};
+use crate::stdx::spdy::{self, Drain, Side};
 use session::{Process, StreamOptions};
 use upgrade::Upgrade;
 
@@ -104,7 +104,7 @@ pub async fn remote_command(
                         session::run(&session_host, &process, options, client).await;
                     }
                 };
-                spdy::run(reader, writer, Side::Server, work).await;
+                spdy::run_connection(reader, writer, Side::Server, Drain::Yes, work).await;
             });
             Ok(response)
         }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes, BytesMut};
-use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
@@ -126,6 +127,13 @@ impl Outputs for ClientOutputStreams {
         match stream {
             Some(stream) => stream.send(bytes).await,
             None => Ok(()),
+        }
+    }
+
+    fn disconnected(&self) -> BoxFuture<'static, ()> {
+        match &self.result {
+            Some(stream) => stream.closed().boxed(),
+            None => std::future::pending().boxed(),
         }
     }
 }

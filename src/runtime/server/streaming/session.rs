@@ -4,20 +4,23 @@
 //! once for both.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::future::{BoxFuture, maybe_done};
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::runtime::SharedHost;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, OutputStream, Session, SharedEngine};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::relay::DRAIN_TIMEOUT;
 
 /// Maximum number of attempts to resize a TTY; Docker responds before the process has started.
 const RESIZE_ATTEMPTS: u32 = 10;
@@ -26,6 +29,10 @@ const RESIZE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration
 /// Process output that arrives within this time after the client disconnects is assumed to have been
 /// written before the disconnect.
 const IN_FLIGHT_WINDOW: Duration = Duration::from_secs(1);
+
+/// How long an exec may take to finish with the last input of a client that has left, before the session
+/// ends. Clients wait a few seconds for that end, and then expect to find the command's effects.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 type Input = Pin<Box<dyn AsyncWrite + Send>>;
 
@@ -45,6 +52,11 @@ pub enum Channel {
 pub trait Outputs: Send {
     /// Sends bytes on a channel, waiting if the client applies backpressure.
     async fn send(&mut self, channel: Channel, bytes: Bytes) -> io::Result<()>;
+
+    /// Completes when the client has left. By default, only a failed send shows that.
+    fn disconnected(&self) -> BoxFuture<'static, ()> {
+        std::future::pending().boxed()
+    }
 }
 
 /// Columns and rows of a terminal.
@@ -147,38 +159,25 @@ impl SessionOutcome {
     }
 }
 
-/// Runs a session until the process's output ends or the client disconnects.
-pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, client: Client) {
-    let Client { mut stdin, mut sizes, mut outputs, version } = client;
+/// Runs a session until the process's output ends, or the client has left and its input is delivered.
+pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, mut client: Client) {
     let end = match start(host, process, options).await {
         Ok(session) => {
             let id = session.id.clone();
             let mut streams = ProcessStreams::new(host, process, options, session);
-            let (output, input) = (&mut streams.output, &mut streams.input);
-            let copy_input = async {
-                while let Some(bytes) = stdin.recv().await {
-                    // Discard input after a write error: a process that has closed stdin may still write
-                    // output.
-                    if options.stdin && input.write_all(&bytes).await.is_ok() {
-                        input.flush().await.ok();
-                    }
-                }
-                // Do not send EOF to a TTY: Docker would treat it as the end of the command.
-                if options.stdin && !options.tty {
-                    input.shutdown().await.ok();
-                }
-            };
+
+            let mut sizes = std::mem::replace(&mut client.sizes, futures::stream::empty().boxed());
             let resize = async {
                 while let Some(size) = sizes.next().await {
                     resize_terminal(host, process, &id, size).await;
                 }
+                std::future::pending().await
             };
-            let copy_output = copy_output(output, options, outputs.as_mut());
-            let both = async { tokio::join!(copy_input, resize, std::future::pending::<()>()) };
             let copied = tokio::select! {
-                copied = copy_output => copied,
-                _ = both => return,
+                copied = copy_streams(&mut streams, options, &mut client) => copied,
+                never = resize => never,
             };
+
             match copied {
                 Err(CopyError::ClientDisconnected) => return,
                 Err(CopyError::Engine(error)) => engine_error_outcome(process, &error),
@@ -190,8 +189,62 @@ pub async fn run(host: &SharedHost, process: &Process, options: StreamOptions, c
         }
         Err(error) => engine_error_outcome(process, &error),
     };
-    if let Some(result) = end.result(version) {
-        outputs.send(Channel::Result, result.into()).await.ok();
+
+    if let Some(result) = end.result(client.version) {
+        client.outputs.send(Channel::Result, result.into()).await.ok();
+    }
+}
+
+/// Copies in both directions until the process's output ends. If the client leaves first, what it has sent
+/// still reaches the process.
+async fn copy_streams(
+    streams: &mut ProcessStreams,
+    options: StreamOptions,
+    client: &mut Client,
+) -> Result<(), CopyError> {
+    let is_exec = streams.exec.is_some();
+    let disconnected = client.outputs.disconnected();
+    let send_failed = CancellationToken::new();
+
+    let outputs = client.outputs.as_mut();
+    let copying_output = copy_output(&mut streams.output, options, outputs, &send_failed);
+    let copying_input = copy_input(&mut client.stdin, options, &mut streams.input);
+
+    let serving_client = async {
+        let mut copying_input = pin!(maybe_done(copying_input));
+        tokio::select! {
+            () = copying_input.as_mut().then(|()| std::future::pending::<()>()) => {}
+            () = disconnected => {}
+            () = send_failed.cancelled() => {}
+        }
+
+        if options.stdin {
+            tokio::time::timeout(DRAIN_TIMEOUT, copying_input).await.ok();
+        }
+        // A terminal is hung up at once, since its shell would never exit.
+        if options.stdin && is_exec && !options.tty {
+            tokio::time::sleep(EXIT_GRACE).await;
+        }
+    };
+
+    tokio::select! {
+        copied = copying_output => Ok(copied?),
+        () = serving_client => Err(CopyError::ClientDisconnected),
+    }
+}
+
+/// Copies the client's input to the process, and then closes it.
+async fn copy_input(stdin: &mut mpsc::Receiver<Bytes>, options: StreamOptions, input: &mut Input) {
+    while let Some(bytes) = stdin.recv().await {
+        // Discard input after a write error: a process that has closed stdin may still write output.
+        if options.stdin && input.write_all(&bytes).await.is_ok() {
+            input.flush().await.ok();
+        }
+    }
+
+    // Do not send EOF to a TTY: Docker would treat it as the end of the command.
+    if options.stdin && !options.tty {
+        input.shutdown().await.ok();
     }
 }
 
@@ -282,19 +335,21 @@ enum CopyError {
     Engine(#[from] EngineError),
 }
 
-/// Copies the process's output to the client.
+/// Copies the process's output to the client. Output that cannot be sent is discarded, because a process
+/// that is blocked on its output would not read the rest of its input.
 async fn copy_output(
     output: &mut OutputStream,
     options: StreamOptions,
     outputs: &mut dyn Outputs,
-) -> Result<(), CopyError> {
+    send_failed: &CancellationToken,
+) -> Result<(), EngineError> {
     while let Some(chunk) = output.next().await {
         let (wanted, channel, bytes) = match chunk? {
             Output::Stdout(bytes) => (options.stdout, Channel::Stdout, bytes),
             Output::Stderr(bytes) => (options.stderr, Channel::Stderr, bytes),
         };
-        if wanted {
-            outputs.send(channel, bytes).await.map_err(|_| CopyError::ClientDisconnected)?;
+        if wanted && outputs.send(channel, bytes).await.is_err() {
+            send_failed.cancel();
         }
     }
     Ok(())

@@ -4,10 +4,10 @@
 //! upgrade connection".
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 use crate::client::node::{NodeBody, full_body};
 use crate::object::status::{Result, Status};
+use crate::stdx::websocket;
 
 /// The `Upgrade` header value for SPDY.
 const SPDY: &str = "SPDY/3.1";
@@ -52,18 +52,9 @@ pub fn websocket_protocols(headers: &HeaderMap) -> Vec<String> {
 
 /// Builds the response that completes a WebSocket handshake.
 pub fn to_websocket(headers: &HeaderMap, protocol: &str) -> Result<Response<NodeBody>> {
-    let Some(key) = headers.get(header::SEC_WEBSOCKET_KEY) else {
-        return Err(Status::bad_request("missing Sec-WebSocket-Key"));
-    };
-    let mut response = switching_protocols_response("websocket");
-    let accept = derive_accept_key(key.as_bytes());
-    let accept = HeaderValue::from_str(&accept).map_err(Status::internal)?;
-    response.headers_mut().insert(header::SEC_WEBSOCKET_ACCEPT, accept);
-    if !protocol.is_empty() {
-        let protocol = HeaderValue::from_str(protocol).map_err(Status::internal)?;
-        response.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
-    }
-    Ok(response)
+    let response = websocket::handshake(headers, protocol)
+        .map_err(|error| Status::bad_request(error.to_string()))?;
+    Ok(response.map(|()| full_body("")))
 }
 
 fn switching_protocols_response(to: &'static str) -> Response<NodeBody> {

@@ -8,26 +8,28 @@ use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SplitSink, SplitStream};
-use futures::{Sink, SinkExt, StreamExt};
+use futures::{FutureExt, Sink, SinkExt, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 use tokio_util::io::StreamReader;
 
 use super::session::{self, Channel, Client, Outputs};
+use crate::stdx::relay::DRAIN_TIMEOUT;
 use crate::stdx::spdy::LINGER;
+use crate::stdx::websocket::{normal_close_frame, send_and_close, send_stream};
 
 /// Maximum size of a client's message in bytes (as upstream).
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
@@ -35,8 +37,6 @@ const MESSAGE_BYTES_MAX: usize = 32 << 20;
 const OUTGOING_MAX: usize = 16;
 /// Capacity of the receive queue; reading from the socket pauses while it is full.
 const INCOMING_MAX: usize = 4;
-/// Interval between pings, which detect a dead client through a failed write.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -113,11 +113,6 @@ async fn websocket_from_upgrade(upgraded: Upgraded) -> Socket {
     WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await
 }
 
-/// A close frame with the Normal code. client-go treats any other code, or none, as an error.
-fn normal_close_frame() -> Message {
-    Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
-}
-
 /// The sending half of a WebSocket with channels.
 #[derive(Clone)]
 pub struct Outgoing {
@@ -133,31 +128,47 @@ impl Outgoing {
     }
 }
 
-/// Runs a session over the WebSocket channel protocol, then flushes the send queue. A client disconnect
-/// cancels the session.
+/// Runs a session over the WebSocket channel protocol, then flushes the send queue.
+///
+/// When the client leaves, sending fails and the incoming messages end. The session then has a limited time
+/// to pass on those that it has received.
 pub async fn channels<F: Future<Output = ()>>(
     upgraded: Upgraded,
     protocol: Protocol,
     work: impl FnOnce(mpsc::Receiver<(u8, Bytes)>, Outgoing) -> F,
 ) {
-    let (sink, source) = websocket_from_upgrade(upgraded).await.split();
+    let (mut sink, source) = websocket_from_upgrade(upgraded).await.split();
     let (queue, outgoing) = mpsc::channel(OUTGOING_MAX);
     let (received, incoming) = mpsc::channel(INCOMING_MAX);
-    let mut read = pin!(receive_messages(source, protocol, received));
-    let mut write = pin!(send_messages(sink, outgoing));
+
+    // A fused future releases its end of the channels as soon as it completes.
+    let mut read = pin!(receive_messages(source, protocol, received).fuse());
+    let mut work = pin!(work(incoming, Outgoing { queue, protocol }).fuse());
     {
-        let work = pin!(work(incoming, Outgoing { queue, protocol }));
+        let mut write = pin!(send_and_close(&mut sink, ReceiverStream::new(outgoing)).map(drop));
         tokio::select! {
-            () = work => {}
-            () = &mut read => return,
-            () = &mut write => return,
+            () = &mut work => {
+                // Keep reading: a client that is blocked on a write may not read our remaining output.
+                tokio::select! {
+                    () = &mut read => {}
+                    () = &mut write => drop(timeout(LINGER, read).await),
+                }
+                return;
+            }
+            () = &mut read => {}
+            () = &mut write => {}
         }
     }
-    // Keep reading: a client that is blocked on a write may not read our remaining output.
+
+    // After a failed write, the socket may still hold messages.
+    let keep_reading = read.then(|()| std::future::pending::<()>());
     tokio::select! {
-        () = &mut read => {}
-        () = &mut write => drop(tokio::time::timeout(LINGER, read).await),
+        _ = timeout(DRAIN_TIMEOUT, work) => {}
+        () = keep_reading => {}
     }
+
+    // The close is answered only now, so a client that waits for the answer knows that its input arrived.
+    timeout(LINGER, sink.close()).await.ok();
 }
 
 async fn receive_messages(
@@ -176,24 +187,6 @@ async fn receive_messages(
     }
 }
 
-async fn send_messages(
-    mut sink: SplitSink<Socket, Message>,
-    mut outgoing: mpsc::Receiver<Message>,
-) {
-    let first = tokio::time::Instant::now() + PING_INTERVAL;
-    let mut ping = tokio::time::interval_at(first, PING_INTERVAL);
-    loop {
-        let next = tokio::select! {
-            next = outgoing.recv() => next.unwrap_or_else(normal_close_frame),
-            _ = ping.tick() => Message::Ping(Bytes::new()),
-        };
-        let last = next.is_close();
-        if sink.send(next).await.is_err() || last {
-            return;
-        }
-    }
-}
-
 #[async_trait]
 impl Outputs for Outgoing {
     async fn send(&mut self, channel: Channel, bytes: Bytes) -> io::Result<()> {
@@ -203,6 +196,11 @@ impl Outputs for Outgoing {
             Channel::Result => RESULT,
         };
         Self::send(self, channel, &bytes).await
+    }
+
+    fn disconnected(&self) -> BoxFuture<'static, ()> {
+        let queue = self.queue.clone();
+        async move { queue.closed().await }.boxed()
     }
 }
 
@@ -243,6 +241,9 @@ pub async fn serve<F: Future<Output = ()>>(
                     _ => {}
                 }
             }
+
+            // The session delivers the rest of the input, and ends by itself.
+            drop(stdin_sender);
             std::future::pending().await
         };
         tokio::select! {
@@ -257,26 +258,14 @@ pub async fn serve<F: Future<Output = ()>>(
 pub async fn send_log(
     upgraded: Upgraded,
     base64: bool,
-    mut log: BoxStream<'static, io::Result<Bytes>>,
+    log: BoxStream<'static, io::Result<Bytes>>,
 ) {
-    let (mut sink, mut source) = websocket_from_upgrade(upgraded).await.split();
-    let send = async {
-        while let Some(Ok(bytes)) = log.next().await {
-            let message = match base64 {
-                true => Message::text(BASE64.encode(&bytes)),
-                false => Message::binary(bytes),
-            };
-            if sink.send(message).await.is_err() {
-                return;
-            }
-        }
-        sink.send(normal_close_frame()).await.ok();
-    };
-    let listen = async { while let Some(Ok(_)) = source.next().await {} };
-    tokio::select! {
-        () = send => {}
-        () = listen => {}
-    }
+    let chunks = log.take_while(|chunk| std::future::ready(chunk.is_ok()));
+    let messages = chunks.map(Result::unwrap_or_default).map(move |bytes| match base64 {
+        true => Message::text(BASE64.encode(&bytes)),
+        false => Message::binary(bytes),
+    });
+    send_stream(TokioIo::new(upgraded), messages).await;
 }
 
 /// Adapts a WebSocket to a byte stream, ignoring message boundaries.
