@@ -114,10 +114,6 @@ async fn try_create_once(
     track: Track<'_>,
 ) -> Result<Written> {
     let kind = &call.kind;
-    if !matches!(meta::resource_version(&object), "" | "0") {
-        let text = "resourceVersion should not be set on objects to be created";
-        return Err(Status::failure(500, "", text));
-    }
     prepare::apply_defaults(call, &mut object);
     let object = track(None, object)?;
     let name = meta::name(&object).to_owned();
@@ -125,6 +121,7 @@ async fn try_create_once(
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
     let name = meta::name(&object).to_owned();
+    let has_version = !matches!(meta::resource_version(&object), "" | "0");
     dedup_owner_references(call, &mut object, "after mutating admission");
     prepare_new_object(call, &mut object);
     let key = call.key(&name);
@@ -141,6 +138,11 @@ async fn try_create_once(
         errors.extend(kind.strategy.validate_create(&write, &attempt));
         reject_invalid(call, &name, &errors)?;
         let attempt = admission.validate(attempt).await?;
+        // Upstream's storage makes this check, so a denial by admission comes first.
+        if has_version {
+            let text = "resourceVersion should not be set on objects to be created";
+            return Err(Status::failure(500, "", text));
+        }
         companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
         if options.dry_run {
             if let Some(entry) = view.0.get(&key) {
