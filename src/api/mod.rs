@@ -49,6 +49,7 @@ pub mod discovery;
 mod dispatch;
 pub(crate) mod flow_control;
 pub mod handlers;
+mod health_metrics;
 pub mod hooks;
 pub mod kind;
 pub mod local;

@@ -11,6 +11,7 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 
 use super::body::Reply;
+use super::health_metrics::HealthMetrics;
 use super::query::Query;
 use super::server_metrics;
 use super::state::{Api, Document};
@@ -19,7 +20,12 @@ use crate::object::Value;
 pub use crate::object::version::{MINOR, git_version};
 
 /// Serves a version, health, metrics or static document path. Returns 404 for an unknown path.
-pub async fn handle(api: &Arc<Api>, parts: http::request::Parts) -> Reply {
+pub async fn handle(api: &Arc<Api>, mut parts: http::request::Parts) -> Reply {
+    // Load balancers probe with HEAD. The listener removes the body.
+    if parts.method == http::Method::HEAD {
+        parts.method = http::Method::GET;
+    }
+
     let path = parts.uri.path().trim_end_matches('/');
     if let Some(found) = api.documents.get(path).filter(|_| parts.method == http::Method::GET) {
         return static_document_response(found)
@@ -63,6 +69,8 @@ fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
         .and_then(serve_health_checks);
     let metrics =
         warp::path!("metrics").and(warp::get()).and(query).and(state.clone()).map(serve_metrics);
+    let slis = warp::path!("metrics" / "slis").and(warp::get()).and(state.clone()).map(serve_slis);
+    let metrics = metrics.or(slis).unify();
     let index = |api: Arc<Api>| json_response(&list_root_paths(&api));
     let paths = warp::path::end().and(warp::get()).and(state).map(index);
     let not_found =
@@ -115,8 +123,16 @@ fn list_root_paths(api: &Api) -> Value {
             group => format!("/apis/{group}/{}", version.version),
         });
     }
-    let rest =
-        ["/healthz", "/livez", "/metrics", "/openapi/v2", "/openapi/v3", "/readyz", "/version"];
+    let rest = [
+        "/healthz",
+        "/livez",
+        "/metrics",
+        "/metrics/slis",
+        "/openapi/v2",
+        "/openapi/v3",
+        "/readyz",
+        "/version",
+    ];
     paths.extend(rest.map(str::to_owned));
     paths.extend(api.documents.keys().cloned());
     paths.sort();
@@ -129,7 +145,15 @@ fn serve_metrics(query: String, api: Arc<Api>) -> Text {
         let text = format!("a master has no metrics of the job {:?}\n", query.get("job"));
         return text_response(StatusCode::NOT_FOUND, text);
     };
-    let mut reply = text_response(StatusCode::OK, out);
+    metrics_response(out)
+}
+
+fn serve_slis(api: Arc<Api>) -> Text {
+    metrics_response(api.get_or_init_extension::<HealthMetrics>().render())
+}
+
+fn metrics_response(text: String) -> Text {
+    let mut reply = text_response(StatusCode::OK, text);
     let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     reply.headers_mut().insert(http::header::CONTENT_TYPE, kind);
     reply
@@ -173,6 +197,12 @@ async fn serve_health_checks(
         |(name, _)| if one.is_empty() { !excluded.contains(&name.as_str()) } else { name == one },
     );
     log_failed_health_checks(&api, &route, &lines);
+
+    let metrics = api.get_or_init_extension::<HealthMetrics>();
+    for (check, state) in &lines {
+        metrics.record(&route, check, state.is_ok());
+    }
+
     if !one.is_empty() {
         return match lines.first() {
             Some((_, Ok(()))) => Ok(text_response(StatusCode::OK, "ok".to_owned())),

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::{EtcdServerState, route};
 use crate::stdx::accept::{self, accept, serve_until_shutdown};
-use crate::stdx::http2::InlineExecutor;
+use crate::stdx::http2::{InlineExecutor, omit_body};
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for reading the headers of an HTTP/1 request.
@@ -96,10 +96,16 @@ async fn serve_client_connection(
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (etcd, auth_error) = (etcd.clone(), auth_error.clone());
         async move {
-            Ok::<_, Infallible>(match auth_error {
+            let is_head = request.method() == http::Method::HEAD;
+
+            let mut response = match auth_error {
                 Some(reason) => Status::unauthenticated(&*reason).into_http(),
                 None => route::handle(&etcd, request).await,
-            })
+            };
+            if is_head {
+                omit_body(&mut response);
+            }
+            Ok::<_, Infallible>(response)
         }
     });
     let streams = InlineExecutor::default();

@@ -1,7 +1,4 @@
-//! An executor that runs the streams of an HTTP/2 connection on the connection's own task.
-//!
-//! Sending a watch event to 1,000 streams on 100 connections then takes 100 wakeups and socket writes
-//! instead of 1,000. The drawback is that a CPU-heavy stream delays the others on its connection.
+//! What our HTTP/2 servers add to hyper: an executor, and responses to HEAD.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -10,9 +7,26 @@ use std::task::Poll;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use http::{Response, header};
+use http_body::Body;
 use parking_lot::Mutex;
 
-/// A hyper executor for the streams of one connection. Clones share the same queue.
+/// Removes the body of a response to HEAD, and keeps its length. hyper does that only for HTTP/1, and HTTP/2
+/// clients treat a body as a protocol error.
+pub(crate) fn omit_body<B: Body + Default>(response: &mut Response<B>) {
+    let body = std::mem::take(response.body_mut());
+
+    // A proxied response is already empty, whatever the length of its resource.
+    if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
+        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
+    }
+}
+
+/// A hyper executor that runs the streams of one connection on the connection's own task. Clones share the
+/// same queue.
+///
+/// Sending a watch event to 1,000 streams on 100 connections then takes 100 wakeups and socket writes
+/// instead of 1,000. The drawback is that a CPU-heavy stream delays the others on its connection.
 #[derive(Clone, Default)]
 pub struct InlineExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 

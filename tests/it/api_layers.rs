@@ -52,6 +52,7 @@ const LAYERS: &[&[&str]] = &[
     &["aggregation"],
     &["member_proxy"],
     &["server_metrics"],
+    &["health_metrics"],
     &["server_info"],
     &["discovery"],
     &["openapi"],

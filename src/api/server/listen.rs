@@ -40,6 +40,7 @@ use crate::api::flow_control::{RejectionDelay, Throttle};
 use crate::client::node::Connection;
 use crate::client::{REVISION, User};
 use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, serve_until_shutdown};
+use crate::stdx::http2::omit_body;
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,7 +128,7 @@ async fn serve_tls_connection(
     from: SocketAddr,
 ) {
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(acceptor.accept(stream)));
-    let (stream, _permit) = match handshake.await.unwrap_or_else(|late| Err(late.into())) {
+    let (stream, permit) = match handshake.await.unwrap_or_else(|late| Err(late.into())) {
         Ok(accepted) => accepted,
         Err(error) => {
             tracing::debug!(%from, %error, "TLS handshake failed");
@@ -156,6 +157,10 @@ async fn serve_tls_connection(
     {
         node_connection(api, stream, Arc::new(Peer { address, certificates })).await;
     } else {
+        // The stream owns the permit, because after an upgrade it outlives this task.
+        let stream = InspectReader::new(stream, move |_: &[u8]| {
+            let _permit = &permit;
+        });
         Box::pin(connection(api, stream, address, certificates)).await;
     }
 }
@@ -227,7 +232,11 @@ fn respond(
         let mut request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
         let drain = RequestBodyDrainer::track(&mut request);
         let is_http2 = request.version() == http::Version::HTTP_2;
+        let is_head = request.method() == http::Method::HEAD;
         let mut reply = chain::handle(api, peer, request).await;
+        if is_head && is_http2 {
+            omit_body(&mut reply);
+        }
         if let Some(throttle) = throttle {
             throttle.record_reply(&mut reply);
         }

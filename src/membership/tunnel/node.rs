@@ -32,6 +32,7 @@ use crate::membership::tunnel::{
 };
 use crate::object::Status;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::http2::omit_body;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Reconnect backoff. It is short because the master cannot reach this node's pods in the meantime.
@@ -215,10 +216,14 @@ impl TunnelRequestHandler {
     /// Forwards a request to the node's streaming server.
     async fn forward_to_stream_server(&self, request: Request<Incoming>) -> Response<NodeBody> {
         let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-        match self.streams.call(&self.node, request).await {
-            Ok(response) => response,
-            Err(status) => status_response(&status),
+        let is_head = request.method() == Method::HEAD;
+
+        let result = self.streams.call(&self.node, request).await;
+        let mut response = result.unwrap_or_else(|status| status_response(&status));
+        if is_head {
+            omit_body(&mut response);
         }
+        response
     }
 
     /// Serves HTTP/1.1 inside a CONNECT stream, for requests that upgrade.

@@ -26,6 +26,7 @@ use crate::object::{Gvr, Value, meta};
 use crate::runtime::SharedHost;
 use crate::runtime::server;
 use crate::stdx::accept::accept;
+use crate::stdx::http2::omit_body;
 
 /// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +77,13 @@ async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream
         let (state, peer_certs) = (state.clone(), peer_certs.clone());
         async move {
             let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
-            Ok::<_, Infallible>(handle_request(&state, &peer_certs, request).await)
+            let is_head = request.method() == Method::HEAD;
+
+            let mut response = handle_request(&state, &peer_certs, request).await;
+            if is_head {
+                omit_body(&mut response);
+            }
+            Ok::<_, Infallible>(response)
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -217,7 +224,7 @@ async fn create_review(
 fn verb_for_http_method(method: &Method) -> &'static str {
     match method.as_str() {
         "POST" => "create",
-        "GET" => "get",
+        "GET" | "HEAD" => "get",
         "PUT" => "update",
         "PATCH" => "patch",
         "DELETE" => "delete",

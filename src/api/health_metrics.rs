@@ -1,0 +1,86 @@
+//! `/metrics/slis`: the results of the health checks that clients have requested.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::stdx::metrics::{ScrapeTimeFamily, process};
+
+/// The results so far. The server defines all checks and routes, so their number is bounded.
+#[derive(Default)]
+pub(super) struct HealthMetrics(Mutex<BTreeMap<Probe, Results>>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Probe {
+    check: String,
+    /// healthz, livez or readyz.
+    route: String,
+}
+
+#[derive(Default)]
+struct Results {
+    is_healthy: bool,
+    successes: u64,
+    errors: u64,
+}
+
+impl HealthMetrics {
+    pub(super) fn record(&self, route: &str, check: &str, is_healthy: bool) {
+        let probe = Probe { check: check.to_owned(), route: route.to_owned() };
+        let mut all = self.0.lock();
+
+        let results = all.entry(probe).or_default();
+        results.is_healthy = is_healthy;
+        match is_healthy {
+            true => results.successes += 1,
+            false => results.errors += 1,
+        }
+    }
+
+    pub(super) fn render(&self) -> String {
+        let mut latest =
+            ScrapeTimeFamily::new("kubernetes_healthcheck", "1 if the check last succeeded.");
+        let mut totals =
+            ScrapeTimeFamily::new("kubernetes_healthchecks_total", "Number of check results.");
+
+        for (probe, results) in self.0.lock().iter() {
+            let name = ("name", probe.check.as_str());
+            let route = ("type", probe.route.as_str());
+            latest.add_sample(&[name, route], f64::from(u8::from(results.is_healthy)));
+
+            for (status, count) in [("success", results.successes), ("error", results.errors)] {
+                totals.add_sample(&[name, ("status", status), route], count as f64);
+            }
+        }
+
+        let mut out = String::new();
+        latest.write(&mut out);
+        totals.write(&mut out);
+        // Scrapers need the start time to interpret the counters.
+        process::write(&mut out);
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stdx::metrics::assert_lines;
+
+    #[test]
+    fn the_last_result_and_the_totals_are_reported() {
+        let metrics = HealthMetrics::default();
+        for is_healthy in [true, true, false] {
+            metrics.record("readyz", "etcd", is_healthy);
+        }
+
+        assert_lines(
+            &metrics.render(),
+            &[
+                r#"kubernetes_healthcheck{name="etcd",type="readyz"} 0"#,
+                r#"kubernetes_healthchecks_total{name="etcd",status="success",type="readyz"} 2"#,
+                r#"kubernetes_healthchecks_total{name="etcd",status="error",type="readyz"} 1"#,
+            ],
+        );
+    }
+}
