@@ -5,7 +5,7 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
@@ -38,6 +38,23 @@ pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) ->
 /// Creates a body of `head`, the comma-separated `items`, and `tail`. It is copied chunk by chunk while
 /// it is sent, so a long list needs only one chunk of extra memory.
 pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
+    joined_with(head, items, tail, append_whole)
+}
+
+/// Appends an item, or a part of it, to a body's buffer.
+pub(crate) type AppendItem = fn(&[u8], &mut Vec<u8>);
+
+pub(crate) fn append_whole(item: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(item);
+}
+
+/// Like [`joined`], but each item is written by `append`.
+pub(crate) fn joined_with(
+    head: Vec<u8>,
+    items: Vec<Bytes>,
+    tail: &'static [u8],
+    append: AppendItem,
+) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
     if size + head.len() + tail.len() <= CHUNK_BYTES {
         let mut all = head;
@@ -46,19 +63,20 @@ pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
             if at > 0 {
                 all.push(b',');
             }
-            all.extend_from_slice(&item);
+            append(&item, &mut all);
         }
         all.extend_from_slice(tail);
         return full(all);
     }
-    joined_lazily(head, Box::new(items.into_iter()), tail)
+    joined_lazily(head, Box::new(items.into_iter()), tail, append)
 }
 
-/// Like [`joined`], but takes each item only when it is sent.
+/// Like [`joined_with`], but takes each item only when it is sent.
 pub(crate) fn joined_lazily(
     head: Vec<u8>,
     items: Box<dyn Iterator<Item = Bytes> + Send>,
     tail: &'static [u8],
+    append: AppendItem,
 ) -> Body {
     let state = (Some(head), items.enumerate().peekable());
     stream(futures::stream::unfold(state, move |(mut head, mut parts)| async move {
@@ -66,13 +84,13 @@ pub(crate) fn joined_lazily(
         if first.is_none() && parts.peek().is_none() {
             return None;
         }
-        let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         chunk.extend_from_slice(&first.unwrap_or_default());
         for (at, item) in parts.by_ref() {
             if at > 0 {
                 chunk.extend_from_slice(b",");
             }
-            chunk.extend_from_slice(&item);
+            append(&item, &mut chunk);
             if chunk.len() >= CHUNK_BYTES {
                 break;
             }
@@ -80,7 +98,7 @@ pub(crate) fn joined_lazily(
         if parts.peek().is_none() {
             chunk.extend_from_slice(tail);
         }
-        Some((Ok(chunk.freeze()), (None, parts)))
+        Some((Ok(Bytes::from(chunk)), (None, parts)))
     }))
 }
 

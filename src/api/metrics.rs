@@ -93,6 +93,8 @@ fn reply_list(
             ("PartialObjectMetadataList".to_owned(), api_version, items.collect())
         }
     };
+    let items: Vec<Value> =
+        items.into_iter().map(super::handlers::list_item::without_type).collect();
     let list = json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items});
     let full = NegotiatedFormat { shape: Shape::Whole, ..negotiated.clone() };
     encode::value(query, &full, StatusCode::OK, gvk, list)

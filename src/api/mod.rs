@@ -77,6 +77,7 @@ pub mod storage;
 pub mod subresources;
 pub mod table;
 pub mod virtual_resources;
+mod websocket;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]

@@ -68,6 +68,8 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             if let Shape::Table(version) = &negotiated.shape {
                 return Ok(component_status_table(items, version));
             }
+            let items: Vec<Value> =
+                items.into_iter().map(handlers::list_item::without_type).collect();
             let list = json!({"kind": format!("{}List", gvk.kind), "metadata": {},
                 "apiVersion": gvk.api_version(), "items": items});
             let list_gvk = Gvk { kind: format!("{}List", gvk.kind), ..gvk };

@@ -3,6 +3,9 @@
 //! It is for text that is known to be valid, such as stored objects. Invalid text gives arbitrary parts,
 //! but never a panic.
 
+/// Beyond this length, a vectorized search for a string's end is worth its call.
+const SHORT_STRING_BYTES: usize = 32;
+
 /// Returns the length of the string that starts `text`, with its quotes.
 fn string_length(text: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
@@ -18,6 +21,10 @@ fn string_length(text: &[u8]) -> Option<usize> {
             let found = find(word, b'"') | find(word, b'\\');
             at += found.trailing_zeros() as usize / 8;
             if found != 0 {
+                break;
+            }
+            if at > SHORT_STRING_BYTES {
+                at += memchr::memchr2(b'"', b'\\', &text[at..])?;
                 break;
             }
         }
@@ -84,7 +91,12 @@ impl<'a> Iterator for Values<'a> {
 /// An iterator over the key, without its quotes, and the text of each member of an object.
 pub(crate) struct Members<'a>(Values<'a>);
 
-impl Members<'_> {
+impl<'a> Members<'a> {
+    /// Returns the text after the last member that was read.
+    pub(crate) fn rest(&self) -> &'a [u8] {
+        self.0.rest
+    }
+
     /// Returns the nesting depth of the object, as far as it has been read. `{}` has 1.
     pub(crate) fn depth(&self) -> usize {
         self.0.deepest + 1
@@ -127,7 +139,7 @@ mod tests {
 
     #[test]
     fn strings_end_at_the_first_unescaped_quote() {
-        for (before, after) in (0..20).flat_map(|before| (0..20).map(move |after| (before, after)))
+        for (before, after) in (0..60).flat_map(|before| (0..20).map(move |after| (before, after)))
         {
             for special in ["", "\"", "\\", "\\\"", "é#]"] {
                 let string =

@@ -42,6 +42,7 @@ const LAYERS: &[&[&str]] = &[
     ],
     &["authorize"],
     &["table"],
+    &["websocket"],
     &["handlers"],
     &["subresources"],
     &["metrics"],

@@ -13,6 +13,7 @@ use crate::api::state::Api;
 use crate::client::User;
 use crate::client::session::{Credential, SESSION_TOKEN_PREFIX, Session};
 use crate::object::status::{Result, Status};
+use crate::stdx::websocket::offered_protocols;
 
 /// The user of a request without credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
@@ -106,17 +107,10 @@ fn extract_bearer_token(headers: &HeaderMap) -> Option<String> {
         return (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
             .then(|| token.to_owned());
     }
-    let encoded =
-        websocket_subprotocols(headers).find_map(|name| name.strip_prefix(TOKEN_PROTOCOL))?;
+    let encoded = offered_protocols(headers).find_map(|name| name.strip_prefix(TOKEN_PROTOCOL))?;
     use base64::Engine;
     let engine = base64::engine::general_purpose::URL_SAFE_NO_PAD;
     String::from_utf8(engine.decode(encoded.trim_end_matches('=')).ok()?).ok()
-}
-
-/// The subprotocols that a WebSocket's client offers.
-fn websocket_subprotocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let values = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
-    values.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(',')).map(str::trim)
 }
 
 /// Removes the impersonation headers and the token subprotocol, so that a node or pod that the request is
@@ -127,7 +121,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     for name in names {
         headers.remove(name);
     }
-    let others = websocket_subprotocols(headers).filter(|name| !name.starts_with(TOKEN_PROTOCOL));
+    let others = offered_protocols(headers).filter(|name| !name.starts_with(TOKEN_PROTOCOL));
     let others = others.collect::<Vec<_>>().join(", ");
     headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
     if let Ok(others) = HeaderValue::from_str(&others)

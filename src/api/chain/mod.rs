@@ -44,7 +44,7 @@ use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
 use super::state::request_metrics;
-use super::{dispatch, offload};
+use super::{dispatch, offload, websocket};
 use crate::client::{REVISION, User};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::REQUEST_TIMEOUT;
@@ -234,7 +234,8 @@ async fn run_filters(
     let is_large_list = seats > 1 && !long_running && !wants_stored_bytes(&parts, &query);
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
-    run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await
+    let reply = run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await;
+    Ok(websocket::upgrade_if_accepted(api, reply?))
 }
 
 fn estimate_seats(api: &Api, route: &Route, query: &Query) -> u32 {

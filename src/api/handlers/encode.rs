@@ -9,18 +9,22 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{HeaderValue, StatusCode, header};
+use jiff::Timestamp;
 use serde_json::json;
 
 use super::delete::Deleted;
 use super::list::Page;
+use super::list_item;
 use super::watch::fan_out::{FanOut, Step};
 use super::write::Written;
 use crate::api::body::{self, Reply};
+use crate::api::kind::Kind;
 use crate::api::negotiate::{Format, NegotiatedFormat, Shape, not_acceptable};
 use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
 use crate::api::table::{self, Include};
+use crate::api::websocket::WebSocketUpgrade;
 use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
@@ -30,6 +34,8 @@ use crate::store::StoredEntry;
 
 /// The ready events of a watch are joined into one write until it has this size.
 const WATCH_CHUNK_BYTES: usize = 32 * 1024;
+/// The size of the length that precedes each event of a protobuf watch.
+const PROTOBUF_LENGTH_BYTES: usize = 4;
 
 /// Encodes a response with one object of the requested kind.
 pub fn object(
@@ -53,13 +59,27 @@ pub fn object(
         Shape::Table(version) => {
             let include = Include::parse(query.get("includeObject"))?;
             let now = call.api.clock.now();
-            let object: Value = object_store::decode(&bytes)?;
-            let revision = meta::resource_version(&object).to_owned();
-            let mut table = table::table(&call.kind, &[bytes], include, version, now, true)?;
-            table["metadata"] = json!({ "resourceVersion": revision });
+            let table = table_of_one(&call.kind, &bytes, include, version, now, true)?;
             encode_response(negotiated, code, &table_gvk(version), table)
         }
     }
+}
+
+/// Builds the Table of one object, which has that object's resourceVersion.
+fn table_of_one(
+    kind: &Kind,
+    bytes: &Bytes,
+    include: Include,
+    version: &str,
+    now: Timestamp,
+    with_columns: bool,
+) -> Result<Value> {
+    let object = object_store::decode(bytes)?;
+
+    let mut table = table::table(kind, &[], include, version, now, with_columns)?;
+    table["metadata"] = json!({ "resourceVersion": meta::resource_version(&object) });
+    table["rows"] = Value::Array(vec![table::row(kind, object, include, version, now)]);
+    Ok(table)
 }
 
 /// Encodes the result of an update, patch or apply.
@@ -224,6 +244,8 @@ pub(super) fn long_page(
         );
     }
     let gvk = &call.kind.gvk;
+    let is_custom = call.kind.crd_version().is_some();
+    let to_item = if is_custom { std::convert::identity } else { list_item::without_type };
     match &negotiated.shape {
         Shape::Whole if negotiated.format == Format::Json && !negotiated.pretty => {
             let head = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
@@ -232,14 +254,16 @@ pub(super) fn long_page(
             head.pop();
             head.extend_from_slice(b",\"items\":[");
             let mut reply = body::reply(StatusCode::OK, Format::Json.content_type(), Bytes::new());
+            let append =
+                if is_custom { body::append_whole } else { list_item::append_without_type };
             *reply.body_mut() = match is_long {
-                true => body::joined_lazily(head, Box::new(items), b"]}\n"),
-                false => body::joined(head, items.collect(), b"]}\n"),
+                true => body::joined_lazily(head, Box::new(items), b"]}\n", append),
+                false => body::joined_with(head, items.collect(), b"]}\n", append),
             };
             Ok(reply)
         }
         Shape::Whole => {
-            let items = items.map(|bytes| object_store::decode(&bytes));
+            let items = items.map(|bytes| object_store::decode(&bytes).map(to_item));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata, "items": items});
@@ -247,8 +271,8 @@ pub(super) fn long_page(
             encode_response(negotiated, StatusCode::OK, &gvk, list)
         }
         Shape::Metadata(version) => {
-            let items =
-                items.map(|bytes| Ok(table::metadata(object_store::decode(&bytes)?, version)));
+            let items = items
+                .map(|bytes| Ok(to_item(table::metadata(object_store::decode(&bytes)?, version))));
             let items: Vec<Value> = items.collect::<Result<_>>()?;
             let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
                 "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
@@ -285,23 +309,12 @@ pub fn watch(
     negotiated: &NegotiatedFormat,
     events: Watch,
 ) -> Result<Reply> {
-    let (format, gvk) = (negotiated.format, response_gvk(&call.kind.gvk, &negotiated.shape));
-    let content_type = match format {
-        Format::Json => "application/json",
-        Format::Protobuf if encode::encode_builtin_object(&gvk, &Value::Null).is_some() => {
-            "application/vnd.kubernetes.protobuf;stream=watch"
-        }
-        _ => return Err(not_acceptable(&[Format::Json])),
+    let mut encoder = WatchEncoder::new(call, query, negotiated)?;
+    let content_type = match negotiated.format {
+        Format::Protobuf => "application/vnd.kubernetes.protobuf;stream=watch",
+        _ => "application/json",
     };
-    let mut encoder = WatchEncoder {
-        fan_out: FanOut::of(call),
-        clock: call.api.clock.clone(),
-        shape: negotiated.shape.clone(),
-        include: Include::parse(query.get("includeObject"))?,
-        format,
-        gvk,
-        is_first: true,
-    };
+
     let mut events = events.fuse();
     let chunks = futures::stream::poll_fn(move |context| {
         let mut chunk = Vec::new();
@@ -323,6 +336,31 @@ pub fn watch(
     Ok(reply)
 }
 
+/// Encodes a watch stream for a WebSocket, with one chunk for each event.
+pub(super) fn watch_messages(
+    call: &Call,
+    query: &Query,
+    negotiated: &NegotiatedFormat,
+    events: Watch,
+    upgrade: WebSocketUpgrade,
+) -> Result<Reply> {
+    let mut encoder = WatchEncoder::new(call, query, negotiated)?;
+    // A message has its own length.
+    let prefix = if negotiated.format == Format::Protobuf { PROTOBUF_LENGTH_BYTES } else { 0 };
+
+    let messages = events.map(move |event| {
+        let mut message = Vec::new();
+        match encoder.append(event, &mut message) {
+            Ok(()) => Ok(Bytes::from(message).slice(prefix..)),
+            Err(status) => Err(std::io::Error::other(status.message)),
+        }
+    });
+
+    let mut reply = Reply::new(body::stream(messages));
+    reply.extensions_mut().insert(upgrade);
+    Ok(reply)
+}
+
 struct WatchEncoder {
     fan_out: Arc<FanOut>,
     clock: SharedClock,
@@ -336,6 +374,25 @@ struct WatchEncoder {
 }
 
 impl WatchEncoder {
+    fn new(call: &Call, query: &Query, negotiated: &NegotiatedFormat) -> Result<Self> {
+        let gvk = response_gvk(&call.kind.gvk, &negotiated.shape);
+        match negotiated.format {
+            Format::Json => {}
+            Format::Protobuf if encode::encode_builtin_object(&gvk, &Value::Null).is_some() => {}
+            _ => return Err(not_acceptable(&[Format::Json])),
+        }
+
+        Ok(Self {
+            fan_out: FanOut::of(call),
+            clock: call.api.clock.clone(),
+            shape: negotiated.shape.clone(),
+            include: Include::parse(query.get("includeObject"))?,
+            format: negotiated.format,
+            gvk,
+            is_first: true,
+        })
+    }
+
     /// Appends one line or frame to `out`. A failure is encoded as an ERROR event.
     fn append(&mut self, event: Result<WatchEvent>, out: &mut Vec<u8>) -> Result<()> {
         let encoded = event.and_then(|event| match event {
@@ -375,7 +432,7 @@ impl WatchEncoder {
             // A table depends on the time, so it is not shared.
             Shape::Table(version) => {
                 let (kind, now) = (&self.fan_out.kind, self.clock.now());
-                let table = table::table(kind, &[json], self.include, version, now, self.is_first)?;
+                let table = table_of_one(kind, &json, self.include, version, now, self.is_first)?;
                 return self.value(&self.gvk, &table);
             }
         };

@@ -14,6 +14,7 @@ mod fields;
 mod filter;
 pub mod get;
 pub mod list;
+pub(crate) mod list_item;
 mod node_feed;
 pub mod patch;
 mod prepare;
@@ -32,6 +33,7 @@ use super::kind::Kind;
 use super::negotiate::{self, Format, NegotiatedFormat, Shape};
 use super::query::Query;
 use super::state::Call;
+use super::websocket::WebSocketUpgrade;
 use crate::client::PatchKind;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::{self, Root};
@@ -87,7 +89,7 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
         }
         "watch" => match node_feed::serve(call, &request.parts.headers, &request.query).await? {
             Some(reply) => Ok(reply),
-            None => serve_http_watch(call, &request.query, &negotiated).await,
+            None => serve_http_watch(call, request, &negotiated).await,
         },
         "create" => {
             let options = request.query.write("CreateOptions")?;
@@ -129,9 +131,12 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
 
 async fn serve_http_watch(
     call: &Call,
-    query: &Query,
+    request: &mut Request,
     negotiated: &NegotiatedFormat,
 ) -> Result<Reply> {
+    let upgrade = WebSocketUpgrade::accept(&mut request.parts, negotiated.format)?;
+
+    let query = &request.query;
     let mut options = query.list()?;
     let explicit = query.has("sendInitialEvents");
     if explicit && !options.send_initial_events {
@@ -145,7 +150,11 @@ async fn serve_http_watch(
         Err(status) if status.is_expired() => watch::error_stream(status),
         Err(status) => return Err(status),
     };
-    encode::watch(call, query, negotiated, events)
+
+    match upgrade {
+        Some(upgrade) => encode::watch_messages(call, query, negotiated, events, upgrade),
+        None => encode::watch(call, query, negotiated, events),
+    }
 }
 
 fn patch_kind(request: &Request) -> Result<PatchKind> {
