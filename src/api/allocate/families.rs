@@ -147,6 +147,10 @@ fn add_families_of_addresses(new: &mut ServiceSpec, ranges: &ServiceCidrs) -> Ve
             let detail = format!("{family} is not configured on this cluster");
             let field = format!("{IPS}[{at}]");
             errors.push(FieldError::invalid(field, new.cluster_ips.clone(), detail));
+            // Each error quotes the whole list, which may have only two addresses.
+            if at > 0 {
+                break;
+            }
         }
     }
     errors

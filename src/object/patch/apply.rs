@@ -4,6 +4,8 @@
 //! pruned. Objects are merged according to the schema's list types; everything else is set operations on
 //! managed fields.
 
+use std::ops::ControlFlow;
+
 use super::fields::{Set, show};
 use super::managed::{self, EncodedEntries, Entry, Operation};
 use super::typed::{Changes, SchemaWalker};
@@ -14,6 +16,9 @@ use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
 /// The annotation in which client-side apply stores the last applied configuration.
 pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// The limit of the fields and managers that a 409 lists.
+const CONFLICT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The field manager that is assigned fields which existed before the first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
@@ -73,10 +78,16 @@ impl Manager {
     }
 }
 
-/// A changed field that another manager owns.
+/// The changed fields that another manager owns.
 struct Conflict {
     manager: String,
-    path: Vec<String>,
+    fields: Set,
+}
+
+/// One field of a [`Conflict`], as a response names it.
+struct ListedConflict<'a> {
+    manager: &'a str,
+    field: String,
 }
 
 /// Performs a server-side apply and returns the merged object with updated `managedFields`, or a
@@ -106,8 +117,9 @@ pub fn apply(
     let result = match attempt(force) {
         Err(conflicts) if writer.name == "kubectl" => {
             let allowed = allowed_by_last_applied(root, walker, &before, writer);
-            let rest: Vec<Conflict> =
-                conflicts.into_iter().filter(|item| !allowed.has(&item.path)).collect();
+            let mut rest = conflicts;
+            rest.iter_mut().for_each(|item| item.fields = item.fields.difference(&allowed));
+            rest.retain(|item| !item.fields.is_empty());
             if rest.is_empty() { attempt(true) } else { Err(rest) }
         }
         other => other,
@@ -220,7 +232,8 @@ fn merge_and_prune(
     let last = position.map(|at| entries.remove(at));
     let merged = walker.merge(live, config);
     let last_set = last.as_ref().map(|entry| entry.set.clone()).unwrap_or_default();
-    let owned = entries.iter().fold(own_entry.set.clone(), |all, entry| all.union(&entry.set));
+    let mut owned = own_entry.set.clone();
+    entries.iter().for_each(|entry| owned.add_all(&entry.set));
     let object = prune_unapplied(walker, merged, &last_set, &owned);
     let changes = writer.changed_fields(walker, live, &object);
     transfer_ownership(&mut entries, &changes, force)?;
@@ -267,9 +280,9 @@ fn transfer_ownership(
     if !force {
         let conflicts: Vec<Conflict> = entries
             .iter()
-            .flat_map(|entry| {
-                let paths = entry.set.intersection(&changes.set).paths();
-                paths.into_iter().map(|path| Conflict { manager: entry.display_name(), path })
+            .filter_map(|entry| {
+                let fields = entry.set.intersection(&changes.set);
+                (!fields.is_empty()).then(|| Conflict { manager: entry.display_name(), fields })
             })
             .collect();
         if !conflicts.is_empty() {
@@ -356,22 +369,45 @@ fn sync_last_applied(object: &mut Value, config: &Value) {
     }
 }
 
+/// Lists the conflicting fields, or the first of very many. Each repeats its path and its manager.
+fn list_conflicts(conflicts: &[Conflict]) -> Vec<ListedConflict<'_>> {
+    let mut listed = Vec::new();
+    let mut bytes = 0;
+    for Conflict { manager, fields } in conflicts {
+        let flow = fields.visit_paths(&mut Vec::new(), &mut |path| {
+            let field = show(path);
+            bytes += manager.len() + field.len();
+            listed.push(ListedConflict { manager, field });
+            if bytes > CONFLICT_BYTES_MAX {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        });
+        if flow.is_break() {
+            break;
+        }
+    }
+
+    listed
+}
+
 /// Builds the 409 response, with one cause per conflicting field.
 fn field_conflict_status(mut conflicts: Vec<Conflict>) -> Status {
     conflicts.sort_by(|a, b| a.manager.cmp(&b.manager));
+    let conflicts = list_conflicts(&conflicts);
+
     let message = match conflicts.as_slice() {
-        [item] => format!(
-            "Apply failed with 1 conflict: conflict with {}: {}",
-            item.manager,
-            show(&item.path)
-        ),
+        [item] => {
+            format!("Apply failed with 1 conflict: conflict with {}: {}", item.manager, item.field)
+        }
         many => {
             let mut lines = Vec::new();
             for (at, item) in many.iter().enumerate() {
                 if at == 0 || many[at - 1].manager != item.manager {
                     lines.push(format!("conflicts with {}:", item.manager));
                 }
-                lines.push(format!("- {}", show(&item.path)));
+                lines.push(format!("- {}", item.field));
             }
             format!("Apply failed with {} conflicts: {}", many.len(), lines.join("\n"))
         }
@@ -380,7 +416,7 @@ fn field_conflict_status(mut conflicts: Vec<Conflict>) -> Status {
     let causes = conflicts.iter().map(|item| Cause {
         reason: "FieldManagerConflict".to_owned(),
         message: format!("conflict with {}", item.manager),
-        field: show(&item.path),
+        field: item.field.clone(),
     });
     status.details = Some(Box::new(Details { causes: causes.collect(), ..Details::default() }));
     status

@@ -4,6 +4,7 @@
 //! has the same shape as its JSON, and converting between them needs no parsing.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use crate::object::{Map, Value};
 
@@ -117,12 +118,17 @@ impl Set {
     /// Returns the paths that are in either set.
     pub fn union(&self, other: &Set) -> Set {
         let mut out = self.clone();
-        for (step, node) in &other.0 {
-            let merged = out.0.entry(step.clone()).or_default();
-            merged.member |= node.member;
-            merged.children = merged.children.union(&node.children);
-        }
+        out.add_all(other);
         out
+    }
+
+    /// Adds the paths of `other`.
+    pub(super) fn add_all(&mut self, other: &Set) {
+        for (step, node) in &other.0 {
+            let merged = self.0.entry(step.clone()).or_default();
+            merged.member |= node.member;
+            merged.children.add_all(&node.children);
+        }
     }
 
     /// Returns the paths that are in both sets.
@@ -208,21 +214,33 @@ impl Set {
 
     /// Returns the path of every member, parents before their children.
     pub fn paths(&self) -> Vec<Vec<String>> {
-        fn collect_member_paths(set: &Set, prefix: &mut Vec<String>, out: &mut Vec<Vec<String>>) {
-            for (step, _) in set.0.iter().filter(|(_, node)| node.member) {
-                let mut path = prefix.clone();
-                path.push(step.clone());
-                out.push(path);
-            }
-            for (step, node) in &set.0 {
-                prefix.push(step.clone());
-                collect_member_paths(&node.children, prefix, out);
-                prefix.pop();
-            }
-        }
         let mut out = Vec::new();
-        collect_member_paths(self, &mut Vec::new(), &mut out);
+        let _ = self.visit_paths(&mut Vec::new(), &mut |path| {
+            out.push(path.to_vec());
+            ControlFlow::Continue(())
+        });
         out
+    }
+
+    /// Visits the paths in the order of [`Self::paths`], each after `prefix`, without copying them.
+    pub(super) fn visit_paths(
+        &self,
+        prefix: &mut Vec<String>,
+        visit: &mut dyn FnMut(&[String]) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        for (step, _) in self.0.iter().filter(|(_, node)| node.member) {
+            prefix.push(step.clone());
+            visit(prefix)?;
+            prefix.pop();
+        }
+
+        for (step, node) in &self.0 {
+            prefix.push(step.clone());
+            node.children.visit_paths(prefix, visit)?;
+            prefix.pop();
+        }
+
+        ControlFlow::Continue(())
     }
 
     /// Serializes the set as `FieldsV1`.

@@ -107,7 +107,8 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: 
             "ephemeral" => {
                 validate_claim_template(&source.get("volumeClaimTemplate"), out);
                 let (pod, name) = (pod.unwrap_or(""), volume.get("name"));
-                if !pod.is_empty() && !name.str_or_empty().is_empty() {
+                // A longer name is invalid anyway, and each volume's error would quote it.
+                if (1..=253).contains(&pod.len()) && !name.str_or_empty().is_empty() {
                     let claim = format!("{pod}-{}", name.str_or_empty());
                     for message in names::validate_dns_subdomain(&claim) {
                         out.push(name.invalid(format!("PVC name {claim:?}: {message}")));

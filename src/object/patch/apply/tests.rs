@@ -434,3 +434,21 @@ fn tracking_in_place_agrees_with_set_operations() {
     }
     assert!(capped);
 }
+
+#[test]
+fn errors_and_conflicts_do_not_repeat_a_long_key_for_each_field() {
+    let spec = |value: Value| {
+        let env = (0..1000).map(|number| json!({"name": number.to_string(), "value": value}));
+        let container = json!({"name": "c".repeat(100_000), "env": Vec::from_iter(env)});
+        json!({"template": {"spec": {"containers": [container]}}})
+    };
+    let live =
+        apply_deployment(None, spec(json!("1")), &test_field_manager("a", 0), false).unwrap();
+
+    for (value, code) in [(json!("2"), 409), (json!([]), 500)] {
+        let other = test_field_manager("b", 1);
+        let error = apply_deployment(Some(&live), spec(value), &other, false).unwrap_err();
+        assert_eq!(error.code, code);
+        assert!(error.message.len() < 2_000_000, "{} bytes", error.message.len());
+    }
+}

@@ -2,6 +2,15 @@
 
 use super::*;
 
+const ERRORS_MAX: usize = 100;
+const ORDINARY_ERROR_BYTES_MAX: usize = 4096;
+
+/// Whether to stop looking. Each error repeats its path, whose keys can have a megabyte.
+fn has_enough(errors: &[String]) -> bool {
+    errors.len() >= ERRORS_MAX
+        || errors.last().is_some_and(|error| error.len() > ORDINARY_ERROR_BYTES_MAX)
+}
+
 impl<'s> SchemaWalker<'s> {
     /// Checks an apply configuration against the schema and returns upstream's error messages.
     pub fn validate(&self, config: &Value) -> Vec<String> {
@@ -23,6 +32,9 @@ impl<'s> SchemaWalker<'s> {
             (_, Value::Null) | (Kind::Leaf | Kind::Deduced, _) => {}
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
                 for (name, value) in map {
+                    if has_enough(errors) {
+                        return;
+                    }
                     path.push_str(&show_step(&field(name)));
                     let unknown = match kind {
                         Kind::Struct(definition) => {
@@ -41,6 +53,9 @@ impl<'s> SchemaWalker<'s> {
             (Kind::List(list), Value::Array(items)) => {
                 let mut seen: HashSet<String> = HashSet::new();
                 for (index, value) in items.iter().enumerate() {
+                    if has_enough(errors) {
+                        return;
+                    }
                     match self.list_item_path_element(list, value) {
                         Err(error) => {
                             errors.push(format!("{}element {index}: {error}", colon(path)))
@@ -109,6 +124,9 @@ impl<'s> SchemaWalker<'s> {
             }
             (Type::List(list), Value::Array(items)) => {
                 for (index, value) in items.iter().enumerate() {
+                    if has_enough(errors) {
+                        return;
+                    }
                     path.push_str(&format!("[{index}]"));
                     self.check_leaf(value, &list.item, path, errors);
                     path.truncate(length);
