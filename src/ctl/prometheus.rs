@@ -59,7 +59,7 @@ pub(super) fn print_unformatted(response: &Value, format: OutputFormat) -> anyho
 
 /// Puts text from a scraped target or a rule on one line.
 pub(super) fn printable(text: &str) -> String {
-    text.trim().replace(['\n', '\r', '\t'], " ")
+    text.trim().replace(char::is_control, " ")
 }
 
 /// Formats a label set as a PromQL selector, without the labels in `hidden`.

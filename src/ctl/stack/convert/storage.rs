@@ -279,7 +279,7 @@ impl Converter<'_> {
 
             let key =
                 if is_one_file { CONTENT.to_owned() } else { format!("file-{}", content.len()) };
-            // A node that does not know the table gives the file to root, so everybody must be able to read it.
+            // A node that does not know the table gives the file to root, so all must be able to read it.
             let mode = if file.access.mode & 0o100 != 0 { 0o555 } else { 0o444 };
             push(&mut items, json!({"key": key, "path": path, "mode": mode}));
             content.push((key, bytes.as_slice()));
