@@ -36,6 +36,7 @@ pub(crate) mod storage_class;
 pub(crate) mod structural;
 pub mod time;
 pub(crate) mod version;
+pub(crate) mod volume_usage;
 
 /// Any JSON value; maps are sorted by key.
 pub type Value = serde_json::Value;

@@ -16,6 +16,7 @@ use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
 use crate::object::ingress::SERVING_LABEL;
 use crate::object::status::Result;
+use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
 use crate::object::{Gvr, Status, Value, meta};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -87,6 +88,7 @@ impl NodeRestriction {
                 check_claim_status(node, request)
             }
             ("", "persistentvolumeclaims") => reject("may only update PVC status"),
+            ("", "persistentvolumes") => check_volume_record(node, request),
             ("", "serviceaccounts")
                 if subresource == "token" && request.operation == Operation::Create =>
             {
@@ -367,6 +369,27 @@ fn check_claim_status(node: &str, request: &Request) -> Check {
         "node {node:?} is not allowed to update fields other than status.quantity and \
          status.conditions"
     ))
+}
+
+/// Allows a node to record that it has used a volume, and no other change to a PersistentVolume.
+fn check_volume_record(node: &str, request: &Request) -> Check {
+    if let (Some(old), Some(new)) = (&request.old, &request.object) {
+        let mut recorded = Value::clone(old);
+        meta::set(&mut recorded, &["metadata", "annotations", HAS_HELD_DATA], Usage::Used.as_str());
+        meta::set(&mut recorded, &["metadata", "annotations", DATA_NODE], node);
+        meta::remove(&mut recorded, &["metadata", "annotations", ACCEPT_EMPTY]);
+
+        let mut requested = Value::clone(new);
+        for object in [&mut recorded, &mut requested] {
+            meta::remove(object, &["metadata", "resourceVersion"]);
+            meta::remove(object, &["metadata", "managedFields"]);
+        }
+        if requested == recorded {
+            return Ok(());
+        }
+    }
+
+    reject(format!("node {node:?} may only record that it has used the volume"))
 }
 
 fn check_node(node: &str, request: &Request) -> Check {

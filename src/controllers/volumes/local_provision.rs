@@ -9,6 +9,7 @@ use super::{
     normal_event, object_own_queue_key, warning_event,
 };
 use crate::client::Target;
+use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use crate::reconcile::storage::{
@@ -126,8 +127,8 @@ fn create_volume_change(
     let mut object = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
-        "metadata": {"name": name, "annotations": {PROVISIONED_BY: DRIVER},
-            "finalizers": [FINALIZER]},
+        "metadata": {"name": name, "finalizers": [FINALIZER],
+            "annotations": {PROVISIONED_BY: DRIVER, HAS_HELD_DATA: Usage::Unused.as_str()}},
         "spec": {
             "accessModes": claim.modes(),
             "capacity": {"storage": requested_storage(claim).to_string()},

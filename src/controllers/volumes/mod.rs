@@ -13,6 +13,7 @@ mod local_delete;
 mod local_provision;
 mod phases;
 mod protection;
+mod usage;
 
 use std::collections::HashMap;
 use std::ops::Deref;

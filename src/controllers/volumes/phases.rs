@@ -7,14 +7,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{
     ControllerDefinition, PROVISIONED_BY, ReconcilePlan, VolumeControllerState, WritePrecondition,
-    object_keys, object_own_queue_key, warning_event,
+    object_keys, object_own_queue_key, usage, warning_event,
 };
 use crate::client::Target;
 use crate::reconcile::storage::{
     BOUND_BY_CONTROLLER, ClaimOrVolume, binding_mismatch_reason, claim_key, claim_uid, csi_source,
     volume_name,
 };
-use crate::reconcile::{Change, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "persistentvolume-phase-controller",
@@ -26,9 +26,15 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
             |state| &state.claims,
             |state, claim| object_keys(&state.volumes_referencing_claim(&claim.key())),
         );
+        on.enqueue_on_object_change(|state| &state.pods, volumes_of_pod);
     },
     plan,
 };
+
+fn volumes_of_pod(state: &VolumeControllerState, pod: &CachedPod) -> Vec<ObjectKey> {
+    let volumes = pod.claim_keys().flat_map(|claim| state.volumes_referencing_claim(&claim));
+    volumes.map(|volume| volume.key()).collect()
+}
 
 /// Returns the PV's `spec.persistentVolumeReclaimPolicy`.
 pub(super) fn reclaim_policy(volume: &PersistentVolume) -> &str {
@@ -38,6 +44,10 @@ pub(super) fn reclaim_policy(volume: &PersistentVolume) -> &str {
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let volume = &*state.volumes.get_by_key(key)?;
+    if let Some(change) = usage::update_record(state, volume) {
+        return Some(ReconcilePlan::from_changes([change]));
+    }
+
     let uid = claim_uid(volume);
     if uid.is_empty() {
         return set_phase(state, volume, "Available", None);

@@ -160,7 +160,8 @@ const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
     ("used_bytes", "Number of used bytes in", |disk| disk.used),
 ];
 
-/// Renders the `kubelet_volume_stats_*` metrics, with one series per PersistentVolumeClaim.
+/// Renders the `kubelet_volume_stats_*` metrics and `clusterd_volume_data_missing`, with one series per
+/// PersistentVolumeClaim.
 pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
     let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
     let claims: BTreeMap<_, _> =
@@ -175,6 +176,7 @@ pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
         }
         family.write(&mut text);
     }
+    host.volume_manager().data_guard.write_metrics(&mut text);
     text
 }
 

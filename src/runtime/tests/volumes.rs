@@ -7,6 +7,8 @@ use crate::runtime::csi::{messages, sha256_hex};
 use crate::runtime::engine::Mount;
 use crate::runtime::stats;
 
+mod missing_data;
+
 const CLAIMS: &str = "persistentvolumeclaims";
 
 fn gvr_for_resource(resource: &str) -> Gvr {
@@ -54,6 +56,12 @@ impl Fixture {
             &gvr_for_resource("persistentvolumes"),
             json!({"metadata": {"name": "pv"}, "spec": spec}),
         );
+    }
+
+    /// Binds the claim to a new local-path volume, which like any such volume is younger than its node.
+    async fn provision_local_path_claim(&self) {
+        self.wait_until(|fixture| fixture.dir.path().join("volume-records-since").exists()).await;
+        self.create_bound_claim(local_path_volume_spec("pvc-1", "n1"));
     }
 
     /// Starts the mock driver with this CSIDriver spec, and binds a claim to one of its volumes.
@@ -130,7 +138,7 @@ async fn a_local_path_volume_outlives_its_pod_until_its_deletion_is_requested() 
         (pod_phase(&fixture.first_object("pods")), fixture.engine.containers().len()),
         ("Pending", 0)
     );
-    fixture.create_bound_claim(local_path_volume_spec("pvc-1", "n1"));
+    fixture.provision_local_path_claim().await;
     let (mount, dir) =
         (fixture.wait_for_data_mount("web").await, fixture.dir.path().join("storage/pvc-1"));
     assert_eq!((mount.source.as_str(), mount.read_only), (dir.to_str().unwrap(), false));
@@ -214,8 +222,8 @@ async fn a_read_write_once_pod_volume_goes_to_one_pod_at_a_time() {
 #[tokio::test]
 async fn after_a_host_restart_a_volume_needs_no_api_object_and_is_never_replaced_by_an_empty_one() {
     let fixture = Fixture::new();
-    fixture.create_bound_claim(local_path_volume_spec("pvc-1", "n1"));
     let node = fixture.start_node();
+    fixture.provision_local_path_claim().await;
     fixture.create_pod("web", pod_with_claim()).await;
     let (dir, away) =
         (fixture.wait_for_data_mount("web").await.source, fixture.dir.path().join("away"));

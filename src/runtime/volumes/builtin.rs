@@ -61,7 +61,7 @@ pub(super) async fn set_up_local_volume(
 }
 
 /// Whether a device has neither a file system nor a partition table.
-async fn is_unformatted_device(device: &Path) -> Result<bool> {
+pub(super) async fn is_unformatted_device(device: &Path) -> Result<bool> {
     use tokio::io::AsyncReadExt;
     // blkid exits with 2 for an unreadable device, too.
     let read = async { tokio::fs::File::open(device).await?.read_u64().await };

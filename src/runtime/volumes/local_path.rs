@@ -28,13 +28,13 @@ const IMAGE_BYTES_MIN: u64 = 8 << 20;
 /// The host paths of one `local-path` volume.
 pub(super) struct Volume {
     storage: PathBuf,
-    directory: PathBuf,
-    image: PathBuf,
+    pub directory: PathBuf,
+    pub image: PathBuf,
     /// The temporary path of the ext4 image file while it is being formatted.
     partial: PathBuf,
     /// A marker file that exists during a resize, while the file system may be smaller than the image.
     resizing: PathBuf,
-    mount_point: PathBuf,
+    pub mount_point: PathBuf,
 }
 
 impl Volume {
@@ -51,14 +51,7 @@ impl Volume {
         }
     }
 
-    /// Fails if a volume that the pod has used is gone, as when its disk is not mounted yet. An empty
-    /// replacement would look like data loss to the application.
-    async fn prepare(&self, record: &MountRecord, data: &Path) -> Result<()> {
-        ensure!(
-            record.state.path.is_none() || tokio::fs::try_exists(data).await?,
-            "{} is missing: restore it, or delete the pod to start with an empty volume",
-            data.display()
-        );
+    async fn create_storage_dir(&self) -> Result<()> {
         let storage = self.storage.clone();
         run_on_blocking_thread(|| {
             Ok(fs::DirBuilder::new().recursive(true).mode(0o700).create(storage)?)
@@ -67,15 +60,15 @@ impl Volume {
     }
 
     /// Returns the path of a volume that is a plain directory, creating it on first use.
-    pub async fn directory(&self, record: &MountRecord) -> Result<PathBuf> {
-        self.prepare(record, &self.directory).await?;
+    pub async fn directory(&self) -> Result<PathBuf> {
+        self.create_storage_dir().await?;
         ensure_world_writable_dir(self.directory.clone()).await
     }
 
     /// Mounts the volume's ext4 image and returns a subdirectory for pods, because databases refuse a
     /// data directory that contains `lost+found`.
     pub async fn mount(&self, record: &MountRecord) -> Result<PathBuf> {
-        self.prepare(record, &self.image).await?;
+        self.create_storage_dir().await?;
         if !tokio::fs::try_exists(&self.image).await? {
             let formatted = self.format(record.capacity).await;
             tokio::fs::remove_file(&self.partial).await.ok();
@@ -153,6 +146,11 @@ async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
             fs::create_dir_all(&new).with_context(|| format!("cannot create {new:?}"))?;
             fs::set_permissions(&new, fs::Permissions::from_mode(0o777))?;
             fs::rename(&new, &path)?;
+
+            // The volume is about to be recorded as used, so its directory must survive a power loss.
+            if let Some(parent) = path.parent() {
+                fs::File::open(parent)?.sync_all()?;
+            }
         }
         Ok(path)
     })

@@ -18,6 +18,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::data_guard::{self, DataGuard};
 use super::record::MountRecords;
 use super::{Volumes, local_path, mounter, resolve};
 use crate::client::WriteOptions;
@@ -38,6 +39,7 @@ pub(crate) const RETRY: Backoff =
 pub(crate) struct Manager {
     pub records: MountRecords,
     pub drivers: csi::registry::Drivers,
+    pub data_guard: DataGuard,
     pub usage: stats::volumes::VolumeUsageCache,
     /// Wakes the volume manager's node-wide sync loops.
     pub changed: watch::Sender<()>,
@@ -134,6 +136,15 @@ impl Manager {
 pub(crate) fn start(host: &SharedHost) {
     host.volume_manager().records.load(&host.config);
     csi::registry::start(host);
+
+    // A volume that is created from now on must count as newer than the node, so this cannot wait for the
+    // first mount.
+    let shared = host.clone();
+    host.tasks.spawn_once("volume records", async move {
+        let stop = shared.tasks.stop_token();
+        stop.run_until_cancelled(data_guard::first_revision(&shared)).await;
+    });
+
     start_sync_loop(host, "local-path deletion", |host| {
         local_path::delete_requested_volumes(host).boxed()
     });
@@ -202,6 +213,24 @@ pub(crate) async fn wait_for_pod_mounts(
     mounted.ok_or_else(|| "stopped waiting for the pod's volumes".to_owned())
 }
 
+/// Checks that the data of a container's node-local volumes is still there. It may have disappeared since
+/// the pod was set up, as when the container has crashed because its disk was unmounted.
+pub(crate) async fn check_container_volumes(
+    host: &Host,
+    model: &PodModel,
+    unit: &PodContainer,
+) -> Result<(), String> {
+    for volume in model.spec().volumes.iter().flatten().filter(|volume| is_managed(volume)) {
+        if unit.spec.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name) {
+            // Boxed, because every container start would carry the state of a mount.
+            let checked = Box::pin(mounter::remount_if_node_local(host, model, volume)).await;
+            checked.map_err(|error| format!("volume {:?}: {error:#}", volume.name))?;
+        }
+    }
+
+    Ok(())
+}
+
 fn spawn_mount_task(host: &SharedHost, model: &PodModel) -> PodMountTask {
     let (sender, mounted) = watch::channel(None);
     let (tasks, shutdown) = (host.tasks.child(), host.tasks.stop_token());
@@ -251,6 +280,7 @@ async fn unmount_all(host: &Host, uid: &str) -> Result<(), String> {
         task.stop.cancel();
         while task.mounted.changed().await.is_ok() {}
     }
+    manager.data_guard.forget_pod(uid);
     let records = manager.records.records_for_pod(uid);
     if !records.is_empty() {
         let subpaths = host.config.pod_dir(uid).join("volume-subpaths");

@@ -2,17 +2,20 @@
 //!
 //! [`content`] computes the files of configMap, secret, projected and downwardAPI volumes, and [`atomic`]
 //! writes them. [`host`] handles hostPath, emptyDir and subPath. Claims, NFS and CSI volumes may wait for
-//! other systems, so the async `manager` handles them.
+//! other systems, so the async `manager` handles them. `data_guard` keeps containers off a node-local
+//! volume whose data is missing.
 
 pub mod atomic;
 mod builtin;
 pub mod content;
+mod data_guard;
 mod expand;
 pub mod host;
 mod local_path;
 pub(crate) mod manager;
 mod mounter;
 mod plain;
+mod presence;
 pub(crate) mod record;
 pub(crate) mod resolve;
 pub(crate) mod system;

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 
 use super::local_path::Volume;
 use super::manager::{RETRY, is_managed};
+use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
-use super::{Volumes, builtin, expand, resolve, system, tree};
+use super::{Volumes, builtin, data_guard, expand, resolve, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
@@ -31,12 +32,16 @@ struct Mounter {
     model: PodModel,
     /// A watch on each of the pod's claims, by claim name.
     claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
+    /// A watch on each of the pod's node-local PersistentVolumes, by their name.
+    local_volumes: BTreeMap<String, (Informer<core::PersistentVolume>, Subscription)>,
     mounted: Volumes,
     /// When to call NodePublishVolume again for a CSI driver with `requiresRepublish`, by volume name.
     republish: BTreeMap<String, Instant>,
     started: Instant,
     /// The number of consecutive failed syncs.
     failures: u32,
+    /// The number of consecutive failed updates of the volumes' records.
+    record_failures: u32,
 }
 
 /// Runs a pod's mount task until it is stopped, and sends the volumes' host paths once all are mounted.
@@ -61,16 +66,32 @@ pub(super) async fn run(
         });
     }
     let mut drivers = host.volume_manager().drivers.subscribe();
-    let (mounted, started) = (Volumes::new(), Instant::now());
-    let mut mounter =
-        Mounter { host, model, claims, mounted, republish: BTreeMap::new(), started, failures: 0 };
+    let mut mounter = Mounter {
+        host,
+        model,
+        claims,
+        local_volumes: BTreeMap::new(),
+        mounted: Volumes::new(),
+        republish: BTreeMap::new(),
+        started: Instant::now(),
+        failures: 0,
+        record_failures: 0,
+    };
+
     while !stop.is_cancelled() {
         let delay = mounter.sync(&volumes).await;
         if mounter.mounted.len() == volumes.len() {
             sender.send_replace(Some(mounter.mounted.clone()));
         }
+
+        // This comes after the pod may start, because it hangs while no master is reachable.
+        mounter.watch_local_volumes(&tasks, &wake);
+        let retry = stop.run_until_cancelled(mounter.update_records()).await.flatten();
+        let delay = delay.into_iter().chain(retry).min();
+
         tokio::select! {
             () = stop.cancelled() => {}
+            () = data_guard::data_returned(&mounter.host, mounter.model.pod.uid()) => {}
             () = wake.notified() => {}
             _ = drivers.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -104,6 +125,41 @@ impl Mounter {
         }
         self.failures = if failed { self.failures + 1 } else { 0 };
         delays.into_iter().chain(failed.then(|| RETRY.delay(self.failures))).min()
+    }
+
+    /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume.
+    fn watch_local_volumes(&mut self, tasks: &Tasks, wake: &Arc<Notify>) {
+        for record in self.host.volume_manager().records.records_for_pod(self.model.pod.uid()) {
+            let is_watched = self.local_volumes.contains_key(&record.name);
+            if is_watched || Location::of(&self.host, &record).is_none() {
+                continue;
+            }
+
+            let field = format!("metadata.name={}", record.name);
+            let volume: Informer<core::PersistentVolume> =
+                Informer::start(tasks, self.host.client.clone(), "", "", &field);
+            let wake = wake.clone();
+            let subscription = volume.subscribe(move |_| wake.notify_one());
+            self.local_volumes.insert(record.name, (volume, subscription));
+        }
+    }
+
+    /// Records the use of mounted volumes in the API; returns the delay until a retry, if one is needed.
+    async fn update_records(&mut self) -> Option<Duration> {
+        let mut failed = false;
+        for record in self.host.volume_manager().records.records_for_pod(self.model.pod.uid()) {
+            let watched = self.local_volumes.get(&record.name);
+            let volume = watched.and_then(|(informer, _)| informer.get("", &record.name));
+            if let Some(volume) = volume.filter(|_| self.mounted.contains_key(&record.volume))
+                && let Err(error) = data_guard::update_record(&self.host, &record, &volume).await
+            {
+                tracing::debug!(volume = %record.name, "failed to record the volume's use: {error:#}");
+                failed = true;
+            }
+        }
+
+        self.record_failures = if failed { self.record_failures + 1 } else { 0 };
+        failed.then(|| RETRY.delay(self.record_failures))
     }
 
     fn find_mount_record(&self, volume: &core::Volume) -> Option<MountRecord> {
@@ -187,6 +243,20 @@ async fn desired_mount_record(
     Ok(record)
 }
 
+/// Repeats the mount of a node-local volume, which checks its data, and replaces it if its loss is accepted.
+pub(super) async fn remount_if_node_local(
+    host: &Host,
+    model: &PodModel,
+    volume: &core::Volume,
+) -> Result<()> {
+    let record = host.volume_manager().records.get(model.pod.uid(), &volume.name);
+    if record.is_some_and(|record| Location::of(host, &record).is_some()) {
+        mount(host, model, volume).await?;
+    }
+
+    Ok(())
+}
+
 /// Mounts a volume, or finds it mounted; returns the path for containers.
 async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
     let (mut record, records) =
@@ -198,47 +268,62 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
         "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
     );
     records.put(&host.config, &record).await?;
+
+    let clearance = data_guard::check(host, model, &record).await?;
+    let path = set_up_storage(host, model, &mut record).await?;
+    let is_replaced = clearance.as_ref().is_some_and(|clearance| clearance.replaces_data);
+    if let Some(clearance) = clearance {
+        clearance.record_use(host, &mut record).await?;
+    }
+
+    // As upstream, `fsGroup` is applied only for the first pod that mounts the volume, so file ownership
+    // does not change under a running pod.
+    let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
+    let is_local =
+        matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });
+    if (is_first || is_replaced) && is_local && !record.block && !record.read_only {
+        tree::apply_fs_group(model, &path).await?;
+    }
+
+    record.state.path = Some(path.clone());
+    records.put(&host.config, &record).await?;
+    Ok(path)
+}
+
+/// Makes the volume's storage available on the host, creating it if need be; returns the path for containers.
+async fn set_up_storage(host: &Host, model: &PodModel, record: &mut MountRecord) -> Result<PathBuf> {
     let target = host.config.data_dir.join(record.target());
     let path = match record.source.clone() {
         VolumeBackend::HostPath(source) => {
             let check = move || super::host::host_path(&source).map_err(|error| anyhow!(error));
             builtin::set_up_host_directory(
-                &record,
+                record,
                 system::run_on_blocking_thread(check).await?,
                 target,
             )
             .await?
         }
         VolumeBackend::Local(source) => {
-            builtin::set_up_local_volume(&record, &source, target).await?
+            builtin::set_up_local_volume(record, &source, target).await?
         }
-        VolumeBackend::Nfs(source) => builtin::mount_nfs(&record, &source, target).await?,
+        VolumeBackend::Nfs(source) => builtin::mount_nfs(record, &source, target).await?,
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            Volume::new(host, &handle).mount(&record).await?
+            Volume::new(host, &handle).mount(record).await?
         }
         VolumeBackend::LocalPath { handle, enforce_size: false } => {
-            let dir = Volume::new(host, &handle).directory(&record).await?;
-            builtin::set_up_host_directory(&record, dir, target).await?
+            let dir = Volume::new(host, &handle).directory().await?;
+            builtin::set_up_host_directory(record, dir, target).await?
         }
         VolumeBackend::Csi(source) => {
             // A volume that is still mounted after a kubelet restart needs no calls to the CSI driver or
             // the API server.
             if record.state.path.is_none() || !system::is_mounted(&target).await? {
-                record = csi::Volume::new(host, &record, &source).await?.mount(model).await?;
+                *record = csi::Volume::new(host, record, &source).await?.mount(model).await?;
             }
             target
         }
     };
-    // As upstream, `fsGroup` is applied only for the first pod that mounts the volume, so file ownership
-    // does not change under a running pod.
-    let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
-    let is_local =
-        matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });
-    if is_first && is_local && !record.block && !record.read_only {
-        tree::apply_fs_group(model, &path).await?;
-    }
-    record.state.path = Some(path.clone());
-    records.put(&host.config, &record).await?;
+
     Ok(path)
 }
 
@@ -258,6 +343,12 @@ pub(super) async fn unmount(host: &Host, record: &MountRecord) -> Result<()> {
         }
         _ => system::unmount(&host.config.data_dir.join(record.target())).await?,
     }
+
+    let is_last = manager.records.others_sharing_volume(record).is_empty();
+    if let Some(location) = Location::of(host, record).filter(|_| is_last) {
+        location.mark_released().await;
+    }
+
     manager.records.remove(&host.config, record).await;
     manager.changed.send_replace(());
     Ok(())

@@ -64,6 +64,9 @@ pub(crate) struct MountProgress {
     pub published: bool,
     /// The host path that containers mount; set after the first successful mount.
     pub path: Option<PathBuf>,
+    /// Whether the volume's directory was marked as in use (see [`super::presence`]), which earlier releases
+    /// did not do.
+    pub marked: bool,
 }
 
 /// The name of a CSI volume in the Node's status.

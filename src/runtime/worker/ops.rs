@@ -226,6 +226,8 @@ impl StartContainerOperation {
         let image_volumes = images::volumes::ensure(host, model, unit, &snapshot.secrets).await;
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
+        let checked = volumes::manager::check_container_volumes(host, model, unit).await;
+        checked.map_err(|error| self.create_error(&error))?;
         // Boxed, because few pods use it and every start would carry its state.
         Box::pin(images::populate::fill_empty_volumes(host, model, unit, &image.id, &volumes))
             .await

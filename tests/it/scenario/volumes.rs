@@ -307,3 +307,33 @@ async fn an_ephemeral_claim_lives_as_long_as_its_pod_and_no_other_is_adopted() {
     world.run("delete pods p foreground; delete pods q; advance 10s").await;
     assert!(world.phase(CLAIMS, "p-v").is_null() && !world.field(CLAIMS, "q-v", "").is_null());
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_local_volumes_record_whether_they_may_have_held_data() {
+    const RECORD: &str = "/metadata/annotations/volume.clusterd.io~1has-held-data";
+    const ERASE: &str = "metadata: {annotations: {volume.clusterd.io/has-held-data: null}}";
+    let mut world = world().await;
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"},
+        "hostPath": {"path": "/data"}});
+    world.add("PersistentVolume", "host", json!({"spec": spec})).await;
+    world.volume("remote", "2Gi", json!({})).await;
+    for name in ["host", "remote"] {
+        world.claim(name, json!({"storageClassName": "", "volumeName": name})).await;
+    }
+    assert_eq!(world.phase(VOLUMES, "host"), "Bound");
+    assert_eq!(world.field(VOLUMES, "host", RECORD), "false");
+    assert!(world.field(VOLUMES, "remote", RECORD).is_null());
+
+    // An earlier release has bound the volume.
+    world.command("patch persistentvolumes host", ERASE).await;
+    assert_eq!(world.field(VOLUMES, "host", RECORD), "unknown");
+
+    // A node of an earlier release starts a pod without recording it.
+    let local = world.local("db").await;
+    assert_eq!(world.field(VOLUMES, &local, RECORD), "false");
+    let mut pod = world.server.all(&gvr("pods")).remove(0);
+    pod["status"]["phase"] = json!("Running");
+    world.server.put(&gvr("pods"), pod);
+    world.assert_at_rest().await;
+    assert_eq!(world.field(VOLUMES, &local, RECORD), "unknown");
+}

@@ -177,3 +177,25 @@ async fn node_may_write_only_its_own_lease_and_csr() {
         assert_eq!(rejection_message(request).await.is_none(), allowed, "{name}");
     }
 }
+
+fn volume_with(annotations: Value, path: &str) -> Value {
+    json!({"metadata": {"name": "pv", "annotations": annotations},
+        "spec": {"hostPath": {"path": path}}})
+}
+
+#[tokio::test]
+async fn node_may_only_record_its_use_of_a_volume() {
+    let old = volume_with(json!({HAS_HELD_DATA: "false", ACCEPT_EMPTY: "true"}), "/data");
+    for (annotations, path, is_allowed) in [
+        (json!({HAS_HELD_DATA: "true", DATA_NODE: "n1"}), "/data", true),
+        (json!({HAS_HELD_DATA: "true", DATA_NODE: "n1"}), "/", false),
+        (json!({HAS_HELD_DATA: "true", DATA_NODE: "n2"}), "/data", false),
+        (json!({HAS_HELD_DATA: "false", DATA_NODE: "n1"}), "/data", false),
+        (json!({HAS_HELD_DATA: "true", DATA_NODE: "n1", ACCEPT_EMPTY: "true"}), "/data", false),
+        (json!({HAS_HELD_DATA: "true", DATA_NODE: "n1", "other": ""}), "/data", false),
+    ] {
+        let new = volume_with(annotations, path);
+        let request = update("persistentvolumes", "", "", new.clone(), old.clone());
+        assert_eq!(rejection_message(request).await.is_none(), is_allowed, "{new}");
+    }
+}

@@ -1,0 +1,401 @@
+//! Keeps containers from starting on a node-local volume whose data is missing.
+//!
+//! The PersistentVolume records whether the volume has held data ([`crate::object::volume_usage`]), and
+//! [`super::presence`] looks for that data. A pod's own mount record shows the same without the API, so a pod
+//! that has run restarts while no master is reachable.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use super::manager::write_options;
+use super::presence::{Contents, Location};
+use super::record::{MountRecord, VolumeBackend};
+use super::resolve::get_api_object;
+use super::system::run_on_blocking_thread;
+use crate::client::PatchKind;
+use crate::object::Status;
+use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
+use crate::reconcile::informer::CacheSync;
+use crate::reconcile::storage::ClaimOrVolume;
+use crate::reconcile::{EventType, Object, ObjectKey};
+use crate::runtime::engine::State;
+use crate::runtime::pod::model::PodModel;
+use crate::runtime::{Host, labels};
+use crate::stdx::files;
+use crate::stdx::metrics::ScrapeTimeFamily;
+
+/// The file in the node's directory that holds [`first_revision`].
+const FIRST_REVISION_FILE: &str = "volume-records-since";
+/// How often a waiting pod looks for its data. Neither a mount nor a move announces itself.
+const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A volume that has held data is absent or empty.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the data in {} is missing: restore it, or accept an empty volume with `kubectl annotate pv {volume} \
+     {}=true`",
+    path.display(),
+    ACCEPT_EMPTY
+)]
+struct DataMissing {
+    path: PathBuf,
+    volume: String,
+}
+
+/// What the node knows about the data of its pods' volumes.
+#[derive(Default)]
+pub(crate) struct DataGuard {
+    /// Whether the data was missing at the last check, by pod uid and claim.
+    checks: Mutex<BTreeMap<String, BTreeMap<ObjectKey, bool>>>,
+    first_revision: OnceCell<u64>,
+}
+
+impl DataGuard {
+    pub(super) fn forget_pod(&self, uid: &str) {
+        self.checks.lock().remove(uid);
+    }
+
+    /// Stores the result of a check, and returns whether it differs from the last one.
+    fn set_missing(&self, model: &PodModel, record: &MountRecord, is_missing: bool) -> bool {
+        let claim = ObjectKey::new(model.pod.namespace(), record.claim.as_deref().unwrap_or(""));
+        let mut checks = self.checks.lock();
+
+        checks.entry(record.pod.clone()).or_default().insert(claim, is_missing) != Some(is_missing)
+    }
+
+    fn missing_claims(&self, uid: &str) -> Vec<String> {
+        let checks = self.checks.lock();
+        let missing = checks.get(uid).into_iter().flatten().filter(|(_, is_missing)| **is_missing);
+
+        missing.map(|(claim, _)| claim.name.clone()).collect()
+    }
+
+    /// Writes `clusterd_volume_data_missing`, with one series for each claim that a pod needs.
+    pub(crate) fn write_metrics(&self, out: &mut String) {
+        let mut claims: BTreeMap<ObjectKey, bool> = BTreeMap::new();
+        for (claim, is_missing) in self.checks.lock().values().flatten() {
+            *claims.entry(claim.clone()).or_default() |= *is_missing;
+        }
+        if claims.is_empty() {
+            return;
+        }
+
+        let mut family = ScrapeTimeFamily::new(
+            "clusterd_volume_data_missing",
+            "Whether a pod waits because the data that its volume has held is missing",
+        );
+        for (claim, is_missing) in &claims {
+            let labels = [
+                ("namespace", claim.namespace.as_str()),
+                ("persistentvolumeclaim", claim.name.as_str()),
+            ];
+            family.add_sample(&labels, f64::from(u8::from(*is_missing)));
+        }
+        family.write(out);
+    }
+}
+
+/// The permission to set up a volume. [`Clearance::record_use`] must succeed before a container gets it.
+pub(super) struct Clearance {
+    location: Location,
+    /// The PersistentVolume, if its annotations would still allow an empty volume.
+    to_record: Option<core::PersistentVolume>,
+    /// Whether an administrator has accepted an empty volume in place of missing data.
+    pub replaces_data: bool,
+}
+
+impl Clearance {
+    pub async fn record_use(self, host: &Host, record: &mut MountRecord) -> Result<()> {
+        self.location.mark_in_use().await;
+
+        if let Some(volume) = &self.to_record {
+            let written = write_record(host, volume).await;
+            written.context("cannot record the volume's use in its PersistentVolume")?;
+        }
+
+        record.state.marked = true;
+        Ok(())
+    }
+}
+
+/// Fails if the volume's data is missing. Returns `None` for a volume that is not node-local.
+pub(super) async fn check(
+    host: &Host,
+    model: &PodModel,
+    record: &MountRecord,
+) -> Result<Option<Clearance>> {
+    let Some(location) = Location::of(host, record) else { return Ok(None) };
+    let guard = &host.volume_manager().data_guard;
+    let contents = location.inspect(record).await?;
+
+    let was_mounted = record.state.path.is_some();
+    if was_mounted && is_as_pod_left_it(host, record, contents).await? {
+        guard.set_missing(model, record, false);
+        return Ok(Some(Clearance { location, to_record: None, replaces_data: false }));
+    }
+
+    let missing = DataMissing { path: location.path.clone(), volume: record.name.clone() };
+    let volume: core::PersistentVolume = match get_api_object(host, "", &record.name).await {
+        Ok(volume) => volume,
+        Err(_) if was_mounted => {
+            guard.set_missing(model, record, true);
+            return Err(missing.into());
+        }
+        Err(error) => return Err(error),
+    };
+
+    let first_revision = first_revision(host).await;
+    let usage = usage_on_node(&volume, &model.pod, &host.config.name, first_revision);
+    let is_lost = was_mounted || is_data_lost(usage, contents, record);
+    let is_accepted = is_empty_volume_accepted(&volume);
+
+    let has_changed = guard.set_missing(model, record, is_lost && !is_accepted);
+    if is_lost && !is_accepted {
+        if has_changed {
+            record_claim_event(host, &volume, "VolumeDataMissing", missing.to_string());
+        }
+        return Err(missing.into());
+    }
+    if is_lost {
+        let message = format!("starting with an empty volume in {}", location.path.display());
+        record_claim_event(host, &volume, "EmptyVolumeAccepted", message);
+    }
+
+    // Every other record already protects the data, so the pod need not wait for its update, which a master
+    // of an earlier release refuses.
+    let must_record = is_lost || stored_usage(&volume) == Some(Usage::Unused);
+    Ok(Some(Clearance { location, to_record: must_record.then_some(volume), replaces_data: is_lost }))
+}
+
+/// Whether a volume that the pod has mounted before still has its data.
+async fn is_as_pod_left_it(host: &Host, record: &MountRecord, contents: Contents) -> Result<bool> {
+    let usage = if record.state.marked { Usage::Used } else { Usage::Unknown };
+    if !is_data_lost(usage, contents, record) {
+        return Ok(true);
+    }
+    if record.state.marked || contents == Contents::Absent {
+        return Ok(false);
+    }
+
+    // An earlier release mounted this empty directory without marking it. If the pod has been running since,
+    // the host has not restarted, and the directory is the same.
+    let containers = host.engine.list(labels::POD_UID, &record.pod).await?;
+    Ok(containers.iter().any(|container| matches!(container.state, State::Running { .. })))
+}
+
+fn is_data_lost(usage: Usage, contents: Contents, record: &MountRecord) -> bool {
+    match (usage, contents) {
+        (Usage::Unused, _) | (_, Contents::Intact) => false,
+        // Earlier releases marked no directory. A local-path directory is no mount point, however: it
+        // disappears with its disk.
+        (Usage::Unknown, Contents::Empty) => {
+            !matches!(record.source, VolumeBackend::LocalPath { .. })
+        }
+        (Usage::Used, Contents::Empty) | (_, Contents::Absent) => true,
+    }
+}
+
+/// Returns the volume's record. A volume that has never been bound needs none to be unused.
+fn stored_usage(volume: &core::PersistentVolume) -> Option<Usage> {
+    let is_new = matches!(volume.phase(), "Pending" | "Available");
+    volume.annotation(HAS_HELD_DATA).map(Usage::parse).or(is_new.then_some(Usage::Unused))
+}
+
+/// Decides whether the volume may have held data on this node before `pod`.
+fn usage_on_node(
+    volume: &core::PersistentVolume,
+    pod: &core::Pod,
+    node: &str,
+    first_revision: u64,
+) -> Usage {
+    let spec = volume.spec.as_ref();
+    let is_local_path = spec.is_some_and(|spec| spec.csi.is_some());
+    let is_pinned = spec.is_some_and(|spec| spec.node_affinity.is_some());
+
+    // A hostPath volume for many nodes is a different directory on each.
+    if volume.is_multi_node() && !is_pinned && volume.annotation(DATA_NODE) != Some(node) {
+        return Usage::Unused;
+    }
+
+    // An older version of the object comes from a snapshot, or from before the node's upgrade. It knows
+    // nothing of what the node has done since.
+    let is_current = volume.revision() > first_revision;
+    match stored_usage(volume) {
+        // Unlike a static volume, a local-path volume cannot be older than its node for an innocent reason.
+        Some(Usage::Unused) if is_local_path && !is_current => Usage::Unknown,
+        Some(usage) => usage,
+        // The leader runs an earlier release, and has bound the volume for this very pod.
+        None if is_current && predates_binding(pod, volume) => Usage::Unused,
+        None => Usage::Unknown,
+    }
+}
+
+fn predates_binding(pod: &core::Pod, volume: &core::PersistentVolume) -> bool {
+    let status = volume.status.as_ref();
+    let bound = status.and_then(|status| status.last_phase_transition_time.as_ref());
+
+    pod.metadata.creation_timestamp.as_ref().zip(bound).is_some_and(|(pod, bound)| pod.0 <= bound.0)
+}
+
+fn is_empty_volume_accepted(volume: &core::PersistentVolume) -> bool {
+    volume.annotation(ACCEPT_EMPTY) == Some("true")
+}
+
+fn record_claim_event(host: &Host, volume: &core::PersistentVolume, reason: &str, message: String) {
+    if let Some(claim) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
+        host.recorder.event(claim, EventType::Warning, reason, message);
+    }
+}
+
+async fn write_record(host: &Host, volume: &core::PersistentVolume) -> Result<(), Status> {
+    let annotations = json!({
+        HAS_HELD_DATA: Usage::Used.as_str(),
+        DATA_NODE: host.config.name,
+        ACCEPT_EMPTY: null,
+    });
+    let patch = json!({"metadata": {"uid": volume.uid(), "annotations": annotations}});
+
+    host.client.patch(&volume.target(), PatchKind::Merge, patch, &write_options()).await.map(drop)
+}
+
+/// Updates the record of a mounted volume: one from an earlier release or a snapshot, or one with an
+/// acceptance that was not needed and must not excuse a later loss.
+pub(super) async fn update_record(
+    host: &Host,
+    record: &MountRecord,
+    volume: &core::PersistentVolume,
+) -> Result<()> {
+    if stored_usage(volume) == Some(Usage::Used) && !is_empty_volume_accepted(volume) {
+        return Ok(());
+    }
+
+    // If the data is gone, the next start of a container needs the acceptance.
+    let Some(location) = Location::of(host, record) else { return Ok(()) };
+    if location.inspect(record).await? != Contents::Intact {
+        return Ok(());
+    }
+
+    Ok(write_record(host, volume).await?)
+}
+
+/// Completes when data that the pod waits for is back, and never if it waits for none.
+pub(super) async fn data_returned(host: &Host, uid: &str) {
+    let manager = host.volume_manager();
+    let claims = manager.data_guard.missing_claims(uid);
+    let mut records = manager.records.records_for_pod(uid);
+    records.retain(|record| record.claim.as_ref().is_some_and(|claim| claims.contains(claim)));
+    if records.is_empty() {
+        return std::future::pending().await;
+    }
+
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        for record in &records {
+            if let Some(location) = Location::of(host, record)
+                && matches!(location.inspect(record).await, Ok(Contents::Intact))
+            {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns the store's revision when this node, with this data directory, began to record the use of volumes.
+pub(super) async fn first_revision(host: &Host) -> u64 {
+    let cell = &host.volume_manager().data_guard.first_revision;
+    *cell.get_or_init(|| read_first_revision(host)).await
+}
+
+async fn read_first_revision(host: &Host) -> u64 {
+    host.nodes.synced().await;
+    let current = CacheSync::progress(&host.nodes).revision;
+
+    let path = host.config.data_dir.join(FIRST_REVISION_FILE);
+    let stored = run_on_blocking_thread(move || Ok(keep_lowest_revision(&path, current)?)).await;
+    stored.unwrap_or_else(|error| {
+        tracing::warn!(file = FIRST_REVISION_FILE, "failed to save volume state: {error:#}");
+        current
+    })
+}
+
+/// Returns the revision in the file, or stores `current`. That is lower only if the node has joined another
+/// cluster.
+fn keep_lowest_revision(path: &Path, current: u64) -> std::io::Result<u64> {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    if let Some(stored) = text.trim().parse::<u64>().ok().filter(|stored| *stored <= current) {
+        return Ok(stored);
+    }
+
+    files::replace(path, format!("{current}\n").as_bytes())?;
+    Ok(current)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    const FIRST_REVISION: u64 = 100;
+    const BEFORE_BINDING: &str = "2026-01-01T00:00:00Z";
+    const AFTER_BINDING: &str = "2026-01-03T00:00:00Z";
+
+    fn usage_of(spec: &Value, annotations: Value, revision: u64, pod_created: &str) -> Usage {
+        let volume = json!({
+            "metadata": {"resourceVersion": revision.to_string(), "annotations": annotations},
+            "spec": spec,
+            "status": {"phase": "Bound", "lastPhaseTransitionTime": "2026-01-02T00:00:00Z"},
+        });
+        let volume = serde_json::from_value(volume).unwrap();
+        let pod = json!({"metadata": {"creationTimestamp": pod_created}});
+        let pod = serde_json::from_value(pod).unwrap();
+
+        usage_on_node(&volume, &pod, "n1", FIRST_REVISION)
+    }
+
+    #[test]
+    fn a_local_path_volume_is_unused_only_by_a_record_that_the_node_can_vouch_for() {
+        let spec = json!({"csi": {"driver": "d", "volumeHandle": "h"}});
+        for (record, revision, pod_created, expected) in [
+            (json!({HAS_HELD_DATA: "false"}), 101, AFTER_BINDING, Usage::Unused),
+            (json!({HAS_HELD_DATA: "false"}), 100, BEFORE_BINDING, Usage::Unknown),
+            (json!({HAS_HELD_DATA: "unknown"}), 101, BEFORE_BINDING, Usage::Unknown),
+            (json!({HAS_HELD_DATA: "no"}), 101, BEFORE_BINDING, Usage::Used),
+            (json!({}), 101, BEFORE_BINDING, Usage::Unused),
+            (json!({}), 101, AFTER_BINDING, Usage::Unknown),
+            (json!({}), 100, BEFORE_BINDING, Usage::Unknown),
+        ] {
+            let found = usage_of(&spec, record.clone(), revision, pod_created);
+            assert_eq!(found, expected, "{record} at {revision}, pod of {pod_created}");
+        }
+    }
+
+    #[test]
+    fn a_host_path_for_many_nodes_is_protected_on_the_node_that_used_it() {
+        for (mode, node, expected) in [
+            ("ReadWriteMany", "n1", Usage::Used),
+            ("ReadWriteMany", "n2", Usage::Unused),
+            ("ReadWriteOnce", "n2", Usage::Used),
+        ] {
+            let spec = json!({"hostPath": {"path": "/data"}, "accessModes": [mode]});
+            let record = json!({HAS_HELD_DATA: "true", DATA_NODE: node});
+            assert_eq!(usage_of(&spec, record, 1, AFTER_BINDING), expected, "{mode} on {node}");
+        }
+    }
+
+    #[test]
+    fn the_first_revision_survives_a_restart_but_not_a_move_to_a_younger_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FIRST_REVISION_FILE);
+
+        let found = [50, 70, 5, 70].map(|current| keep_lowest_revision(&path, current).unwrap());
+        assert_eq!(found, [50, 50, 5, 5]);
+    }
+}
