@@ -82,8 +82,8 @@ pub(super) fn start(host: &SharedHost) {
 struct PressureMonitor {
     host: SharedHost,
     tracker: PressureTracker,
-    /// When disk space was last reclaimed, on the monotonic clock.
-    reclaimed_at: Option<Duration>,
+    /// When disk space was last reclaimed without a pod to evict, on the monotonic clock.
+    idle_since: Option<Duration>,
 }
 
 impl PressureMonitor {
@@ -91,7 +91,7 @@ impl PressureMonitor {
         let options = &host.options().eviction;
         let period = options.eviction_pressure_transition_period;
         let tracker = PressureTracker::new(options.thresholds(), period);
-        Self { host, tracker, reclaimed_at: None }
+        Self { host, tracker, idle_since: None }
     }
 
     async fn run(mut self) -> anyhow::Result<()> {
@@ -136,25 +136,39 @@ impl PressureMonitor {
         let is_disk = signal.pressure() == Pressure::Disk;
         let mut pods = host.active_pods();
         pods.retain(|pod| !is_critical(pod) && host.has_worker(pod));
+
         let now = host.clock.monotonic();
-        let is_recent = |at: Duration| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL;
-        if pods.is_empty() && (!is_disk || self.reclaimed_at.is_some_and(is_recent)) {
+        let is_idle = self.idle_since.is_some_and(|at| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL);
+        if pods.is_empty() && (!is_disk || is_idle) {
             return false;
         }
-        let message = format!("Attempting to reclaim {}", signal.resource());
-        host.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
-        if is_disk {
-            self.reclaimed_at = Some(now);
+        if !is_disk || !is_idle {
+            let message = format!("Attempting to reclaim {}", signal.resource());
+            host.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
+        }
+        if is_disk && !is_idle {
             reclaim_disk_space(&host, signal).await;
         }
-        let usage = measure::measure_pods(&host, signal, pods).await;
+
+        let mut usage = measure::measure_pods(&host, signal, pods).await;
         // Check the thresholds again: node pressure may have ended while resources were reclaimed and
         // pods measured.
         match self.assess().shortage {
             Some(current) if current.threshold.signal == signal => shortage = current,
             _ => return true,
         }
-        let Some(victim) = plan::select_victim(signal, &usage) else { return false };
+
+        usage.retain(|usage| shortage.is_relieved_by(usage));
+        let Some(victim) = plan::select_victim(signal, &usage) else {
+            if !is_idle {
+                self.idle_since = Some(now);
+                record_nothing_to_evict(&host, signal);
+            }
+            return false;
+        };
+        self.idle_since = None;
+        self.tracker.record_eviction(signal);
+
         let grace = match shortage.threshold.grace_period {
             None => Some(HARD_GRACE_SECONDS),
             Some(_) => {
@@ -186,6 +200,15 @@ impl PressureMonitor {
             }
         }
     }
+}
+
+fn record_nothing_to_evict(host: &Host, signal: Signal) {
+    let message = format!(
+        "{} is below its threshold, and evicting a pod would not raise it: free space in persistent \
+         volumes, hostPath volumes or the host's own files",
+        signal.name()
+    );
+    host.record_node_event(EventType::Warning, "FreeDiskSpaceFailed", &message);
 }
 
 /// Evicts a pod and waits until it has stopped. `is_disruption` is false if the pod exceeded its own

@@ -21,6 +21,11 @@ const INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// before that rate could reach a hard threshold.
 const CONSUMED_BYTES_PER_MILLISECOND: i64 = 400_000;
 
+/// A pod is evicted for disk pressure only if it holds this share of the threshold, or the amounts below.
+const WORTH_EVICTING_DIVISOR: i64 = 100;
+const WORTH_EVICTING_BYTES: i64 = 16 << 20;
+const WORTH_EVICTING_INODES: i64 = 1000;
+
 /// A node condition that reports resource pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pressure {
@@ -83,6 +88,21 @@ pub(super) struct Shortage {
     pub observed: Observation,
 }
 
+impl Shortage {
+    /// Whether evicting a pod would relieve the shortage. Persistent volumes, hostPath volumes and files of
+    /// the host stay when a pod goes, and every pod has a few lines of log.
+    pub fn is_relieved_by(&self, usage: &PodUsage) -> bool {
+        let signal = self.threshold.signal;
+        if signal.pressure() != Pressure::Disk {
+            return true;
+        }
+
+        let share = self.threshold.amount.resolve(self.observed.capacity) / WORTH_EVICTING_DIVISOR;
+        let enough = if signal.counts_bytes() { WORTH_EVICTING_BYTES } else { WORTH_EVICTING_INODES };
+        usage.total >= share.clamp(1, enough)
+    }
+}
+
 /// The result of checking all eviction thresholds once.
 #[derive(Debug, PartialEq)]
 pub(super) struct Assessment {
@@ -98,6 +118,8 @@ pub(super) struct PressureTracker {
     thresholds: Vec<TrackedThreshold>,
     transition_period: Duration,
     last_met: BTreeMap<Pressure, Duration>,
+    /// Whether a pod has been evicted during the current disk pressure.
+    has_evicted_for_disk: bool,
 }
 
 struct TrackedThreshold {
@@ -111,7 +133,23 @@ impl PressureTracker {
         let track =
             |threshold| TrackedThreshold { threshold, met_since: None, is_reclaiming: false };
         let thresholds = thresholds.into_iter().map(track).collect();
-        Self { thresholds, transition_period, last_met: BTreeMap::new() }
+        Self { thresholds, transition_period, last_met: BTreeMap::new(), has_evicted_for_disk: false }
+    }
+
+    pub fn record_eviction(&mut self, signal: Signal) {
+        self.has_evicted_for_disk |= signal.pressure() == Pressure::Disk;
+    }
+
+    /// Whether every disk signal is at least a quarter above its thresholds.
+    fn has_ample_disk_space(&self, observations: &Observations) -> bool {
+        let thresholds = self.thresholds.iter().map(|tracked| tracked.threshold);
+        thresholds.filter(|threshold| threshold.signal.pressure() == Pressure::Disk).all(|threshold| {
+            observations.get(&threshold.signal).is_none_or(|observed| {
+                let limit = threshold.amount.resolve(observed.capacity);
+                let limit = limit.saturating_add(threshold.minimum_reclaim.resolve(observed.capacity));
+                observed.available >= limit.saturating_add(limit / 4)
+            })
+        })
     }
 
     pub fn assess(&mut self, observations: &Observations, now: Duration) -> Assessment {
@@ -141,6 +179,14 @@ impl PressureTracker {
         }
         let period = self.transition_period;
         self.last_met.retain(|_, at| *at == now || now.saturating_sub(*at) < period);
+
+        // The transition period keeps an evicted pod's replacement from filling the disk again at once.
+        // Space that was freed in another way is there to be used.
+        if !self.has_evicted_for_disk && self.has_ample_disk_space(observations) {
+            self.last_met.remove(&Pressure::Disk);
+        }
+        self.has_evicted_for_disk &= self.last_met.contains_key(&Pressure::Disk);
+
         let conditions = self.last_met.keys().copied().collect();
         Assessment { conditions, shortage, interval: interval.max(INTERVAL_MIN) }
     }
@@ -269,6 +315,37 @@ mod tests {
             let found = assess_memory(&mut tracker, second, available);
             let found = (found.conditions.contains(&Pressure::Memory), found.shortage.is_some());
             assert_eq!(found, (has_condition, evicts), "at {second} s");
+        }
+    }
+
+    fn has_disk_pressure(tracker: &mut PressureTracker, second: u64, available: i64) -> bool {
+        let observations = [(Signal::NodeFs, Observation { available, capacity: 2000 })].into();
+        tracker.assess(&observations, Duration::from_secs(second)).conditions.contains(&Pressure::Disk)
+    }
+
+    #[test]
+    fn disk_pressure_ends_at_once_if_ample_space_is_freed_without_an_eviction() {
+        let mut tracker = tracker("--eviction-hard nodefs.available<5%");
+        assert!(has_disk_pressure(&mut tracker, 0, 99));
+        tracker.record_eviction(Signal::NodeFs);
+        assert!(has_disk_pressure(&mut tracker, 299, 1000));
+        assert!(!has_disk_pressure(&mut tracker, 300, 1000));
+
+        assert!(has_disk_pressure(&mut tracker, 400, 99));
+        assert!(has_disk_pressure(&mut tracker, 410, 124));
+        assert!(!has_disk_pressure(&mut tracker, 420, 125));
+    }
+
+    #[test]
+    fn a_pod_is_worth_evicting_for_a_hundredth_of_the_threshold_or_16_mebibytes() {
+        let mut tracker = tracker("--eviction-hard nodefs.available<5%");
+        for (capacity, worth) in [(4000, 2), (1_000_000, 16)] {
+            let observed = Observation { available: 0, capacity: capacity * MIB };
+            let assessment = tracker.assess(&[(Signal::NodeFs, observed)].into(), Duration::ZERO);
+            let shortage = assessment.shortage.unwrap();
+
+            assert!(shortage.is_relieved_by(&memory_usage(0, "0", worth)));
+            assert!(!shortage.is_relieved_by(&memory_usage(0, "0", worth - 1)));
         }
     }
 

@@ -51,6 +51,25 @@ async fn disk_pressure_evicts_only_the_largest_pod_and_keeps_new_pods_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_disk_that_no_pod_has_filled_evicts_none_and_recovers_with_its_space() {
+    let fixture = Fixture::with_simulated_clock();
+    let host = fixture.start_node_with_flags("--eviction-hard nodefs.available<5%");
+    fixture.start_pod("bystander", |_| {}).await;
+
+    set_available(&host, Signal::NodeFs, 0);
+    sleep_seconds(120).await;
+    assert_eq!(condition(&fixture.node_status(), "DiskPressure")["status"], "True");
+    assert!(fixture.container_of("bystander").is_some());
+    let events = fixture.event_messages();
+    assert!(events.iter().any(|event| event.starts_with("FreeDiskSpaceFailed")), "{events:#?}");
+
+    set_available(&host, Signal::NodeFs, 500);
+    sleep_seconds(11).await;
+    assert_eq!(condition(&fixture.node_status(), "DiskPressure")["status"], "False");
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_soft_threshold_evicts_only_after_its_grace_period() {
     let fixture = Fixture::with_simulated_clock();
     let host = fixture.start_node_with_flags(
