@@ -3,6 +3,8 @@
 //! This module also maps store errors to Statuses, and encodes objects with an empty `resourceVersion`
 //! that the store fills in on commit.
 
+mod full_disk;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ use crate::object::status::{Cause, Details, Result, Status};
 use crate::object::{Map, Value, meta};
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 use crate::store::{
-    Compare, Entry, Error, Event, KeyRange, Keyspace, Op, OpResult, Store, Txn, View, Watcher,
+    Compare, Entry, Error, Event, KeyRange, Keyspace, Op, OpResult, Store, Txn, TxnReply, View,
+    Watcher,
 };
 
 /// The store keyspace that holds Kubernetes objects.
@@ -170,7 +173,7 @@ impl ObjectStore {
                 }
             }
         }
-        let reply = self.store.txn(txn).await.map_err(failure)?;
+        let reply = self.apply(change.key, txn).await.map_err(failure)?;
         if !reply.succeeded {
             let mut conflicts = reply.conflicts.into_iter();
             return Ok(match conflicts.find(|(key, _)| key == change.key) {
@@ -182,6 +185,28 @@ impl ObjectStore {
             Some(OpResult::Put { entry, .. }) => Outcome::Stored(entry),
             _ => Outcome::Removed(reply.revision),
         })
+    }
+
+    /// Applies a transaction whose first operation writes or deletes the object `key`. If the disk is nearly
+    /// full, an essential write is repeated with the store's reserve.
+    async fn apply(&self, key: &Bytes, txn: Txn) -> std::result::Result<TxnReply, Error> {
+        let refusal = match self.store.txn(txn.clone()).await {
+            Err(refusal @ Error::DiskFull { .. }) => refusal,
+            other => return other,
+        };
+
+        let old = self.cached().get(key);
+        let new = match txn.success.first() {
+            Some(Op::Put { value, .. }) => Some(&value[..]),
+            _ => None,
+        };
+        let required = full_disk::required_room(key, old.as_ref().map(|old| &old.value[..]), new);
+        if required.is_none_or(|required| self.store.disk_room() < required) {
+            return Err(refusal);
+        }
+
+        // Boxed, because every write would carry the state of a second transaction.
+        Box::pin(self.store.txn_from_reserve(txn)).await
     }
 }
 

@@ -378,7 +378,9 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
 
     async fn is_healthy(&self, server: &Arc<Server>) -> bool {
         let attempt = async {
-            let request = Request::builder().uri("/readyz").body(Full::default()).ok()?;
+            // A master with a full disk still takes status reports and deletions.
+            let request =
+                Request::builder().uri("/readyz?exclude=disk").body(Full::default()).ok()?;
             let mut pooled = self.connect(server, false).await.ok()?;
             pooled.sender.send(self.request_for_server(server, &request)).await.ok()
         };

@@ -75,7 +75,8 @@ pub struct Config {
     pub snapshot_piece_bytes: usize,
     /// Free disk space in bytes below which writes are rejected.
     pub disk_free_bytes_min: u64,
-    /// Size of the ballast file, which is deleted when the disk fills up. 0 disables it.
+    /// Size of the ballast file, which is deleted when the disk fills up. The log has a reserve of half this
+    /// size. 0 disables both.
     pub ballast_bytes: u64,
     /// Maximum total size of in-flight Raft proposals, in bytes.
     pub proposals_bytes_max: usize,

@@ -32,7 +32,7 @@
 //!   state and replays the log. History is restored too, so watches can resume.
 //! - A failed write or fsync terminates the process through [`Tasks::fail`]. It is never retried.
 //! - Disk nearly full: the leader transfers leadership. If no member has free space, writes fail with
-//!   [`Error::DiskFull`], while deletes and reads still work.
+//!   [`Error::DiskFull`], while reads, deletes and [`Store::txn_from_reserve`] still work.
 //! - A torn write at the end of the log is discarded. It was never acknowledged.
 //! - Corrupt or unreadable state: the member requests a snapshot from the leader. Without peers, the
 //!   store continues if only history is corrupt. Any other corruption, including all corruption of the
@@ -80,6 +80,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use crate::stdx::tasks::Tasks;
 
 pub use config::Config;
+pub(crate) use disk::space::Room;
 pub use encryption::keyring::{Encryption, encryption_of};
 pub use error::Error;
 pub(crate) use lifecycle::lock_data_dir;
@@ -168,6 +169,22 @@ impl Store {
     /// durable and visible on this member. After [`Error::Unknown`] or [`Error::Timeout`] it may have
     /// been applied; after any other error it was not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnReply, Error> {
+        let only_deletes = txn.only_deletes();
+        self.propose(txn, only_deletes).await
+    }
+
+    /// Like [`Store::txn`], for a write that must go through on a nearly full disk. Check
+    /// [`Store::disk_room`] first.
+    pub(crate) async fn txn_from_reserve(&self, txn: Txn) -> Result<TxnReply, Error> {
+        self.propose(txn, true).await
+    }
+
+    /// Returns what this member's disk has room for.
+    pub(crate) fn disk_room(&self) -> Room {
+        *self.shared.counters.disk_room.lock()
+    }
+
+    async fn propose(&self, txn: Txn, uses_reserve: bool) -> Result<TxnReply, Error> {
         txn.validate_limits().map_err(Error::invalid_txn)?;
         self.require_version(version::version_required_by_txn(
             &txn.compares,
@@ -183,7 +200,7 @@ impl Store {
         }
         let permits = ((bytes.len() / PERMIT_BYTES) as u32 + 1).min(self.budget_max);
         let deadline = tokio::time::Instant::now() + self.txn_timeout;
-        let (only_deletes, deferrable) = (txn.only_deletes(), txn.patient);
+        let deferrable = txn.patient;
         // The transaction may reference a connection's receive buffer. Drop it so that the buffer can be
         // reused while the commit is awaited.
         drop(txn);
@@ -199,7 +216,7 @@ impl Store {
         let waiter = TxnWaiter { reply, _permit: permit };
         let writer = (!deferrable).then(|| self.shared.writers.clone());
         let writers = writer.as_ref().map_or(0, |writer| Arc::strong_count(writer) - 1);
-        let proposal = Proposal { bytes, only_deletes, deferrable, writers, waiter };
+        let proposal = Proposal { bytes, uses_reserve, deferrable, writers, waiter };
         self.inputs.send(RaftThreadInput::Propose(proposal)).map_err(|_| Error::Closed)?;
         let result = match tokio::time::timeout_at(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Closed)?,

@@ -103,7 +103,7 @@ pub(super) struct TxnWaiter {
 /// A group of transactions that share one log entry and have not been applied yet.
 pub(super) struct PendingTxnBatch {
     pub(super) waiters: Vec<TxnWaiter>,
-    pub(super) only_deletes: bool,
+    pub(super) uses_reserve: bool,
     /// The encoded command, for resending. `None` on a sole voter, where it cannot be lost.
     pub(super) data: Option<Arc<Vec<u8>>>,
     /// How many times these transactions were submitted to a leader.
@@ -194,6 +194,7 @@ pub(super) struct StoreCounters {
     pub(super) disk_memory_bytes: AtomicU64,
     pub(super) disk_full: AtomicBool,
     pub(super) disk_critical: AtomicBool,
+    pub(super) disk_room: Mutex<super::Room>,
 }
 
 impl SharedStoreState {

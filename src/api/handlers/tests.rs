@@ -420,3 +420,46 @@ async fn log_lines_carry_the_request_span_without_query_or_headers() {
     assert!(!log.contains("secret"), "{log}");
     tasks.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_full_disk_refuses_new_objects_but_takes_statuses_events_and_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = WriteOptions::default();
+    let pods = Gvr::new("", "v1", "pods");
+    let target = Target::object(&pods, "a", "web");
+    let mut pod = json!({"metadata": {"name": "web", "finalizers": ["example.org/hold"]},
+        "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
+
+    let tasks = Tasks::new();
+    let store = Store::open(Config::new(dir.path()), &tasks).await.unwrap();
+    let client = new_local_client(&store, &tasks);
+    make_namespace(&client).await;
+    client.create(&Target::all(&pods, "a"), pod.clone(), &write).await.unwrap();
+    tasks.shutdown().await;
+    drop((client, store));
+
+    let disk = rustix::fs::statvfs(dir.path()).unwrap();
+    let disk_free_bytes_min = disk.f_bavail * disk.f_frsize * 4;
+    let tasks = Tasks::new();
+    let config = Config { disk_free_bytes_min, ..Config::new(dir.path()) };
+    let store = Store::open(config, &tasks).await.unwrap();
+    let client = new_local_client(&store, &tasks);
+
+    pod["metadata"]["name"] = json!("other");
+    assert_eq!(client.create(&Target::all(&pods, "a"), pod, &write).await.unwrap_err().code, 507);
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
+    assert_eq!(client.patch(&target, PatchKind::Merge, label, &write).await.unwrap_err().code, 507);
+
+    let status = json!({"status": {"message": "stopped"}});
+    client.patch(&target.clone().sub("status"), PatchKind::Merge, status, &write).await.unwrap();
+    let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "a"}});
+    client.create(&Target::all(&Gvr::new("", "v1", "events"), "a"), event, &write).await.unwrap();
+
+    client.delete(&target, &DeleteOptions::default()).await.unwrap();
+    let release = json!({"metadata": {"finalizers": null}});
+    client.patch(&target, PatchKind::Merge, release, &write).await.unwrap();
+    let now = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    client.delete(&target, &now).await.unwrap();
+    assert!(client.get(&target).await.unwrap_err().is_not_found());
+    tasks.shutdown().await;
+}

@@ -82,7 +82,10 @@ pub(super) fn build_api(
         documents: reviews::documents(&authentication, &advertised_url(options)),
         endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
         nodes: Some(master.nodes.clone()),
-        checks: vec![Arc::new(StoreReadinessCheck(store.clone()))],
+        checks: vec![
+            Arc::new(StoreReadinessCheck(store.clone())),
+            Arc::new(DiskCheck(store.clone())),
+        ],
         metrics: crate::roles::scrape_targets::control_plane_metrics(store),
         clock: clock.clone(),
         tasks: tasks.clone(),
@@ -128,6 +131,23 @@ impl Check for StoreReadinessCheck {
     async fn check(&self) -> Result<(), String> {
         let read = self.0.linearizable_view(store::Keyspace::Kubernetes).await;
         read.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+/// Readiness check that fails while this master's disk is too full for ordinary writes.
+struct DiskCheck(Store);
+
+#[async_trait]
+impl Check for DiskCheck {
+    fn name(&self) -> &'static str {
+        "disk"
+    }
+
+    async fn check(&self) -> Result<(), String> {
+        match self.0.disk_room() {
+            store::Room::Everything => Ok(()),
+            _ => Err("the data directory's disk is nearly full: free space on it".to_owned()),
+        }
     }
 }
 

@@ -138,7 +138,8 @@ impl PressureMonitor {
         pods.retain(|pod| !is_critical(pod) && host.has_worker(pod));
 
         let now = host.clock.monotonic();
-        let is_idle = self.idle_since.is_some_and(|at| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL);
+        let is_idle =
+            self.idle_since.is_some_and(|at| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL);
         if pods.is_empty() && (!is_disk || is_idle) {
             return false;
         }

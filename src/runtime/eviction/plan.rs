@@ -98,7 +98,8 @@ impl Shortage {
         }
 
         let share = self.threshold.amount.resolve(self.observed.capacity) / WORTH_EVICTING_DIVISOR;
-        let enough = if signal.counts_bytes() { WORTH_EVICTING_BYTES } else { WORTH_EVICTING_INODES };
+        let enough =
+            if signal.counts_bytes() { WORTH_EVICTING_BYTES } else { WORTH_EVICTING_INODES };
         usage.total >= share.clamp(1, enough)
     }
 }
@@ -133,7 +134,12 @@ impl PressureTracker {
         let track =
             |threshold| TrackedThreshold { threshold, met_since: None, is_reclaiming: false };
         let thresholds = thresholds.into_iter().map(track).collect();
-        Self { thresholds, transition_period, last_met: BTreeMap::new(), has_evicted_for_disk: false }
+        Self {
+            thresholds,
+            transition_period,
+            last_met: BTreeMap::new(),
+            has_evicted_for_disk: false,
+        }
     }
 
     pub fn record_eviction(&mut self, signal: Signal) {
@@ -143,13 +149,16 @@ impl PressureTracker {
     /// Whether every disk signal is at least a quarter above its thresholds.
     fn has_ample_disk_space(&self, observations: &Observations) -> bool {
         let thresholds = self.thresholds.iter().map(|tracked| tracked.threshold);
-        thresholds.filter(|threshold| threshold.signal.pressure() == Pressure::Disk).all(|threshold| {
-            observations.get(&threshold.signal).is_none_or(|observed| {
-                let limit = threshold.amount.resolve(observed.capacity);
-                let limit = limit.saturating_add(threshold.minimum_reclaim.resolve(observed.capacity));
-                observed.available >= limit.saturating_add(limit / 4)
-            })
-        })
+        thresholds.filter(|threshold| threshold.signal.pressure() == Pressure::Disk).all(
+            |threshold| {
+                observations.get(&threshold.signal).is_none_or(|observed| {
+                    let limit = threshold.amount.resolve(observed.capacity);
+                    let limit =
+                        limit.saturating_add(threshold.minimum_reclaim.resolve(observed.capacity));
+                    observed.available >= limit.saturating_add(limit / 4)
+                })
+            },
+        )
     }
 
     pub fn assess(&mut self, observations: &Observations, now: Duration) -> Assessment {
@@ -320,7 +329,10 @@ mod tests {
 
     fn has_disk_pressure(tracker: &mut PressureTracker, second: u64, available: i64) -> bool {
         let observations = [(Signal::NodeFs, Observation { available, capacity: 2000 })].into();
-        tracker.assess(&observations, Duration::from_secs(second)).conditions.contains(&Pressure::Disk)
+        tracker
+            .assess(&observations, Duration::from_secs(second))
+            .conditions
+            .contains(&Pressure::Disk)
     }
 
     #[test]

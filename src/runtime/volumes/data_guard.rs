@@ -171,7 +171,11 @@ pub(super) async fn check(
     // Every other record already protects the data, so the pod need not wait for its update, which a master
     // of an earlier release refuses.
     let must_record = is_lost || stored_usage(&volume) == Some(Usage::Unused);
-    Ok(Some(Clearance { location, to_record: must_record.then_some(volume), replaces_data: is_lost }))
+    Ok(Some(Clearance {
+        location,
+        to_record: must_record.then_some(volume),
+        replaces_data: is_lost,
+    }))
 }
 
 /// Whether a volume that the pod has mounted before still has its data.

@@ -291,7 +291,11 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
 }
 
 /// Makes the volume's storage available on the host, creating it if need be; returns the path for containers.
-async fn set_up_storage(host: &Host, model: &PodModel, record: &mut MountRecord) -> Result<PathBuf> {
+async fn set_up_storage(
+    host: &Host,
+    model: &PodModel,
+    record: &mut MountRecord,
+) -> Result<PathBuf> {
     let target = host.config.data_dir.join(record.target());
     let path = match record.source.clone() {
         VolumeBackend::HostPath(source) => {

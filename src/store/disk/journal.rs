@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::{Change, ScanVisitor};
+use super::{Change, ScanVisitor, reserve::Reserve};
 use crate::store::encoding::codec::{Reader, Writer};
 use crate::store::error::{Error, IoContext};
 
@@ -579,6 +579,7 @@ impl JournalState {
         if end > segment.length {
             segment.length = end.next_multiple_of(GROWTH_BYTES);
             record.resize((segment.length - at) as usize, 0);
+            Reserve::beside(&self.dir).allocate(&segment.file, at, segment.length - at);
         }
         segment.file.write_all_at(&record, at)?;
         (segment.end, self.marked_synced) = (end, self.synced);

@@ -15,6 +15,7 @@ mod journal;
 #[cfg(test)]
 pub(super) mod memory;
 mod reencrypt;
+mod reserve;
 mod rocks;
 pub(super) mod space;
 

@@ -2,7 +2,8 @@
 //!
 //! ENOSPC while writing the log is fatal, because it is unknown what reached the disk. Rejecting
 //! proposals below a watermark prevents that. If another program fills the disk anyway, the ballast is
-//! deleted so that running flushes can finish.
+//! deleted so that running flushes can finish. Deletions and status reports go on below the watermark, for
+//! as long as there is [`Room`]: free space, or the log's [`Reserve`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,12 +12,38 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 
 use super::Disk;
+use super::reserve::Reserve;
 use crate::stdx::clock::SharedClock;
 
 /// The minimum interval between checks of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The name of the ballast file, which reserves disk space that can be freed in an emergency.
 const BALLAST_FILE: &str = "ballast";
+
+/// What a member still has room for, counting its reserve. Each level includes the ones before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Room {
+    #[default]
+    Deletions,
+    /// What the leader has accepted. A follower goes on for longer than a leader, or the last entries that
+    /// the leader has accepted could never commit.
+    Replication,
+    Statuses,
+    /// These stop first, so that a flood of them leaves room for statuses.
+    Events,
+    Everything,
+}
+
+impl Room {
+    /// Returns the level for `bytes` of free space and reserve, while writes are rejected below `min`.
+    fn below_minimum(bytes: u64, min: u64) -> Self {
+        let levels =
+            [(min / 16, Self::Events), (min / 64, Self::Statuses), (min / 128, Self::Replication)];
+        let reached = levels.into_iter().find(|(needed, _)| bytes >= *needed);
+
+        reached.map_or(Self::Deletions, |(_, room)| room)
+    }
+}
 
 /// Monitors the free space of the data directory's file system.
 pub(crate) struct SpaceMonitor {
@@ -27,6 +54,10 @@ pub(crate) struct SpaceMonitor {
     min: u64,
     ballast_bytes: u64,
     ballast: bool,
+    reserve: Reserve,
+    /// Whether the reserve has been filled since the disk was last low on space.
+    is_reserve_filled: bool,
+    room: Room,
     /// The monotonic time of the last free-space check.
     last_check: Option<Duration>,
     /// The free bytes at the last check if writes are being rejected, and `None` otherwise.
@@ -62,8 +93,25 @@ impl SpaceMonitor {
         ballast_bytes: u64,
     ) -> Self {
         let ballast = dir.join(BALLAST_FILE).exists();
-        let (dir, last_check, low) = (dir.to_owned(), None, None);
-        Self { dir, disk, clock, min, ballast_bytes, ballast, last_check, low }
+
+        Self {
+            dir: dir.to_owned(),
+            disk,
+            clock,
+            min,
+            ballast_bytes,
+            ballast,
+            reserve: Reserve::in_dir(dir),
+            is_reserve_filled: false,
+            room: Room::Everything,
+            last_check: None,
+            low: None,
+        }
+    }
+
+    /// Returns what there was room for at the last check.
+    pub(crate) fn room(&self) -> Room {
+        self.room
     }
 
     /// Returns the required free space in bytes.
@@ -99,11 +147,31 @@ impl SpaceMonitor {
             }
         }
         self.low = next.reject.then_some(free);
+        self.update_reserve(free);
+
         if next.ballast != now.ballast {
             let changed = if next.ballast { self.create_ballast() } else { self.delete_ballast() };
             match changed {
                 Ok(()) => self.ballast = next.ballast,
                 Err(error) => tracing::warn!(%error, "failed to create or delete the ballast file"),
+            }
+        }
+    }
+
+    /// Measures the reserve while the disk is low on space, and refills it afterwards.
+    fn update_reserve(&mut self, free: u64) {
+        if self.low.is_some() {
+            self.is_reserve_filled = false;
+            self.room = Room::below_minimum(free.saturating_add(self.reserve.bytes()), self.min);
+            return;
+        }
+
+        self.room = Room::Everything;
+        let bytes = self.ballast_bytes / 2;
+        if !self.is_reserve_filled && bytes > 0 && free >= self.min.saturating_add(bytes) {
+            self.is_reserve_filled = true;
+            if let Err(error) = self.reserve.fill(bytes) {
+                tracing::warn!(%error, "failed to reserve disk space for the log");
             }
         }
     }
@@ -131,6 +199,20 @@ impl SpaceMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn events_stop_before_statuses_and_a_leader_before_its_followers() {
+        let rooms = [16, 15, 4, 3, 2, 1].map(|bytes| Room::below_minimum(bytes, 256));
+        let expected = [
+            Room::Events,
+            Room::Statuses,
+            Room::Statuses,
+            Room::Replication,
+            Room::Replication,
+            Room::Deletions,
+        ];
+        assert_eq!(rooms, expected);
+    }
 
     #[test]
     fn watermark_and_ballast_have_hysteresis() {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `node` | the Raft thread: takes inputs, syncs the log, passes on committed entries |
 //! | `writes`, `reads` | proposing and forwarding transactions; ReadIndex requests |
+//! | `full_disk` | which entries a member with a nearly full disk still takes |
 //! | `group_commit` | how long a write waits for concurrent ones |
 //! | `inline_apply` | which entries the Raft thread applies itself |
 //! | `conf_change`, `snapshot` | membership changes; snapshot transfer |
@@ -18,6 +19,7 @@
 mod conf_change;
 mod consistency;
 mod election_timeout;
+mod full_disk;
 mod group_commit;
 pub(super) mod inline_apply;
 pub(super) mod logger;
@@ -49,8 +51,8 @@ pub(super) use ::raft::eraftpb::{Message, MessageType};
 pub(super) struct Proposal {
     /// The transaction, encoded by [`super::encoding::command::encode_txn`].
     pub(super) bytes: Vec<u8>,
-    /// Whether the transaction adds no data and is therefore allowed on a nearly full disk.
-    pub(super) only_deletes: bool,
+    /// Whether the transaction is allowed on a nearly full disk: it only deletes, or is essential.
+    pub(super) uses_reserve: bool,
     /// Whether the transaction may wait up to one Raft tick to share an fsync with other writes.
     pub(super) deferrable: bool,
     /// The number of callers that were waiting for a transaction when this one was sent, including its own.

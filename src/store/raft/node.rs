@@ -29,7 +29,6 @@ use super::{HelperThreads, Proposal, RaftThreadInput, logger};
 use crate::store::config::Config;
 use crate::store::disk::space::SpaceMonitor;
 use crate::store::disk::{Batch, Disk};
-use crate::store::encoding::command;
 use crate::store::error::Error;
 use crate::store::members::{ChangeStatus, Members};
 use crate::store::shared::{Leadership, SharedStoreState};
@@ -309,22 +308,6 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether to drop an append because the disk is critically full. A follower cannot reject
-    /// entries, so it falls behind until space is freed. Entries that only delete are accepted.
-    fn lacks_space_for(&mut self, message: &Message) -> bool {
-        let grows = |entry: &Entry| {
-            let command = command::decode(&entry.data);
-            entry.get_entry_type() == EntryType::EntryNormal
-                && !entry.data.is_empty()
-                && !command.is_ok_and(|command| command.only_deletes())
-        };
-        // ReadIndex messages also carry entries, and must not be dropped.
-        message.get_msg_type() == MessageType::MsgAppend
-            && self.update_disk_full_flags().is_some()
-            && self.shared.is_disk_critical()
-            && message.entries.iter().any(grows)
-    }
-
     pub(super) fn step(&mut self, message: Message) {
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft rejected peer message");
@@ -466,7 +449,8 @@ impl Node {
     }
 
     fn send_raft_messages(&mut self, messages: Vec<Message>) {
-        for message in messages {
+        for mut message in messages {
+            self.mark_if_disk_full(&mut message);
             let to = message.to;
             let kind = message.get_msg_type();
             if self.send_to(to, &PeerMessage::Raft(Box::new(message))) {

@@ -31,8 +31,8 @@ pub(in crate::store) struct ForwardedWrite {
     pub(in crate::store) origin: TxnBatchId,
     /// The number of earlier attempts to submit these transactions to a leader.
     pub(in crate::store) attempt: u64,
-    /// Whether the transactions add no data and are therefore allowed on a nearly full disk.
-    pub(in crate::store) only_deletes: bool,
+    /// Whether the transactions are allowed on a nearly full disk: they only delete, or are essential.
+    pub(in crate::store) uses_reserve: bool,
     /// The transactions, encoded as the payload of a Raft log entry.
     pub(in crate::store) data: Arc<Vec<u8>>,
 }
@@ -119,7 +119,7 @@ impl PeerMessage {
             PeerMessage::Write(write) => {
                 write.origin.write(&mut writer);
                 writer.write_varint(write.attempt);
-                writer.write_byte(u8::from(write.only_deletes));
+                writer.write_byte(u8::from(write.uses_reserve));
                 writer.0.extend_from_slice(&write.data);
             }
             PeerMessage::WriteRejected { session, group, attempt, reason } => {
@@ -213,10 +213,10 @@ impl PeerMessage {
             )),
             2 => {
                 let (origin, attempt) = (TxnBatchId::read(reader)?, reader.read_varint()?);
-                let only_deletes = reader.read_byte()? != 0;
+                let uses_reserve = reader.read_byte()? != 0;
                 let data = Arc::new(read_remaining(reader).to_vec());
                 command::decode(&data)?;
-                PeerMessage::Write(ForwardedWrite { origin, attempt, only_deletes, data })
+                PeerMessage::Write(ForwardedWrite { origin, attempt, uses_reserve, data })
             }
             3 => {
                 let (session, group) = (reader.read_varint()?, reader.read_varint()?);
@@ -408,7 +408,7 @@ mod tests {
             PeerMessage::Write(ForwardedWrite {
                 origin,
                 attempt: 2,
-                only_deletes: true,
+                uses_reserve: true,
                 data: Arc::new(data),
             }),
             rejected(RejectReason::NotLeader),
@@ -455,7 +455,7 @@ mod tests {
         let garbage = ForwardedWrite {
             origin: TxnBatchId { member: 3, session: 1, group: 1, oldest: 1 },
             attempt: 1,
-            only_deletes: false,
+            uses_reserve: false,
             data: Arc::new(b"no command".to_vec()),
         };
         let bytes = PeerMessage::Write(garbage).encode(TAG, 4);

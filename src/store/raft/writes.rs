@@ -47,7 +47,7 @@ struct ProposalAttempt {
     number: u64,
     /// The number of earlier attempts to submit this transaction batch.
     attempt: u64,
-    only_deletes: bool,
+    uses_reserve: bool,
     data: Arc<Vec<u8>>,
 }
 
@@ -69,10 +69,9 @@ impl Node {
             proposals = self.reject_if_disk_full(proposals);
             return self.submit_in_batches(proposals);
         }
-        // Group deletions separately, because a leader with a nearly full disk accepts only those.
-        let only_deletes = |proposal: &Proposal| proposal.only_deletes;
-        let (deletes, others) = proposals.into_iter().partition(only_deletes);
-        self.submit_in_batches(deletes)?;
+        // Group what may use the reserve separately, because a leader with a nearly full disk accepts only that.
+        let (essential, others) = proposals.into_iter().partition(|proposal| proposal.uses_reserve);
+        self.submit_in_batches(essential)?;
         self.submit_in_batches(others)
     }
 
@@ -114,6 +113,7 @@ impl Node {
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
         let critical = low.is_some_and(|free| free < self.space.required_free_bytes() / 2);
         self.shared.counters.disk_critical.store(critical, Ordering::Relaxed);
+        *self.shared.counters.disk_room.lock() = self.space.room();
         low
     }
 
@@ -121,7 +121,7 @@ impl Node {
         let Some(free) = self.update_disk_full_flags() else { return proposals };
         let needed = self.space.required_free_bytes();
         let (pass, reject): (Vec<_>, Vec<_>) =
-            proposals.into_iter().partition(|proposal| proposal.only_deletes);
+            proposals.into_iter().partition(|proposal| proposal.uses_reserve);
         for proposal in reject {
             let _ = proposal.waiter.reply.send(Err(Error::DiskFull { free, needed }));
         }
@@ -153,7 +153,7 @@ impl Node {
         };
         let data = command::encode(&compact, group.iter().map(|proposal| &proposal.bytes[..]));
         let data = Arc::new(data);
-        let only_deletes = group.iter().all(|proposal| proposal.only_deletes);
+        let uses_reserve = group.iter().all(|proposal| proposal.uses_reserve);
         let number = self.next_group;
         self.next_group += 1;
         // A sole voter cannot lose the entry to another leader, so it needs no copy to resend.
@@ -161,7 +161,7 @@ impl Node {
         let waiters = group.into_iter().map(|proposal| proposal.waiter).collect();
         let group = PendingTxnBatch {
             waiters,
-            only_deletes,
+            uses_reserve,
             data: copy,
             attempts: 0,
             rejected: 0,
@@ -170,13 +170,13 @@ impl Node {
         // Register the waiters before proposing, because the apply thread may apply the entry before this
         // function returns.
         self.shared.pending.lock().insert(number, group);
-        self.propose_or_forward(ProposalAttempt { number, attempt: 0, only_deletes, data })
+        self.propose_or_forward(ProposalAttempt { number, attempt: 0, uses_reserve, data })
     }
 
     /// Proposes a batch of transactions or forwards it to the leader, and schedules its retry.
     fn propose_or_forward(&mut self, due: ProposalAttempt) -> Result<(), Error> {
-        let ProposalAttempt { number, attempt, only_deletes, data } = due;
-        let low = if only_deletes || !self.accepts_writes() {
+        let ProposalAttempt { number, attempt, uses_reserve, data } = due;
+        let low = if uses_reserve || !self.accepts_writes() {
             None
         } else {
             self.update_disk_full_flags()
@@ -196,7 +196,7 @@ impl Node {
         let retry_at = if self.accepts_writes() {
             self.propose_batch_as_leader(&origin, data)?.then_some(NEVER)
         } else {
-            let write = PeerMessage::Write(ForwardedWrite { origin, attempt, only_deletes, data });
+            let write = PeerMessage::Write(ForwardedWrite { origin, attempt, uses_reserve, data });
             let leader = self.leader().filter(|leader| *leader != member);
             let sent = leader.is_some_and(|leader| self.send_to(leader, &write));
             sent.then_some(self.ticks + timeout)
@@ -248,11 +248,11 @@ impl Node {
             let mut pending = self.shared.pending.lock();
             pending.retain(|_, group| group.waiters.iter().any(|waiter| !waiter.reply.is_closed()));
             for (number, group) in pending.iter().filter(|(_, g)| new_leader || g.retry_at <= now) {
-                let (attempt, only_deletes) = (group.attempts, group.only_deletes);
+                let (attempt, uses_reserve) = (group.attempts, group.uses_reserve);
                 match &group.data {
                     Some(data) => {
                         let data = data.clone();
-                        due.push(ProposalAttempt { number: *number, attempt, only_deletes, data });
+                        due.push(ProposalAttempt { number: *number, attempt, uses_reserve, data });
                     }
                     None if !is_accepting => lost.push(*number),
                     // The entry is already in this leader's log and needs no resend.
@@ -272,8 +272,8 @@ impl Node {
         from: u64,
         write: ForwardedWrite,
     ) -> Result<(), Error> {
-        let ForwardedWrite { origin, attempt, only_deletes, data } = write;
-        let low = if only_deletes { None } else { self.update_disk_full_flags() };
+        let ForwardedWrite { origin, attempt, uses_reserve, data } = write;
+        let low = self.lacks_space_for_batch(uses_reserve, &data);
         let reason = if !self.accepts_writes() {
             RejectReason::NotLeader
         } else if let Some(free) = low {

@@ -182,6 +182,36 @@ fn full_disk_serves_reads_and_recovers_without_a_restart() {
     assert!((1..=3).all(|id| world.member(id).run == 1), "a member was restarted");
 }
 
+fn put_from_reserve(world: &mut SimCluster, member: u64) -> Result<(), Error> {
+    let store = world.store(member).expect("the member is running").clone();
+    let txn = Txn::new(SPACE).then(Op::put("status", member.to_string()));
+    let reply = world.run_on_member(member, async move { store.txn_from_reserve(txn).await });
+
+    reply.unwrap_or(Err(Error::Unknown)).map(drop)
+}
+
+/// Followers with a critically full disk drop ordinary entries, but must not keep these from committing.
+#[test]
+fn writes_from_the_reserve_commit_while_every_disk_is_critically_full() {
+    let mut world = start_cluster(3, |_| {});
+    world.wait_for_leader();
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free_space(30_000_000));
+    world.run(LONG_MS, |_| false);
+
+    for id in 1..=3 {
+        put_from_reserve(&mut world, id).expect("a write from the reserve");
+    }
+    world.assert_converged();
+
+    (1..=3).for_each(|id| world.member(id).sim_disk.set_free_space(1_000_000));
+    world.run(1_000, |_| false);
+    let leader = world.wait_for_leader();
+    let follower = world.other_member_ids(leader)[0];
+    let refused = put_from_reserve(&mut world, follower);
+    assert!(matches!(refused, Err(Error::DiskFull { .. })), "{refused:?}");
+    world.run_txn(follower, Txn::new(SPACE).then(Op::delete("status"))).expect("a delete");
+}
+
 /// Deferred RocksDB writes start on a timer, even without traffic. They must pause on a full disk, where
 /// a flush would be fatal.
 #[test]

@@ -81,7 +81,9 @@ impl NodeAuthorizer {
                     });
                 }
                 // The NodeRestriction admission plugin allows only the record of the volume's use.
-                ("", "persistentvolumes") if attrs.verb == "patch" && attrs.subresource.is_empty() => {
+                ("", "persistentvolumes")
+                    if attrs.verb == "patch" && attrs.subresource.is_empty() =>
+                {
                     return self.authorize_if_related(node, attrs, |graph| {
                         graph.needs_volume(node, &attrs.name)
                     });

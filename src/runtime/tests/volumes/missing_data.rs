@@ -76,7 +76,9 @@ async fn an_emptied_volume_is_accepted_once() {
     for spec in [local_path_volume_spec("pvc-1", "n1"), local, host_path] {
         let fixture = Fixture::new();
         let host = fixture.start_kubelet();
-        fixture.wait_until(|fixture| fixture.dir.path().join("volume-records-since").exists()).await;
+        fixture
+            .wait_until(|fixture| fixture.dir.path().join("volume-records-since").exists())
+            .await;
         fixture.create_bound_claim(spec);
         let rows = fixture.fill_volume("first").await.join("rows");
 
