@@ -192,6 +192,19 @@ fn has_cross_namespace_affinity(spec: &Value) -> bool {
     })
 }
 
+/// Returns a claim's requested, current and target VolumeAttributesClass, or only "" if it has none. While it is
+/// being modified, a claim counts for each of them.
+fn attributes_classes(claim: &Value) -> Vec<&str> {
+    let mut classes = vec![
+        meta::text(claim, &["spec", "volumeAttributesClassName"]),
+        meta::text(claim, &["status", "currentVolumeAttributesClassName"]),
+        meta::text(claim, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
+    ];
+    classes.retain(|class| !class.is_empty());
+
+    if classes.is_empty() { vec![""] } else { classes }
+}
+
 /// Returns whether an object matches all scopes of a quota.
 pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> bool {
     let spec = object.get("spec").unwrap_or(&Value::Null);
@@ -207,11 +220,9 @@ pub fn in_scope(quota: &Value, group: &str, resource: &str, object: &Value) -> b
                 scope_operator_matches(operator, &values, meta::text(spec, &["priorityClassName"]))
             }
             ("", "pods", "CrossNamespacePodAffinity") => has_cross_namespace_affinity(spec),
-            ("", "persistentvolumeclaims", "VolumeAttributesClass") => scope_operator_matches(
-                operator,
-                &values,
-                meta::text(spec, &["volumeAttributesClassName"]),
-            ),
+            ("", "persistentvolumeclaims", "VolumeAttributesClass") => attributes_classes(object)
+                .into_iter()
+                .any(|class| scope_operator_matches(operator, &values, class)),
             _ => false,
         }
     })

@@ -115,3 +115,26 @@ fn services_and_claims_are_counted_by_their_kind() {
     ));
     assert!(!consumes_quota_resource("apps", "deployments", "pods"));
 }
+
+#[test]
+fn a_claim_is_in_the_scope_of_its_requested_current_and_target_attributes_class() {
+    let modified = json!({"spec": {"volumeAttributesClassName": "gold"},
+        "status": {"currentVolumeAttributesClassName": "bronze",
+            "modifyVolumeStatus": {"targetVolumeAttributesClassName": "silver"}}});
+    let plain = json!({"spec": {}});
+
+    for (claim, operator, class, expected) in [
+        (&modified, "In", "gold", true),
+        (&modified, "In", "silver", true),
+        (&modified, "In", "bronze", true),
+        (&modified, "In", "iron", false),
+        (&modified, "DoesNotExist", "", false),
+        (&plain, "DoesNotExist", "", true),
+        (&plain, "NotIn", "gold", true),
+        (&plain, "Exists", "", false),
+    ] {
+        let scope = json!({"scopeName": "VolumeAttributesClass", "operator": operator, "values": [class]});
+        let quota = json!({"spec": {"scopeSelector": {"matchExpressions": [scope]}}});
+        assert_eq!(in_scope(&quota, "", "persistentvolumeclaims", claim), expected, "{operator} {class}");
+    }
+}
