@@ -181,9 +181,13 @@ impl ObjectStore {
                 None => Outcome::Taken,
             });
         }
-        Ok(match reply.results.into_iter().next() {
+
+        let mut results = reply.results.into_iter();
+        Ok(match results.next() {
             Some(OpResult::Put { entry, .. }) => Outcome::Stored(entry),
-            _ => Outcome::Removed(reply.revision),
+            // Each changed key gets a revision, the object first. A client that waits for the transaction's
+            // last revision would not see it in a watch of the object's resource.
+            _ => Outcome::Removed(reply.revision - results.filter(changes_key).count() as u64),
         })
     }
 
@@ -208,6 +212,10 @@ impl ObjectStore {
         // Boxed, because every write would carry the state of a second transaction.
         Box::pin(self.store.txn_from_reserve(txn)).await
     }
+}
+
+fn changes_key(result: &OpResult) -> bool {
+    matches!(result, OpResult::Put { .. } | OpResult::Delete { prev: Some(_) })
 }
 
 /// Encodes a value for the store. Also returns the offset of the empty `metadata.resourceVersion` string,
@@ -357,6 +365,35 @@ impl ObjectStore {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[tokio::test]
+    async fn a_removal_that_releases_quota_has_the_revision_of_its_watch_event() {
+        let dir = tempfile::tempdir().unwrap();
+        let tasks = crate::stdx::tasks::Tasks::new();
+        let store = Store::open(crate::store::Config::new(dir.path()), &tasks).await.unwrap();
+        let key = Bytes::from("persistentvolumeclaims/a/claim");
+        let put = Txn::new(KEYSPACE).then(Op::put(key.clone(), "{}"));
+        let created = store.txn(put).await.unwrap().revision;
+
+        let companions = vec![
+            Companion { key: "quota".into(), expected: 0, change: CompanionChange::Put(json!({})) },
+            Companion { key: "absent".into(), expected: 0, change: CompanionChange::Delete },
+        ];
+        let change = Change {
+            key: &key,
+            expected: created,
+            value: None,
+            expires_at_ms: None,
+            term: None,
+            patient: false,
+            companions,
+        };
+        let outcome = ObjectStore::new(store.clone()).commit(change).await.unwrap();
+
+        assert!(matches!(outcome, Outcome::Removed(revision) if revision == created + 1));
+        assert_eq!(store.view(KEYSPACE).revision(), created + 2);
+        tasks.shutdown().await;
+    }
 
     #[test]
     fn slot_is_the_offset_of_the_resource_version() {
