@@ -18,6 +18,7 @@ mod plain;
 mod presence;
 pub(crate) mod record;
 pub(crate) mod resolve;
+pub(crate) mod selinux;
 pub(crate) mod system;
 pub(crate) mod tree;
 

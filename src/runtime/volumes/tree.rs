@@ -1,4 +1,4 @@
-//! Walks the files of a volume: to apply `fsGroup`, and to measure usage.
+//! Walks the files of a volume: to apply `fsGroup` or a label, and to measure usage.
 //!
 //! Containers may change the tree meanwhile, so each entry is opened relative to its directory and
 //! then used by descriptor. Symbolic links are not followed and other mounts are not entered.
@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 256;
 const LINKS_MAX: usize = 100_000;
 
 /// Visits every entry in post-order, so `root` comes last.
-fn walk_post_order(
+pub(super) fn walk_post_order(
     root: &Path,
     visit: &mut dyn FnMut(BorrowedFd<'_>, &Stat) -> Result<()>,
 ) -> Result<()> {

@@ -242,6 +242,7 @@ impl StartContainerOperation {
         };
         let spec = container_spec::container(host, model, unit, &inputs);
         let mut spec = spec.map_err(|error| self.config_error(error))?;
+        Box::pin(volumes::selinux::relabel(host, model, &volumes, &spec.mounts)).await;
         let user = Box::pin(user::apply(host, model, unit, &image, &mut spec)).await;
         user.map_err(|error| self.config_error(error.to_string()))?;
         let mounted = cri_logs::mount_if_needed(host, model, unit, &mut spec).await;
