@@ -133,8 +133,13 @@ fn a_claim_is_in_the_scope_of_its_requested_current_and_target_attributes_class(
         (&plain, "NotIn", "gold", true),
         (&plain, "Exists", "", false),
     ] {
-        let scope = json!({"scopeName": "VolumeAttributesClass", "operator": operator, "values": [class]});
+        let scope =
+            json!({"scopeName": "VolumeAttributesClass", "operator": operator, "values": [class]});
         let quota = json!({"spec": {"scopeSelector": {"matchExpressions": [scope]}}});
-        assert_eq!(in_scope(&quota, "", "persistentvolumeclaims", claim), expected, "{operator} {class}");
+        assert_eq!(
+            in_scope(&quota, "", "persistentvolumeclaims", claim),
+            expected,
+            "{operator} {class}"
+        );
     }
 }

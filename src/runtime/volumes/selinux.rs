@@ -33,12 +33,14 @@ pub(crate) async fn relabel(host: &Host, model: &PodModel, volumes: &Volumes, mo
 
     let declared = model.spec().volumes.iter().flatten();
     let owned = declared.filter(|volume| is_relabelled(host, model, volume));
-    let mut paths: Vec<PathBuf> = owned.filter_map(|volume| volumes.get(&volume.name)).cloned().collect();
+    let mut paths: Vec<PathBuf> =
+        owned.filter_map(|volume| volumes.get(&volume.name)).cloned().collect();
     paths.extend(generated_files(&host.config.pod_dir(model.pod.uid()), mounts));
 
     for path in paths {
         let root = path.clone();
-        let labelled = run_on_blocking_thread(move || set_on_tree(&root, ATTRIBUTE, SHARED_LABEL)).await;
+        let labelled =
+            run_on_blocking_thread(move || set_on_tree(&root, ATTRIBUTE, SHARED_LABEL)).await;
         if let Err(error) = labelled {
             tracing::warn!(path = %path.display(), "failed to set the SELinux label: {error:#}");
         }
