@@ -192,8 +192,8 @@ fn has_cross_namespace_affinity(spec: &Value) -> bool {
     })
 }
 
-/// Returns a claim's requested, current and target VolumeAttributesClass, or only "" if it has none. While it is
-/// being modified, a claim counts for each of them.
+/// Returns a claim's requested, current and target VolumeAttributesClass, or only "" if it has none. While
+/// it is being modified, a claim counts for each of them.
 fn attributes_classes(claim: &Value) -> Vec<&str> {
     let mut classes = vec![
         meta::text(claim, &["spec", "volumeAttributesClassName"]),

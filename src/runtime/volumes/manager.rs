@@ -220,8 +220,9 @@ pub(crate) async fn check_container_volumes(
     model: &PodModel,
     unit: &PodContainer,
 ) -> Result<(), String> {
-    for volume in model.spec().volumes.iter().flatten().filter(|volume| is_managed(volume)) {
-        if unit.spec.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name) {
+    for volume in model.spec().volumes.iter().flatten() {
+        let is_mounted = unit.spec.volume_mounts.iter().flatten().any(|it| it.name == volume.name);
+        if is_mounted && is_managed(volume) {
             // Boxed, because every container start would carry the state of a mount.
             let checked = Box::pin(mounter::remount_if_node_local(host, model, volume)).await;
             checked.map_err(|error| format!("volume {:?}: {error:#}", volume.name))?;

@@ -8,8 +8,8 @@ use super::node::Node;
 use crate::store::disk::space::Room;
 use crate::store::encoding::command;
 
-/// The context of an append whose leader has a nearly full disk too. raft-rs does not use the field in appends,
-/// so members of earlier releases ignore it.
+/// The context of an append whose leader has a nearly full disk too. raft-rs does not use the field in
+/// appends, so members of earlier releases ignore it.
 const LEADER_IS_FULL: &[u8] = b"full";
 
 impl Node {

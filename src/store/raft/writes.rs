@@ -69,7 +69,7 @@ impl Node {
             proposals = self.reject_if_disk_full(proposals);
             return self.submit_in_batches(proposals);
         }
-        // Group what may use the reserve separately, because a leader with a nearly full disk accepts only that.
+        // A leader with a nearly full disk accepts only what may use the reserve, so group that separately.
         let (essential, others) = proposals.into_iter().partition(|proposal| proposal.uses_reserve);
         self.submit_in_batches(essential)?;
         self.submit_in_batches(others)
