@@ -14,8 +14,8 @@ use bytes::{Bytes, BytesMut};
 use futures::{FutureExt, StreamExt, stream};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Limited};
-use parking_lot::RwLock;
-use tokio::time::{Instant, timeout_at};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::node::{NodeBody, NodeStreams, SharedNodeStreams, full_body};
 use crate::object::status::{Result, Status};
@@ -28,6 +28,13 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 /// The time between two calls of a paced fan-out, and the number of calls that start together.
 const PACED_CALL_INTERVAL: Duration = Duration::from_micros(500);
 const PACED_CALLS_AT_ONCE: u32 = 16;
+/// A probing fan-out pings a node that has not answered for this long, and leaves it out if the ping is not
+/// answered either. The tunnel to a dead node stays open for much longer.
+const PROBE_DELAY: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// For this period after a missed ping, a node is pinged at once and has less time.
+const SILENT_PERIOD: Duration = Duration::from_secs(30);
+const SILENT_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The number of failed nodes that are named in warnings.
 const NAMED_FAILURES_MAX: usize = 10;
 /// The start of every warning about missing data.
@@ -148,11 +155,18 @@ pub(crate) fn is_partial(warnings: &[String]) -> bool {
 pub(crate) struct FanOut {
     directory: Arc<dyn NodeDirectory>,
     call_interval: Duration,
+    /// When nodes missed a ping, if this fan-out probes.
+    silent_since: Option<Arc<Mutex<HashMap<String, Instant>>>>,
 }
 
 impl FanOut {
     pub(crate) fn new(directory: Arc<dyn NodeDirectory>) -> Self {
-        Self { directory, call_interval: Duration::ZERO }
+        Self { directory, call_interval: Duration::ZERO, silent_since: None }
+    }
+
+    /// Returns a fan-out that tells dead nodes from busy ones, and waits only for the busy ones.
+    pub(crate) fn probing(&self) -> Self {
+        Self { silent_since: Some(Arc::default()), ..self.clone() }
     }
 
     /// Returns a fan-out for periodic work, which spreads its calls out so that they delay no other requests.
@@ -222,8 +236,44 @@ impl FanOut {
         }
     }
 
+    /// Returns when `node` has missed a ping, and otherwise never.
+    async fn until_silent(&self, node: &str) {
+        let Some(silent_since) = &self.silent_since else { return std::future::pending().await };
+
+        let since = silent_since.lock().get(node).copied();
+        let was_silent = since.is_some_and(|since| since.elapsed() < SILENT_PERIOD);
+        if !was_silent {
+            tokio::time::sleep(PROBE_DELAY).await;
+        }
+
+        let patience = if was_silent { SILENT_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+        if timeout(patience, self.ping(node)).await.is_ok() {
+            silent_since.lock().remove(node);
+            return std::future::pending().await;
+        }
+
+        if !was_silent {
+            let mut silent_since = silent_since.lock();
+            silent_since.retain(|_, since| since.elapsed() < SILENT_PERIOD);
+            silent_since.insert(node.to_owned(), Instant::now());
+        }
+    }
+
+    /// Calls a service that no node has. Every release refuses that at once, and so shows it is alive.
+    async fn ping(&self, node: &str) {
+        let body = Bytes::new();
+        let call =
+            NodeCall { service: "ping", path: "", body, timeout: PROBE_TIMEOUT, bytes_max: 0 };
+        let _ = self.send(node, &call).await;
+    }
+
     async fn read(&self, node: &str, call: &NodeCall, received: &AtomicUsize) -> Result<Bytes> {
-        let mut body = self.send(node, call).await?;
+        let mut body = tokio::select! {
+            biased;
+            body = self.send(node, call) => body?,
+            () = self.until_silent(node) => return Err(Status::timeout("it does not respond")),
+        };
+
         let mut bytes = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -314,6 +364,48 @@ mod tests {
     fn call(bytes_max: usize) -> NodeCall {
         let (body, timeout) = (Bytes::from("!"), Duration::from_secs(5));
         NodeCall { service: "echo", path: "/say", body, timeout, bytes_max }
+    }
+
+    /// The node "dead" answers nothing. The node "busy" answers pings at once, and calls after 10 s.
+    struct BusyAndDead;
+
+    #[async_trait]
+    impl NodeDirectory for BusyAndDead {
+        fn names(&self) -> Vec<String> {
+            vec!["busy".to_owned(), "dead".to_owned()]
+        }
+
+        fn leader(&self) -> Option<String> {
+            None
+        }
+
+        async fn call(&self, name: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
+            if name == "dead" {
+                return std::future::pending().await;
+            }
+            if request.uri().path().ends_with("/ping") {
+                return Err(Status::unavailable("it does not serve ping now"));
+            }
+
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            Ok(Response::new(full_body("late")))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probing_fan_out_waits_for_busy_nodes_but_not_for_dead_ones() {
+        let fan_out = FanOut::new(Arc::new(BusyAndDead)).probing();
+        let call = NodeCall { timeout: Duration::from_secs(15), ..call(100) };
+
+        for patience in [PROBE_DELAY + PROBE_TIMEOUT, SILENT_PROBE_TIMEOUT] {
+            let started = Instant::now();
+            let gathered = fan_out.gather_from(vec!["dead".to_owned()], &call).await.unwrap();
+            assert_eq!(gathered.failures[0].to_string(), "node \"dead\": it does not respond");
+            assert_eq!(started.elapsed(), patience);
+        }
+
+        let gathered = fan_out.gather(&call).await.unwrap();
+        assert_eq!(gathered.responses, [("busy".to_owned(), Bytes::from("late"))]);
     }
 
     #[tokio::test(start_paused = true)]
