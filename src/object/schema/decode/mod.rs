@@ -76,6 +76,11 @@ pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     Ok(all)
 }
 
+/// Decodes a file with one document and at most `tokens_max` tokens, without a schema.
+pub(crate) fn small_yaml_document(body: &[u8], tokens_max: usize) -> Result<Value, String> {
+    conform::decode_without_schema(yaml::parse_single(body, tokens_max)?, &mut |_, _| {})
+}
+
 /// Checks the types and fields of an in-memory object, such as a patch result, and canonicalizes its
 /// scalars. The caller must add context to the error message.
 pub fn value(mut value: Value, root: Root, validation: Validation) -> Result<Decoded, String> {

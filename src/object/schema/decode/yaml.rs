@@ -70,6 +70,29 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
         .collect()
 }
 
+/// Parses a stream that has at most one document that is not empty. That may have `tokens_max` tokens, and
+/// as many nodes after alias expansion.
+pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'static>, String> {
+    let text = &*to_utf8(text);
+    if yaml_guard::check_depth_and_token_limits(text, tokens_max).is_err() {
+        yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
+        return Err(format!("it has more than {tokens_max} YAML tokens; split it"));
+    }
+
+    let text = &*yaml_guard::rename_duplicate_anchors(text);
+    let budget = ExpansionLimits { nodes: tokens_max, ..ExpansionLimits::for_input(text) };
+    let mut single = Node::Null;
+    for document in serde_yaml::Deserializer::from_slice(text) {
+        match parse_document(document, &budget)? {
+            Node::Null => {}
+            node if single == Node::Null => single = node,
+            _ => return Err("the file must have one YAML document".to_owned()),
+        }
+    }
+
+    Ok(single)
+}
+
 /// Limits on the size of a document after alias expansion.
 struct ExpansionLimits {
     /// The maximum number of YAML nodes. It exceeds the input's length in bytes, so input without aliases
