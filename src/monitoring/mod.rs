@@ -5,11 +5,15 @@
 //! evaluates the rules and produces the series about API objects, and stores both locally.
 
 pub(crate) mod api;
+mod compiler;
+mod deadline;
 pub(crate) mod metrics_api;
 pub(crate) mod options;
 pub(crate) mod promql;
+mod refusal;
 pub(crate) mod remote_write;
 pub(crate) mod rules;
+mod scope;
 pub(crate) mod scrape;
 mod state_metrics;
 pub(crate) mod storage;

@@ -45,6 +45,7 @@ impl From<promql::Error> for QueryError {
         match error {
             promql::Error::Invalid(text) => Self::Invalid(text),
             promql::Error::Execution(text) => Self::Execution(text),
+            promql::Error::TooLarge(_) => Self::Invalid(error.to_string()),
             promql::Error::Timeout => Self::Timeout,
         }
     }

@@ -5,6 +5,7 @@
 //! | `service` | the routes, and the caller's namespaces |
 //! | `parameters`, `response` | Prometheus' formats of requests and responses |
 //! | `querier` | selects from all nodes, merges their series and runs the engine |
+//! | `queues` | the fair turns of users, rules and autoscalers |
 //! | `prefetch` | selects for several rules with one request per node |
 //! | `protocol` | the messages between a master and a node |
 //! | `node` | a node's answers, from its storage and scraper |
@@ -17,6 +18,7 @@ mod parameters;
 mod prefetch;
 mod protocol;
 mod querier;
+mod queues;
 mod response;
 mod service;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::error::QueryError;
-use super::querier::TIMEOUT_MAX;
 use crate::client::service::Parameters;
 use crate::monitoring::promql::{self, Steps};
+use crate::monitoring::scope::TIMEOUT_MAX;
 use crate::monitoring::storage::{Selection, Visibility};
 
 type Result<T> = std::result::Result<T, QueryError>;
@@ -70,7 +70,7 @@ pub(super) fn timeout(parameters: &Parameters) -> Result<Duration> {
     }
     let millis = u64::try_from(duration(parameters, "timeout")?).ok().filter(|it| *it > 0);
     let invalid = || QueryError::invalid_parameter("timeout", "must be positive");
-    millis.map(Duration::from_millis).ok_or_else(invalid)
+    millis.map(|millis| Duration::from_millis(millis).min(TIMEOUT_MAX)).ok_or_else(invalid)
 }
 
 /// Parses the limit on the number of results, where 0 means none.
@@ -112,9 +112,12 @@ pub(super) fn selections(
         visibility: visibility.clone(),
         windows: None,
     };
+
+    let mut compiler = promql::query_compiler();
     let mut selections = Vec::new();
     for text in parameters.all("match[]") {
-        selections.push(selection(promql::parse_selector(text).map_err(|error| invalid(&error))?));
+        let matchers = promql::parse_selector_with(text, &mut compiler);
+        selections.push(selection(matchers.map_err(|error| invalid(&error))?));
     }
     if selections.is_empty() {
         selections.push(selection(Vec::new()));

@@ -10,11 +10,11 @@ use async_trait::async_trait;
 
 use super::error::QueryError;
 use super::protocol;
-use super::querier::{ClusterQuerier, NODE_TIMEOUT, rule_result};
+use super::querier::{ClusterQuerier, node_timeout, rule_result, share_of};
 use crate::client::fan_out::Gathered;
 use crate::monitoring::promql::{Output, Query, Steps, Value};
 use crate::monitoring::rules::Querier;
-use crate::monitoring::storage::Visibility;
+use crate::monitoring::scope::Scope;
 
 /// The size limit of all responses together.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -34,7 +34,7 @@ impl Prefetched {
         querier: &ClusterQuerier,
         queries: Vec<Arc<Query>>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Option<Self> {
         let (leader, mut nodes) = (querier.fan_out.leader()?, querier.fan_out.nodes());
         nodes.retain(|node| *node != leader);
@@ -43,7 +43,7 @@ impl Prefetched {
         }
         let (mut selections, mut positions) = (Vec::new(), Vec::new());
         for query in queries {
-            let own = query.selections(Steps::instant(time), visibility).unwrap_or_default();
+            let own = query.selections(Steps::instant(time), &scope.visibility).unwrap_or_default();
             if !own.is_empty() {
                 positions.push((query, selections.len()..selections.len() + own.len()));
                 selections.extend(own);
@@ -52,8 +52,12 @@ impl Prefetched {
         if selections.is_empty() {
             return None;
         }
-        let mut call = querier.select_call(protocol::SAMPLES, selections, "", NODE_TIMEOUT).ok()?;
-        call.bytes_max = BYTES_MAX;
+
+        let timeout = node_timeout(scope.timeout);
+        let call = querier.select_call(scope, protocol::SAMPLES, selections, "", timeout);
+        let mut call = call.await.ok()?;
+        call.bytes_max = share_of(BYTES_MAX, scope);
+
         let others = Arc::new(querier.fan_out.paced().gather_from(nodes, &call).await.ok()?);
         Some(Self { querier: querier.clone(), leader, queries: positions, others })
     }
@@ -62,15 +66,18 @@ impl Prefetched {
         &self,
         query: Arc<Query>,
         steps: Steps,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Result<Output, QueryError> {
         let querier = &self.querier;
         let Some((_, positions)) = self.queries.iter().find(|it| Arc::ptr_eq(&it.0, &query)) else {
-            return querier.query(query, steps, visibility).await;
+            return querier.query(query, steps, scope).await;
         };
-        let (running, selections) = (querier.begin().await?, query.selections(steps, visibility)?);
-        let call =
-            querier.select_call(protocol::SAMPLES, selections, "", running.node_timeout())?;
+
+        let running = querier.begin(scope).await?;
+        let selections = query.selections(steps, &scope.visibility)?;
+        let timeout = running.node_timeout();
+        let call = querier.select_call(scope, protocol::SAMPLES, selections, "", timeout).await?;
+
         let own = querier.fan_out.gather_from(vec![self.leader.clone()], &call).await?;
         let responses =
             vec![(Arc::new(own), 0..positions.len()), (self.others.clone(), positions.clone())];
@@ -84,9 +91,9 @@ impl Querier for Prefetched {
         &self,
         query: Arc<Query>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Result<(Value, bool), String> {
-        rule_result(self.query(query, Steps::instant(time), visibility).await)
+        rule_result(self.query(query, Steps::instant(time), scope).await)
     }
 }
 
@@ -100,8 +107,9 @@ mod tests {
     use crate::client::fan_out::NodeService;
     use crate::client::fan_out::testing::local_fan_out;
     use crate::client::node::{NodeBody, full_body};
+    use crate::monitoring::api::querier::tests::informers;
     use crate::monitoring::promql;
-    use crate::monitoring::storage::{Sample, Selection, Series};
+    use crate::monitoring::storage::{Sample, Series};
     use crate::object::Status;
 
     /// Has one series of each metric, whose value is the length of the metric's name.
@@ -119,8 +127,8 @@ mod tests {
             if request.selections.len() > self.selections_max {
                 return Err(Status::failure(422, protocol::LIMIT_EXCEEDED, "too much"));
             }
-            let series = |selection: &Selection| {
-                let metric = selection.matchers[0].value();
+            let series = |selection: &protocol::SelectionText| {
+                let metric = selection.matchers[0].2.as_str();
                 let labels = [("__name__", metric), ("node", self.name)].into_iter().collect();
                 vec![Series {
                     labels,
@@ -140,7 +148,7 @@ mod tests {
         let services = nodes.iter().map(|it| (it.name, Some(it.clone() as Arc<dyn NodeService>)));
         let fan_out =
             local_fan_out(protocol::NODE_SERVICE, services.chain([("c", None)]).collect());
-        (ClusterQuerier::new(fan_out, 100), nodes)
+        (ClusterQuerier::new(fan_out, informers(), 100), nodes)
     }
 
     fn queries() -> Vec<Arc<Query>> {
@@ -150,7 +158,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_leader_is_asked_for_each_rule_and_results_are_the_same() {
-        let ((querier, nodes), queries, all) = (cluster(3), queries(), &Visibility::All);
+        let ((querier, nodes), queries, all) = (cluster(3), queries(), &Scope::cluster());
         let prefetched = querier.prefetch(queries.clone(), 10, all).await.unwrap();
         let mut results = Vec::new();
         for query in &queries {
@@ -165,6 +173,6 @@ mod tests {
 
     #[tokio::test]
     async fn rules_that_pass_a_limit_together_are_not_prefetched() {
-        assert!(cluster(2).0.prefetch(queries(), 10, &Visibility::All).await.is_none());
+        assert!(cluster(2).0.prefetch(queries(), 10, &Scope::cluster()).await.is_none());
     }
 }

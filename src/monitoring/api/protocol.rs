@@ -6,7 +6,11 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::monitoring::storage::{Selection, Series, Visibility, decode_series, encode_series};
+use crate::monitoring::compiler::{Compiler, RegexError};
+use crate::monitoring::storage::{
+    MatchOp, Matcher, Restrictions, Selection, Series, Visibility, Windows, decode_series,
+    encode_series,
+};
 
 /// The name of the nodes' service.
 pub(crate) const NODE_SERVICE: &str = "monitoring";
@@ -31,7 +35,7 @@ pub(super) const LIMIT_EXCEEDED: &str = "LimitExceeded";
 /// A request for stored data. The limits apply to all selections together.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SelectRequest {
-    pub selections: Vec<Selection>,
+    pub selections: Vec<SelectionText>,
     /// The label whose values are wanted, for [`LABEL_VALUES`].
     pub label: String,
     pub series_max: usize,
@@ -39,6 +43,43 @@ pub(super) struct SelectRequest {
     pub timeout_millis: u64,
     /// Whether the request is for a rule or an autoscaler, which do not queue behind users.
     pub is_for_controller: bool,
+    /// Identifies the tenant whose turn the request takes. It is empty for the cluster itself.
+    #[serde(default)]
+    pub tenant: String,
+    #[serde(default)]
+    pub restrictions: Restrictions,
+}
+
+/// A [`Selection`] whose regular expressions are not compiled, so that decoding it is cheap.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SelectionText {
+    start: i64,
+    end: i64,
+    /// The name, operator and value of each matcher.
+    pub matchers: Vec<(String, MatchOp, String)>,
+    visibility: Visibility,
+    windows: Option<Windows>,
+}
+
+impl From<Selection> for SelectionText {
+    fn from(selection: Selection) -> Self {
+        let Selection { start, end, matchers, visibility, windows } = selection;
+        let matchers = matchers.iter().map(|one| (one.name().into(), one.op(), one.value().into()));
+        Self { start, end, matchers: matchers.collect(), visibility, windows }
+    }
+}
+
+impl SelectionText {
+    pub(super) fn compile(self, compiler: &mut Compiler) -> Result<Selection, RegexError> {
+        let Self { start, end, visibility, windows, .. } = self;
+
+        let mut matchers = Vec::new();
+        for (name, op, value) in &self.matchers {
+            matchers.push(Matcher::new(name, *op, value, compiler)?);
+        }
+
+        Ok(Selection { start, end, matchers, visibility, windows })
+    }
 }
 
 /// A request for the state of the scraper or the rules.
@@ -47,6 +88,9 @@ pub(super) struct StatusRequest {
     pub visibility: Visibility,
     /// The parameters of the user's request.
     pub parameters: Vec<(String, String)>,
+    /// As in a [`SelectRequest`].
+    #[serde(default)]
+    pub tenant: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -126,7 +170,25 @@ pub(super) fn too_many_series(series_max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::monitoring::compiler::tests::compiler;
     use crate::monitoring::storage::Sample;
+
+    #[test]
+    fn a_request_of_the_previous_release_is_read_and_its_selections_keep_their_form() {
+        let selections = serde_json::json!([{
+            "start": 1, "end": 2, "matchers": [["job", "NotRegex", "a.*"]],
+            "visibility": "All", "windows": null,
+        }]);
+        let old = serde_json::json!({
+            "selections": selections, "label": "", "series_max": 1, "samples_max": 1,
+            "timeout_millis": 1, "is_for_controller": false,
+        });
+
+        let mut request: SelectRequest = serde_json::from_value(old).unwrap();
+        let selection = request.selections.remove(0).compile(&mut compiler()).unwrap();
+        assert!(selection.matchers[0].matches("") && !selection.matchers[0].matches("api"));
+        assert_eq!(serde_json::json!([SelectionText::from(selection)]), selections);
+    }
 
     #[test]
     fn samples_round_trip_and_a_truncated_response_is_an_error() {

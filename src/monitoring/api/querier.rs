@@ -1,39 +1,46 @@
 //! Runs queries over the data of all nodes.
 //!
-//! A query holds a permit from its first request to the nodes until its result is rendered, which bounds the
-//! memory and the threads of all queries together. Controllers have permits of their own.
+//! A query holds a turn from its parsing until its result is rendered, which bounds the memory and the
+//! threads of all queries together.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use k8s_openapi::api::core::v1::Namespace;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::QueryError;
 use super::prefetch::Prefetched;
-use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, StatusRequest};
+use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, SelectionText, StatusRequest};
+use super::queues::{Queues, tenant_id};
 use crate::client::fan_out::{
     FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
 };
 use crate::monitoring::promql::{self, Limits, Output, Query, Steps};
 use crate::monitoring::rules;
-use crate::monitoring::storage::{Selected, Selection, Series, Visibility, merge_series};
+use crate::monitoring::scope::Scope;
+use crate::monitoring::storage::{
+    Restrictions, Selected, Selection, Series, Visibility, merge_series,
+};
 use crate::object::Status;
+use crate::reconcile::Informers;
+use crate::reconcile::informer::CacheSync;
+use crate::stdx::budget::{Turn, Turns};
 
 type Result<T> = std::result::Result<T, QueryError>;
 
-/// The time for a whole query, including its wait for a permit.
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// A node that takes longer is left out of the result.
-pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(15);
-const USER_QUERIES_MAX: usize = 4;
-const CONTROLLER_QUERIES_MAX: usize = 4;
+const NODE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of queries that run at a time in each queue.
+const QUERIES_MAX: usize = 4;
 const SERIES_MAX: usize = 250_000;
+/// A query that is confined to namespaces gets this fraction of the limits on series, samples and bytes.
+const CONFINED_DIVISOR: usize = 4;
 /// The size limit of the nodes' responses is this, plus [`BYTES_PER_SAMPLE_MAX`] for each permitted sample.
 const LABEL_BYTES_MAX: usize = 64 * 1024 * 1024;
 const BYTES_PER_SAMPLE_MAX: usize = 10;
@@ -43,22 +50,22 @@ const NODE_WARNINGS_MAX: usize = 10;
 #[derive(Clone)]
 pub(crate) struct ClusterQuerier {
     pub(super) fan_out: FanOut,
+    informers: Informers,
     samples_max: usize,
-    timeout: Duration,
     is_for_controller: bool,
-    user_permits: Arc<Semaphore>,
-    controller_permits: Arc<Semaphore>,
+    queues: Queues,
 }
 
-/// The permit and the deadline of a running query.
+/// The turn and the deadline of a running query.
 #[derive(Clone)]
 pub(super) struct RunningQuery {
-    _permit: Arc<OwnedSemaphorePermit>,
+    _turn: Arc<Turn>,
+    scope: Arc<Scope>,
     deadline: Instant,
 }
 
 impl RunningQuery {
-    /// Runs `work` on a blocking thread, which keeps the permit even if the caller gives up.
+    /// Runs `work` on a blocking thread, which keeps the turn even if the caller gives up.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -71,22 +78,45 @@ impl RunningQuery {
         result.await.map_err(Status::internal)?
     }
 
-    /// Returns the time for the nodes. Some is left to evaluate what the others sent if one hangs.
+    /// Parses a query. The caller does not wait for that beyond the deadline.
+    pub(super) async fn parse(&self, text: String) -> Result<Arc<Query>> {
+        let parsed = self.compute(move || {
+            promql::parse(&text).map_err(|error| QueryError::invalid_parameter("query", error))
+        });
+        match tokio::time::timeout(self.time_left(), parsed).await {
+            Ok(query) => query.map(Arc::new),
+            Err(_) => Err(QueryError::Timeout),
+        }
+    }
+
     pub(super) fn node_timeout(&self) -> Duration {
-        NODE_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()) * 3 / 4)
+        node_timeout(self.time_left())
+    }
+
+    fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 }
 
+/// Returns the time for the nodes. Some is left to evaluate what the others sent if one hangs.
+pub(super) fn node_timeout(time_left: Duration) -> Duration {
+    NODE_TIMEOUT.min(time_left * 3 / 4)
+}
+
+/// Returns the part of a limit that a query gets.
+pub(super) fn share_of(limit: usize, scope: &Scope) -> usize {
+    if scope.is_confined { limit.div_ceil(CONFINED_DIVISOR) } else { limit }
+}
+
 impl ClusterQuerier {
-    pub(crate) fn new(fan_out: FanOut, samples_max: usize) -> Self {
-        Self {
-            fan_out,
-            samples_max,
-            timeout: TIMEOUT_MAX,
-            is_for_controller: false,
-            user_permits: Arc::new(Semaphore::new(USER_QUERIES_MAX)),
-            controller_permits: Arc::new(Semaphore::new(CONTROLLER_QUERIES_MAX)),
-        }
+    pub(crate) fn new(fan_out: FanOut, informers: Informers, samples_max: usize) -> Self {
+        let queues = Queues {
+            users: Turns::new(QUERIES_MAX),
+            cluster_controllers: Turns::new(QUERIES_MAX),
+            tenant_controllers: Turns::new(QUERIES_MAX),
+        };
+        let fan_out = fan_out.probing();
+        Self { fan_out, informers, samples_max, is_for_controller: false, queues }
     }
 
     /// Returns a querier whose queries do not queue behind those of users.
@@ -94,21 +124,16 @@ impl ClusterQuerier {
         Self { is_for_controller: true, ..self.clone() }
     }
 
-    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout: timeout.min(TIMEOUT_MAX), ..self.clone() }
-    }
+    /// Waits for a turn, for at most half of the query's time.
+    pub(super) async fn begin(&self, scope: &Scope) -> Result<RunningQuery> {
+        let deadline = Instant::now() + scope.timeout;
+        let turn = self.queues.acquire(&scope.tenant, self.is_for_controller);
+        let Ok(turn) = tokio::time::timeout(scope.timeout / 2, turn).await else {
+            let status = Status::too_many_requests("too many queries are running: try again", 1);
+            return Err(status.into());
+        };
 
-    /// Waits for a permit, for at most half of the query's time.
-    pub(super) async fn begin(&self) -> Result<RunningQuery> {
-        let deadline = Instant::now() + self.timeout;
-        let permits =
-            if self.is_for_controller { &self.controller_permits } else { &self.user_permits };
-        match tokio::time::timeout(self.timeout / 2, permits.clone().acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(RunningQuery { _permit: Arc::new(permit), deadline }),
-            _ => {
-                Err(Status::too_many_requests("too many queries are running: try again", 1).into())
-            }
-        }
+        Ok(RunningQuery { _turn: Arc::new(turn), scope: Arc::new(scope.clone()), deadline })
     }
 
     /// Evaluates a query. If nodes are missing from the result, its warnings say so.
@@ -116,9 +141,21 @@ impl ClusterQuerier {
         &self,
         query: Arc<Query>,
         steps: Steps,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Result<Output> {
-        self.evaluate(&self.begin().await?, query, steps, visibility).await
+        self.evaluate(&self.begin(scope).await?, query, steps).await
+    }
+
+    /// Like [`Self::query`], for a query that is not parsed yet.
+    pub(crate) async fn query_text(
+        &self,
+        text: &str,
+        steps: Steps,
+        scope: &Scope,
+    ) -> Result<Output> {
+        let running = self.begin(scope).await?;
+        let query = running.parse(text.to_owned()).await?;
+        self.evaluate(&running, query, steps).await
     }
 
     pub(super) async fn evaluate(
@@ -126,9 +163,8 @@ impl ClusterQuerier {
         running: &RunningQuery,
         query: Arc<Query>,
         steps: Steps,
-        visibility: &Visibility,
     ) -> Result<Output> {
-        let selections = query.selections(steps, visibility)?;
+        let selections = query.selections(steps, &running.scope.visibility)?;
         let count = selections.len();
         let gathered = match count {
             0 => Gathered::default(),
@@ -145,9 +181,12 @@ impl ClusterQuerier {
         steps: Steps,
         responses: Vec<(Arc<Gathered>, Range<usize>)>,
     ) -> Result<Output> {
-        let limits = Limits { samples_max: self.samples_max, deadline: running.deadline };
+        let samples_max = share_of(self.samples_max, &running.scope);
+        let series_max = share_of(SERIES_MAX, &running.scope);
+        let limits = Limits { samples_max, deadline: running.deadline };
+
         let evaluate = move || {
-            let (data, mut warnings) = merge_samples(responses, limits.samples_max)?;
+            let (data, mut warnings) = merge_samples(responses, series_max, samples_max)?;
             let mut output = query.evaluate(steps, data, &limits)?;
             warnings.append(&mut output.warnings);
             output.warnings = warnings;
@@ -165,11 +204,13 @@ impl ClusterQuerier {
         label: &str,
     ) -> Result<Selected<T>> {
         let gathered = self.select(running, path, selections, label).await?;
+        let series_max = share_of(SERIES_MAX, &running.scope);
+
         let merge = move || {
             let Selected { items, warnings } = concatenate::<T>(gathered);
             let unique: BTreeSet<T> = items.into_iter().collect();
-            if unique.len() > SERIES_MAX {
-                return Err(QueryError::Execution(protocol::too_many_series(SERIES_MAX)));
+            if unique.len() > series_max {
+                return Err(QueryError::Execution(protocol::too_many_series(series_max)));
             }
             Ok(Selected { items: unique.into_iter().collect(), warnings })
         };
@@ -214,27 +255,59 @@ impl ClusterQuerier {
         selections: Vec<Selection>,
         label: &str,
     ) -> Result<Gathered> {
-        let call = self.select_call(path, selections, label, running.node_timeout())?;
+        let timeout = running.node_timeout();
+        let call = self.select_call(&running.scope, path, selections, label, timeout).await?;
         Ok(self.fan_out.gather(&call).await?)
     }
 
-    pub(super) fn select_call(
+    pub(super) async fn select_call(
         &self,
+        scope: &Scope,
         path: &'static str,
         selections: Vec<Selection>,
         label: &str,
         timeout: Duration,
     ) -> Result<NodeCall> {
+        let created = self.creation_times(scope, timeout).await?;
         let request = SelectRequest {
-            selections,
+            selections: selections.into_iter().map(SelectionText::from).collect(),
             label: label.to_owned(),
-            series_max: SERIES_MAX,
-            samples_max: self.samples_max,
+            series_max: share_of(SERIES_MAX, scope),
+            samples_max: share_of(self.samples_max, scope),
             // A selection that is too slow must fail the query, rather than leave its node out.
             timeout_millis: (timeout * 9 / 10).as_millis() as u64,
             is_for_controller: self.is_for_controller,
+            tenant: tenant_id(&scope.tenant),
+            restrictions: Restrictions { created, writers: scope.writers.clone() },
         };
-        self.call(path, &request, timeout)
+
+        let call = self.call(path, &request, timeout)?;
+        Ok(NodeCall { bytes_max: share_of(call.bytes_max, scope), ..call })
+    }
+
+    /// Returns from when a confined query may read each of its namespaces. A permission in a namespace does
+    /// not cover a deleted namespace of the same name.
+    async fn creation_times(
+        &self,
+        scope: &Scope,
+        timeout: Duration,
+    ) -> Result<BTreeMap<String, i64>> {
+        let (true, Visibility::Only(names)) = (scope.is_confined, &scope.visibility) else {
+            return Ok(BTreeMap::new());
+        };
+
+        let namespaces = self.informers.of::<Namespace>();
+        if tokio::time::timeout(timeout, namespaces.synced()).await.is_err() {
+            return Err(Status::unavailable("the namespaces are not loaded yet").into());
+        }
+
+        let mut times = BTreeMap::new();
+        for name in names {
+            let namespace = namespaces.get("", name);
+            let created = namespace.as_ref().and_then(|it| it.metadata.creation_timestamp.as_ref());
+            times.insert(name.clone(), created.map_or(i64::MAX, |time| time.0.as_millisecond()));
+        }
+        Ok(times)
     }
 
     fn call(
@@ -255,18 +328,18 @@ impl rules::Querier for ClusterQuerier {
         &self,
         query: Arc<Query>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> std::result::Result<(promql::Value, bool), String> {
-        rule_result(self.query(query, Steps::instant(time), visibility).await)
+        rule_result(self.query(query, Steps::instant(time), scope).await)
     }
 
     async fn prefetch(
         &self,
         queries: Vec<Arc<Query>>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Option<Arc<dyn rules::Querier>> {
-        Some(Arc::new(Prefetched::fetch(self, queries, time, visibility).await?))
+        Some(Arc::new(Prefetched::fetch(self, queries, time, scope).await?))
     }
 }
 
@@ -307,6 +380,7 @@ impl Gaps {
 /// Decodes the nodes' responses, and returns the merged series of each selection and the warnings.
 fn merge_samples(
     responses: Vec<(Arc<Gathered>, Range<usize>)>,
+    series_max: usize,
     samples_max: usize,
 ) -> Result<(Vec<Vec<Series>>, Vec<String>)> {
     let (mut gaps, mut by_node, mut selections) = (Gaps::new(Vec::new()), Vec::new(), 0);
@@ -337,8 +411,8 @@ fn merge_samples(
         if sample_count > samples_max {
             return Err(QueryError::Execution(protocol::too_many_samples(samples_max)));
         }
-        if series_count > SERIES_MAX {
-            return Err(QueryError::Execution(protocol::too_many_series(SERIES_MAX)));
+        if series_count > series_max {
+            return Err(QueryError::Execution(protocol::too_many_series(series_max)));
         }
     }
     Ok((by_selection.into_iter().map(merge_series).collect(), gaps.into_warnings()))
@@ -360,12 +434,20 @@ fn concatenate<T: DeserializeOwned>(gathered: Gathered) -> Selected<T> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+    use crate::client::fake::FakeServer;
     use crate::client::fan_out::NodeService;
     use crate::client::fan_out::testing::local_fan_out;
     use crate::client::node::{NodeBody, full_body};
     use crate::monitoring::storage::Sample;
+    use crate::stdx::budget::Tenant;
+    use crate::stdx::clock::SystemClock;
+    use crate::stdx::tasks::Tasks;
+
+    pub(in crate::monitoring::api) fn informers() -> Informers {
+        Informers::new(FakeServer::new(SystemClock::shared()).client(), &Tasks::new())
+    }
 
     /// A node that has one series, with a sample at each of these times.
     struct MockNode(Vec<i64>);
@@ -384,12 +466,12 @@ mod tests {
     fn querier(samples_max: usize) -> ClusterQuerier {
         let node = |times: Vec<i64>| Some(Arc::new(MockNode(times)) as Arc<dyn NodeService>);
         let nodes = vec![("a", node(vec![1, 2, 3])), ("b", node(vec![3, 4])), ("c", None)];
-        ClusterQuerier::new(local_fan_out(NODE_SERVICE, nodes), samples_max)
+        ClusterQuerier::new(local_fan_out(NODE_SERVICE, nodes), informers(), samples_max)
     }
 
     async fn count_samples(querier: &ClusterQuerier) -> Result<Output> {
         let query = Arc::new(promql::parse("count_over_time(up[1m])").unwrap());
-        querier.query(query, Steps::instant(10), &Visibility::All).await
+        querier.query(query, Steps::instant(10), &Scope::cluster()).await
     }
 
     #[tokio::test]
@@ -405,13 +487,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn users_cannot_take_the_permits_of_controllers() {
-        let (querier, mut running) = (querier(100), Vec::new());
-        for _ in 0..USER_QUERIES_MAX {
-            running.push(querier.begin().await.unwrap());
+        let querier = querier(100);
+        let cluster = Scope::cluster();
+        let mut running = Vec::new();
+        for _ in 0..QUERIES_MAX {
+            running.push(querier.begin(&cluster).await.unwrap());
         }
-        assert_eq!(querier.begin().await.err().unwrap().code_and_type().0, 429);
-        assert!(querier.for_controllers().begin().await.is_ok());
+
+        assert_eq!(querier.begin(&cluster).await.err().unwrap().code_and_type().0, 429);
+        assert!(querier.for_controllers().begin(&cluster).await.is_ok());
+
         running.pop();
-        assert!(querier.begin().await.is_ok());
+        assert!(querier.begin(&cluster).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_user_cannot_take_the_turns_of_the_others() {
+        let querier = querier(100);
+        let greedy = Scope { tenant: Tenant::user("greedy"), ..Scope::cluster() };
+        let mut running = Vec::new();
+        while let Ok(query) = querier.begin(&greedy).await {
+            running.push(query);
+        }
+
+        let other = Scope { tenant: Tenant::user("other"), ..Scope::cluster() };
+        assert_eq!(running.len(), QUERIES_MAX - 1);
+        assert!(querier.begin(&other).await.is_ok());
     }
 }

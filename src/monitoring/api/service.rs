@@ -1,7 +1,6 @@
 //! The routes of the Prometheus HTTP API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::{Method, Response};
@@ -13,13 +12,16 @@ use super::error::QueryError;
 use super::parameters;
 use super::protocol::{self, StatusRequest};
 use super::querier::ClusterQuerier;
+use super::queues::tenant_id;
 use super::response::{self, Success};
 use crate::client::node::NodeBody;
 use crate::client::service::{HttpService, Parameters, Permission, ServiceRequest};
-use crate::monitoring::promql::{self, Steps};
+use crate::monitoring::promql::Steps;
+use crate::monitoring::scope::Scope;
 use crate::monitoring::scrape::{MetricMetadata, TargetStatus};
 use crate::monitoring::storage::{Labels, Selected, Visibility};
 use crate::object::Status;
+use crate::stdx::budget::Tenant;
 use crate::stdx::clock::SharedClock;
 
 type Result<T> = std::result::Result<T, QueryError>;
@@ -58,7 +60,7 @@ impl HttpService for PrometheusApi {
 struct ApiRequest {
     querier: ClusterQuerier,
     parameters: Parameters,
-    visibility: Visibility,
+    scope: Scope,
 }
 
 impl PrometheusApi {
@@ -67,10 +69,11 @@ impl PrometheusApi {
             let text = format!("the method {} is not allowed: use GET or POST", request.method);
             return Err(Status::failure(405, "MethodNotAllowed", text).into());
         }
-        let visibility = visible_namespaces(&request)?;
+
+        let scope = scope_of(&request)?;
         let ServiceRequest { path, parameters, .. } = request;
-        let querier = self.querier.with_timeout(parameters::timeout(&parameters)?);
-        let request = ApiRequest { querier, parameters, visibility };
+        let request = ApiRequest { querier: self.querier.clone(), parameters, scope };
+
         let relative = path.strip_prefix("/api/v1/").unwrap_or("").trim_end_matches('/');
         let segments: Vec<&str> = relative.split('/').collect();
         match segments.as_slice() {
@@ -91,7 +94,7 @@ impl PrometheusApi {
             ["targets"] => request.targets().await,
             ["rules"] => request.rule_status(protocol::RULES).await,
             ["alerts"] => request.rule_status(protocol::ALERTS).await,
-            ["alertmanagers"] if request.visibility.is_all() => {
+            ["alertmanagers"] if request.scope.visibility.is_all() => {
                 request.rule_status(protocol::ALERTMANAGERS).await
             }
             ["alertmanagers"] => {
@@ -112,9 +115,21 @@ impl PrometheusApi {
     }
 }
 
-/// Returns the namespaces whose series the caller may see, narrowed by the `namespace` parameter.
-fn visible_namespaces(request: &ServiceRequest) -> Result<Visibility> {
+fn scope_of(request: &ServiceRequest) -> Result<Scope> {
+    let user = &request.caller.user;
     let allowed = request.caller.namespaces(Permission::LIST_PODS);
+
+    Ok(Scope {
+        tenant: Tenant::caller(&user.name, &user.groups),
+        is_confined: !allowed.is_all(),
+        visibility: visible_namespaces(request, allowed)?,
+        timeout: parameters::timeout(&request.parameters)?,
+        ..Scope::cluster()
+    })
+}
+
+/// Returns the namespaces whose series the caller may see, narrowed by the `namespace` parameter.
+fn visible_namespaces(request: &ServiceRequest, allowed: Visibility) -> Result<Visibility> {
     match request.parameters.get("namespace") {
         "" if allowed.is_empty() => {
             Err(Permission::LIST_PODS.forbidden(&request.caller.user).into())
@@ -138,13 +153,10 @@ impl ApiRequest {
             return Err(QueryError::invalid_parameter(name, "it is not supported"));
         }
         let limit = parameters::limit(&self.parameters)?;
-        let text = self.parameters.get("query").to_owned();
-        let parse = move || {
-            promql::parse(&text).map_err(|error| QueryError::invalid_parameter("query", error))
-        };
-        let running = self.querier.begin().await?;
-        let query = Arc::new(running.compute(parse).await?);
-        let output = self.querier.evaluate(&running, query, steps, &self.visibility).await?;
+
+        let running = self.querier.begin(&self.scope).await?;
+        let query = running.parse(self.parameters.get("query").to_owned()).await?;
+        let output = self.querier.evaluate(&running, query, steps).await?;
         running.compute(move || Ok(Success::query_result(output, steps.start, limit))).await
     }
 
@@ -153,8 +165,8 @@ impl ApiRequest {
         T: Ord + Serialize + DeserializeOwned + Send + 'static,
     {
         let limit = parameters::limit(&self.parameters)?;
-        let (given, visibility) = (self.parameters.clone(), self.visibility.clone());
-        let running = self.querier.begin().await?;
+        let (given, visibility) = (self.parameters.clone(), self.scope.visibility.clone());
+        let running = self.querier.begin(&self.scope).await?;
         let selections =
             running.compute(move || parameters::selections(&given, &visibility)).await?;
         let selected = self.querier.list::<T>(&running, path, selections, label).await?;
@@ -163,7 +175,11 @@ impl ApiRequest {
 
     fn status_request(&self) -> StatusRequest {
         let parameters = self.parameters.pairs().to_vec();
-        StatusRequest { visibility: self.visibility.clone(), parameters }
+        StatusRequest {
+            visibility: self.scope.visibility.clone(),
+            parameters,
+            tenant: tenant_id(&self.scope.tenant),
+        }
     }
 
     async fn metadata(&self) -> Result<Success> {
@@ -172,7 +188,7 @@ impl ApiRequest {
             0 => usize::MAX,
             limit => limit,
         };
-        let (running, request) = (self.querier.begin().await?, self.status_request());
+        let (running, request) = (self.querier.begin(&self.scope).await?, self.status_request());
         let Selected { items, warnings } =
             self.querier.scraper_status(&running, protocol::METADATA, &request).await?;
         let render =
@@ -187,7 +203,7 @@ impl ApiRequest {
             _ => return Err(QueryError::invalid_parameter("state", "use active, dropped or any")),
         };
         let pool = self.parameters.get("scrapePool").to_owned();
-        let (running, request) = (self.querier.begin().await?, self.status_request());
+        let (running, request) = (self.querier.begin(&self.scope).await?, self.status_request());
         let found =
             self.querier.scraper_status::<TargetStatus>(&running, protocol::TARGETS, &request);
         let Selected { mut items, warnings } = found.await?;

@@ -14,7 +14,8 @@ use serde_json::json;
 
 use super::api::ClusterQuerier;
 use super::promql::{self, Steps};
-use super::storage::{Labels, METRIC_NAME, NAMESPACE, Visibility};
+use super::scope::Scope;
+use super::storage::{Labels, METRIC_NAME, NAMESPACE};
 use crate::client::fan_out::is_partial;
 use crate::client::service::{ComputedApi, Parameters};
 use crate::client::{ListOptions, SharedClient, Target};
@@ -109,12 +110,10 @@ impl SeriesReader {
         namespace: &str,
         expression: &str,
     ) -> Result<(Timestamp, Vec<(Labels, f64)>)> {
-        let query =
-            promql::parse(expression).map_err(|error| Status::bad_request(error.to_string()))?;
-        let visibility = Visibility::Only(BTreeSet::from([namespace.to_owned()]));
         let now = self.clock.now();
         let steps = Steps::instant(now.as_millisecond());
-        let output = self.querier.query(Arc::new(query), steps, &visibility).await?;
+        let output =
+            self.querier.query_text(expression, steps, &Scope::namespace(namespace)).await?;
         let promql::Value::Vector(mut values) = output.value else {
             return Err(Status::internal("the query did not return a vector"));
         };

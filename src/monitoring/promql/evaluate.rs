@@ -110,7 +110,7 @@ pub(super) struct RangeSeries<'a> {
 pub(super) struct Evaluator<'a> {
     pub(super) plan: &'a Plan<'a>,
     data: &'a [Vec<Series>],
-    limits: &'a Limits,
+    pub(super) limits: &'a Limits,
     /// The size of the columns that are in use, in values.
     held: usize,
     work_since_clock_reading: usize,

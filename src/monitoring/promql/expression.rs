@@ -1,6 +1,6 @@
 //! The tree of a query, after parsing and type checking.
 
-use regex::Regex;
+use std::sync::Arc;
 
 use super::aggregations::Aggregator;
 use super::duration::DurationExpr;
@@ -8,6 +8,7 @@ use super::functions::Function;
 use super::operators::Operation;
 use super::tokens::{CallSite, Position};
 use crate::monitoring::storage::{METRIC_NAME, Matcher};
+use crate::stdx::regex::Regex;
 
 #[derive(Debug)]
 pub(super) enum Expr {
@@ -94,7 +95,7 @@ pub(super) enum Cardinality {
     OneToMany,
 }
 
-/// The labels that put series in the same group.
+/// The labels that put series in the same group. They are sorted, because a query may name thousands.
 #[derive(Debug)]
 pub(super) enum Grouping {
     /// `by` or `on`.
@@ -106,10 +107,14 @@ pub(super) enum Grouping {
 impl Grouping {
     pub(super) fn includes(&self, label: &str) -> bool {
         match self {
-            Self::Only(names) => names.iter().any(|name| name == label),
-            Self::Except(names) => label != METRIC_NAME && names.iter().all(|name| name != label),
+            Self::Only(names) => contains(names, label),
+            Self::Except(names) => label != METRIC_NAME && !contains(names, label),
         }
     }
+}
+
+fn contains(sorted: &[String], label: &str) -> bool {
+    sorted.binary_search_by(|name| name.as_str().cmp(label)).is_ok()
 }
 
 #[derive(Debug)]
@@ -126,7 +131,7 @@ pub(super) struct Call {
     pub(super) function: Function,
     pub(super) arguments: Vec<Expr>,
     /// The compiled last argument of `label_replace`.
-    pub(super) regex: Option<Regex>,
+    pub(super) regex: Option<Arc<Regex>>,
     pub(super) site: CallSite,
 }
 

@@ -14,6 +14,8 @@ use super::plan::Grid;
 use super::range_functions::RangeFunction;
 use super::statistics::compare_nan_last;
 use super::{Error, Result};
+use crate::monitoring::compiler::captures;
+use crate::monitoring::deadline::{Deadline, TooSlow};
 use crate::monitoring::storage::{Labels, METRIC_NAME, MatchOp};
 
 /// Maximum length of a label value that a function creates. Nested calls could multiply it.
@@ -168,19 +170,33 @@ fn check_label_length(bytes: usize) -> Result<()> {
 }
 
 /// Returns the value that `label_replace` or `label_join` sets, or `None` if it changes nothing.
-fn new_label_value(call: &Call, labels: &Labels) -> Result<Option<String>> {
+fn new_label_value(
+    call: &Call,
+    labels: &Labels,
+    deadline: &mut Deadline,
+) -> Result<Option<String>> {
     let text = |index: usize| call.arguments[index].text();
     let Some(regex) = &call.regex else {
+        deadline.spend(call.arguments.len() * labels.byte_len()).map_err(too_slow)?;
         let parts: Vec<&str> = (3..call.arguments.len()).map(|i| labels.value(text(i))).collect();
         check_label_length(parts.iter().map(|part| part.len() + text(2).len()).sum())?;
         return Ok(Some(parts.join(text(2))));
     };
-    let (replacement, source) = (text(2), labels.value(text(3)));
-    let Some(captures) = regex.captures(source) else { return Ok(None) };
+
+    let replacement = text(2);
+    let source = labels.value(text(3));
+    deadline.spend_on_search(regex, source).map_err(too_slow)?;
+    let Some(groups) = captures(regex, source) else { return Ok(None) };
+
     check_label_length(replacement.matches('$').count() * source.len())?;
-    let mut value = String::new();
-    captures.expand(replacement, &mut value);
-    Ok(Some(value))
+    Ok(Some(groups.interpolate_string(source, replacement)))
+}
+
+fn too_slow(error: TooSlow) -> Error {
+    match error {
+        TooSlow::TimedOut => Error::Timeout,
+        TooSlow::Search(_) => Error::Execution(error.to_string()),
+    }
 }
 
 impl Evaluator<'_> {
@@ -243,9 +259,10 @@ impl Evaluator<'_> {
     fn set_label(&mut self, call: &Call, grid: Grid) -> Result<Vec<Column>> {
         let mut columns = self.columns(&call.arguments[0], grid)?;
         let name = call.arguments[1].text();
+        let mut deadline = Deadline::at(self.limits.deadline);
         for column in &mut columns {
             self.count_work(column.labels.byte_len())?;
-            if let Some(value) = new_label_value(call, &column.labels)? {
+            if let Some(value) = new_label_value(call, &column.labels, &mut deadline)? {
                 self.reserve((name.len() + value.len()) / 8)?;
                 column.labels = column.labels.with(name, &value);
                 column.drops_name &= name != METRIC_NAME;

@@ -15,17 +15,22 @@ use super::normalize::Normalized;
 use super::operators::Operation;
 use super::tokens::{CallSite, Token, find_syntax_error};
 use super::{Error, Query, Result};
-use crate::monitoring::storage::{METRIC_NAME, Matcher, anchored_regex};
+use crate::monitoring::compiler::Compiler;
+use crate::monitoring::storage::{METRIC_NAME, Matcher};
 
 /// The parser's message for every token that its grammar does not allow.
 const SYNTAX_ERROR: &str = "invalid promql query";
 
-pub(super) fn lower(tokens: &[Token<'_>], normalized: Normalized) -> Result<Query> {
+pub(super) fn lower(
+    tokens: &[Token<'_>],
+    normalized: Normalized,
+    compiler: &mut Compiler,
+) -> Result<Query> {
     let tree = ast::parse(&normalized.text).map_err(|message| {
         let located = (message == SYNTAX_ERROR).then(|| find_syntax_error(tokens)).flatten();
         located.unwrap_or_else(|| parse_error(message))
     })?;
-    let root = Lowering { tokens, normalized, selectors: 0 }.expr(&tree)?;
+    let root = Lowering { tokens, normalized, compiler, selectors: 0 }.expr(&tree)?;
     Ok(Query { root, is_scalar: is_scalar(&tree) })
 }
 
@@ -43,15 +48,22 @@ fn is_scalar(expr: &ast::Expr) -> bool {
 
 fn grouping(modifier: &LabelModifier) -> Grouping {
     match modifier {
-        LabelModifier::Include(names) => Grouping::Only(names.labels.clone()),
-        LabelModifier::Exclude(names) => Grouping::Except(names.labels.clone()),
+        LabelModifier::Include(names) => Grouping::Only(sorted(&names.labels)),
+        LabelModifier::Exclude(names) => Grouping::Except(sorted(&names.labels)),
     }
+}
+
+fn sorted(names: &[String]) -> Vec<String> {
+    let mut names = names.to_vec();
+    names.sort_unstable();
+    names
 }
 
 struct Lowering<'a> {
     /// The tokens after the name of the last call. Calls are converted in the order of the text.
     tokens: &'a [Token<'a>],
     normalized: Normalized,
+    compiler: &'a mut Compiler,
     selectors: usize,
 }
 
@@ -192,18 +204,19 @@ impl Lowering<'_> {
             arguments.push(self.expr(argument)?);
         }
         let mut call = Call { function, arguments, regex: None, site };
-        prepare_label_arguments(&mut call, name)?;
+        prepare_label_arguments(&mut call, name, self.compiler)?;
         Ok(Expr::Call(Box::new(call)))
     }
 }
 
 /// Checks the label names of `label_replace` and `label_join`, and compiles the regular expression.
-fn prepare_label_arguments(call: &mut Call, name: &str) -> Result<()> {
+fn prepare_label_arguments(call: &mut Call, name: &str, compiler: &mut Compiler) -> Result<()> {
     let sources = match call.function {
         Function::LabelJoin => 3..call.arguments.len(),
         Function::LabelReplace => {
-            let regex = anchored_regex(call.arguments[4].text());
-            call.regex = Some(regex.map_err(|error| call.site.argument(4).error(error))?);
+            let regex = compiler.regex(call.arguments[4].text());
+            call.regex =
+                Some(regex.map_err(|error| Error::of_regex(error, call.site.argument(4)))?);
             0..0
         }
         _ => return Ok(()),

@@ -32,10 +32,17 @@ use std::time::Instant;
 pub(crate) use self::duration::parse_duration;
 use self::expression::{Expr, Selector};
 use self::plan::Plan;
+use self::tokens::Position;
+use super::compiler::{Compiler, RegexError};
 use super::storage::{Labels, Matcher, Selection, Series, Visibility};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// Maximum number of steps of a range query, as in Prometheus.
 const STEPS_MAX: i64 = 11_000;
+/// The memory for the tree and all regular expressions of a query.
+const COMPILED_BYTES_MAX: usize = 16 * MIB;
+/// The average size of the tree for each token.
+const BYTES_PER_TOKEN: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
@@ -47,6 +54,17 @@ pub(crate) enum Error {
     Execution(String),
     #[error("query timed out in expression evaluation")]
     Timeout,
+    #[error("the query is too large: {0}")]
+    TooLarge(Exceeded),
+}
+
+impl Error {
+    fn of_regex(error: RegexError, position: Position) -> Self {
+        match error {
+            RegexError::TooLarge(exceeded) => Self::TooLarge(exceeded),
+            invalid => position.error(invalid),
+        }
+    }
 }
 
 type Result<T> = std::result::Result<T, Error>;
@@ -110,14 +128,35 @@ pub(crate) struct Query {
     is_scalar: bool,
 }
 
+/// Returns a compiler with the budget of one query.
+pub(crate) fn query_compiler() -> Compiler {
+    let resource = Resource::Bytes("memory for its expressions");
+    Compiler::new(Charge::standalone(resource, COMPILED_BYTES_MAX))
+}
+
+/// Parses a query with a budget of its own. It can take a good part of a second.
 pub(crate) fn parse(text: &str) -> Result<Query> {
+    parse_with(text, &mut query_compiler())
+}
+
+/// Parses a query, and charges its memory to `compiler`.
+pub(crate) fn parse_with(text: &str, compiler: &mut Compiler) -> Result<Query> {
     let tokens = tokens::tokenize(text)?;
-    lower::lower(&tokens, normalize::normalize(&tokens)?)
+    let tree_bytes = tokens.len() * BYTES_PER_TOKEN + text.len();
+    compiler.charge.add(tree_bytes).map_err(Error::TooLarge)?;
+
+    let normalized = normalize::normalize(&tokens, compiler)?;
+    lower::lower(&tokens, normalized, compiler)
+}
+
+/// Parses a series selector without modifiers, with a budget of its own.
+pub(crate) fn parse_selector(text: &str) -> Result<Vec<Matcher>> {
+    parse_selector_with(text, &mut query_compiler().for_scans())
 }
 
 /// Parses a series selector without modifiers, as in the `match[]` parameter.
-pub(crate) fn parse_selector(text: &str) -> Result<Vec<Matcher>> {
-    match parse(text)?.root {
+pub(crate) fn parse_selector_with(text: &str, compiler: &mut Compiler) -> Result<Vec<Matcher>> {
+    match parse_with(text, compiler)?.root {
         Expr::Selector(Selector { matchers, shift, .. }) if shift.is_none() => Ok(matchers),
         _ => Err(Error::Invalid(format!("{text:?} is not a series selector"))),
     }

@@ -6,12 +6,13 @@
 
 use promql_parser::util::escape_string;
 
-use super::Result;
 use super::duration::{DurationExpr, expect};
 use super::tokens::{Kind, Token};
+use super::{Error, Result};
+use crate::monitoring::compiler::Compiler;
 use crate::monitoring::storage::{METRIC_NAME, MatchOp, Matcher};
 
-/// Maximum number of matchers with a regular expression, each of which takes memory and time to compile.
+/// Maximum number of matchers with a regular expression, each of which every node applies to its series.
 const REGEXES_MAX: usize = 128;
 
 #[derive(Default)]
@@ -23,7 +24,7 @@ pub(super) struct Normalized {
     pub(super) matchers: Vec<Matcher>,
 }
 
-pub(super) fn normalize(mut tokens: &[Token<'_>]) -> Result<Normalized> {
+pub(super) fn normalize(mut tokens: &[Token<'_>], compiler: &mut Compiler) -> Result<Normalized> {
     let mut out = Normalized::default();
     let mut follows_operand = false;
     while let [token, rest @ ..] = tokens {
@@ -33,7 +34,7 @@ pub(super) fn normalize(mut tokens: &[Token<'_>]) -> Result<Normalized> {
             Kind::Number(value) => out.push(&format!("{value:?}")),
             Kind::Quoted => out.push(&quote(&token.unquote()?)),
             _ if token.is("{") => {
-                out.push_matchers(&mut tokens)?;
+                out.push_matchers(&mut tokens, compiler)?;
                 ends_operand = true;
             }
             _ if token.is("[") => {
@@ -90,11 +91,11 @@ impl Normalized {
     }
 
     /// Rewrites what follows `{`, including the `}`.
-    fn push_matchers(&mut self, tokens: &mut &[Token<'_>]) -> Result<()> {
+    fn push_matchers(&mut self, tokens: &mut &[Token<'_>], compiler: &mut Compiler) -> Result<()> {
         self.push("{");
         while !tokens[0].is("}") {
             let position = tokens[0].position;
-            let matcher = parse_matcher(tokens)?;
+            let matcher = parse_matcher(tokens, compiler)?;
             self.push(&format!("matcher=\"{}\",", self.matchers.len()));
             let is_regex = |own: &Matcher| matches!(own.op(), MatchOp::Regex | MatchOp::NotRegex);
             if is_regex(&matcher)
@@ -114,7 +115,7 @@ impl Normalized {
 }
 
 /// Parses a matcher. The braces are balanced, so a word or a string is never among the last two tokens.
-fn parse_matcher(tokens: &mut &[Token<'_>]) -> Result<Matcher> {
+fn parse_matcher(tokens: &mut &[Token<'_>], compiler: &mut Compiler) -> Result<Matcher> {
     let first = tokens[0];
     let name = match first.kind {
         Kind::Quoted => first.unquote()?,
@@ -141,5 +142,6 @@ fn parse_matcher(tokens: &mut &[Token<'_>]) -> Result<Matcher> {
         return Err(value.position.error(message));
     }
     *tokens = &tokens[3..];
-    Matcher::new(&name, op, &value.unquote()?).map_err(|error| value.position.error(error))
+    Matcher::new(&name, op, &value.unquote()?, compiler)
+        .map_err(|error| Error::of_regex(error, value.position))
 }

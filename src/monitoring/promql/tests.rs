@@ -101,6 +101,22 @@ fn queries_past_a_limit_are_refused() {
 }
 
 #[test]
+fn all_regular_expressions_of_a_query_have_one_budget() {
+    let replace = |length: usize| format!(r#"label_replace(a, "a", "", "a", "\\pL{{{length}}}")"#);
+    assert!(parse(&replace(30)).is_ok());
+
+    let many = Vec::from_iter((30..100).map(replace)).join(" or ");
+    assert!(matches!(parse(&many), Err(Error::TooLarge(_))));
+
+    let folded = format!(r#"a{{a=~"(?i){}"}}"#, r"\\p{Any}".repeat(100));
+    assert!(error(&folded).contains("more than 16 MiB"));
+
+    // Grafana writes the selected values of a variable as one alternation.
+    let pods = Vec::from_iter((0..2000).map(|index| format!("checkout-5d9f7c-{index:05}")));
+    assert!(parse(&format!(r#"a{{pod=~"{}", id=~"\\w{{36}}"}}"#, pods.join("|"))).is_ok());
+}
+
+#[test]
 fn the_deepest_queries_fit_half_of_a_thread_stack() {
     let nest =
         |before: &str, after: &str, depth| before.repeat(depth) + "up" + &after.repeat(depth);

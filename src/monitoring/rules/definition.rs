@@ -9,10 +9,12 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::template::Template;
+use crate::monitoring::compiler::{Compiler, shorten};
 use crate::monitoring::promql::{self, Query, parse_duration};
-use crate::monitoring::storage::{Labels, METRIC_NAME, Visibility};
+use crate::monitoring::storage::{Labels, METRIC_NAME};
 use crate::object::Value;
 use crate::object::schema::decode;
+use crate::stdx::budget::{Charge, Exceeded, KIB};
 
 const DEFAULT_ALERTS: &[u8] = include_bytes!("../../../embedded/alerts.yaml");
 /// The value of `--disable-default-alerts` that turns off all of them.
@@ -20,6 +22,40 @@ pub(super) const ALL_DEFAULT_ALERTS: &str = "all";
 const INTERVAL_MIN: i64 = 1000;
 /// The shortest interval in a namespace that is not trusted, unless the default interval is shorter.
 const UNTRUSTED_INTERVAL_MIN: i64 = 10_000;
+/// The memory of a running group and of a rule, without their texts.
+const GROUP_BYTES: usize = 8 * KIB;
+const RULE_BYTES: usize = 2 * KIB;
+/// The memory of a label or annotation without its text.
+const PAIR_BYTES: usize = 128;
+/// A group's key is in its report and its counters, and in every query that selects those.
+const KEY_COPIES: usize = 16;
+/// A rule's name and labels are also in its ID and its templates.
+const TEXT_COPIES: usize = 4;
+
+/// Why a file, or one of its parts, is not loaded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the namespace has no room for {0} rules")]
+    TooManyRules(usize),
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
+}
+
+impl FileError {
+    /// Says where a mistake is. A limit applies to the whole file.
+    fn at(self, place: impl std::fmt::Display) -> Self {
+        match self {
+            Self::Invalid(error) => Self::Invalid(format!("{place}: {error}")),
+            other => other,
+        }
+    }
+}
+
+fn invalid(error: impl std::fmt::Display) -> FileError {
+    FileError::Invalid(error.to_string())
+}
 
 /// Where rules come from.
 #[derive(Clone, Debug)]
@@ -35,10 +71,6 @@ impl Origin {
     /// Returns the only namespace whose series the rules may read and write, if there is such a limit.
     pub(super) fn confinement(&self) -> Option<&str> {
         self.namespace.as_deref().filter(|_| !self.is_trusted)
-    }
-
-    pub(super) fn visibility(&self) -> Visibility {
-        self.confinement().map_or(Visibility::All, |own| Visibility::Only([own.to_owned()].into()))
     }
 }
 
@@ -134,10 +166,10 @@ struct RuleFields {
     annotations: Option<BTreeMap<String, Text>>,
 }
 
-fn duration(field: &str, text: &Text) -> Result<i64, String> {
+fn duration(field: &str, text: &Text) -> Result<i64, FileError> {
     match text.0.as_str() {
         "" => Ok(0),
-        text => parse_duration(text).map_err(|error| format!("{field}: {error}")),
+        text => parse_duration(text).map_err(|error| invalid(error).at(field)),
     }
 }
 
@@ -146,30 +178,37 @@ fn pairs(map: &Option<BTreeMap<String, Text>>) -> impl Iterator<Item = (&str, &s
 }
 
 /// Decodes the text of a rule file.
-pub(super) fn decode_file(text: &[u8]) -> Result<Value, String> {
-    let mut documents = decode::yaml_documents(text)?;
-    match documents.len() {
-        0 | 1 => Ok(documents.pop().unwrap_or_default()),
-        _ => Err("a rule file must have one YAML document".to_owned()),
-    }
+pub(super) fn decode_file(text: &[u8], tokens_max: usize) -> Result<Value, String> {
+    decode::small_yaml_document(text, tokens_max)
 }
 
-/// Parses a rule file, or the spec of a PrometheusRule.
+/// Counts the rules and the empty groups of a file, whatever else is wrong with it.
+pub(super) fn count_rules(file: &Value) -> usize {
+    let groups = file["groups"].as_array().into_iter().flatten();
+    groups.map(|group| group["rules"].as_array().map_or(0, Vec::len).max(1)).sum()
+}
+
+/// Parses a rule file, or the spec of a PrometheusRule, and charges the groups' memory to `compiler`.
 pub(super) fn parse_groups(
     file: &Value,
     origin: &Origin,
     default_interval: i64,
-) -> Result<Vec<Arc<GroupDefinition>>, String> {
-    let fields = Option::<FileFields>::deserialize(file).map_err(|error| error.to_string())?;
-    let (mut groups, mut names) = (Vec::new(), HashSet::new());
+    compiler: &mut Compiler,
+) -> Result<Vec<Arc<GroupDefinition>>, FileError> {
+    let fields = Option::<FileFields>::deserialize(file).map_err(invalid)?;
+
+    let mut groups = Vec::new();
+    let mut names = HashSet::new();
     for (index, group) in fields.and_then(|file| file.groups).iter().flatten().enumerate() {
-        let group = parse_group(group, origin, default_interval)
-            .map_err(|error| format!("groups[{index}]: {error}"))?;
+        let place = format!("groups[{index}]");
+        let group = parse_group(group, origin, default_interval, compiler)
+            .map_err(|error| error.at(&place))?;
         if !names.insert(group.name.clone()) {
-            return Err(format!("groups[{index}]: the name {:?} is used twice", group.name));
+            return Err(invalid(format!("the name {:?} is used twice", group.name)).at(place));
         }
         groups.push(Arc::new(group));
     }
+
     Ok(groups)
 }
 
@@ -177,33 +216,41 @@ fn parse_group(
     group: &Value,
     origin: &Origin,
     default_interval: i64,
-) -> Result<GroupDefinition, String> {
-    let fields = GroupFields::deserialize(group).map_err(|error| error.to_string())?;
+    compiler: &mut Compiler,
+) -> Result<GroupDefinition, FileError> {
+    let fields = GroupFields::deserialize(group).map_err(invalid)?;
     if fields.name.0.is_empty() {
-        return Err("field 'name' must be set".to_owned());
+        return Err(invalid("field 'name' must be set"));
     }
+    compiler.charge.add(GROUP_BYTES + KEY_COPIES * (origin.file.len() + fields.name.0.len()))?;
+
     let interval = match duration("interval", &fields.interval)? {
         0 => default_interval,
         interval => interval,
     };
     let shortest = if origin.is_trusted { INTERVAL_MIN } else { UNTRUSTED_INTERVAL_MIN };
     if interval < shortest.min(default_interval) {
-        return Err(format!("interval: the shortest is {}s in this namespace", shortest / 1000));
+        let seconds = shortest / 1000;
+        return Err(invalid(format!("interval: the shortest is {seconds}s in this namespace")));
     }
+
     let refuses_partial_results = match &*fields.partial_response_strategy.0.to_lowercase() {
         "" | "warn" => false,
         "abort" => true,
-        _ => return Err("partial_response_strategy: use warn or abort".to_owned()),
+        _ => return Err(invalid("partial_response_strategy: use warn or abort")),
     };
-    let (mut rules, mut occurrences) = (Vec::new(), HashMap::new());
+
+    let mut rules = Vec::new();
+    let mut occurrences = HashMap::new();
     for (index, rule) in fields.rules.iter().flatten().enumerate() {
-        let mut rule =
-            parse_rule(rule, &fields).map_err(|error| format!("rules[{index}]: {error}"))?;
+        let mut rule = parse_rule(rule, &fields, compiler)
+            .map_err(|error| error.at(format!("rules[{index}]")))?;
         let occurrence: &mut usize = occurrences.entry(rule.id.clone()).or_default();
         *occurrence += 1;
         rule.id = format!("{}#{occurrence}", rule.id);
         rules.push(Arc::new(rule));
     }
+
     Ok(GroupDefinition {
         origin: origin.clone(),
         query_offset: duration("query_offset", &fields.query_offset)?,
@@ -215,19 +262,39 @@ fn parse_group(
     })
 }
 
-fn parse_rule(rule: &Value, group: &GroupFields) -> Result<Rule, String> {
-    let fields = RuleFields::deserialize(rule).map_err(|error| error.to_string())?;
+fn parse_rule(
+    rule: &Value,
+    group: &GroupFields,
+    compiler: &mut Compiler,
+) -> Result<Rule, FileError> {
+    let fields = RuleFields::deserialize(rule).map_err(invalid)?;
     let (name, is_alert) = match (fields.alert.0.as_str(), fields.record.0.as_str()) {
-        ("", "") => return Err("one of 'record' or 'alert' must be set".to_owned()),
+        ("", "") => return Err(invalid("one of 'record' or 'alert' must be set")),
         (name, "") => (name, true),
         ("", name) => (name, false),
-        _ => return Err("only one of 'record' and 'alert' must be set".to_owned()),
+        _ => return Err(invalid("only one of 'record' and 'alert' must be set")),
     };
+
+    // Each rule gets a copy of the group's labels.
     let labels: Vec<(&str, &str)> = pairs(&group.labels).chain(pairs(&fields.labels)).collect();
-    let compiled = compile(&fields, &labels, is_alert);
+    compiler.charge.add(RULE_BYTES + TEXT_COPIES * name.len() + fields.expr.0.len())?;
+    for (name, text) in labels.iter().copied().chain(pairs(&fields.annotations)) {
+        compiler.charge.add(PAIR_BYTES + TEXT_COPIES * (name.len() + text.len()))?;
+    }
+
+    let compiled = match compile(&fields, &labels, is_alert, compiler) {
+        Ok(compiled) => Ok(compiled),
+        Err(FileError::Invalid(error)) => Err(shorten(&error)),
+        Err(limit) => return Err(limit),
+    };
+
+    // Escapes can make the ID several times longer than the labels.
     let labels: Labels = labels.into_iter().collect();
+    let id = format!("{}{name}{labels}", if is_alert { "" } else { "record " });
+    compiler.charge.add_each(2, id.len().saturating_sub(name.len() + labels.byte_len()))?;
+
     Ok(Rule {
-        id: format!("{}{name}{labels}", if is_alert { "" } else { "record " }),
+        id,
         name: name.to_owned(),
         is_alert,
         expression: fields.expr.0.trim().to_owned(),
@@ -241,17 +308,23 @@ fn compile(
     fields: &RuleFields,
     labels: &[(&str, &str)],
     is_alert: bool,
-) -> Result<CompiledRule, String> {
+    compiler: &mut Compiler,
+) -> Result<CompiledRule, FileError> {
     if fields.expr.0.trim().is_empty() {
-        return Err("field 'expr' must be set in rule".to_owned());
+        return Err(invalid("field 'expr' must be set in rule"));
     }
-    let query = promql::parse(&fields.expr.0).map_err(|error| format!("expr: {error}"))?;
+
+    let query = promql::parse_with(&fields.expr.0, compiler).map_err(|error| match error {
+        promql::Error::TooLarge(exceeded) => FileError::TooLarge(exceeded),
+        other => invalid(other).at("expr"),
+    })?;
     if !query.is_instant() {
-        return Err("expr: the result must be an instant vector or a scalar".to_owned());
+        return Err(invalid("expr: the result must be an instant vector or a scalar"));
     }
     if let Some((name, _)) = labels.iter().find(|(name, _)| ["", METRIC_NAME].contains(name)) {
-        return Err(format!("invalid label name {name:?}"));
+        return Err(invalid(format!("invalid label name {name:?}")));
     }
+
     let mut rule = CompiledRule {
         query: Arc::new(query),
         pending_for: duration("for", &fields.pending_for)?,
@@ -259,24 +332,34 @@ fn compile(
         labels: Vec::new(),
         annotations: Vec::new(),
     };
+
     let annotations: Vec<(&str, &str)> = pairs(&fields.annotations).collect();
     if is_alert {
-        rule.labels = parse_templates("label", labels)?;
-        rule.annotations = parse_templates("annotation", &annotations)?;
+        rule.labels = parse_templates("label", labels, &mut compiler.charge)?;
+        rule.annotations = parse_templates("annotation", &annotations, &mut compiler.charge)?;
     } else if rule.pending_for + rule.keep_firing_for > 0 || !annotations.is_empty() {
-        return Err("a recording rule has no 'for', 'keep_firing_for' or 'annotations'".to_owned());
+        return Err(invalid("a recording rule has no 'for', 'keep_firing_for' or 'annotations'"));
     } else if fields.record.0.contains(['{', '}']) {
-        return Err("braces present in the recording rule name; should it be in expr?".to_owned());
+        return Err(invalid("braces present in the recording rule name; should it be in expr?"));
     }
+
     Ok(rule)
 }
 
-fn parse_templates(kind: &str, texts: &[(&str, &str)]) -> Result<Vec<(String, Template)>, String> {
-    let parse = |&(name, text): &(&str, &str)| match Template::parse(text) {
-        Ok(template) => Ok((name.to_owned(), template)),
-        Err(error) => Err(format!("{kind} {name:?}: {error}")),
-    };
-    texts.iter().map(parse).collect()
+fn parse_templates(
+    kind: &str,
+    texts: &[(&str, &str)],
+    charge: &mut Charge,
+) -> Result<Vec<(String, Template)>, FileError> {
+    let mut templates = Vec::new();
+    for &(name, text) in texts {
+        // The limit on a template's length bounds its tree, whose size is known only now.
+        let template =
+            Template::parse(text).map_err(|error| invalid(error).at(format!("{kind} {name:?}")))?;
+        charge.add(template.tree_bytes())?;
+        templates.push((name.to_owned(), template));
+    }
+    Ok(templates)
 }
 
 /// Returns the built-in rule file without the `disabled` alerts.
@@ -284,7 +367,7 @@ pub(super) fn default_alerts(disabled: &[String]) -> Value {
     if disabled.iter().any(|name| name == ALL_DEFAULT_ALERTS) {
         return Value::Null;
     }
-    let mut file = decode_file(DEFAULT_ALERTS).unwrap_or_default();
+    let mut file = decode_file(DEFAULT_ALERTS, usize::MAX).unwrap_or_default();
     if let Some(Value::Array(rules)) = file.pointer_mut("/groups/0/rules") {
         rules.retain(|rule| disabled.iter().all(|name| rule["alert"] != **name));
     }

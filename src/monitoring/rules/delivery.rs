@@ -35,6 +35,8 @@ const VALID_FOR: i64 = 5 * 60_000;
 const RESOLVED_RETENTION: i64 = 24 * 3_600_000;
 const REJECTION_WARNING_PERIOD: i64 = 3_600_000;
 const ALERTS_PER_REQUEST: usize = 256;
+/// Each alert of a request links to its expression, unless that is longer than this.
+const LINKED_EXPRESSION_BYTES_MAX: usize = 8192;
 
 /// An alert as a receiver sees it. Times are in Unix milliseconds.
 #[derive(Clone)]
@@ -228,6 +230,7 @@ impl Delivery<'_> {
         let alert = &self.notifications[labels];
         let link = match self.shared.context.options.external_url() {
             "" => String::new(),
+            base if alert.rule.expression.len() > LINKED_EXPRESSION_BYTES_MAX => base.to_owned(),
             base => format!("{base}{}", graph_link(&alert.rule.expression)),
         };
         json!({

@@ -1,6 +1,6 @@
 //! Evaluates the rules of one group in order, at the group's interval.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +8,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::alerts::{self, ALERT_NAME, Alert};
-use super::definition::{CompiledRule, GroupDefinition, Rule};
+use super::alerts::Alert;
+use super::definition::{GroupDefinition, Rule};
+use super::isolation::Exclusion;
 use super::status::{Evaluation, GroupReport, RuleReport};
-use super::template::{Expander, Template};
-use super::{Querier, Shared};
-use crate::monitoring::promql::Value;
+use super::step::{Results, RuleStep, scope_of};
+use super::{Lane, Querier, Shared};
+use crate::monitoring::compiler::shorten;
+use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, Storage, Writer};
+use crate::stdx::budget::{Charge, Turn};
 
 /// Groups start at random times within this period, so that they do not all run at once.
 const START_SPREAD: i64 = 5000;
@@ -25,9 +28,12 @@ const RESTORE_INTERVALS: i64 = 4;
 const PARTIAL_GRACE: i64 = 5 * 60_000;
 /// The number of rules whose samples are fetched with one request per node.
 const PREFETCH_RULES_MAX: usize = 32;
-/// Maximum size of the labels and annotations of one rule's results, and in a trusted namespace.
-const RESULT_BYTES_MAX: usize = 512 << 10;
-const TRUSTED_RESULT_BYTES_MAX: usize = 32 << 20;
+/// An untrusted group waits this long for room to prefetch, and then lets each rule fetch its own samples.
+const PREFETCH_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A group keeps its turn for further rules this long. Otherwise each of them could wait for a slow rule.
+const TURN_SLICE: Duration = Duration::from_secs(1);
+/// An evaluation that has taken this long ends early if its group is changed or deleted.
+const SUPERSEDED_AFTER: Duration = Duration::from_secs(10);
 /// Prometheus' names for the counts of a group's evaluations, failed evaluations and missed intervals.
 const COUNTERS: [&str; 3] = [
     "prometheus_rule_evaluations_total",
@@ -79,7 +85,24 @@ impl LazyWriter {
 struct RuleState {
     report: RuleReport,
     writer: LazyWriter,
+    /// The memory of the last results.
+    charge: Option<Charge>,
+    exclusion: Option<Exclusion>,
 }
+
+/// The samples of some rules, and the turn that permits holding them.
+struct Prefetched {
+    querier: Arc<dyn Querier>,
+    _turn: Turn,
+}
+
+/// A turn to evaluate rules, and when the group gives it up.
+struct Slice {
+    _turn: Turn,
+    end: Instant,
+}
+
+type Updates = watch::Receiver<Arc<GroupDefinition>>;
 
 pub(super) struct Group {
     shared: Arc<Shared>,
@@ -125,7 +148,7 @@ impl Group {
     }
 
     /// Runs until the sender of `updates` is dropped, and then marks the group's series as stale.
-    pub(super) async fn run(mut self, mut updates: watch::Receiver<Arc<GroupDefinition>>) {
+    pub(super) async fn run(mut self, mut updates: Updates) {
         let mut ticks = self.ticks();
         loop {
             tokio::select! {
@@ -141,7 +164,7 @@ impl Group {
                         ticks = self.ticks();
                     }
                 }
-                _ = ticks.tick() => self.evaluate().await,
+                _ = ticks.tick() => self.evaluate(updates.clone()).await,
             }
             if updates.has_changed().is_ok() {
                 self.shared.reports.insert(self.report());
@@ -174,6 +197,7 @@ impl Group {
         let mut states: HashMap<&str, RuleState> = ids.zip(self.rules.drain(..)).collect();
         let kept = self.definition.rules.iter().map(|rule| states.remove(rule.id.as_str()));
         self.rules = kept.map(Option::unwrap_or_default).collect();
+        self.rules.iter_mut().for_each(|state| state.exclusion = None);
         let removed = states.into_values().map(|state| state.writer).collect();
         self.mark_stale(removed, old.query_offset).await;
     }
@@ -192,219 +216,165 @@ impl Group {
         }
     }
 
-    async fn evaluate(&mut self) {
-        let (shared, definition) = (self.shared.clone(), self.definition.clone());
-        let (now, started) = (shared.now(), Instant::now());
-        let (turn, prefetches) = match definition.origin.is_trusted {
-            true => (&shared.trusted_turn, &shared.trusted_prefetches),
-            false => (&shared.untrusted_turn, &shared.untrusted_prefetches),
-        };
-        let (mut is_any_partial, mut prefetched) = (false, None);
-        for (index, rule) in definition.rules.iter().enumerate() {
+    async fn evaluate(&mut self, mut updates: Updates) {
+        let shared = self.shared.clone();
+        let definition = self.definition.clone();
+        let scope = scope_of(&definition.origin, &shared.context.trusted_namespaces);
+        let lane = if definition.origin.is_trusted { &shared.trusted } else { &shared.untrusted };
+        let now = shared.now();
+        let started = Instant::now();
+
+        let mut is_any_partial = false;
+        let mut prefetched: Option<Prefetched> = None;
+        let mut slice: Option<Slice> = None;
+        for index in 0..definition.rules.len() {
             if index % PREFETCH_RULES_MAX == 0 {
+                // Groups that hold prefetched samples may be waiting for this turn.
+                slice = None;
                 drop(prefetched.take());
-                let permit = prefetches.acquire().await;
-                let querier = prefetch(&shared, &definition, index, now).await;
-                prefetched = querier.map(|querier| (querier, permit));
+                prefetched = prefetch(&shared, lane, &definition, &scope, index, now).await;
             }
-            let querier = prefetched.as_ref().map_or(&shared.context.querier, |it| &it.0).clone();
-            let _turn = turn.acquire().await;
-            let rule_started = Instant::now();
-            let result = self.evaluate_rule(&*querier, index, rule, now).await;
-            is_any_partial |= result == Ok(true);
-            self.counts[0] += 1.0;
-            self.counts[1] += f64::from(result.is_err());
-            let report = &mut self.rules[index].report;
-            if let (Err(error), None, Ok(_)) = (&result, &report.error, &rule.compiled) {
-                tracing::info!(group = definition.key(), rule = rule.name, error, "a rule failed");
+
+            slice.take_if(|slice| slice.end <= Instant::now());
+            if slice.is_none() {
+                let turn = tokio::select! {
+                    biased;
+                    () = superseded(&mut updates, started) => return,
+                    turn = lane.evaluations.acquire(&scope.tenant) => turn,
+                };
+                slice = Some(Slice { _turn: turn, end: Instant::now() + TURN_SLICE });
             }
-            report.error = result.err();
-            report.last_evaluation =
-                Evaluation { time: Some(now), duration: rule_started.elapsed() };
+
+            let querier = prefetched.as_ref().map_or(&shared.context.querier, |it| &it.querier);
+            is_any_partial |= self.run_rule(&**querier, &scope, index, now).await;
         }
+        drop(slice);
         drop(prefetched);
+
         self.partial_since = is_any_partial.then(|| self.partial_since.unwrap_or(now));
         self.last_evaluation = Evaluation { time: Some(now), duration: started.elapsed() };
         self.counts[2] += (started.elapsed().as_millis() as i64 / definition.interval) as f64;
-        let (key, namespace) = (definition.key(), definition.origin.namespace.as_deref());
-        let counters = COUNTERS.iter().zip(self.counts).map(|(name, count)| {
-            let labels =
-                [(METRIC_NAME, *name), ("rule_group", &key), (NAMESPACE, namespace.unwrap_or(""))];
-            (Labels::from_iter(labels), count)
-        });
-        let counters = counters.collect();
-        self.counter_writer.write_quietly(&shared.context.storage, now, counters).await;
+        self.write_counters(now).await;
     }
 
-    /// Evaluates one rule and stores its samples. Returns whether the query's result was partial.
+    async fn write_counters(&mut self, now: i64) {
+        let key = self.definition.key();
+        let namespace = self.definition.origin.namespace.as_deref().unwrap_or("");
+        let counters = COUNTERS.iter().zip(self.counts).map(|(name, count)| {
+            let labels = [(METRIC_NAME, *name), ("rule_group", &key), (NAMESPACE, namespace)];
+            (Labels::from_iter(labels), count)
+        });
+
+        let counters = counters.collect();
+        self.counter_writer.write_quietly(&self.shared.context.storage, now, counters).await;
+    }
+
+    /// Evaluates one rule and records how that went. Returns whether the query's result was partial.
+    async fn run_rule(
+        &mut self,
+        querier: &dyn Querier,
+        scope: &Scope,
+        index: usize,
+        now: i64,
+    ) -> bool {
+        let started = Instant::now();
+        let result = self.evaluate_rule(querier, scope, index, now).await;
+        let is_partial = result == Ok(true);
+
+        // The author of a rule must learn that series are missing. The built-in rules need none of them.
+        let state = &mut self.rules[index];
+        let is_built_in = self.definition.origin.namespace.is_none();
+        let exclusion = state.exclusion.as_ref().filter(|_| !is_built_in);
+        let error = result.err().or_else(|| exclusion.map(Exclusion::describe));
+        let error = error.as_deref().map(shorten);
+
+        let rule = &self.definition.rules[index];
+        if let (Some(error), None, Ok(_)) = (&error, &state.report.error, &rule.compiled) {
+            tracing::info!(group = self.definition.key(), rule = rule.name, error, "a rule failed");
+        }
+
+        self.counts[0] += 1.0;
+        self.counts[1] += f64::from(error.is_some());
+        state.report.error = error;
+        state.report.last_evaluation = Evaluation { time: Some(now), duration: started.elapsed() };
+        is_partial
+    }
+
+    /// Evaluates one rule and stores its results. Returns whether the query's result was partial.
     async fn evaluate_rule(
         &mut self,
         querier: &dyn Querier,
+        scope: &Scope,
         index: usize,
-        rule: &Arc<Rule>,
         now: i64,
     ) -> Result<bool, String> {
-        let query = rule.compiled.as_ref().map_err(String::clone)?.query.clone();
-        let (time, visibility) =
-            (now - self.definition.query_offset, self.definition.origin.visibility());
-        let (value, is_partial) = querier.instant(query, time, &visibility).await?;
-        if is_partial && self.definition.refuses_partial_results {
-            return Err(
-                "some nodes did not answer, and partial_response_strategy is abort".to_owned()
-            );
-        }
-        let vector = match value {
-            Value::Vector(vector) => vector,
-            Value::Scalar(value) => vec![(Labels::default(), value)],
-            _ => return Err("rule result is not a vector or scalar".to_owned()),
-        };
+        let rule = &self.definition.rules[index];
+        rule.compiled.as_ref().map_err(String::clone)?;
+
         let state = &mut self.rules[index];
-        if vector.is_empty() && state.report.alerts.is_empty() && state.writer.0.is_none() {
-            return Ok(is_partial);
-        }
-        let is_newly_partial =
-            is_partial && now - self.partial_since.unwrap_or(now) < PARTIAL_GRACE;
         let step = RuleStep {
             shared: self.shared.clone(),
             group: self.definition.clone(),
             rule: rule.clone(),
+            previous: state.report.alerts.clone(),
             now,
-            keeps_absent: is_newly_partial || now < self.restored_until,
+            is_restoring: now < self.restored_until,
+            tolerates_partial: now - self.partial_since.unwrap_or(now) < PARTIAL_GRACE,
         };
-        let mut moved =
-            RuleState { report: state.report.clone(), writer: std::mem::take(&mut state.writer) };
-        let applied = tokio::task::spawn_blocking(move || (step.apply(vector, &mut moved), moved));
-        let result;
-        (result, *state) = applied.await.map_err(|error| error.to_string())?;
+        let Results { alerts, samples, bytes, is_partial } =
+            step.run(querier, scope, &mut state.exclusion).await?;
+
+        // Like any failure, a refusal leaves the previous alerts, and their charge, in place.
+        let charge = state.charge.get_or_insert_with(|| self.shared.results.open(&scope.tenant));
+        let held = charge.amount();
+        charge.add(bytes.saturating_sub(held)).map_err(|exceeded| exceeded.to_string())?;
+        charge.release(held.saturating_sub(bytes));
+        state.report.alerts = alerts;
+
+        let samples = samples?;
+        if samples.is_empty() && state.writer.0.is_none() {
+            return Ok(is_partial);
+        }
+
+        let mut writer = std::mem::take(&mut state.writer);
+        let written = tokio::task::spawn_blocking(move || {
+            let namespace = step.group.origin.confinement().unwrap_or("");
+            let result =
+                writer.write(&step.shared.context.storage, namespace, step.time(), samples);
+            (result, writer)
+        });
+        let (result, writer) = written.await.map_err(|error| error.to_string())?;
+        state.writer = writer;
         result.map(|()| is_partial)
     }
+}
+
+/// Returns when a group whose evaluation is taking long has been changed or deleted.
+async fn superseded(updates: &mut Updates, started: Instant) {
+    if started.elapsed() < SUPERSEDED_AFTER {
+        tokio::time::sleep_until(started + SUPERSEDED_AFTER).await;
+    }
+    let _ = updates.changed().await;
 }
 
 /// Fetches the samples of a group's rules, from the one at `first`.
 async fn prefetch(
     shared: &Shared,
+    lane: &Lane,
     group: &GroupDefinition,
+    scope: &Scope,
     first: usize,
     now: i64,
-) -> Option<Arc<dyn Querier>> {
+) -> Option<Prefetched> {
+    let turn = lane.prefetches.acquire(&scope.tenant);
+    let turn = match group.origin.is_trusted {
+        true => turn.await,
+        false => tokio::time::timeout(PREFETCH_WAIT_MAX, turn).await.ok()?,
+    };
+
     let rules = group.rules[first..].iter().take(PREFETCH_RULES_MAX);
     let queries =
         rules.filter_map(|rule| Some(rule.compiled.as_ref().ok()?.query.clone())).collect();
-    let (time, visibility) = (now - group.query_offset, group.origin.visibility());
-    shared.context.querier.prefetch(queries, time, &visibility).await
-}
-
-/// The blocking part of one evaluation of a rule.
-struct RuleStep {
-    shared: Arc<Shared>,
-    group: Arc<GroupDefinition>,
-    rule: Arc<Rule>,
-    now: i64,
-    keeps_absent: bool,
-}
-
-impl RuleStep {
-    fn apply(&self, vector: Vec<(Labels, f64)>, state: &mut RuleState) -> Result<(), String> {
-        let (limit, count) = (self.group.limit, vector.len());
-        if limit > 0 && count > limit {
-            state.report.alerts = Arc::default();
-            let what = if self.rule.is_alert { "alerts" } else { "series" };
-            return Err(format!("exceeded limit of {limit} with {count} {what}"));
-        }
-        let samples = match &self.rule.compiled {
-            Ok(rule) if self.rule.is_alert => {
-                let (found, previous) = (self.expand_alerts(rule, vector)?, &state.report.alerts);
-                let alerts = alerts::advance(rule, previous, found, self.now, self.keeps_absent);
-                self.check_size(alerts.iter().map(alert_size).sum())?;
-                state.report.alerts = alerts.into();
-                state.report.alerts.iter().flat_map(Alert::samples).collect()
-            }
-            _ => self.relabel_samples(vector)?,
-        };
-        state.writer.write(
-            &self.shared.context.storage,
-            self.group.origin.confinement().unwrap_or(""),
-            self.now - self.group.query_offset,
-            samples,
-        )
-    }
-
-    fn check_size(&self, bytes: usize) -> Result<(), String> {
-        let limit =
-            if self.group.origin.is_trusted { TRUSTED_RESULT_BYTES_MAX } else { RESULT_BYTES_MAX };
-        if bytes > limit {
-            let limit = limit >> 10;
-            return Err(format!("the results take more than {limit} KiB: aggregate them"));
-        }
-        Ok(())
-    }
-
-    /// Returns the label that keeps the results of a namespace's rule in that namespace.
-    fn forced_label(&self) -> Option<(&str, &str)> {
-        self.group.origin.confinement().map(|namespace| (NAMESPACE, namespace))
-    }
-
-    fn relabel_samples(
-        &self,
-        mut vector: Vec<(Labels, f64)>,
-    ) -> Result<Vec<(Labels, f64)>, String> {
-        let (mut seen, mut bytes) = (HashSet::new(), 0);
-        for (labels, _) in &mut vector {
-            let added = self.rule.labels.iter().chain([(METRIC_NAME, self.rule.name.as_str())]);
-            *labels = labels.iter().chain(added).chain(self.forced_label()).collect();
-            bytes += labels.byte_len();
-            self.check_size(bytes)?;
-            if !seen.insert(labels.clone()) {
-                return Err(duplicate_error("rule"));
-            }
-        }
-        Ok(vector)
-    }
-
-    fn expand_alerts(
-        &self,
-        rule: &CompiledRule,
-        vector: Vec<(Labels, f64)>,
-    ) -> Result<BTreeMap<Labels, Alert>, String> {
-        let expander = Expander::new(&self.shared, self.group.origin.visibility(), self.now);
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        for (series, value) in vector {
-            let data = expander.data(&series, value);
-            let mut expand = |templates: &[(String, Template)]| {
-                let mut texts = Vec::new();
-                for (name, template) in templates {
-                    let text = expander.expand(template, &data);
-                    bytes += name.len() + text.len();
-                    self.check_size(bytes)?;
-                    texts.push((name.clone(), text));
-                }
-                Ok::<_, String>(texts)
-            };
-            let (added, annotations) = (expand(&rule.labels)?, expand(&rule.annotations)?);
-            let labels: Labels = (series.iter())
-                .chain(added.iter().map(|(name, text)| (name.as_str(), text.as_str())))
-                .chain([(METRIC_NAME, ""), (ALERT_NAME, &self.rule.name)])
-                .chain(self.forced_label())
-                .collect();
-            let alert = Alert {
-                labels: labels.clone(),
-                annotations: annotations.into_iter().collect(),
-                value,
-                active_at: self.now,
-                ..Alert::default()
-            };
-            if found.insert(labels, alert).is_some() {
-                return Err(duplicate_error("alert"));
-            }
-        }
-        Ok(found)
-    }
-}
-
-fn alert_size(alert: &Alert) -> usize {
-    alert.labels.byte_len() + alert.annotations.byte_len()
-}
-
-fn duplicate_error(kind: &str) -> String {
-    format!("vector contains metrics with the same labelset after applying {kind} labels")
+    let querier = shared.context.querier.prefetch(queries, now - group.query_offset, scope).await?;
+    Some(Prefetched { querier, _turn: turn })
 }

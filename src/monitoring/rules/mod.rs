@@ -1,7 +1,8 @@
 //! Recording and alerting rules in Prometheus' format. They run on the leader.
 //!
-//! - [`sources`] reads the built-in rules, PrometheusRules and ConfigMaps into [`definition`]s.
-//! - [`group`] evaluates one group at its interval, with [`alerts`] and [`template`].
+//! - [`sources`] watches PrometheusRules and ConfigMaps, which [`loader`] reads into [`definition`]s.
+//! - [`group`] runs one group at its interval. [`step`] evaluates a rule, with [`alerts`], [`template`] and
+//!   [`isolation`].
 //! - Each group publishes its state in [`status`]. From there [`delivery`] sends alerts to receivers, and
 //!   [`saved_alerts`] keeps them for the next leader.
 
@@ -9,11 +10,14 @@ mod alerts;
 mod definition;
 mod delivery;
 mod group;
+mod isolation;
+mod loader;
 mod options;
 mod receiver;
 mod saved_alerts;
 mod sources;
 mod status;
+mod step;
 mod template;
 mod template_functions;
 #[cfg(test)]
@@ -26,7 +30,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::group::Group;
@@ -35,9 +39,11 @@ use self::sources::Sources;
 use self::status::Reports;
 pub(crate) use self::status::RuleStatus;
 use super::promql::{Query, Value};
-use super::storage::{Storage, Visibility};
+use super::scope::Scope;
+use super::storage::Storage;
 use crate::client::SharedClient;
 use crate::reconcile::Informers;
+use crate::stdx::budget::{MIB, Pool, Resource, Turns};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -46,6 +52,11 @@ pub(crate) const USER: &str = "system:clusterd:rule-evaluator";
 
 /// The number of trusted groups, and of untrusted ones, that may hold prefetched samples at a time.
 const PREFETCHES_MAX: usize = 4;
+/// The number of untrusted rules that are evaluated at a time. One namespace gets one of these turns.
+const UNTRUSTED_TURNS: usize = 2;
+/// The memory for the alerts and recorded series of all namespaces that are not trusted, and of one.
+const RESULT_BYTES_TOTAL: usize = 128 * MIB;
+const RESULT_BYTES_SHARE: usize = 32 * MIB;
 
 /// Runs queries over all nodes.
 #[async_trait]
@@ -55,16 +66,16 @@ pub(crate) trait Querier: Send + Sync + 'static {
         &self,
         query: Arc<Query>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Result<(Value, bool), String>;
 
     /// Fetches the samples of several queries together, and returns a querier that evaluates them at this
-    /// time and visibility. With `None`, each query fetches its own.
+    /// time and in this scope. With `None`, each query fetches its own.
     async fn prefetch(
         &self,
         _queries: Vec<Arc<Query>>,
         _time: i64,
-        _visibility: &Visibility,
+        _scope: &Scope,
     ) -> Option<Arc<dyn Querier>> {
         None
     }
@@ -90,13 +101,22 @@ struct Shared {
     context: RuleContext,
     reports: Arc<Reports>,
     stop: CancellationToken,
-    /// One trusted and one untrusted rule are evaluated at a time, so that slow rules of a namespace delay
-    /// neither the cluster's alerts nor users' queries.
-    trusted_turn: Semaphore,
-    untrusted_turn: Semaphore,
-    /// Limit the groups that hold prefetched samples.
-    trusted_prefetches: Semaphore,
-    untrusted_prefetches: Semaphore,
+    /// Trusted rules have their own turns, so that no namespace can delay the cluster's alerts.
+    trusted: Lane,
+    untrusted: Lane,
+    results: Pool,
+}
+
+struct Lane {
+    evaluations: Turns,
+    /// Limits the groups that hold prefetched samples.
+    prefetches: Turns,
+}
+
+impl Lane {
+    fn new(evaluations: usize) -> Self {
+        Self { evaluations: Turns::new(evaluations), prefetches: Turns::new(PREFETCHES_MAX) }
+    }
 }
 
 impl Shared {
@@ -114,10 +134,13 @@ pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
             context: context.clone(),
             reports: Arc::new(Reports::new(&context.options)),
             stop: stop.clone(),
-            trusted_turn: Semaphore::new(1),
-            untrusted_turn: Semaphore::new(1),
-            trusted_prefetches: Semaphore::new(PREFETCHES_MAX),
-            untrusted_prefetches: Semaphore::new(PREFETCHES_MAX),
+            trusted: Lane::new(1),
+            untrusted: Lane::new(UNTRUSTED_TURNS),
+            results: Pool::new(
+                Resource::Bytes("memory for the results of rules"),
+                RESULT_BYTES_TOTAL,
+                RESULT_BYTES_SHARE,
+            ),
         };
         run(Arc::new(shared), sources.clone())
     });

@@ -1,6 +1,6 @@
 //! The Go templates in the labels and annotations of alerting rules.
 //!
-//! Any namespace may supply one, so time, iterations, queries and the length of every string are limited.
+//! Any namespace may supply one, so time, iterations, queries, memory and string lengths are limited.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,9 +13,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Shared;
-use super::template_functions::{self as functions, TEXT_BYTES_MAX};
+use super::template_functions::{self as functions, Regexes, TEXT_BYTES_MAX};
 use crate::monitoring::promql::{self, Value};
-use crate::monitoring::storage::{Labels, Visibility};
+use crate::monitoring::scope::Scope;
+use crate::monitoring::storage::Labels;
+use crate::stdx::budget::{Charge, MIB, Resource};
 
 const VARIABLES: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}\
                          {{$externalURL := .ExternalURL}}{{$value := .Value}}";
@@ -23,20 +25,29 @@ const NAME: &str = "alert";
 /// A function around every field, which gives "" for a label that is missing.
 const OR_EMPTY: &str = "orEmpty";
 /// The functions that depend on the evaluation.
-const CONTEXT_FUNCTIONS: [&str; 4] = ["query", "now", "externalURL", "pathPrefix"];
-/// The built-in functions whose results cannot be larger than their arguments.
-const PLAIN_BUILT_INS: [&str; 12] =
-    ["and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice"];
+const CONTEXT_FUNCTIONS: [&str; 6] =
+    ["query", "match", "reReplaceAll", "now", "externalURL", "pathPrefix"];
+/// The built-in functions whose results take no memory of their own.
+const PLAIN_BUILT_INS: [&str; 11] =
+    ["and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index"];
 const ITERATIONS_MAX: u64 = 2000;
 /// Limits for all templates in one evaluation of a rule.
 const TIME_MAX: Duration = Duration::from_secs(10);
 const QUERIES_MAX: usize = 200;
-const QUERY_BYTES_MAX: usize = 2 << 20;
+const QUERY_BYTES_MAX: usize = 16 * MIB;
+/// The limit on the results of all function calls for one text, because variables can keep each of them.
+const RESULT_BYTES_MAX: usize = 16 * MIB;
+/// The memory of a sample and of one of its labels as template values, without their texts.
+const SAMPLE_BYTES: usize = 1024;
+const LABEL_BYTES: usize = 128;
+/// The memory of a node or operand in a tree, and of each byte of the text in its names and strings.
+const NODE_BYTES: usize = 400;
+const TREE_BYTES_PER_BYTE: usize = 16;
 
 #[derive(Debug)]
 pub(super) enum Template {
     Literal(String),
-    Parsed(ListNode),
+    Parsed { tree: ListNode, bytes: usize },
 }
 
 impl Template {
@@ -50,8 +61,18 @@ impl Template {
         let source = format!("{VARIABLES}{text}");
         let (mut tree, _) =
             Parser::new(&source, "{{", "}}").and_then(Parser::parse).map_err(describe_error)?;
-        prepare_list(&mut tree)?;
-        Ok(Self::Parsed(tree))
+
+        let mut nodes = 0;
+        prepare_list(&mut tree, &mut nodes)?;
+        Ok(Self::Parsed { tree, bytes: nodes * NODE_BYTES + text.len() * TREE_BYTES_PER_BYTE })
+    }
+
+    /// Estimates the memory of the syntax tree.
+    pub(super) fn tree_bytes(&self) -> usize {
+        match self {
+            Self::Literal(_) => 0,
+            Self::Parsed { bytes, .. } => *bytes,
+        }
     }
 }
 
@@ -64,16 +85,17 @@ fn describe_error(error: TemplateError) -> String {
     }
 }
 
-/// Refuses what cannot run, and wraps fields in [`OR_EMPTY`].
-fn prepare_list(list: &mut ListNode) -> Result<(), String> {
+/// Refuses what cannot run, wraps fields in [`OR_EMPTY`], and counts the nodes.
+fn prepare_list(list: &mut ListNode, nodes: &mut usize) -> Result<(), String> {
+    *nodes += list.nodes.len();
     for node in &mut list.nodes {
         match node {
-            Node::List(inner) => prepare_list(inner)?,
-            Node::Action(action) => prepare_pipe(&mut action.pipe)?,
+            Node::List(inner) => prepare_list(inner, nodes)?,
+            Node::Action(action) => prepare_pipe(&mut action.pipe, nodes)?,
             Node::If(branch) | Node::Range(branch) | Node::With(branch) => {
-                prepare_pipe(&mut branch.pipe)?;
-                prepare_list(&mut branch.body)?;
-                branch.else_body.iter_mut().try_for_each(prepare_list)?;
+                prepare_pipe(&mut branch.pipe, nodes)?;
+                prepare_list(&mut branch.body, nodes)?;
+                branch.else_body.iter_mut().try_for_each(|list| prepare_list(list, nodes))?;
             }
             Node::Template(_) | Node::Define(_) => {
                 return Err("the actions define, template and block are not supported".to_owned());
@@ -84,11 +106,11 @@ fn prepare_list(list: &mut ListNode) -> Result<(), String> {
     Ok(())
 }
 
-fn prepare_pipe(pipe: &mut PipeNode) -> Result<(), String> {
+fn prepare_pipe(pipe: &mut PipeNode, nodes: &mut usize) -> Result<(), String> {
     for command in &mut pipe.commands {
         let is_index =
             matches!(&command.args[..], [Expr::Identifier(_, name), ..] if name == "index");
-        command.args.iter_mut().try_for_each(prepare_expr)?;
+        command.args.iter_mut().try_for_each(|expr| prepare_expr(expr, nodes))?;
         if is_index {
             command.args[0] = Expr::Identifier(command.pos, functions::INDEX.into());
         }
@@ -96,10 +118,11 @@ fn prepare_pipe(pipe: &mut PipeNode) -> Result<(), String> {
     Ok(())
 }
 
-fn prepare_expr(expr: &mut Expr) -> Result<(), String> {
+fn prepare_expr(expr: &mut Expr, nodes: &mut usize) -> Result<(), String> {
+    *nodes += 1;
     match expr {
-        Expr::Pipe(_, pipe) => prepare_pipe(pipe),
-        Expr::Chain(_, inner, _) => prepare_expr(inner),
+        Expr::Pipe(_, pipe) => prepare_pipe(pipe, nodes),
+        Expr::Chain(_, inner, _) => prepare_expr(inner, nodes),
         Expr::Identifier(_, name) => {
             let name = name.as_str();
             let is_known = PLAIN_BUILT_INS.contains(&name)
@@ -126,24 +149,24 @@ fn labels_value<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Go {
 /// Runs the queries of templates, each text once.
 struct Queries {
     shared: Arc<Shared>,
-    visibility: Visibility,
+    scope: Scope,
     time: i64,
     deadline: Instant,
-    /// The results by query, and their size.
-    results: Mutex<(HashMap<String, Go>, usize)>,
+    results: HashMap<String, Go>,
+    /// The memory of `results`.
+    charge: Charge,
 }
 
 impl Queries {
-    fn run(&self, text: &str) -> Result<Go, String> {
-        let (results, bytes) = &mut *self.results.lock();
-        if let Some(result) = results.get(text) {
+    fn run(&mut self, text: &str) -> Result<Go, String> {
+        if let Some(result) = self.results.get(text) {
             return Ok(result.clone());
         }
-        if results.len() >= QUERIES_MAX {
+        if self.results.len() >= QUERIES_MAX {
             return Err(format!("the alerts of a rule may run {QUERIES_MAX} different queries"));
         }
         let query = Arc::new(promql::parse(text).map_err(|error| error.to_string())?);
-        let result = self.shared.context.querier.instant(query, self.time, &self.visibility);
+        let result = self.shared.context.querier.instant(query, self.time, &self.scope);
         let result = Handle::current().block_on(self.shared.stop.run_until_cancelled(async {
             tokio::time::timeout_at(self.deadline.into(), result).await.ok()
         }));
@@ -152,10 +175,12 @@ impl Queries {
             Value::Scalar(value) => vec![(Labels::default(), value)],
             _ => return Err("the result must be an instant vector or a scalar".to_owned()),
         };
-        *bytes += vector.iter().map(|(labels, _)| labels.byte_len()).sum::<usize>();
-        if *bytes > QUERY_BYTES_MAX {
-            return Err("the queries return too many series".to_owned());
+
+        for (labels, _) in &vector {
+            let bytes = SAMPLE_BYTES + labels.iter().count() * LABEL_BYTES + labels.byte_len();
+            self.charge.add(bytes).map_err(|_| "the queries return too many series")?;
         }
+
         let samples = vector.iter().map(|(labels, value)| {
             let labels = labels_value(labels.iter());
             Go::from_entries([
@@ -163,7 +188,7 @@ impl Queries {
                 ("Value".to_owned(), Go::Float(*value)),
             ])
         });
-        Ok(results.entry(text.to_owned()).or_insert(Go::List(samples.collect())).clone())
+        Ok(self.results.entry(text.to_owned()).or_insert(Go::List(samples.collect())).clone())
     }
 }
 
@@ -179,38 +204,82 @@ impl fmt::Write for LimitedText {
     }
 }
 
+/// Wraps the functions of one evaluation in its limits.
+struct CallLimits {
+    deadline: Instant,
+    /// The memory of the results for the current text.
+    results: Arc<Mutex<Charge>>,
+}
+
+impl CallLimits {
+    fn wrap(
+        &self,
+        function: impl Fn(&[Go]) -> Result<Go, String> + Send + Sync + 'static,
+    ) -> ValueFunc {
+        let deadline = self.deadline;
+        let results = self.results.clone();
+
+        Arc::new(move |arguments| {
+            if Instant::now() >= deadline {
+                return Err(TemplateError::Exec("timed out".to_owned()));
+            }
+
+            let value = function(arguments).and_then(functions::check_length);
+            let value = value.map_err(TemplateError::Exec)?;
+            match results.lock().add(shallow_size(&value)) {
+                Ok(()) => Ok(value),
+                Err(exceeded) => Err(TemplateError::Exec(exceeded.to_string())),
+            }
+        })
+    }
+}
+
+/// The memory that a function's result does not share with its arguments.
+fn shallow_size(value: &Go) -> usize {
+    match value {
+        Go::String(text) => text.len(),
+        Go::List(items) => items.len() * size_of::<Go>(),
+        _ => 0,
+    }
+}
+
 /// Expands the templates of one evaluation of a rule. It blocks while `query` runs.
 pub(super) struct Expander {
     engine: gotmpl::Template,
     external_labels: Go,
     external_url: Go,
-    deadline: Instant,
+    limits: CallLimits,
 }
 
 impl Expander {
-    pub(super) fn new(shared: &Arc<Shared>, visibility: Visibility, time: i64) -> Self {
-        let (options, deadline) = (&shared.context.options, Instant::now() + TIME_MAX);
-        let queries = Queries {
+    pub(super) fn new(shared: &Arc<Shared>, scope: Scope, time: i64) -> Self {
+        let options = &shared.context.options;
+        let deadline = Instant::now() + TIME_MAX;
+        let memory = Resource::Bytes("memory for templates");
+        let results = Arc::new(Mutex::new(Charge::standalone(memory, RESULT_BYTES_MAX)));
+        let limits = CallLimits { deadline, results };
+
+        let mut all: FuncMap = (functions::ALL.iter())
+            .map(|(name, function)| ((*name).to_owned(), limits.wrap(*function)))
+            .collect();
+
+        let queries = Mutex::new(Queries {
             shared: shared.clone(),
-            visibility,
+            scope,
             time,
             deadline,
-            results: Mutex::default(),
-        };
-        let timed =
-            |function: Box<dyn Fn(&[Go]) -> Result<Go, String> + Send + Sync>| -> ValueFunc {
-                Arc::new(move |arguments| match Instant::now() < deadline {
-                    true => function(arguments)
-                        .and_then(functions::check_length)
-                        .map_err(TemplateError::Exec),
-                    false => Err(TemplateError::Exec("timed out".to_owned())),
-                })
-            };
-        let mut all: FuncMap = (functions::ALL.iter())
-            .map(|(name, function)| ((*name).to_owned(), timed(Box::new(*function))))
-            .collect();
-        let query = move |arguments: &[Go]| queries.run(functions::texts::<1>(arguments)?[0]);
-        all.insert("query".to_owned(), timed(Box::new(query)));
+            results: HashMap::new(),
+            charge: Charge::standalone(memory, QUERY_BYTES_MAX),
+        });
+        let query = limits.wrap(move |all| queries.lock().run(functions::texts::<1>(all)?[0]));
+        all.insert("query".to_owned(), query);
+
+        let for_match = Arc::new(Mutex::new(Regexes::new(deadline)));
+        let for_replace = for_match.clone();
+        all.insert("match".to_owned(), limits.wrap(move |all| for_match.lock().is_match(all)));
+        let replace = limits.wrap(move |all| for_replace.lock().replace_all(all));
+        all.insert("reReplaceAll".to_owned(), replace);
+
         let external_url = Go::String(options.external_url().into());
         let prefix = options.alert_external_url.as_ref().map_or("", |url| url.path());
         for (name, value) in [
@@ -226,7 +295,7 @@ impl Expander {
             engine: engine.func(OR_EMPTY, |arguments| Ok(functions::or_empty(&arguments[0]))),
             external_labels: labels_value(external.map(|(name, value)| (&**name, &**value))),
             external_url,
-            deadline,
+            limits,
         }
     }
 
@@ -244,8 +313,11 @@ impl Expander {
     pub(super) fn expand(&self, template: &Template, data: &Go) -> String {
         let result = match template {
             Template::Literal(text) => return text.clone(),
-            Template::Parsed(_) if Instant::now() >= self.deadline => Err("timed out".to_owned()),
-            Template::Parsed(tree) => {
+            Template::Parsed { .. } if Instant::now() >= self.limits.deadline => {
+                Err("timed out".to_owned())
+            }
+            Template::Parsed { tree, .. } => {
+                self.limits.results.lock().release(usize::MAX);
                 let engine = self.engine.clone().add_parse_tree(NAME, tree.clone());
                 let mut text = LimitedText(String::new());
                 let result = engine.execute_template_fmt(&mut text, NAME, data);

@@ -1,25 +1,31 @@
 //! Prometheus' template functions, and versions of Go's that cannot create long strings.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
 
 use gotmpl::Value as Go;
 use jiff::Timestamp;
-use regex::{Regex, RegexBuilder};
 
+use crate::monitoring::compiler::Compiler;
+use crate::monitoring::deadline::Deadline;
 use crate::monitoring::promql::{format_value, parse_duration};
+use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::regex::Regex;
 
 /// Maximum length of a template, of its output and of every string in between.
 pub(super) const TEXT_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of arguments and of verbs in one `printf`. Each verb can be padded to 64 KiB.
 const PRINT_ARGUMENTS_MAX: usize = 64;
-const REGEX_BYTES_MAX: usize = 256 << 10;
+/// The memory for the regular expressions of one evaluation of a rule.
+const REGEX_BYTES_MAX: usize = 8 * MIB;
 /// The replacement of the built-in `index`, which gives "" for a label that is missing.
 pub(super) const INDEX: &str = "indexOrEmpty";
 
 type Result<T> = std::result::Result<T, String>;
 type Function = fn(&[Go]) -> Result<Go>;
 
-pub(super) const ALL: [(&str, Function); 29] = [
+pub(super) const ALL: [(&str, Function); 28] = [
     ("first", |all| {
         list(all, 0)?
             .first()
@@ -46,10 +52,6 @@ pub(super) const ALL: [(&str, Function); 29] = [
     ("urlQueryEscape", |all| map_text(all, gotmpl::url_encode)),
     ("graphLink", |all| map_text(all, graph_link)),
     ("tableLink", |all| map_text(all, graph_link)),
-    ("match", |all| {
-        texts(all).and_then(|[pattern, text]| Ok(Go::Bool(regex(pattern)?.is_match(text))))
-    }),
-    ("reReplaceAll", replace_all),
     ("print", |all| call_built_in("print", all)),
     ("println", |all| call_built_in("println", all)),
     ("printf", |all| call_built_in("printf", all)),
@@ -57,6 +59,7 @@ pub(super) const ALL: [(&str, Function); 29] = [
     ("js", |all| call_built_in("js", all)),
     ("urlquery", |all| call_built_in("urlquery", all)),
     ("strvalue", |all| Ok(label(all.first(), "__value__"))),
+    ("slice", slice),
     (INDEX, index),
 ];
 
@@ -119,6 +122,14 @@ fn index(arguments: &[Go]) -> Result<Go> {
     found.map(|value| or_empty(&value)).map_err(|error| error.to_string())
 }
 
+/// Replaces the built-in function, so that its copies are charged like other results.
+fn slice(arguments: &[Go]) -> Result<Go> {
+    let (whole, bounds) = arguments.split_first().ok_or("slice needs arguments")?;
+    let bounds: Option<Vec<i64>> = bounds.iter().map(Go::as_int).collect();
+    let bounds = bounds.filter(|bounds| bounds.len() <= 2).ok_or("expected up to 2 indexes")?;
+    whole.slice(bounds.first().copied(), bounds.get(1).copied()).map_err(|error| error.to_string())
+}
+
 fn sort_by_label(arguments: &[Go]) -> Result<Go> {
     let mut samples = list(arguments, 1)?.to_vec();
     let [name] = texts(&arguments[..1])?;
@@ -142,24 +153,53 @@ fn call_built_in(name: &str, arguments: &[Go]) -> Result<Go> {
     result.map(text).map_err(|error| error.to_string())
 }
 
-fn regex(pattern: &str) -> Result<Regex> {
-    let regex = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-    regex.map_err(|_| format!("invalid or too large regular expression {pattern:?}"))
+/// The functions that take a regular expression. Each pattern is compiled once for all alerts of a rule.
+pub(super) struct Regexes {
+    compiler: Compiler,
+    deadline: Deadline,
 }
 
-fn replace_all(arguments: &[Go]) -> Result<Go> {
-    let [pattern, replacement, input] = texts(arguments)?;
-    let (mut output, mut copied) = (String::new(), 0);
-    for captures in regex(pattern)?.captures_iter(input) {
-        let Some(found) = captures.get(0) else { continue };
-        if output.len().max(replacement.matches('$').count() * found.len() / 8) > TEXT_BYTES_MAX {
-            return Err(too_long());
-        }
-        output.push_str(&input[copied..found.start()]);
-        captures.expand(replacement, &mut output);
-        copied = found.end();
+impl Regexes {
+    pub(super) fn new(deadline: Instant) -> Self {
+        let charge = Charge::standalone(Resource::Bytes("memory for templates"), REGEX_BYTES_MAX);
+        Self { compiler: Compiler::unanchored(charge), deadline: Deadline::at(deadline) }
     }
-    Ok(text(output + &input[copied..]))
+
+    pub(super) fn is_match(&mut self, arguments: &[Go]) -> Result<Go> {
+        let [pattern, input] = texts(arguments)?;
+        Ok(Go::Bool(self.prepare_search(pattern, input)?.is_match(input)))
+    }
+
+    pub(super) fn replace_all(&mut self, arguments: &[Go]) -> Result<Go> {
+        let [pattern, replacement, input] = texts(arguments)?;
+        let regex = self.prepare_search(pattern, input)?;
+
+        let mut output = String::new();
+        let mut copied = 0;
+        for groups in regex.captures_iter(input) {
+            let Some(found) = groups.get_match() else { continue };
+            let longest = replacement.matches('$').count() * found.len();
+            if output.len().max(longest / 8) > TEXT_BYTES_MAX {
+                return Err(too_long());
+            }
+
+            output.push_str(&input[copied..found.start()]);
+            groups.interpolate_string_into(input, replacement, &mut output);
+            copied = found.end();
+
+            // The next search may again read to the end of the text.
+            let rest = &input[copied..];
+            self.deadline.spend_on_search(&regex, rest).map_err(|error| error.to_string())?;
+        }
+
+        Ok(text(output + &input[copied..]))
+    }
+
+    fn prepare_search(&mut self, pattern: &str, input: &str) -> Result<Arc<Regex>> {
+        let regex = self.compiler.regex(pattern).map_err(|error| error.to_string())?;
+        self.deadline.spend_on_search(&regex, input).map_err(|error| error.to_string())?;
+        Ok(regex)
+    }
 }
 
 fn title(input: &str) -> String {

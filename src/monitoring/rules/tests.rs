@@ -1,5 +1,7 @@
 //! Tests of rules on a fake API, with series from a script and a simulated clock.
 
+mod limits;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::client::fake::FakeServer;
 use crate::client::{DeleteOptions, Target};
 use crate::monitoring::promql::test_script::Dataset;
 use crate::monitoring::promql::{Steps, parse_selector};
-use crate::monitoring::storage::{SelectLimits, Selection, Series, StorageConfig};
+use crate::monitoring::storage::{SelectLimits, Selection, Series, StorageConfig, Visibility};
 use crate::reconcile::Object;
 use crate::stdx::clock::TokioClock;
 
@@ -31,9 +33,9 @@ impl Querier for ScriptedQuerier {
         &self,
         query: Arc<Query>,
         time: i64,
-        visibility: &Visibility,
+        scope: &Scope,
     ) -> Result<(Value, bool), String> {
-        let output = self.data.evaluate(&query, Steps::instant(time - START), visibility);
+        let output = self.data.evaluate(&query, Steps::instant(time - START), &scope.visibility);
         Ok((
             output.map_err(|error| error.to_string())?.value,
             self.is_partial.load(Ordering::Relaxed),
@@ -135,7 +137,7 @@ impl Fixture {
             windows: None,
         };
         let deadline = std::time::Instant::now() + Duration::from_secs(600);
-        let limits = SelectLimits { series: 100, samples: 10_000, deadline };
+        let limits = SelectLimits::new(100, 10_000, deadline);
         tokio::task::spawn_blocking(move || storage.select(&selection, &limits))
             .await
             .unwrap()

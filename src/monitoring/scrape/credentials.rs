@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use crate::client::error::is_retryable;
 use crate::client::{SharedClient, Target};
 use crate::object::{Gvr, meta};
+use crate::stdx::budget::Charge;
 use crate::stdx::tls::{TrustedCertificates, unverified_client_config};
 
 /// One key of a Secret or ConfigMap.
@@ -47,6 +48,8 @@ pub(super) struct Credentials {
     pub(super) authorization: Option<HeaderValue>,
     /// Set if the target uses TLS.
     pub(super) tls: Option<Arc<ClientConfig>>,
+    /// Each target has its own copy of what it has read.
+    _charge: Option<Charge>,
 }
 
 pub(super) struct LoadError {
@@ -77,21 +80,24 @@ impl CredentialsSpec {
         &self,
         client: &SharedClient,
         uses_tls: bool,
+        mut charge: Charge,
     ) -> Result<Credentials, LoadError> {
         let mut credentials = Credentials::default();
         if let Some(authorization) = &self.authorization {
-            credentials.authorization = Some(self.load_header(client, authorization).await?);
+            credentials.authorization =
+                Some(self.load_header(client, authorization, &mut charge).await?);
         }
         if uses_tls {
-            credentials.tls = Some(Arc::new(self.load_tls(client).await?));
+            credentials.tls = Some(Arc::new(self.load_tls(client, &mut charge).await?));
         }
-        Ok(credentials)
+        Ok(Credentials { _charge: Some(charge), ..credentials })
     }
 
     async fn read(
         &self,
         client: &SharedClient,
         reference: &KeyReference,
+        charge: &mut Charge,
     ) -> Result<Vec<u8>, LoadError> {
         let KeyReference { resource, name, key } = reference;
         let target = Target::object(&Gvr::new("", "v1", *resource), &self.namespace, name);
@@ -100,7 +106,14 @@ impl CredentialsSpec {
             message: format!("cannot read {what}: {}", status.message),
             is_temporary: is_retryable(&status),
         })?;
-        match meta::text(&object, &["data", key.as_str()]) {
+
+        let text = meta::text(&object, &["data", key.as_str()]);
+        charge.add(text.len()).map_err(|exceeded| LoadError {
+            message: format!("cannot use {what}: {exceeded}"),
+            is_temporary: true,
+        })?;
+
+        match text {
             "" => Err(invalid(&what, format!("the key {key:?} is missing or empty"))),
             text if *resource == "secrets" => {
                 STANDARD.decode(text).map_err(|_| invalid(&what, "not base64"))
@@ -113,16 +126,18 @@ impl CredentialsSpec {
         &self,
         client: &SharedClient,
         authorization: &Authorization,
+        charge: &mut Charge,
     ) -> Result<HeaderValue, LoadError> {
         let bytes = match authorization {
             Authorization::Token { scheme, token } => {
-                [scheme.as_bytes(), b" ", self.read(client, token).await?.trim_ascii()].concat()
+                [scheme.as_bytes(), b" ", self.read(client, token, charge).await?.trim_ascii()]
+                    .concat()
             }
             Authorization::Basic { username, password } => {
                 let mut parts = [Vec::new(), Vec::new()];
                 for (part, reference) in parts.iter_mut().zip([username, password]) {
                     if let Some(reference) = reference {
-                        *part = self.read(client, reference).await?;
+                        *part = self.read(client, reference, charge).await?;
                     }
                 }
                 format!("Basic {}", STANDARD.encode(parts.join(&b':'))).into_bytes()
@@ -134,19 +149,23 @@ impl CredentialsSpec {
         Ok(header)
     }
 
-    async fn load_tls(&self, client: &SharedClient) -> Result<ClientConfig, LoadError> {
+    async fn load_tls(
+        &self,
+        client: &SharedClient,
+        charge: &mut Charge,
+    ) -> Result<ClientConfig, LoadError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = match self.skips_verification {
             true => unverified_client_config(),
             false => {
-                let roots = self.load_roots(client).await?;
+                let roots = self.load_roots(client, charge).await?;
                 roots.client_builder().map(|builder| builder.with_no_client_auth())
             }
         };
         let mut config = config.map_err(|error| invalid("tlsConfig", error))?;
         if let Some((chain, key)) = &self.identity {
-            let chain = certificates(&self.read(client, chain).await?, "tlsConfig.cert")?;
-            let key = PrivateKeyDer::from_pem_slice(&self.read(client, key).await?)
+            let chain = certificates(&self.read(client, chain, charge).await?, "tlsConfig.cert")?;
+            let key = PrivateKeyDer::from_pem_slice(&self.read(client, key, charge).await?)
                 .map_err(|_| invalid("tlsConfig.keySecret", "no private key in PEM format"))?;
             let identity = CertifiedKey::from_der(chain, key, &provider)
                 .map_err(|error| invalid("client certificate", error))?;
@@ -155,9 +174,13 @@ impl CredentialsSpec {
         Ok(config)
     }
 
-    async fn load_roots(&self, client: &SharedClient) -> Result<TrustedCertificates, LoadError> {
+    async fn load_roots(
+        &self,
+        client: &SharedClient,
+        charge: &mut Charge,
+    ) -> Result<TrustedCertificates, LoadError> {
         let authorities = match &self.ca {
-            Some(ca) => certificates(&self.read(client, ca).await?, "tlsConfig.ca")?,
+            Some(ca) => certificates(&self.read(client, ca, charge).await?, "tlsConfig.ca")?,
             None => tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs)
                 .await
                 .unwrap_or_default(),

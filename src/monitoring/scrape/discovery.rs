@@ -18,7 +18,10 @@ use super::meta_labels::{self, sanitize_name};
 use super::monitor::{Endpoint, Monitor, MonitorKind};
 use super::relabel::{LabelMap, relabel, value_of};
 use super::target::{Source, TargetSpec};
+use super::target_list::{TargetLimit, TargetList};
 use super::{INTERVAL_MIN, ScrapeConfig, TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::monitoring::compiler::shorten;
+use crate::monitoring::deadline::{Deadline, TooSlow};
 use crate::monitoring::storage::{Labels, NAMESPACE};
 use crate::reconcile::Object;
 
@@ -29,6 +32,8 @@ const PATH: &str = "__metrics_path__";
 const INTERVAL: &str = "__scrape_interval__";
 const TIMEOUT: &str = "__scrape_timeout__";
 const PARAMETER_PREFIX: &str = "__param_";
+/// No longer URL can be requested.
+const URL_BYTES_MAX: usize = 64 * 1024;
 
 /// One port of a pod, possibly found through a Service.
 #[derive(Clone, Copy)]
@@ -175,20 +180,21 @@ impl Discovery {
         Self { config, annotated }
     }
 
-    /// Returns the targets of a pod. `services` must include those that select it.
-    pub(super) fn targets(
+    /// Adds the targets of a pod to `list`. `services` must include those that select it.
+    pub(super) fn add_targets(
         &self,
         pod: &Pod,
         services: &[Arc<Service>],
         monitors: &[&Monitor],
-    ) -> Vec<TargetSpec> {
-        let Some(ip) = scrape_ip(pod) else { return Vec::new() };
+        list: &mut TargetList,
+    ) -> Result<(), TargetLimit> {
+        let Some(ip) = scrape_ip(pod) else { return Ok(()) };
         let direct =
             Candidate { pod, ip, port: 80, service: None, service_port: None, container: None };
         let services = services.iter().filter(|service| service_selects(service, pod));
         let through_services =
             services.map(|service| Candidate { service: Some(&**service), ..direct });
-        let mut targets = Vec::new();
+
         for candidate in [direct].into_iter().chain(through_services) {
             let (kind, metadata) = match candidate.service {
                 Some(service) => (MonitorKind::Service, &service.metadata),
@@ -196,59 +202,94 @@ impl Discovery {
             };
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             if has_scrape_annotation(metadata) && phase != Some("Pending") {
-                targets.extend(self.annotated_targets(candidate, metadata));
+                self.add_annotated(candidate, metadata, list)?;
             }
-            for monitor in monitors.iter().filter(|it| it.kind == kind && it.selects(metadata)) {
-                for (index, endpoint) in monitor.endpoints.iter().enumerate() {
-                    for port in candidate.selected_ports(endpoint) {
-                        targets.extend(self.monitored_target(port, metadata, monitor, index));
-                    }
+
+            for monitor in monitors.iter().filter(|monitor| monitor.kind == kind) {
+                list.deadline.check()?;
+                if monitor.selects(metadata) {
+                    self.add_monitored(candidate, metadata, monitor, list)?;
                 }
             }
         }
-        targets
+
+        Ok(())
     }
 
-    fn annotated_targets(
+    fn add_monitored(
+        &self,
+        candidate: Candidate<'_>,
+        selected: &ObjectMeta,
+        monitor: &Monitor,
+        list: &mut TargetList,
+    ) -> Result<(), TargetLimit> {
+        for (index, endpoint) in monitor.endpoints.iter().enumerate() {
+            list.deadline.check()?;
+            for port in candidate.selected_ports(endpoint) {
+                let deadline = &mut list.deadline;
+                if let Some(target) =
+                    self.monitored_target(port, selected, monitor, index, deadline)?
+                {
+                    list.push(target)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_annotated(
         &self,
         candidate: Candidate<'_>,
         metadata: &ObjectMeta,
-    ) -> Vec<TargetSpec> {
+        list: &mut TargetList,
+    ) -> Result<(), TargetLimit> {
         let pool = candidate.service.map_or("kubernetes-pods", |_| "kubernetes-service-endpoints");
         let text = annotation(metadata, "port");
         let wanted =
             text.parse().map_or_else(|_| IntOrString::String(text.into()), IntOrString::Int);
         let target_port = (!text.is_empty()).then_some(wanted);
+
         let mut ports = candidate.selected_ports(&Endpoint { target_port, ..Endpoint::default() });
         let has_no_port = ports.is_empty();
         ports.extend(has_no_port.then_some(candidate));
-        let build = |port: Candidate<'_>| {
-            let own_labels = metadata.labels.iter().flatten();
-            let mut labels: LabelMap =
-                own_labels.map(|(name, value)| (sanitize_name(name), value.clone())).collect();
-            labels.retain(|name, _| !name.starts_with("__"));
-            labels.entry("job".to_owned()).or_insert_with(|| pool.to_owned());
-            self.add_request_labels(port, &self.annotated, &mut labels);
-            for (key, value) in metadata.annotations.iter().flatten() {
-                let name = match key.strip_prefix(ANNOTATION_PREFIX).unwrap_or("") {
-                    "scheme" => SCHEME.to_owned(),
-                    "path" => PATH.to_owned(),
-                    name if name.starts_with("param_") => format!("__{}", sanitize_name(name)),
-                    _ => continue,
-                };
-                labels.insert(name, value.clone());
-            }
-            let node = port.pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-            labels.extend(node.map(|node| ("node".to_owned(), node)));
-            let mut target = self.finish_target(pool.to_owned(), port, &self.annotated, labels)?;
+
+        for port in ports {
+            let labels = self.annotated_labels(port, metadata, pool);
+            let deadline = &mut list.deadline;
+            let target =
+                self.finish_target(pool.into(), port, &self.annotated, labels, deadline)?;
+            let Some(mut target) = target else { continue };
+
             if has_no_port && !text.is_empty() {
-                target.source = Source::Invalid(format!(
-                    "{ANNOTATION_PREFIX}port: the pod has no port {text:?}"
-                ));
+                let reason = format!("{ANNOTATION_PREFIX}port: the pod has no port {text:?}");
+                target.source = Source::Invalid(shorten(&reason));
             }
-            Some(target)
-        };
-        ports.into_iter().filter_map(build).collect()
+            list.push(target)?;
+        }
+        Ok(())
+    }
+
+    fn annotated_labels(&self, port: Candidate<'_>, metadata: &ObjectMeta, pool: &str) -> LabelMap {
+        let own_labels = metadata.labels.iter().flatten();
+        let mut labels: LabelMap =
+            own_labels.map(|(name, value)| (sanitize_name(name), value.clone())).collect();
+        labels.retain(|name, _| !name.starts_with("__"));
+        labels.entry("job".to_owned()).or_insert_with(|| pool.to_owned());
+        self.add_request_labels(port, &self.annotated, &mut labels);
+
+        for (key, value) in metadata.annotations.iter().flatten() {
+            let name = match key.strip_prefix(ANNOTATION_PREFIX).unwrap_or("") {
+                "scheme" => SCHEME.to_owned(),
+                "path" => PATH.to_owned(),
+                name if name.starts_with("param_") => format!("__{}", sanitize_name(name)),
+                _ => continue,
+            };
+            labels.insert(name, value.clone());
+        }
+
+        let node = port.pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+        labels.extend(node.map(|node| ("node".to_owned(), node)));
+        labels
     }
 
     fn monitored_target(
@@ -257,7 +298,8 @@ impl Discovery {
         selected: &ObjectMeta,
         monitor: &Monitor,
         index: usize,
-    ) -> Option<TargetSpec> {
+        deadline: &mut Deadline,
+    ) -> Result<Option<TargetSpec>, TooSlow> {
         let (endpoint, mut labels) = (&monitor.endpoints[index], LabelMap::new());
         let (prefix, default_job) = match port.service {
             Some(service) => ("serviceMonitor", service.name().to_owned()),
@@ -290,7 +332,7 @@ impl Discovery {
             (name, _) => name.to_owned(),
         };
         labels.insert("endpoint".to_owned(), endpoint_name);
-        self.finish_target(pool, port, endpoint, labels)
+        self.finish_target(pool, port, endpoint, labels, deadline)
     }
 
     /// Adds the labels that identify the pod, and those that describe the request.
@@ -324,7 +366,10 @@ impl Discovery {
         port: Candidate<'_>,
         endpoint: &Endpoint,
         labels: LabelMap,
-    ) -> Option<TargetSpec> {
+        deadline: &mut Deadline,
+    ) -> Result<Option<TargetSpec>, TooSlow> {
+        deadline.check()?;
+
         // Other `__meta` labels are left out of the status: they show Services to those who may list pods.
         let discovered = [ADDRESS, SCHEME, PATH].map(|name| (name, value_of(&labels, name)));
         let discovered_labels: Labels = discovered
@@ -335,7 +380,9 @@ impl Discovery {
                 ("job", pool.as_str()),
             ])
             .collect();
-        let mut labels = relabel(&endpoint.relabelings, labels)?;
+
+        let relabeled = relabel(&endpoint.relabelings, labels, deadline)?;
+        let Some(mut labels) = relabeled else { return Ok(None) };
         if endpoint.rules.enforces_namespace {
             labels.insert(NAMESPACE.to_owned(), port.pod.namespace().to_owned());
         }
@@ -345,16 +392,16 @@ impl Discovery {
         let duration =
             |name: &str| parse_duration(value_of(&labels, name)).filter(|it| !it.is_zero());
         let interval = duration(INTERVAL).unwrap_or(self.config.interval).max(INTERVAL_MIN);
-        Some(TargetSpec {
+        Ok(Some(TargetSpec {
             pool,
             labels: labels.iter().filter(|(name, _)| !name.starts_with("__")).collect(),
             discovered_labels,
             source: http_source(port.ip, endpoint, &labels)
-                .map_or_else(Source::Invalid, Source::Http),
+                .map_or_else(|reason| Source::Invalid(shorten(&reason)), Source::Http),
             interval,
             timeout: duration(TIMEOUT).unwrap_or(TIMEOUT_DEFAULT).min(interval).min(TIMEOUT_MAX),
             rules: endpoint.rules.clone(),
-        })
+        }))
     }
 }
 
@@ -380,8 +427,12 @@ fn http_source(
     for (label, first) in labels {
         if let Some(name) = label.strip_prefix(PARAMETER_PREFIX) {
             let others = endpoint.parameters.get(name).into_iter().flatten().skip(1);
-            url.query_pairs_mut()
-                .extend_pairs([first].into_iter().chain(others).map(|value| (name, value)));
+            for value in [first].into_iter().chain(others) {
+                url.query_pairs_mut().append_pair(name, value);
+                if url.as_str().len() > URL_BYTES_MAX {
+                    return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes"));
+                }
+            }
         }
     }
     Ok(HttpSource {

@@ -2,7 +2,7 @@
 //!
 //! Only the socket is kept between scrapes, so an idle target holds no buffer and no task.
 
-use std::io::Read;
+use std::io::{Cursor, Read};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use http_body_util::{BodyExt, Empty};
 use hyper::body::{Body, Incoming};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use url::{Position, Url};
 
+use super::budgets::{Account, BodyCharge, LARGE_BODY_BYTES};
 use super::credentials::{Credentials, CredentialsSpec};
 use super::ingest::Exposition;
 use crate::client::SharedClient;
@@ -28,8 +28,9 @@ use crate::client::node::{Connection, connect_directly};
 const ACCEPT: &str =
     "text/plain;version=0.0.4;q=1,application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1";
 pub(super) const BODY_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A body above this size needs a permit, so that few of them are in memory at a time.
-const LARGE_BODY_BYTES: usize = 2 * 1024 * 1024;
+/// A compressed body is expanded in steps, each of which is charged first. They double up to the maximum.
+const GZIP_STEP_BYTES_MIN: usize = 64 * 1024;
+const GZIP_STEP_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The read buffer takes a whole response if it can, because each read wakes the task once more.
 const READ_BYTES_MIN: usize = 32 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
@@ -51,32 +52,32 @@ pub(super) struct HttpSource {
 /// The connection and credentials of one target.
 pub(super) struct Fetcher {
     client: SharedClient,
-    large_bodies: Arc<Semaphore>,
+    account: Account,
     idle: Option<Connection>,
     last_body_bytes: usize,
     credentials: Credentials,
     credentials_loaded: Option<Instant>,
-    /// Held from the reading of a large body until [`Self::release_body`].
-    permit: Option<OwnedSemaphorePermit>,
+    /// Held from the reading of a body until [`Self::release_body`].
+    body: BodyCharge,
 }
 
 impl Fetcher {
-    pub(super) fn new(client: SharedClient, large_bodies: Arc<Semaphore>) -> Self {
+    pub(super) fn new(client: SharedClient, account: &Account) -> Self {
         let credentials = Credentials::default();
         Self {
             client,
-            large_bodies,
+            account: account.clone(),
             idle: None,
             last_body_bytes: 0,
             credentials,
             credentials_loaded: None,
-            permit: None,
+            body: BodyCharge::new(account),
         }
     }
 
     /// Reports that the last body is no longer in memory.
     pub(super) fn release_body(&mut self) {
-        self.permit = None;
+        self.body.release();
     }
 
     pub(super) async fn fetch(
@@ -111,7 +112,8 @@ impl Fetcher {
         }
         // If the load outlasts this scrape, the next one uses the earlier credentials.
         self.credentials_loaded = self.credentials_loaded.map(|_| Instant::now());
-        match spec.load(&self.client, source.url.scheme() == "https").await {
+        let charge = self.account.budgets.credentials.open(&self.account.payer);
+        match spec.load(&self.client, source.url.scheme() == "https", charge).await {
             Ok(loaded) => {
                 (self.credentials, self.credentials_loaded) = (loaded, Some(Instant::now()))
             }
@@ -166,7 +168,10 @@ impl Fetcher {
         request: Request<Empty<Bytes>>,
         bytes_max: usize,
     ) -> anyhow::Result<Response<Vec<u8>>> {
-        let read_bytes = (self.last_body_bytes + READ_BYTES_MIN).min(READ_BYTES_MAX);
+        self.body.release();
+        let extra = self.last_body_bytes.min(READ_BYTES_MAX - READ_BYTES_MIN);
+        let read_bytes = READ_BYTES_MIN + if self.body.try_grow(extra) { extra } else { 0 };
+
         let mut builder = hyper::client::conn::http1::Builder::new();
         builder.read_buf_exact_size(Some(read_bytes));
         let (mut sender, driver) = builder.handshake(TokioIo::new(connection)).await?;
@@ -186,28 +191,55 @@ impl Fetcher {
 
     async fn read_body(&mut self, mut body: Incoming, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        self.admit(announced, bytes_max).await?;
-        let expected =
-            if announced > 0 { announced } else { self.last_body_bytes.min(LARGE_BODY_BYTES) };
-        let mut bytes = Vec::with_capacity(expected);
-        while let Some(frame) = body.frame().await {
-            if let Some(data) = frame?.data_ref().cloned() {
-                self.admit(bytes.len() + data.len(), bytes_max).await?;
-                bytes.extend_from_slice(&data);
-            }
+        if announced > bytes_max {
+            return Err(body_too_large(bytes_max));
         }
+
+        let expected = if announced > 0 { announced } else { self.last_body_bytes };
+        let mut bytes = Vec::with_capacity(expected.min(LARGE_BODY_BYTES));
+        while let Some(frame) = body.frame().await {
+            let Ok(data) = frame?.into_data() else { continue };
+            if bytes.len() + data.len() > bytes_max {
+                return Err(body_too_large(bytes_max));
+            }
+
+            self.body.grow(data.len()).await?;
+            reserve(&mut bytes, data.len(), if announced > 0 { announced } else { bytes_max });
+            bytes.extend_from_slice(&data);
+        }
+
         self.last_body_bytes = bytes.len();
         Ok(bytes)
     }
 
-    async fn admit(&mut self, size: usize, bytes_max: usize) -> anyhow::Result<()> {
-        if size > bytes_max {
-            return Err(body_too_large(bytes_max));
+    pub(super) async fn decompress(
+        &mut self,
+        compressed: Vec<u8>,
+        bytes_max: usize,
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut decoder = Box::new(flate2::read::GzDecoder::new(Cursor::new(compressed)));
+        let mut bytes = Vec::new();
+        let mut step = GZIP_STEP_BYTES_MIN;
+
+        loop {
+            self.body.grow(step).await?;
+            reserve(&mut bytes, step, bytes_max + GZIP_STEP_BYTES_MAX);
+
+            let read;
+            (read, decoder, bytes) = tokio::task::spawn_blocking(move || {
+                let read = decoder.by_ref().take(step as u64).read_to_end(&mut bytes);
+                (read, decoder, bytes)
+            })
+            .await?;
+
+            if bytes.len() > bytes_max {
+                return Err(body_too_large(bytes_max));
+            }
+            if read.context("invalid gzip data")? < step {
+                return Ok(bytes);
+            }
+            step = (2 * step).min(GZIP_STEP_BYTES_MAX);
         }
-        if size > LARGE_BODY_BYTES && self.permit.is_none() {
-            self.permit = Some(self.large_bodies.clone().acquire_owned().await?);
-        }
-        Ok(())
     }
 
     async fn decode(
@@ -218,8 +250,7 @@ impl Fetcher {
     ) -> anyhow::Result<Exposition> {
         // Compression is not requested, since the pod is on this host, but some targets always compress.
         if header_text(headers, header::CONTENT_ENCODING) == "gzip" {
-            self.admit(usize::MAX, usize::MAX).await?;
-            bytes = tokio::task::spawn_blocking(move || decompress(&bytes, bytes_max)).await??;
+            bytes = self.decompress(bytes, bytes_max).await?;
         }
         let content_type = header_text(headers, header::CONTENT_TYPE);
         Ok(Exposition {
@@ -238,9 +269,11 @@ fn body_too_large(bytes_max: usize) -> anyhow::Error {
     anyhow!("body size limit exceeded: the response has more than {bytes_max} bytes")
 }
 
-fn decompress(compressed: &[u8], bytes_max: usize) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut decoder = flate2::read::GzDecoder::new(compressed).take(bytes_max as u64 + 1);
-    decoder.read_to_end(&mut bytes).context("invalid gzip data")?;
-    if bytes.len() > bytes_max { Err(body_too_large(bytes_max)) } else { Ok(bytes) }
+/// Makes room for `added` bytes. A large body gets all of `final_max` at once: pages that are never written
+/// take no memory, and growing would hold two copies.
+fn reserve(bytes: &mut Vec<u8>, added: usize, final_max: usize) {
+    match bytes.len() + added > LARGE_BODY_BYTES {
+        true => bytes.reserve_exact(final_max.saturating_sub(bytes.len())),
+        false => bytes.reserve(added),
+    }
 }

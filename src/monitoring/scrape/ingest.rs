@@ -10,9 +10,13 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 
+use super::budgets::Account;
 use super::exposition::{LabelPairs, parse_sample, parse_series};
 use super::relabel::{Rule, relabel};
+use crate::monitoring::compiler::shorten;
+use crate::monitoring::deadline::{Deadline, TooSlow};
 use crate::monitoring::storage::{Batch, Labels, METRIC_NAME, NAMESPACE, Slot, Storage, Writer};
+use crate::stdx::budget::{Charge, KIB};
 
 /// The series that describe each scrape.
 const REPORT_METRICS: [&str; 5] = [
@@ -23,6 +27,14 @@ const REPORT_METRICS: [&str; 5] = [
     "scrape_series_added",
 ];
 const COMMENT_BYTES_MAX: usize = 1024 * 1024;
+/// A longer line is not parsed: its labels would take ten times its size.
+const LINE_BYTES_MAX: usize = 256 * KIB;
+/// How many lines of a pod's response are remembered. Those that are dropped count towards no other limit.
+const KNOWN_SERIES_MAX: usize = 1 << 20;
+/// The limit on active series covers this many bytes of the labels that a target sends for a series, and of
+/// those that relabeling adds. The rest is charged to the namespace.
+const COVERED_SENT_BYTES: usize = 2 * KIB;
+const COVERED_ADDED_BYTES: usize = 256;
 
 /// How the samples of a target are labelled and limited.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -81,6 +93,7 @@ struct Counts {
 /// The state of one target between scrapes. Its methods block.
 pub(super) struct Ingester {
     storage: Storage,
+    account: Account,
     writer: Writer,
     parser: Parser,
     further_parts: Vec<Ingester>,
@@ -95,10 +108,19 @@ struct Parser {
     report_slots: Vec<Slot>,
     /// The comment lines of the last response that had new series, until they are taken.
     comments: Option<Arc<str>>,
+    /// The memory of long labels, of the part of `known` that has no series, and of the comments.
+    labels_charge: Charge,
+    known_charge: Charge,
+    comments_charge: Charge,
 }
 
 impl Ingester {
-    pub(super) fn new(storage: &Storage, target: Labels, rules: Arc<IngestRules>) -> Self {
+    pub(super) fn new(
+        storage: &Storage,
+        account: &Account,
+        target: Labels,
+        rules: Arc<IngestRules>,
+    ) -> Self {
         let parser = Parser {
             target: target.clone(),
             rules,
@@ -107,9 +129,12 @@ impl Ingester {
             known: Vec::new(),
             report_slots: Vec::new(),
             comments: None,
+            labels_charge: account.budgets.labels.open(&account.payer),
+            known_charge: account.budgets.caches.open(&account.payer),
+            comments_charge: account.budgets.caches.open(&account.payer),
         };
         let (storage, writer) = (storage.clone(), storage.writer(target));
-        Self { storage, writer, parser, further_parts: Vec::new() }
+        Self { storage, account: account.clone(), writer, parser, further_parts: Vec::new() }
     }
 
     pub(super) fn set_rules(&mut self, rules: &Arc<IngestRules>) {
@@ -126,13 +151,16 @@ impl Ingester {
         time: i64,
         seconds: f64,
         response: Result<Exposition, String>,
+        mut deadline: Deadline,
     ) -> Result<(), String> {
         let mut counts = Counts::default();
         let result = response.and_then(|mut response| {
-            self.ingest_parts(time, std::mem::take(&mut response.further_parts), &mut counts)?;
+            let parts = std::mem::take(&mut response.further_parts);
+            self.ingest_parts(time, parts, &mut counts, &mut deadline)?;
+
             let mut batch = self.parser.begin(&mut self.writer, time);
             self.parser.reserve_report_slots(&mut batch)?;
-            self.parser.add_samples(&response, time, &mut batch, &mut counts)?;
+            self.parser.add_samples(&response, time, &mut batch, &mut counts, &mut deadline)?;
             self.parser.commit(batch, time, true, seconds, &counts)
         });
         if result.is_err() {
@@ -140,7 +168,7 @@ impl Ingester {
             self.parser.forget_series();
             self.parser.commit(self.writer.begin(time), time, false, seconds, &counts)?;
         }
-        result
+        result.map_err(|error| shorten(&error))
     }
 
     fn ingest_parts(
@@ -148,15 +176,16 @@ impl Ingester {
         time: i64,
         parts: Vec<Part>,
         counts: &mut Counts,
+        deadline: &mut Deadline,
     ) -> Result<(), String> {
         self.finish_parts(parts.len(), time);
         let Parser { target, rules, .. } = &self.parser;
-        let new_part = || Self::new(&self.storage, target.clone(), rules.clone());
+        let new_part = || Self::new(&self.storage, &self.account, target.clone(), rules.clone());
         self.further_parts.resize_with(parts.len(), new_part);
         for (render, Self { writer, parser, .. }) in parts.into_iter().zip(&mut self.further_parts)
         {
             let mut batch = parser.begin(writer, time);
-            parser.add_samples(&Exposition::from(render()), time, &mut batch, counts)?;
+            parser.add_samples(&Exposition::from(render()), time, &mut batch, counts, deadline)?;
             parser.comments = None;
             counts.added += batch.new_series();
             batch.commit();
@@ -185,6 +214,8 @@ impl Ingester {
 impl Parser {
     fn forget_series(&mut self) {
         (self.known, self.report_slots) = (Vec::new(), Vec::new());
+        self.labels_charge.release(usize::MAX);
+        self.known_charge.release(usize::MAX);
     }
 
     fn begin<'a>(&mut self, writer: &'a mut Writer, time: i64) -> Batch<'a> {
@@ -232,9 +263,15 @@ impl Parser {
         time: i64,
         batch: &mut Batch<'_>,
         counts: &mut Counts,
+        deadline: &mut Deadline,
     ) -> Result<(), String> {
         let text = std::str::from_utf8(&response.bytes)
             .map_err(|_| "the response is not UTF-8 text: serve the Prometheus text format")?;
+        if self.known.is_empty() {
+            // Every series is taken as new, and charged again.
+            self.labels_charge.release(usize::MAX);
+        }
+
         let mut cursor = Cursor::default();
         let mut known = Vec::with_capacity(self.known.len());
         for (number, line) in lines(text).enumerate() {
@@ -252,15 +289,22 @@ impl Parser {
                             number + 1
                         )
                     };
+                    if line.len() > LINE_BYTES_MAX {
+                        let limit = LINE_BYTES_MAX / KIB;
+                        return Err(format!("line {} is longer than {limit} KiB", number + 1));
+                    }
                     let (labels, rest) = parse_series(line).map_err(invalid)?;
                     let key = &line[..line.len() - rest.len()];
                     (
-                        self.find_or_add(key, labels, &mut cursor, batch)?,
+                        self.find_or_add(key, labels, &mut cursor, batch, deadline)?,
                         parse(rest).map_err(invalid)?,
                     )
                 }
             };
-            known.push(series);
+
+            if known.len() < KNOWN_SERIES_MAX || !self.rules.is_series_limited {
+                known.push(series);
+            }
             counts.scraped += 1;
             if series.slot != DROPPED {
                 counts.kept += 1;
@@ -273,12 +317,31 @@ impl Parser {
                 ));
             }
         }
-        known.shrink_to_fit();
-        self.known = known;
+
+        self.remember(known, batch.samples());
         if cursor.has_new_series {
-            self.comments = Some(comment_lines(text).into());
+            self.remember_comments(text);
         }
         Ok(())
+    }
+
+    /// Keeps the lines of a response that has `stored` different series, if the namespace can afford it.
+    fn remember(&mut self, mut known: Vec<KnownSeries>, stored: usize) {
+        let without_series = known.len().saturating_sub(stored);
+        self.known_charge.release(usize::MAX);
+        if self.known_charge.add_each(without_series, size_of::<KnownSeries>()).is_err() {
+            known.clear();
+        }
+
+        known.shrink_to_fit();
+        self.known = known;
+    }
+
+    fn remember_comments(&mut self, text: &str) {
+        let comments = comment_lines(text);
+        self.comments_charge.release(usize::MAX);
+        let is_paid = self.comments_charge.add(comments.len()).is_ok();
+        self.comments = Some(if is_paid { comments.into() } else { "".into() });
     }
 
     /// Returns the series that followed the previous line's last time, if `line` starts with it, and the
@@ -296,12 +359,14 @@ impl Parser {
     }
 
     fn find_or_add(
-        &self,
+        &mut self,
         key: &str,
         labels: LabelPairs<'_>,
         cursor: &mut Cursor,
         batch: &mut Batch<'_>,
+        deadline: &mut Deadline,
     ) -> Result<KnownSeries, String> {
+        deadline.spend(key.len()).map_err(too_slow)?;
         let hash = self.hasher.hash_one(key);
         let positions = cursor
             .positions
@@ -311,22 +376,45 @@ impl Parser {
             return Ok(self.known[*position]);
         }
         cursor.has_new_series = true;
-        let slot = match self.final_labels(labels)? {
-            Some(labels) => batch.slot(&labels).map_err(|error| error.to_string())?,
+        let slot = match self.final_labels(labels, deadline).map_err(too_slow)? {
+            Some(labels) => self.add_series(key, &labels, batch)?,
             None => DROPPED,
         };
         let slot = if self.report_slots.contains(&slot) { DROPPED } else { slot };
         Ok(KnownSeries { hash, length: key.len() as u32, slot })
     }
 
+    /// Returns the slot of the series with these final labels, which the target has sent as `key`.
+    fn add_series(
+        &mut self,
+        key: &str,
+        labels: &Labels,
+        batch: &mut Batch<'_>,
+    ) -> Result<Slot, String> {
+        check_labels(labels, &self.rules)?;
+
+        let sent = key.len().min(COVERED_SENT_BYTES);
+        let covered = self.target.byte_len() + sent + COVERED_ADDED_BYTES;
+        let charged = self.labels_charge.add(labels.byte_len().saturating_sub(covered));
+        charged.map_err(|exceeded| exceeded.to_string())?;
+
+        batch.slot(labels).map_err(|error| error.to_string())
+    }
+
     /// Adds the target's labels and applies the rules. Returns `None` if they drop the series.
-    fn final_labels(&self, mut exposed: LabelPairs<'_>) -> Result<Option<Labels>, String> {
+    fn final_labels(
+        &self,
+        mut exposed: LabelPairs<'_>,
+        deadline: &mut Deadline,
+    ) -> Result<Option<Labels>, TooSlow> {
         let rules = &*self.rules;
         for index in 0..exposed.len() {
+            deadline.spend(self.target.byte_len())?;
             let (name, value) = (&*exposed[index].0, &*exposed[index].1);
             let Some(target_value) = self.target.get(name) else { continue };
             let is_forged = rules.enforces_namespace && name == NAMESPACE && value != target_value;
             if !rules.honor_labels || is_forged {
+                deadline.spend(exposed.len())?;
                 let mut renamed = format!("exported_{name}");
                 while self.target.get(&renamed).is_some()
                     || exposed.iter().any(|it| it.0 == renamed)
@@ -341,13 +429,14 @@ impl Parser {
         if !rules.metric_relabelings.is_empty() {
             let map =
                 labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            let Some(map) = relabel(&rules.metric_relabelings, map) else { return Ok(None) };
+            let Some(map) = relabel(&rules.metric_relabelings, map, deadline)? else {
+                return Ok(None);
+            };
             labels = map.into_iter().collect();
             if rules.enforces_namespace {
                 labels = labels.with(NAMESPACE, self.target.value(NAMESPACE));
             }
         }
-        check_labels(&labels, rules)?;
         Ok(Some(labels))
     }
 }
@@ -359,6 +448,10 @@ struct Cursor {
     /// The position of each hash, built when a line is not the expected one.
     positions: Option<HashMap<u64, usize>>,
     has_new_series: bool,
+}
+
+fn too_slow(error: TooSlow) -> String {
+    format!("relabeling the series: {error}; use fewer or simpler metricRelabelings")
 }
 
 fn check_labels(labels: &Labels, rules: &IngestRules) -> Result<(), String> {

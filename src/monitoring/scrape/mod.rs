@@ -1,9 +1,10 @@
 //! Scrapes the node's own process and its pods into the node's storage.
 //!
 //! [`pods`] follows the API, and [`discovery`] turns what it finds into targets. Each [`target`] has a loop
-//! that requests its metrics ([`fetch`]) and stores them ([`ingest`]). [`leader`] is the only part that
-//! writes to the API.
+//! that requests its metrics ([`fetch`]) and stores them ([`ingest`]), within the [`budgets`] of its
+//! namespace. [`leader`] reports the problems of monitors.
 
+mod budgets;
 mod credentials;
 pub(crate) mod custom;
 mod discovery;
@@ -18,6 +19,7 @@ mod monitors;
 mod pods;
 mod relabel;
 mod target;
+mod target_list;
 #[cfg(test)]
 mod tests;
 
@@ -28,8 +30,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
+use self::budgets::Account;
 pub(crate) use self::duration::parse_duration;
 pub(crate) use self::exposition::MetricMetadata;
 use self::ingest::IngestRules;
@@ -44,14 +46,10 @@ use crate::stdx::tasks::Tasks;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// A slow target with a large response delays others for at most this long.
+/// A slow target with a large response delays others of its namespace for at most this long.
 const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// Changes of objects within this time are handled together.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
-/// How many responses are parsed at a time.
-const INGEST_THREADS_MAX: usize = 2;
-/// How many large responses are in memory at a time.
-const LARGE_BODIES_MAX: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ScrapeConfig {
@@ -61,6 +59,12 @@ pub(crate) struct ScrapeConfig {
     pub(crate) sample_limit: usize,
     /// The namespaces whose monitors may select other namespaces and set the `namespace` label.
     pub(crate) trusted_namespaces: Vec<String>,
+}
+
+impl ScrapeConfig {
+    fn trusts(&self, namespace: &str) -> bool {
+        self.trusted_namespaces.iter().any(|trusted| trusted == namespace)
+    }
 }
 
 pub(crate) struct NodeContext {
@@ -86,8 +90,7 @@ pub(crate) struct Scraper {
 struct Shared {
     context: NodeContext,
     targets: Mutex<Vec<Weak<Target>>>,
-    ingest_turns: Semaphore,
-    large_bodies: Arc<Semaphore>,
+    local_account: Account,
 }
 
 impl Scraper {
@@ -104,8 +107,7 @@ impl Scraper {
         let shared = Shared {
             context,
             targets: Mutex::default(),
-            ingest_turns: Semaphore::new(INGEST_THREADS_MAX),
-            large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
+            local_account: Account::for_local_targets(),
         };
         let scraper = Self { shared: Arc::new(shared) };
         scraper.add_local(LocalTarget { labels, collect }, tasks);
@@ -129,7 +131,7 @@ impl Scraper {
             timeout: interval.max(TIMEOUT_DEFAULT),
             rules: Arc::new(IngestRules { honor_labels: true, ..IngestRules::default() }),
         };
-        Target::start(&self.shared, spec, tasks);
+        Target::start(&self.shared, &self.shared.local_account, spec, tasks);
     }
 
     fn visible_targets(&self, visibility: &Visibility) -> Vec<Arc<Target>> {

@@ -13,13 +13,48 @@ use super::duration::parse_duration;
 use super::fetch::BODY_BYTES_MAX;
 use super::ingest::IngestRules;
 use super::relabel::Rule;
+use crate::monitoring::compiler::{Compiler, RegexError, shorten};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::{Map, Value};
 use crate::reconcile::ObjectKey;
+use crate::stdx::budget::{Exceeded, KIB};
 
 const ENDPOINTS_MAX: usize = 64;
 const RULES_MAX: usize = 256;
+/// Each warning becomes an event.
+const WARNINGS_MAX: usize = 20;
+/// The memory of an endpoint, without its texts and rules.
+const ENDPOINT_BYTES: usize = KIB;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MonitorError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
+}
+
+impl From<String> for MonitorError {
+    fn from(message: String) -> Self {
+        Self::Invalid(shorten(&message))
+    }
+}
+
+impl From<&str> for MonitorError {
+    fn from(message: &str) -> Self {
+        Self::Invalid(shorten(message))
+    }
+}
+
+impl From<RegexError> for MonitorError {
+    fn from(error: RegexError) -> Self {
+        match error {
+            RegexError::TooLarge(exceeded) => Self::TooLarge(exceeded),
+            invalid => invalid.to_string().into(),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MonitorKind {
@@ -111,12 +146,18 @@ impl Fields {
         (!text.is_empty()).then(|| parse_duration(&text).ok_or_else(invalid)).transpose()
     }
 
-    fn rules(&mut self, name: &str) -> Result<Vec<Rule>, String> {
-        let compile = |Self { path, unread }: Self| {
-            let spec = serde_json::from_value(unread.into()).map_err(|error| error.to_string());
-            spec.and_then(Rule::new).map_err(|error| format!("{path}: {error}"))
-        };
-        self.list(name, RULES_MAX)?.into_iter().map(compile).collect()
+    fn rules(&mut self, name: &str, compiler: &mut Compiler) -> Result<Vec<Rule>, MonitorError> {
+        let mut rules = Vec::new();
+        for Self { path, unread } in self.list(name, RULES_MAX)? {
+            let spec = serde_json::from_value(unread.into());
+            let spec = spec.map_err(|error| format!("{path}: {error}"))?;
+            match Rule::new(spec, compiler) {
+                Ok(rule) => rules.push(rule),
+                Err(MonitorError::Invalid(error)) => return Err(format!("{path}: {error}").into()),
+                Err(limit) => return Err(limit),
+            }
+        }
+        Ok(rules)
     }
 
     fn key(&mut self, name: &str, resource: &'static str) -> Result<Option<KeyReference>, String> {
@@ -142,7 +183,9 @@ impl Fields {
 
     fn warn_about_unread(&self, warnings: &mut Vec<String>) {
         let set = self.unread.iter().filter(|(_, value)| has_effect(value));
-        warnings.extend(set.map(|(name, _)| self.error(name, "not supported and has no effect")));
+        for (name, _) in set.take(WARNINGS_MAX.saturating_sub(warnings.len())) {
+            warnings.push(shorten(&self.error(name, "not supported and has no effect")));
+        }
     }
 }
 
@@ -162,11 +205,12 @@ impl Monitor {
     pub(super) fn new(
         kind: MonitorKind,
         key: ObjectKey,
-        spec: &Value,
+        spec: Value,
         config: &ScrapeConfig,
-    ) -> Result<Self, String> {
-        let mut spec = Fields::new("spec".to_owned(), spec.clone())?;
-        let is_trusted = config.trusted_namespaces.contains(&key.namespace);
+        compiler: &mut Compiler,
+    ) -> Result<Self, MonitorError> {
+        let mut spec = Fields::new("spec".to_owned(), spec)?;
+        let is_trusted = config.trusts(&key.namespace);
         let selector = spec.unread.remove("selector").ok_or("spec.selector: is required")?;
         let selector = Selector::from_label_selector(&selector);
         let mut monitor = Self {
@@ -198,12 +242,13 @@ impl Monitor {
         }
         let field = if kind == MonitorKind::Service { "endpoints" } else { "podMetricsEndpoints" };
         for mut fields in spec.list(field, ENDPOINTS_MAX)? {
-            let endpoint = monitor.read_endpoint(&mut fields, &rules)?;
+            compiler.charge.add(ENDPOINT_BYTES)?;
+            let endpoint = monitor.read_endpoint(&mut fields, &rules, compiler)?;
             monitor.endpoints.push(Endpoint { body_bytes_max, ..endpoint });
             fields.warn_about_unread(&mut monitor.warnings);
         }
         if monitor.endpoints.is_empty() {
-            return Err(spec.error(field, "needs at least one item"));
+            return Err(spec.error(field, "needs at least one item").into());
         }
         spec.warn_about_unread(&mut monitor.warnings);
         Ok(monitor)
@@ -239,12 +284,13 @@ impl Monitor {
         &mut self,
         fields: &mut Fields,
         rules: &IngestRules,
-    ) -> Result<Endpoint, String> {
+        compiler: &mut Compiler,
+    ) -> Result<Endpoint, MonitorError> {
         fields.refuse(&["oauth2", "proxyUrl", "proxyFromEnvironment"], "not supported")?;
         let rules = IngestRules {
             honor_labels: fields.take("honorLabels")?,
             honor_timestamps: fields.take::<Option<bool>>("honorTimestamps")?.unwrap_or(true),
-            metric_relabelings: fields.rules("metricRelabelings")?,
+            metric_relabelings: fields.rules("metricRelabelings", compiler)?,
             ..rules.clone()
         };
         if fields.take::<Option<bool>>("filterRunning")? == Some(false) {
@@ -266,25 +312,27 @@ impl Monitor {
             timeout: fields.duration("scrapeTimeout")?,
             follows_redirects: fields.take::<Option<bool>>("followRedirects")?.unwrap_or(true),
             body_bytes_max: BODY_BYTES_MAX,
-            relabelings: fields.rules("relabelings")?,
+            relabelings: fields.rules("relabelings", compiler)?,
             rules: Arc::new(rules),
             credentials: Arc::new(self.read_credentials(fields)?),
         };
         if !matches!(endpoint.scheme.as_str(), "" | "http" | "https") {
-            return Err(fields.error("scheme", "must be http or https"));
+            return Err(fields.error("scheme", "must be http or https").into());
         }
         if endpoint.timeout.is_some_and(|timeout| timeout > super::TIMEOUT_MAX) {
             self.warnings.push(fields.error("scrapeTimeout", "is limited to 2m"));
         }
         if endpoint.interval.is_some_and(|interval| interval < super::INTERVAL_MIN) {
-            return Err(fields.error("interval", "must be at least 1s"));
+            return Err(fields.error("interval", "must be at least 1s").into());
         }
         if endpoint
             .timeout
             .zip(endpoint.interval)
             .is_some_and(|(timeout, interval)| timeout > interval)
         {
-            return Err(fields.error("scrapeTimeout", "must not be longer than the interval"));
+            return Err(fields
+                .error("scrapeTimeout", "must not be longer than the interval")
+                .into());
         }
         Ok(endpoint)
     }

@@ -1,16 +1,22 @@
 //! Prometheus' relabeling rules, in the form that ServiceMonitors and PodMonitors give them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use md5::{Digest, Md5};
-use regex::{Captures, Regex};
+use regex_automata::util::captures::Captures;
 use serde::Deserialize;
 
-use crate::monitoring::storage::anchored_regex;
+use super::monitor::MonitorError;
+use crate::monitoring::compiler::{Compiler, captures};
+use crate::monitoring::deadline::{Deadline, TooSlow};
+use crate::stdx::regex::Regex;
 
 /// Rules can multiply text, so a label set that grows past these limits is dropped.
 const EXPANDED_BYTES_MAX: usize = 16 * 1024;
 const LABELS_MAX: usize = 2048;
+const SOURCE_BYTES_MAX: usize = 1024 * 1024;
+const WRITTEN_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(super) type LabelMap = BTreeMap<String, String>;
 
@@ -45,7 +51,7 @@ enum Action {
 pub(super) struct Rule {
     spec: RuleSpec,
     action: Action,
-    regex: Regex,
+    regex: Arc<Regex>,
 }
 
 impl PartialEq for Rule {
@@ -55,7 +61,7 @@ impl PartialEq for Rule {
 }
 
 impl Rule {
-    pub(super) fn new(spec: RuleSpec) -> Result<Self, String> {
+    pub(super) fn new(spec: RuleSpec, compiler: &mut Compiler) -> Result<Self, MonitorError> {
         let (action, needs_target) = match spec.action.to_ascii_lowercase().as_str() {
             "" | "replace" => (Action::Replace, true),
             "keep" => (Action::Keep, false),
@@ -71,61 +77,153 @@ impl Rule {
             "labelmap" => (Action::LabelMap, false),
             "labelkeep" => (Action::LabelKeep, false),
             "labeldrop" => (Action::LabelDrop, false),
-            _ => return Err(format!("unknown action {:?}", spec.action)),
+            _ => return Err(format!("unknown action {:?}", spec.action).into()),
         };
         if needs_target && spec.target_label.is_empty() {
-            return Err(format!("the action {action:?} needs a targetLabel"));
+            return Err(format!("the action {action:?} needs a targetLabel").into());
         }
         if spec.source_labels.len() > 64 {
-            return Err("a rule may have at most 64 sourceLabels".to_owned());
+            return Err("a rule may have at most 64 sourceLabels".into());
         }
-        let regex = anchored_regex(if spec.regex.is_empty() { "(.*)" } else { &spec.regex })?;
+        let regex = compiler.regex(if spec.regex.is_empty() { "(.*)" } else { &spec.regex })?;
         Ok(Self { spec, action, regex })
     }
+}
 
-    /// Returns `None` if the label set is dropped.
-    fn apply(&self, labels: &mut LabelMap) -> Option<()> {
-        let RuleSpec { source_labels, separator, target_label: target, replacement, .. } =
-            &self.spec;
-        let values: Vec<&str> = source_labels.iter().map(|name| value_of(labels, name)).collect();
-        let source = values.join(separator.as_deref().unwrap_or(";"));
-        let replacement = replacement.as_deref().unwrap_or("$1");
-        match self.action {
-            Action::Keep => self.regex.is_match(&source).then_some(())?,
-            Action::Drop => (!self.regex.is_match(&source)).then_some(())?,
-            Action::KeepEqual => (value_of(labels, target) == source).then_some(())?,
-            Action::DropEqual => (value_of(labels, target) != source).then_some(())?,
-            Action::Lowercase => set_label(labels, target.clone(), source.to_lowercase())?,
-            Action::Uppercase => set_label(labels, target.clone(), source.to_uppercase())?,
+/// Why the rules end early.
+enum Stop {
+    Dropped,
+    TooSlow(TooSlow),
+}
+
+impl From<TooSlow> for Stop {
+    fn from(error: TooSlow) -> Self {
+        Self::TooSlow(error)
+    }
+}
+
+fn keep_if(condition: bool) -> Result<(), Stop> {
+    if condition { Ok(()) } else { Err(Stop::Dropped) }
+}
+
+/// A label set on its way through the rules.
+struct Relabeling<'a> {
+    labels: LabelMap,
+    /// The size of the labels that the rules have set.
+    written: usize,
+    deadline: &'a mut Deadline,
+}
+
+impl Relabeling<'_> {
+    fn apply(&mut self, rule: &Rule) -> Result<(), Stop> {
+        let source = self.join_sources(&rule.spec)?;
+        let target = rule.spec.target_label.as_str();
+        let replacement = rule.spec.replacement.as_deref().unwrap_or("$1");
+
+        match rule.action {
+            Action::Keep => keep_if(self.is_match(rule, &source)?),
+            Action::Drop => keep_if(!self.is_match(rule, &source)?),
+            Action::KeepEqual => keep_if(value_of(&self.labels, target) == source),
+            Action::DropEqual => keep_if(value_of(&self.labels, target) != source),
+            Action::Lowercase => self.set(target.to_owned(), source.to_lowercase()),
+            Action::Uppercase => self.set(target.to_owned(), source.to_uppercase()),
             Action::HashMod => {
                 let digest = Md5::digest(source.as_bytes());
                 let hash =
                     digest[8..].iter().fold(0_u64, |hash, byte| (hash << 8) | u64::from(*byte));
-                set_label(labels, target.clone(), (hash % self.spec.modulus).to_string())?;
+                self.set(target.to_owned(), (hash % rule.spec.modulus).to_string())
             }
             Action::Replace => {
-                if let Some(groups) = self.regex.captures(&source) {
-                    set_label(labels, expand(&groups, target)?, expand(&groups, replacement)?)?;
-                }
+                let Some(groups) = self.captures(rule, &source)? else { return Ok(()) };
+                let name = self.expand(&groups, &source, target)?;
+                let value = self.expand(&groups, &source, replacement)?;
+                self.set(name, value)
             }
-            Action::LabelMap => {
-                for (name, value) in labels.clone() {
-                    if let Some(groups) = self.regex.captures(&name) {
-                        set_label(labels, expand(&groups, replacement)?, value)?;
-                    }
-                }
-            }
-            Action::LabelKeep => labels.retain(|name, _| self.regex.is_match(name)),
-            Action::LabelDrop => labels.retain(|name, _| !self.regex.is_match(name)),
+            Action::LabelMap => self.map_names(rule, replacement),
+            Action::LabelKeep => self.retain_names(rule, true),
+            Action::LabelDrop => self.retain_names(rule, false),
         }
-        Some(())
+    }
+
+    fn join_sources(&mut self, spec: &RuleSpec) -> Result<String, Stop> {
+        let separator = spec.separator.as_deref().unwrap_or(";");
+        let values: Vec<&str> =
+            spec.source_labels.iter().map(|name| value_of(&self.labels, name)).collect();
+
+        let length: usize = values.iter().map(|value| value.len() + separator.len()).sum();
+        keep_if(length <= SOURCE_BYTES_MAX)?;
+        self.deadline.spend(length)?;
+        Ok(values.join(separator))
+    }
+
+    fn map_names(&mut self, rule: &Rule, replacement: &str) -> Result<(), Stop> {
+        for (name, value) in self.labels.clone() {
+            self.deadline.spend(value.len())?;
+            if let Some(groups) = self.captures(rule, &name)? {
+                let new_name = self.expand(&groups, &name, replacement)?;
+                self.set(new_name, value)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn retain_names(&mut self, rule: &Rule, keeps_matches: bool) -> Result<(), Stop> {
+        for (name, value) in std::mem::take(&mut self.labels) {
+            if self.is_match(rule, &name)? == keeps_matches {
+                self.labels.insert(name, value);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_match(&mut self, rule: &Rule, text: &str) -> Result<bool, TooSlow> {
+        self.deadline.spend_on_search(&rule.regex, text)?;
+        Ok(rule.regex.is_match(text))
+    }
+
+    fn captures(&mut self, rule: &Rule, text: &str) -> Result<Option<Captures>, TooSlow> {
+        self.deadline.spend_on_search(&rule.regex, text)?;
+        Ok(captures(&rule.regex, text))
+    }
+
+    /// Replaces the references in `template` by the groups of a match of all of `text`.
+    fn expand(&mut self, groups: &Captures, text: &str, template: &str) -> Result<String, Stop> {
+        let longest = template.len() + template.matches('$').count() * text.len();
+        keep_if(longest <= 64 * EXPANDED_BYTES_MAX)?;
+        self.deadline.spend(longest)?;
+
+        let expanded = groups.interpolate_string(text, template);
+        keep_if(expanded.len() <= EXPANDED_BYTES_MAX)?;
+        Ok(expanded)
+    }
+
+    fn set(&mut self, name: String, value: String) -> Result<(), Stop> {
+        self.written += name.len() + value.len();
+        keep_if(self.written <= WRITTEN_BYTES_MAX)?;
+        keep_if(value.len() <= EXPANDED_BYTES_MAX && self.labels.len() < LABELS_MAX)?;
+        self.deadline.spend(name.len())?;
+
+        if value.is_empty() {
+            self.labels.remove(&name);
+        } else if !name.is_empty() {
+            self.labels.insert(name, value);
+        }
+        Ok(())
     }
 }
 
 /// Applies rules in order. Returns `None` if they drop the label set.
-pub(super) fn relabel(rules: &[Rule], mut labels: LabelMap) -> Option<LabelMap> {
-    rules.iter().try_for_each(|rule| rule.apply(&mut labels))?;
-    Some(labels)
+pub(super) fn relabel(
+    rules: &[Rule],
+    labels: LabelMap,
+    deadline: &mut Deadline,
+) -> Result<Option<LabelMap>, TooSlow> {
+    let mut relabeling = Relabeling { labels, written: 0, deadline };
+    match rules.iter().try_for_each(|rule| relabeling.apply(rule)) {
+        Ok(()) => Ok(Some(relabeling.labels)),
+        Err(Stop::Dropped) => Ok(None),
+        Err(Stop::TooSlow(error)) => Err(error),
+    }
 }
 
 /// Returns the value of a label, or "" if it is absent.
@@ -133,34 +231,20 @@ pub(super) fn value_of<'a>(labels: &'a LabelMap, name: &str) -> &'a str {
     labels.get(name).map_or("", String::as_str)
 }
 
-fn set_label(labels: &mut LabelMap, name: String, value: String) -> Option<()> {
-    let is_within_limits = value.len() <= EXPANDED_BYTES_MAX && labels.len() < LABELS_MAX;
-    if value.is_empty() {
-        labels.remove(&name);
-    } else if !name.is_empty() {
-        labels.insert(name, value);
-    }
-    is_within_limits.then_some(())
-}
-
-fn expand(groups: &Captures<'_>, template: &str) -> Option<String> {
-    let longest = template.len() + template.matches('$').count() * groups[0].len();
-    let mut text = (longest <= 64 * EXPANDED_BYTES_MAX).then(String::new)?;
-    groups.expand(template, &mut text);
-    (text.len() <= EXPANDED_BYTES_MAX).then_some(text)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::monitoring::compiler::tests::compiler;
     use crate::object::Value;
 
     fn run(rule: Value) -> Result<Option<String>, String> {
-        let rule = Rule::new(serde_json::from_value(rule).map_err(|error| error.to_string())?)?;
+        let spec = serde_json::from_value(rule).map_err(|error| error.to_string())?;
+        let rule = Rule::new(spec, &mut compiler()).map_err(|error| error.to_string())?;
         let labels = [("a", "Foo"), ("b", "baz")].map(|(name, value)| (name.into(), value.into()));
-        let result = relabel(&[rule], labels.into());
+        let mut deadline = Deadline::after(std::time::Duration::from_secs(600));
+        let result = relabel(&[rule], labels.into(), &mut deadline).unwrap();
         let format = |(name, value): (String, String)| format!("{name}={value}");
         Ok(result.map(|labels| labels.into_iter().map(format).collect::<Vec<_>>().join(" ")))
     }

@@ -11,10 +11,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
+use super::budgets::Account;
 use super::duration::format_duration;
 use super::fetch::{Fetcher, HttpSource};
 use super::ingest::{Exposition, IngestRules, Ingester};
+use crate::monitoring::deadline::Deadline;
 use crate::monitoring::storage::Labels;
+use crate::stdx::budget::KIB;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The first scrape of a target comes within this many milliseconds, whatever its interval.
@@ -22,6 +25,14 @@ const FIRST_SCRAPE_DELAYS: std::ops::Range<u64> = 1000..5000;
 /// Phases are multiples of this many milliseconds, or of a tenth of a shorter interval. Targets with the
 /// same phase share the cost of waking threads and of filling the CPU's caches.
 const PHASE_STEP_MAX: u64 = 1000;
+/// Storing a pod's response may take as long as its timeout, within these bounds. Others may wait that long.
+const INGEST_TIME_MIN: Duration = Duration::from_secs(10);
+const INGEST_TIME_MAX: Duration = Duration::from_secs(30);
+/// The series of this process are never refused for their number, so this only has to be generous.
+const LOCAL_INGEST_TIME_MAX: Duration = Duration::from_secs(3600);
+/// The memory of a target's task, connection and writer, and the number of copies of its labels and URL.
+const TARGET_BYTES: usize = 6 * KIB;
+const TEXT_COPIES: usize = 4;
 
 /// Produces metrics in the text format, in this process.
 pub(crate) type Collect =
@@ -64,6 +75,23 @@ impl TargetSpec {
             Source::Local(_) | Source::Invalid(_) => "",
         }
     }
+
+    /// Estimates the memory of the running target, without its series.
+    pub(super) fn running_bytes(&self) -> usize {
+        let source = match &self.source {
+            Source::Invalid(reason) => reason.len(),
+            _ => self.url().len(),
+        };
+        let labels = self.labels.byte_len() + self.discovered_labels.byte_len();
+        TARGET_BYTES + TEXT_COPIES * (self.pool.len() + labels + source)
+    }
+
+    fn ingest_time_max(&self) -> Duration {
+        match self.source {
+            Source::Local(_) => LOCAL_INGEST_TIME_MAX,
+            _ => self.timeout.clamp(INGEST_TIME_MIN, INGEST_TIME_MAX),
+        }
+    }
 }
 
 /// An element of `activeTargets` in Prometheus' HTTP API.
@@ -102,7 +130,12 @@ pub(super) struct Target {
 
 impl Target {
     /// Starts scraping. The series are marked stale after [`Self::remove`], but not when `tasks` stop.
-    pub(super) fn start(shared: &Arc<Shared>, spec: TargetSpec, tasks: &Tasks) -> Arc<Self> {
+    pub(super) fn start(
+        shared: &Arc<Shared>,
+        account: &Account,
+        spec: TargetSpec,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
         let name = format!("scrape {}", spec.pool);
         let target = Arc::new(Self {
             spec: Mutex::new(Arc::new(spec)),
@@ -114,11 +147,13 @@ impl Target {
         listed.retain(|other| other.strong_count() > 0);
         listed.push(Arc::downgrade(&target));
         let (shared, own, group) = (shared.clone(), target.clone(), tasks.child());
+        let account = account.clone();
         let stop = group.stop_token();
         group.spawn_loop(name, RESTART, move || {
             let (shared, target, stop) = (shared.clone(), own.clone(), stop.clone());
+            let account = account.clone();
             async move {
-                target.run(&shared).await?;
+                target.run(&shared, &account).await?;
                 stop.cancel();
                 Ok(())
             }
@@ -171,31 +206,43 @@ impl Target {
     }
 
     /// Scrapes until the target is removed.
-    async fn run(&self, shared: &Shared) -> anyhow::Result<()> {
-        let (context, mut spec) = (&shared.context, self.spec());
-        let new_fetcher = || Fetcher::new(context.informers.client(), shared.large_bodies.clone());
-        let mut fetcher = new_fetcher();
-        let mut ingester = Ingester::new(&context.storage, spec.labels.clone(), spec.rules.clone());
+    async fn run(&self, shared: &Shared, account: &Account) -> anyhow::Result<()> {
+        let context = &shared.context;
+        let mut spec = self.spec();
+        let mut fetcher = Fetcher::new(context.informers.client(), account);
+        let mut ingester =
+            Ingester::new(&context.storage, account, spec.labels.clone(), spec.rules.clone());
+
         let phase = BuildHasherDefault::<DefaultHasher>::default().hash_one(&spec.labels);
         let mut delay =
             Duration::from_millis(rand::random_range(FIRST_SCRAPE_DELAYS)).min(spec.interval);
         while self.removed.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
-            let previous = std::mem::replace(&mut spec, self.spec());
-            if previous.source != spec.source {
-                fetcher = new_fetcher();
+            if std::mem::replace(&mut spec, self.spec()).source != spec.source {
+                fetcher = Fetcher::new(context.informers.client(), account);
             }
-            let (start, started) = (context.clock.now(), Instant::now());
+
+            let start = context.clock.now();
+            let started = Instant::now();
             let request = request_metrics(&spec, &mut fetcher);
             let Some(response) = self.removed.run_until_cancelled(request).await else { break };
             let seconds = started.elapsed().as_micros() as f64 / 1e6;
-            let (rules, _turn) = (spec.rules.clone(), shared.ingest_turns.acquire().await?);
+            if response.is_err() {
+                fetcher.release_body();
+            }
+
+            let turn = self.removed.run_until_cancelled(account.ingest_turn()).await;
+            let Some(turn) = turn else { break };
+            let rules = spec.rules.clone();
+            let deadline = Deadline::after(spec.ingest_time_max());
             let result;
             (result, ingester) = tokio::task::spawn_blocking(move || {
+                let _turn = turn;
                 ingester.set_rules(&rules);
-                (ingester.ingest(start.as_millisecond(), seconds, response), ingester)
+                (ingester.ingest(start.as_millisecond(), seconds, response, deadline), ingester)
             })
             .await?;
             fetcher.release_body();
+
             if let Some(comments) = ingester.take_comments() {
                 *self.comments.lock() = comments;
             }

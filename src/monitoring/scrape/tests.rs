@@ -1,5 +1,7 @@
 //! Tests of discovery, ingestion and requests, without a cluster.
 
+mod limits;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::time::Instant;
@@ -9,13 +11,17 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::server::WebPkiClientVerifier;
 use serde_json::json;
 
+use super::budgets::Budgets;
 use super::credentials::{Authorization, CredentialsSpec, KeyReference};
 use super::discovery::Discovery;
 use super::fetch::{Fetcher, HttpSource};
 use super::ingest::Ingester;
 use super::monitor::{Monitor, MonitorKind};
+use super::target_list::TargetList;
 use super::*;
 use crate::client::fake::FakeServer;
+use crate::monitoring::compiler::tests::compiler;
+use crate::monitoring::deadline::Deadline;
 use crate::monitoring::storage::{SelectLimits, Selection, StorageConfig};
 use crate::object::{Gvr, Value};
 use crate::reconcile::{Object, ObjectKey};
@@ -47,7 +53,35 @@ fn service(annotations: Value) -> Arc<Service> {
 }
 
 fn monitor(kind: MonitorKind, namespace: &str, spec: &Value) -> Result<Monitor, String> {
-    Monitor::new(kind, ObjectKey::new(namespace, "m"), spec, &config())
+    let key = ObjectKey::new(namespace, "m");
+    let monitor = Monitor::new(kind, key, spec.clone(), &config(), &mut compiler());
+    monitor.map_err(|error| error.to_string())
+}
+
+fn account() -> Account {
+    Budgets::new().account("shop", false)
+}
+
+fn far_deadline() -> Deadline {
+    Deadline::after(Duration::from_secs(600))
+}
+
+fn target_list() -> TargetList {
+    let Account { budgets, payer, .. } = account();
+    TargetList { deadline: far_deadline(), ..TargetList::new(budgets.targets.open(&payer)) }
+}
+
+impl Discovery {
+    fn targets(
+        &self,
+        pod: &Pod,
+        services: &[Arc<Service>],
+        monitors: &[&Monitor],
+    ) -> Vec<TargetSpec> {
+        let mut list = target_list();
+        self.add_targets(pod, services, monitors, &mut list).unwrap();
+        list.specs
+    }
 }
 
 fn monitored(kind: MonitorKind, namespace: &str, spec: &Value) -> Vec<TargetSpec> {
@@ -167,6 +201,7 @@ fn problems_of_monitors_name_their_field() {
 struct Scrapes {
     ingester: Ingester,
     storage: Storage,
+    account: Account,
     time: i64,
     _dir: tempfile::TempDir,
 }
@@ -187,12 +222,14 @@ impl Scrapes {
         let rules =
             monitor(MonitorKind::Service, "shop", &spec).unwrap().endpoints[0].rules.clone();
         let labels = Labels::from_iter([("job", "a"), ("namespace", "shop")]);
-        Self { ingester: Ingester::new(&storage, labels, rules), storage, time: 0, _dir: dir }
+        let account = account();
+        let ingester = Ingester::new(&storage, &account, labels, rules);
+        Self { ingester, storage, account, time: 0, _dir: dir }
     }
 
     fn scrape(&mut self, text: &str) -> Result<(), String> {
         self.time += 1000;
-        self.ingester.ingest(self.time, 0.5, Ok(text.to_owned().into()))
+        self.ingester.ingest(self.time, 0.5, Ok(text.to_owned().into()), far_deadline())
     }
 
     /// The samples at one time, without the `scrape_*` series and the target's own labels.
@@ -201,8 +238,7 @@ impl Scrapes {
         let selection =
             Selection { start: time, end: time, matchers: Vec::new(), visibility, windows: None };
         let deadline = Instant::now() + Duration::from_secs(600);
-        let all =
-            self.storage.select(&selection, &SelectLimits { series: 999, samples: 999, deadline });
+        let all = self.storage.select(&selection, &SelectLimits::new(999, 999, deadline));
         let mut all = all.unwrap().items;
         all.retain(|series| !series.labels.metric_name().starts_with("scrape_"));
         let describe = |labels: &Labels| {
@@ -249,7 +285,7 @@ async fn further_parts_are_stored_and_become_stale_when_they_end() {
         let part = |&text: &&'static str| Box::new(move || text.to_owned()) as Part;
         let further_parts = parts.iter().map(part).collect();
         let response = Exposition { further_parts, .."a 1".to_owned().into() };
-        scrapes.ingester.ingest(time, 0.5, Ok(response)).ok();
+        scrapes.ingester.ingest(time, 0.5, Ok(response), far_deadline()).ok();
         scrapes.samples_at(time)
     };
     assert_eq!(scrape(1000, &["b 2", "c 3"]), ["a 1", "b 2", "c 3", "up 1"]);
@@ -323,7 +359,7 @@ async fn requests_reuse_connections_and_stay_on_the_pod() {
         ],
     ]);
     let fake = FakeServer::new(SystemClock::shared());
-    let mut fetcher = Fetcher::new(fake.client(), Arc::new(Semaphore::new(1)));
+    let mut fetcher = Fetcher::new(fake.client(), &account());
     let mut fetch = async || match fetcher.fetch(&source, TIMEOUT_DEFAULT).await {
         Ok(response) => String::from_utf8(response.bytes).unwrap(),
         Err(error) => error.to_string(),
@@ -396,7 +432,7 @@ async fn tls_verifies_the_target_and_presents_a_client_certificate() {
         let url = format!("https://{address}/").parse().unwrap();
         let source =
             HttpSource { address, url, follows_redirects: true, body_bytes_max: 10, credentials };
-        let mut fetcher = Fetcher::new(fake.client(), Arc::new(Semaphore::new(1)));
+        let mut fetcher = Fetcher::new(fake.client(), &account());
         let error = fetcher.fetch(&source, TIMEOUT_DEFAULT).await.err();
         assert_eq!(error.is_none(), succeeds, "{server_name}: {error:?}");
     }

@@ -34,9 +34,11 @@ use tokio::sync::Notify;
 
 use self::frame::Frame;
 pub(crate) use self::labels::{Labels, METRIC_NAME, NAMESPACE};
-pub(crate) use self::matcher::{MatchOp, Matcher, anchored_regex};
+pub(crate) use self::matcher::{MatchOp, Matcher};
 use self::segments::Segments;
-pub(crate) use self::selection::{SelectError, SelectLimits, Selected, Selection, Windows};
+pub(crate) use self::selection::{
+    Restrictions, SelectError, SelectLimits, Selected, Selection, Windows, WriterFilter,
+};
 pub(crate) use self::series::{
     STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
 };

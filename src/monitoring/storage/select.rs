@@ -1,14 +1,15 @@
 //! The queries of the storage. All of them block.
 
 use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 
 use foldhash::{HashMap, HashSet};
 
 use super::cells::{STRIPE_SERIES, StripeState, set_bits};
 use super::frame::TimeRange;
-use super::labels::{Labels, find_value, pairs};
-use super::scan::{Found, Scan};
-use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows};
+use super::labels::{Labels, NAMESPACE, find_value, pairs};
+use super::scan::{Found, Member, Scan};
+use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows, WriterFilter};
 use super::series::{Sample, Series, sort_samples};
 use super::varint::Reader;
 use super::{BYTES_PER_COUNTED_SERIES, Storage};
@@ -20,28 +21,34 @@ impl Storage {
         selection: &Selection,
         limits: &SelectLimits,
     ) -> Result<Selected<Series>, SelectError> {
-        let (mut all, mut count) = (HashMap::<Labels, Vec<Sample>>::default(), 0);
+        let mut all = HashMap::<Labels, Vec<Sample>>::default();
+        let mut count = 0;
         let mut label_bytes = 0;
+        let mut by_writer = WriterCounts::new(&limits.restrictions.writers);
         let mut columns = vec![Vec::new(); STRIPE_SERIES];
+
         let mut visit = |found: &Found<'_>| {
             decode_columns(found, selection.windows, &mut columns);
-            for &(index, own) in found.series {
-                if !columns[index].is_empty() {
-                    count += columns[index].len();
-                    let samples =
-                        all.entry(found.common.overlaid(own)).or_insert_with_key(|labels| {
-                            label_bytes += labels.byte_len();
-                            Vec::new()
-                        });
-                    samples.append(&mut columns[index]);
+            for &Member { index, own, .. } in found.series {
+                if columns[index].is_empty() {
+                    continue;
                 }
+                count += columns[index].len();
+
+                let entry = all.entry(found.common.overlaid(own));
+                if let Entry::Vacant(new) = &entry {
+                    label_bytes += new.key().byte_len();
+                    by_writer.count(found.common, own)?;
+                }
+                entry.or_default().append(&mut columns[index]);
             }
+
             if count > limits.samples {
                 return Err(SelectError::TooManySamples(limits.samples));
             }
             check_result_size(all.len(), label_bytes, limits)
         };
-        let warnings = Scan::new(selection, limits.deadline, true, &mut visit).run(&self.shared)?;
+        let warnings = Scan::new(selection, limits, true, &mut visit).run(&self.shared)?;
         let mut items: Vec<Series> =
             all.into_iter().map(|(labels, samples)| Series { labels, samples }).collect();
         items.iter_mut().for_each(|series| sort_samples(&mut series.samples));
@@ -58,14 +65,13 @@ impl Storage {
     ) -> Result<Selected<Labels>, SelectError> {
         let (mut all, mut label_bytes) = (HashSet::<Labels>::default(), 0);
         let mut visit = |found: &Found<'_>| {
-            for labels in found.series.iter().map(|(_, own)| found.common.overlaid(own)) {
+            for labels in found.series.iter().map(|member| found.common.overlaid(member.own)) {
                 let size = labels.byte_len();
                 label_bytes += if all.insert(labels) { size } else { 0 };
             }
             check_result_size(all.len(), label_bytes, limits)
         };
-        let warnings =
-            Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
+        let warnings = Scan::new(selection, limits, false, &mut visit).run(&self.shared)?;
         let mut items: Vec<Labels> = all.into_iter().collect();
         items.sort_unstable();
         Ok(Selected { items, warnings })
@@ -103,12 +109,37 @@ impl Storage {
     ) -> Result<Selected<String>, SelectError> {
         let mut all = Strings::default();
         let mut visit = |found: &Found<'_>| {
-            found.series.iter().for_each(|(_, own)| add_series(found.common, own, &mut all));
+            found.series.iter().for_each(|member| add_series(found.common, member.own, &mut all));
             check_result_size(all.set.len(), all.bytes, limits)
         };
-        let warnings =
-            Scan::new(selection, limits.deadline, false, &mut visit).run(&self.shared)?;
+        let warnings = Scan::new(selection, limits, false, &mut visit).run(&self.shared)?;
         Ok(Selected { items: all.set.into_iter().collect(), warnings })
+    }
+}
+
+/// The series that the pods and rules of each namespace have contributed to a selection.
+struct WriterCounts<'a> {
+    filter: &'a WriterFilter,
+    by_namespace: HashMap<String, usize>,
+}
+
+impl<'a> WriterCounts<'a> {
+    fn new(filter: &'a WriterFilter) -> Self {
+        Self { filter, by_namespace: HashMap::default() }
+    }
+
+    fn count(&mut self, common: &Labels, own: &str) -> Result<(), SelectError> {
+        let Some(limit) = self.filter.series_max else { return Ok(()) };
+
+        // A series that differs from its target only by its name, such as `up`, is limited with the targets.
+        let writer = common.value(NAMESPACE);
+        if self.filter.trusts(writer) || pairs(own).count() == 1 {
+            return Ok(());
+        }
+
+        let count = self.by_namespace.entry(writer.to_owned()).or_default();
+        *count += 1 + (common.byte_len() + own.len()) / BYTES_PER_COUNTED_SERIES;
+        if *count > limit { Err(SelectError::TooManyOfOneWriter(limit)) } else { Ok(()) }
     }
 }
 
@@ -135,14 +166,20 @@ fn check_result_size(count: usize, bytes: usize, limits: &SelectLimits) -> Resul
 
 /// Appends the wanted samples of each selected series to the column at its position.
 fn decode_columns(found: &Found<'_>, windows: Option<Windows>, columns: &mut [Vec<Sample>]) {
-    let selected = found.series.iter().fold(0_u64, |mask, (index, _)| mask | (1 << index));
+    let mut selected = 0_u64;
+    let mut first_times = [found.range.min; STRIPE_SERIES];
+    for member in found.series {
+        selected |= 1 << member.index;
+        first_times[member.index] = member.first_time.max(found.range.min);
+    }
+
     let (mut state, mut reader) = (StripeState::default(), Reader(found.rows));
     let mut last_window_ends = [None; STRIPE_SERIES];
     for row_time in found.row_times {
         let Some(present) = state.decode_row(&mut reader) else { return };
         for index in set_bits(present & selected) {
             let (sample, column) = (state.sample(index, *row_time), &mut columns[index]);
-            if !(found.range.min..=found.range.max).contains(&sample.time) {
+            if !(first_times[index]..=found.range.max).contains(&sample.time) {
                 continue;
             }
             if let Some(windows) = windows {

@@ -1,5 +1,6 @@
 //! What a query asks of the storage, and its limits.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
@@ -7,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::Visibility;
 use super::frame::TimeRange;
 use super::matcher::Matcher;
+use crate::monitoring::deadline::TooSlow;
 
 /// The series that match all `matchers` and that the caller may see, between two times.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub(crate) struct Selection {
     /// Unix milliseconds, inclusive like `end`.
     pub(crate) start: i64,
@@ -44,12 +46,52 @@ impl Windows {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+/// What a query may not read, although it is visible and matches.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Restrictions {
+    /// When namespaces were created. Their earlier samples are those of a deleted namespace.
+    pub(crate) created: BTreeMap<String, i64>,
+    pub(crate) writers: WriterFilter,
+}
+
+/// Limits the series that come from the pods and rules of namespaces, which choose their names and number.
+/// What clusterd itself measures about a namespace is not affected.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WriterFilter {
+    /// The namespaces to which the other fields do not apply.
+    pub(crate) trusted: BTreeSet<String>,
+    /// The only other namespaces whose series are read.
+    pub(crate) admitted: Option<BTreeSet<String>>,
+    /// The most series that one namespace may contribute to a selection.
+    pub(crate) series_max: Option<usize>,
+}
+
+impl WriterFilter {
+    /// `writer` is the `namespace` among the common labels of a target or rule, or "".
+    pub(super) fn trusts(&self, writer: &str) -> bool {
+        writer.is_empty() || self.trusted.contains(writer)
+    }
+
+    pub(super) fn admits(&self, writer: &str) -> bool {
+        self.admitted.as_ref().is_none_or(|names| names.contains(writer) || self.trusts(writer))
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct SelectLimits {
     /// The most series, label names or label values in a result.
     pub(crate) series: usize,
     pub(crate) samples: usize,
     pub(crate) deadline: Instant,
+    pub(crate) restrictions: Restrictions,
+}
+
+impl SelectLimits {
+    pub(crate) fn new(series: usize, samples: usize, deadline: Instant) -> Self {
+        Self { series, samples, deadline, restrictions: Restrictions::default() }
+    }
 }
 
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -62,6 +104,19 @@ pub(crate) enum SelectError {
         "the query timed out while reading samples: select fewer series or shorten the time range"
     )]
     Timeout,
+    #[error("the pods and rules of one namespace have more than {0} of the selected series")]
+    TooManyOfOneWriter(usize),
+    #[error(transparent)]
+    SlowRegex(TooSlow),
+}
+
+impl From<TooSlow> for SelectError {
+    fn from(error: TooSlow) -> Self {
+        match error {
+            TooSlow::TimedOut => Self::Timeout,
+            TooSlow::Search(_) => Self::SlowRegex(error),
+        }
+    }
 }
 
 #[derive(Debug)]

@@ -87,7 +87,7 @@ fn matching(text: &str) -> Selection {
 }
 
 fn limits() -> SelectLimits {
-    SelectLimits { series: 100_000, samples: 10_000_000, deadline: Instant::now() + HOUR }
+    SelectLimits::new(100_000, 10_000_000, Instant::now() + HOUR)
 }
 
 type SampleBits = BTreeMap<Labels, Vec<(i64, u64)>>;
@@ -162,6 +162,54 @@ fn every_query_applies_overridden_labels_and_visibility() {
         assert_eq!(storage.label_names(&matching("n=3"), &limits()).unwrap().items, ["n"]);
         storage.shared.maintain();
     }
+}
+
+#[test]
+fn a_namespace_does_not_see_the_series_of_its_predecessor() {
+    let fixture = Fixture::new(|_| {});
+    let [old, both, new] =
+        ["old", "both", "new"].map(|pod| labels(&format!("namespace=a pod={pod}")));
+    let mut writer = fixture.storage.writer(labels("job=kubelet"));
+    writer.write(START, [(old, 1.0), (both.clone(), 1.0)]).unwrap();
+    writer.write(START + 20, [(both.clone(), 2.0), (new.clone(), 2.0)]).unwrap();
+    drop(writer);
+
+    let own = Selection { visibility: Visibility::Only(["a".into()].into()), ..matching("") };
+    let mut limits = limits();
+    limits.restrictions.created.insert("a".to_owned(), START + 10);
+
+    for _ in ["frame", "block"] {
+        let storage = &fixture.storage;
+        let samples = vec![Sample { time: START + 20, value: 2.0 }];
+        let expected =
+            [&both, &new].map(|it| Series { labels: it.clone(), samples: samples.clone() });
+        assert_eq!(storage.select(&own, &limits).unwrap().items, expected);
+        assert_eq!(storage.label_values("pod", &own, &limits).unwrap().items, ["both", "new"]);
+        storage.shared.maintain();
+    }
+}
+
+#[test]
+fn the_writers_of_a_namespace_can_be_limited_or_left_out() {
+    let fixture = Fixture::new(|_| {});
+    for common in ["job=kubelet", "job=pod namespace=a", "job=pod namespace=trusted"] {
+        let series =
+            (0..3).map(|n| (labels(&format!("namespace=a {common} __name__=m n={n}")), 1.0));
+        fixture.storage.writer(labels(common)).write(START, series).unwrap();
+    }
+
+    let count = |admitted: Option<&[&str]>, series_max: Option<usize>| {
+        let mut limits = limits();
+        limits.restrictions.writers = WriterFilter {
+            trusted: ["trusted".to_owned()].into(),
+            admitted: admitted.map(|names| names.iter().map(|name| (*name).to_owned()).collect()),
+            series_max,
+        };
+        fixture.storage.select(&matching(""), &limits).map(|selected| selected.items.len())
+    };
+    assert_eq!(count(Some(&["a"]), Some(3)), Ok(9));
+    assert_eq!(count(None, Some(2)), Err(SelectError::TooManyOfOneWriter(2)));
+    assert_eq!(count(Some(&[]), Some(2)), Ok(6));
 }
 
 #[test]

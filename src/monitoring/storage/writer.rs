@@ -10,7 +10,7 @@ use foldhash::quality::RandomState;
 
 use super::cells::{RowInput, STRIPE_SERIES, StripeState, set_bits};
 use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
-use super::labels::{Labels, NAMESPACE, push_string};
+use super::labels::{Labels, NAMESPACE, push_string, strings};
 use super::series::Sample;
 use super::varint::{put_bytes, put_signed};
 use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
@@ -24,6 +24,10 @@ const FRAME_MILLISECONDS_MAX: u64 = 2 * 3600 * 1000;
 const FRAME_ROW_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A frame is finished early when its ended series outnumber the active ones by this many.
 const ENDED_SERIES_MAX: usize = 1024;
+/// The same, by the size of their labels.
+const ENDED_LABEL_BYTES_MAX: usize = 128 * 1024;
+/// New series are written in records of about this size, because each record is copied twice.
+const SERIES_RECORD_BYTES: usize = 1024 * 1024;
 const SERIES_BYTES_MAX: usize = 16 * 1024;
 const NEW_SERIES_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How far a sample's own timestamp may be from the time of its row, in milliseconds.
@@ -142,13 +146,17 @@ impl Writer {
     }
 
     fn is_frame_full(&self, time: i64) -> bool {
-        let FrameProgress { rows, rows_max, first_time, row_bytes, .. } = self.progress;
+        let FrameProgress { rows, rows_max, first_time, row_bytes, label_bytes } = self.progress;
         let active = count_bits(self.active.iter().copied());
+        let surplus = (self.slots - active).saturating_sub(active);
+        let surplus_bytes = surplus * (label_bytes / self.slots.max(1));
+
         rows > 0
             && ((rows >= rows_max && rows * self.slots >= FRAME_SAMPLES_MIN)
                 || time.abs_diff(first_time) >= FRAME_MILLISECONDS_MAX
                 || row_bytes >= FRAME_ROW_BYTES_MAX
-                || self.slots - active > active + ENDED_SERIES_MAX)
+                || surplus > ENDED_SERIES_MAX
+                || surplus_bytes > ENDED_LABEL_BYTES_MAX)
     }
 
     /// Finishes the frame and carries its active series over. Their slots change if a series has ended.
@@ -180,9 +188,16 @@ impl Writer {
     }
 
     fn add_series(&mut self, series: &str) {
-        if !series.is_empty() {
-            self.progress.label_bytes += series.len();
-            self.apply(&[&[RECORD_SERIES][..], series.as_bytes()].concat());
+        self.progress.label_bytes += series.len();
+
+        let mut part = String::new();
+        let mut all = strings(series).peekable();
+        while let Some(own) = all.next() {
+            push_string(&mut part, own);
+            if part.len() >= SERIES_RECORD_BYTES || all.peek().is_none() {
+                self.apply(&[&[RECORD_SERIES][..], part.as_bytes()].concat());
+                part.clear();
+            }
         }
     }
 
@@ -321,7 +336,8 @@ impl Batch<'_> {
         self.slots - self.writer.slots
     }
 
-    fn samples(&self) -> usize {
+    /// Returns the number of series that have a sample in this row.
+    pub(crate) fn samples(&self) -> usize {
         count_bits(self.rows.iter().map(|row| row.present))
     }
 

@@ -115,8 +115,11 @@ impl Telemetry {
         }
         let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
         let fan_out = FanOut::new(Arc::new(directory));
-        let querier =
-            ClusterQuerier::new(fan_out.clone(), cluster_flags.monitoring_query_max_samples);
+        let querier = ClusterQuerier::new(
+            fan_out.clone(),
+            informers.clone(),
+            cluster_flags.monitoring_query_max_samples,
+        );
         let pki = pki.clone();
         let this =
             Self { settings, logs, node_services, informers, monitoring, querier, fan_out, pki };
