@@ -5,7 +5,7 @@
 //! derive a group's ID from the policy, so the slices need not refer to policies.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -34,6 +34,19 @@ const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// Indexes EndpointSlices by the ID of their group.
 pub(crate) static BY_GROUP: IndexBy<EndpointSlice> =
     IndexBy(|slice| group_of_slice(slice).map(str::to_owned).into_iter().collect());
+
+/// The bit of the packet mark with which the ingress connects to an address that a tenant has chosen. The
+/// node's other connections pass the policies of its own pods, and these do not.
+pub(crate) const TENANT_MARK: u32 = 1 << 23;
+
+/// The node's network as its pods see it. The ingress needs it to reach no more than a pod could.
+pub(crate) trait PodView: Send + Sync {
+    /// Whether a pod of this namespace has the address on this node.
+    fn is_pod_of(&self, namespace: &str, address: Ipv4Addr) -> bool;
+
+    /// Whether the host's firewall lets a pod open a TCP connection to the address. Blocks.
+    fn is_open_to_pods(&self, address: SocketAddr) -> bool;
+}
 
 /// The direction of a connection, as seen from the pod that a policy selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

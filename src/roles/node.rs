@@ -80,7 +80,7 @@ impl Started {
 /// the kubelet.
 pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let network = start_network(&options, tasks).await?;
-    let proxy = start_ingress(&options, tasks);
+    let proxy = start_ingress(&options, &network, tasks);
     let (http, https) = (options.ingress.ingress_http_port, options.ingress.ingress_https_port);
     let ports = NodePorts { http, https }.to_annotation();
     options.annotations.insert(NODE_PORTS_ANNOTATION.to_owned(), ports);
@@ -128,7 +128,11 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     Ok(Started { streams, pods, network })
 }
 
-fn start_ingress(options: &Options, tasks: &Tasks) -> ingress::proxy::Proxy {
+fn start_ingress(
+    options: &Options,
+    network: &net::Network,
+    tasks: &Tasks,
+) -> ingress::proxy::Proxy {
     let context = ingress::node::NodeContext {
         node_name: options.name.clone(),
         node_ip: options.ip,
@@ -136,7 +140,10 @@ fn start_ingress(options: &Options, tasks: &Tasks) -> ingress::proxy::Proxy {
         informers: options.informers.clone(),
         clock: options.clock.clone(),
     };
-    ingress::node::start(context, options.ingress.clone(), tasks)
+
+    let cluster = &options.cluster;
+    let pods = network.pod_view(cluster.cluster_cidr, cluster.service_cidr, options.ip);
+    ingress::node::start(context, options.ingress.clone(), pods, tasks)
 }
 
 async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::Network> {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::redirect::redirect_response;
 use super::variables::{self, Template};
 use super::{RequestInfo, error_response, rewrite};
-use crate::ingress::proxy::SubrequestClient;
+use crate::ingress::proxy::{AddressGuard, SubrequestClient};
 use crate::ingress::table::{Backend, ObjectName, References, ServicePort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,6 +117,14 @@ fn is_node_local(address: IpAddr) -> bool {
     is_link_local || address.to_canonical().is_loopback() || address.to_canonical().is_unspecified()
 }
 
+/// Where an authentication service is.
+struct Location {
+    /// The addresses to try in order; never none.
+    addresses: Vec<SocketAddr>,
+    /// Whether they are those of pods in the namespace of the Ingress.
+    is_own_service: bool,
+}
+
 /// Finds and reaches authentication services, and reports failures.
 pub(super) struct AuthClient {
     http: SubrequestClient,
@@ -127,21 +135,25 @@ pub(super) struct AuthClient {
 }
 
 impl AuthClient {
-    pub(super) fn new(cluster_domain: &str) -> Self {
+    pub(super) fn new(cluster_domain: &str, guard: Option<Arc<AddressGuard>>) -> Self {
         Self {
-            http: SubrequestClient::default(),
+            http: SubrequestClient::new(guard),
             cluster_domain: cluster_domain.trim_matches('.').to_ascii_lowercase(),
             resolved: Mutex::default(),
             last_warning: Mutex::default(),
         }
     }
 
-    /// The addresses to try in order; never none.
-    async fn addresses(&self, url: &AuthUrl, uri: &Uri) -> Result<Vec<SocketAddr>, String> {
+    async fn locate(&self, auth: &ExternalAuth, uri: &Uri) -> Result<Location, String> {
         let host = uri.host().unwrap_or_default();
-        let mut addresses = match &url.service {
+        let mut is_own_service = false;
+        let mut addresses = match &auth.url.service {
             Some((backend, domain)) if domain.is_empty() || *domain == self.cluster_domain => {
-                let mut addresses = backend.endpoints().addresses.clone();
+                let endpoints = backend.endpoints();
+                is_own_service = !endpoints.is_chosen_by_tenant
+                    && backend.service.namespace == auth.ingress.namespace;
+
+                let mut addresses = endpoints.addresses.clone();
                 let Some(first) = backend.next_index().checked_rem(addresses.len()) else {
                     let (service, port) = (&backend.service, &backend.port);
                     return Err(format!(
@@ -161,7 +173,7 @@ impl AuthClient {
         if addresses.is_empty() {
             return Err(format!("{host} has only loopback or link-local addresses"));
         }
-        Ok(addresses)
+        Ok(Location { addresses, is_own_service })
     }
 
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
@@ -245,9 +257,15 @@ impl ExternalAuth {
             error_response(StatusCode::INTERNAL_SERVER_ERROR)
         };
         let subrequest = self.build_subrequest(request, info).map_err(fail)?;
-        let addresses = client.addresses(&self.url, subrequest.uri()).await.map_err(fail)?;
+        let location = client.locate(self, subrequest.uri()).await.map_err(fail)?;
+        let chosen_by = (!location.is_own_service).then_some(&*self.ingress.namespace);
+
         // As in ingress-nginx, the service's certificate is not verified.
-        let answer = client.http.send(subrequest, &addresses, TIMEOUT).await.map_err(fail)?;
+        let answer = client
+            .http
+            .send(subrequest, &location.addresses, chosen_by, TIMEOUT)
+            .await
+            .map_err(fail)?;
         cookies.extend(answer.headers().get_all(SET_COOKIE).iter().cloned());
         match answer.status() {
             status if status.is_success() => {

@@ -47,6 +47,7 @@ use self::response_rewrite::{LocationRewrite, ResponseRewrite};
 use self::rewrite::TemplateRewrite;
 pub(crate) use self::rewrite::{PathModifier, UrlRewrite};
 use self::variables::Template;
+use super::proxy::AddressGuard;
 
 /// The protocol between the proxy and a backend. A backend's certificate is not verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -117,11 +118,11 @@ pub(crate) struct FilterState {
 }
 
 impl FilterState {
-    pub(crate) fn new(cluster_domain: &str) -> Self {
+    pub(crate) fn new(cluster_domain: &str, guard: Option<Arc<AddressGuard>>) -> Self {
         Self {
             counters: Arc::default(),
             passwords: PasswordChecker::default(),
-            auth_client: AuthClient::new(cluster_domain),
+            auth_client: AuthClient::new(cluster_domain, guard),
         }
     }
 }

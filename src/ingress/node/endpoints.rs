@@ -13,12 +13,16 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::NodeContext;
+use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
 use crate::reconcile::informer::{IndexBy, Subscription};
+use crate::reconcile::network_policy::MANAGED_BY_LABEL;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// The manager of the slices that list the pods which a Service selects.
+const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The interval at which the names of ExternalName Services are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent name lookups. Each occupies a blocking thread.
@@ -34,7 +38,11 @@ fn service_of_slice(slice: &EndpointSlice) -> Option<ObjectName> {
 }
 
 /// Makes the backends of `router` follow the cluster's Services, until `tasks` stops.
-pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) {
+pub(super) fn start(
+    router: &Arc<Router>,
+    context: &NodeContext,
+    tasks: &Tasks,
+) -> ServiceEndpoints {
     let resolver = Arc::new(EndpointResolver {
         services: context.informers.of(),
         slices: context.informers.of(),
@@ -46,11 +54,15 @@ pub(super) fn start(router: &Arc<Router>, context: &NodeContext, tasks: &Tasks) 
     let lookup = resolver.clone();
     let lookup = move |service: &ObjectName, port: &ServicePort| lookup.endpoints(service, port);
     router.references().set_endpoint_lookup(Box::new(lookup));
+
+    let for_guard = resolver.clone();
     let (subscriptions, router) = (resolver.subscribe(router), router.clone());
     tasks.spawn_loop("ingress endpoints", RESTART, move || {
         let _owned_by_task = &subscriptions;
         resolver.clone().resolve_external_names(router.clone())
     });
+
+    Box::new(move |address| for_guard.endpoints_behind(address))
 }
 
 struct EndpointResolver {
@@ -89,23 +101,73 @@ impl EndpointResolver {
             return Endpoints::default();
         };
         if spec.type_.as_deref() == Some("ExternalName") {
-            return self.external_endpoints(spec, port).unwrap_or_default();
+            return self.external_endpoints(&name.namespace, spec, port).unwrap_or_default();
         }
         let Some(port) = find_port(spec, port) else { return Endpoints::default() };
-        self.index.call_once(|| self.slices.add_index(&BY_SERVICE));
-        let slices = self.slices.by_index(&BY_SERVICE, &name.to_string());
+
+        let slices = self.slices_of(name);
         Endpoints {
             service_exists: true,
             addresses: usable_addresses(&slices, port.name.as_deref().unwrap_or_default()),
             cluster_address: cluster_ip(spec).zip(port.port.try_into().ok()).map(SocketAddr::from),
             app_protocol: port.app_protocol.clone(),
             external_name: None,
+            is_chosen_by_tenant: !has_only_selected_pods(spec, &slices),
         }
+    }
+
+    /// Returns the IPv4 slices of a Service. The addresses of other slices are not validated as addresses.
+    fn slices_of(&self, service: &ObjectName) -> Vec<Arc<EndpointSlice>> {
+        self.index.call_once(|| self.slices.add_index(&BY_SERVICE));
+
+        let mut slices = self.slices.by_index(&BY_SERVICE, &service.to_string());
+        slices.retain(|slice| slice.address_type == "IPv4");
+        slices
+    }
+
+    /// Returns the endpoints to which the Service proxy may translate a connection to `address`.
+    fn endpoints_behind(&self, address: SocketAddr) -> Vec<SocketAddr> {
+        let ip = address.ip().to_canonical().to_string();
+        let number = i32::from(address.port());
+
+        let mut endpoints = Vec::new();
+        for service in self.services.list("") {
+            let has_ip = service_ips(&service).any(|own| *own == ip);
+            for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
+                if (has_ip && port.port == number) || port.node_port == Some(number) {
+                    let slices =
+                        self.slices_of(&ObjectName::new(service.namespace(), service.name()));
+                    endpoints.extend(usable_addresses(&slices, port.name.as_deref().unwrap_or("")));
+                }
+            }
+        }
+
+        endpoints
+    }
+
+    /// Returns the Service that a name in the cluster's domain stands for.
+    fn service_by_domain_name(&self, name: &str) -> Option<ObjectName> {
+        let relative = name.trim_end_matches('.');
+        let service = relative.strip_suffix(&self.service_suffix).or(relative.strip_suffix(".svc"));
+
+        let (service, namespace) = service?.split_once('.')?;
+        Some(ObjectName::new(namespace, service))
+    }
+
+    /// Whether an external name is only another name for pods of `namespace`.
+    fn names_own_pods(&self, namespace: &str, name: &str) -> bool {
+        let target = self.service_by_domain_name(name).filter(|it| &*it.namespace == namespace);
+        let Some(target) = target else { return false };
+
+        let service = self.services.get(namespace, &target.name);
+        let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+        spec.is_some_and(|spec| has_only_selected_pods(spec, &self.slices_of(&target)))
     }
 
     /// An ExternalName Service need not declare a port that a route gives by number.
     fn external_endpoints(
         &self,
+        namespace: &str,
         spec: &core::ServiceSpec,
         port: &ServicePort,
     ) -> Option<Endpoints> {
@@ -119,6 +181,8 @@ impl EndpointResolver {
             (None, ServicePort::Name(_)) => return None,
         };
         let name = spec.external_name.as_deref()?;
+        let is_chosen_by_tenant = !self.names_own_pods(namespace, name);
+
         let mut names = self.external_names.lock();
         let addresses = names.entry(name.to_owned()).or_insert_with(|| {
             self.name_added.notify_one();
@@ -130,6 +194,7 @@ impl EndpointResolver {
             cluster_address: None,
             app_protocol: declared.and_then(|port| port.app_protocol.clone()),
             external_name: Some(name.trim_end_matches('.').to_owned()),
+            is_chosen_by_tenant,
         })
     }
 
@@ -186,10 +251,8 @@ impl EndpointResolver {
 
     async fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
         // The host's resolver does not know the cluster's domain.
-        let relative = name.trim_end_matches('.');
-        let service = relative.strip_suffix(&self.service_suffix).or(relative.strip_suffix(".svc"));
-        if let Some((service, namespace)) = service.and_then(|it| it.split_once('.')) {
-            let service = self.services.get(namespace, service);
+        if let Some(service) = self.service_by_domain_name(name) {
+            let service = self.services.get(&service.namespace, &service.name);
             return Some(
                 service.and_then(|it| cluster_ip(it.spec.as_ref()?)).into_iter().collect(),
             );
@@ -214,6 +277,23 @@ pub(super) fn is_allowed_external_address(address: &IpAddr) -> bool {
     !(ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast())
 }
 
+/// Whether all endpoints are pods that the Service selects, and so pods of its own namespace. The label can
+/// be forged, but the controller then overwrites the slice, provided that the Service has a selector.
+fn has_only_selected_pods(spec: &core::ServiceSpec, slices: &[Arc<EndpointSlice>]) -> bool {
+    spec.selector.as_ref().is_some_and(|selector| !selector.is_empty())
+        && slices.iter().all(|slice| slice.label(MANAGED_BY_LABEL) == Some(SLICE_CONTROLLER))
+}
+
+/// Returns the cluster IP, the external IPs and the load balancer's IPs of a Service.
+fn service_ips(service: &core::Service) -> impl Iterator<Item = &String> {
+    let specs = service.spec.iter();
+    let own =
+        specs.flat_map(|spec| spec.cluster_ip.iter().chain(spec.external_ips.iter().flatten()));
+
+    let balancers = service.status.iter().flat_map(|status| &status.load_balancer);
+    own.chain(balancers.flat_map(|it| it.ingress.iter().flatten()).flat_map(|entry| &entry.ip))
+}
+
 fn cluster_ip(spec: &core::ServiceSpec) -> Option<IpAddr> {
     spec.cluster_ip.as_deref()?.parse().ok()
 }
@@ -236,6 +316,7 @@ fn usable_addresses(slices: &[Arc<EndpointSlice>], port_name: &str) -> Vec<Socke
         let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
         for endpoint in slice.endpoints.iter().flatten() {
             let ip = endpoint.addresses.first().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
+            let ip = ip.map(IpAddr::from).filter(is_allowed_external_address);
             let Some(address) = ip.map(|ip| SocketAddr::from((ip, port))) else { continue };
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if conditions.ready != Some(false) {

@@ -22,9 +22,10 @@ use std::sync::Arc;
 pub(crate) use self::classes::{Classes, class_name};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
-use super::proxy::Proxy;
+use super::proxy::{AddressGuard, Proxy};
 use super::table::Router;
 use crate::reconcile::Informers;
+use crate::reconcile::network_policy::PodView;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -40,12 +41,19 @@ pub(crate) struct NodeContext {
 }
 
 /// Starts the node's ingress. It binds no port until there is a route.
-pub(crate) fn start(context: NodeContext, options: IngressOptions, tasks: &Tasks) -> Proxy {
+pub(crate) fn start(
+    context: NodeContext,
+    options: IngressOptions,
+    pods: Arc<dyn PodView>,
+    tasks: &Tasks,
+) -> Proxy {
     let router = Arc::new(Router::default());
-    endpoints::start(&router, &context, tasks);
+    let service_endpoints = endpoints::start(&router, &context, tasks);
     controller::start(&router, &context, tasks);
     route_events::start(&router, &context, tasks);
-    let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, tasks);
+
+    let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints)));
+    let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, guard, tasks);
     let (reporter, group) = (proxy.clone(), tasks.clone());
     tasks.spawn_loop("ingress port events", RESTART, move || {
         let bindings = reporter.bindings();

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::client::fake::FakeServer;
+use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, Listener, Route, RouteRequest};
 use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
 use crate::reconcile::Object;
@@ -18,6 +19,7 @@ use crate::stdx::clock::SystemClock;
 struct Fixture {
     server: FakeServer,
     router: Arc<Router>,
+    service_endpoints: ServiceEndpoints,
     tasks: Tasks,
 }
 
@@ -36,9 +38,9 @@ impl Fixture {
             informers: Informers::new(server.client(), &tasks),
             clock,
         };
-        endpoints::start(&router, &context, &tasks);
+        let service_endpoints = endpoints::start(&router, &context, &tasks);
         controller::start(&router, &context, &tasks);
-        Self { server, router, tasks }
+        Self { server, router, service_endpoints, tasks }
     }
 
     fn put<T: Object>(&self, name: &str, mut object: Value) {
@@ -169,5 +171,42 @@ async fn a_secret_is_loaded_only_while_a_served_ingress_names_it() {
     node.put::<Ingress>("web", web);
     wait_until(|| node.router.references().secrets().is_empty()).await;
     wait_until(|| node.router.listeners().borrow().is_empty()).await;
+    node.tasks.shutdown().await;
+}
+
+fn slice(service: &str, manager: &str, address_type: &str, address: &str) -> Value {
+    let labels = json!({"kubernetes.io/service-name": service,
+        "endpointslice.kubernetes.io/managed-by": manager});
+    json!({"metadata": {"labels": labels}, "addressType": address_type,
+        "ports": [{"port": 8080}], "endpoints": [{"addresses": [address]}]})
+}
+
+#[tokio::test]
+async fn only_the_selected_pods_of_the_own_namespace_are_trusted() {
+    const CONTROLLER: &str = "endpointslice-controller.k8s.io";
+    let node = Fixture::start();
+    let spec = json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}], "selector": {"a": "b"}});
+    let foreign = json!({"metadata": {"namespace": "other", "name": "web"}, "spec": spec});
+    node.server.put(&Service::gvr(), foreign);
+    node.put::<Service>("web", json!({"spec": spec}));
+    node.put::<EndpointSlice>("pods", slice("web", CONTROLLER, "IPv4", "10.42.0.1"));
+    node.put::<Ingress>("web", ingress("web", "/", "web"));
+    node.wait_for_addresses("web", &["10.42.0.1:8080"]).await;
+    assert!(!node.endpoints("web").unwrap().is_chosen_by_tenant);
+
+    for (namespace, expected) in [("default", false), ("other", true)] {
+        let spec = json!({"type": "ExternalName", "externalName": format!("web.{namespace}.svc")});
+        node.put::<Service>(namespace, json!({"spec": spec}));
+        node.put::<Ingress>(namespace, ingress(namespace, "/", namespace));
+        node.wait_for_addresses(namespace, &["10.43.0.9:80"]).await;
+        assert_eq!(node.endpoints(namespace).unwrap().is_chosen_by_tenant, expected);
+    }
+
+    node.put::<EndpointSlice>("name", slice("web", "", "FQDN", "10.42.0.3"));
+    node.put::<EndpointSlice>("loopback", slice("web", "", "IPv4", "127.0.0.1"));
+    node.put::<EndpointSlice>("written", slice("web", "", "IPv4", "10.42.0.2"));
+    node.wait_for_addresses("web", &["10.42.0.1:8080", "10.42.0.2:8080"]).await;
+    assert!(node.endpoints("web").unwrap().is_chosen_by_tenant);
+    assert_eq!((node.service_endpoints)("10.43.0.9:80".parse().unwrap()).len(), 2);
     node.tasks.shutdown().await;
 }

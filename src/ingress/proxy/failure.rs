@@ -23,6 +23,8 @@ pub(super) enum Failure {
     NoEndpoint,
     #[error("cannot connect to the backend")]
     Connect,
+    #[error("the host's firewall closes the backend's address to pods, and so to this route")]
+    ClosedToPods,
     #[error("connecting to the backend timed out")]
     ConnectTimeout,
     /// The backend certainly did not process the request.
@@ -48,9 +50,11 @@ impl Failure {
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
             Self::InvalidBackend => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Connect | Self::NotAccepted | Self::BackendClosed | Self::InvalidResponse => {
-                StatusCode::BAD_GATEWAY
-            }
+            Self::Connect
+            | Self::ClosedToPods
+            | Self::NotAccepted
+            | Self::BackendClosed
+            | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
             Self::ConnectTimeout | Self::BackendTimeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
@@ -58,7 +62,7 @@ impl Failure {
     /// Whether the request can be sent again without the risk that it takes effect twice.
     pub(super) fn allows_retry(self, is_idempotent: bool) -> bool {
         match self {
-            Self::Connect | Self::ConnectTimeout | Self::NotAccepted => true,
+            Self::Connect | Self::ClosedToPods | Self::ConnectTimeout | Self::NotAccepted => true,
             Self::BackendClosed => is_idempotent,
             _ => false,
         }

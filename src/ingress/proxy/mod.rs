@@ -34,7 +34,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::access_log::AccessLog;
-pub(crate) use self::backend::SubrequestClient;
+pub(crate) use self::backend::{AddressGuard, ServiceEndpoints, SubrequestClient};
 use self::metrics::Metrics;
 pub(crate) use self::metrics::RouteMetrics;
 use super::filters::FilterState;
@@ -75,13 +75,14 @@ impl Proxy {
         router: Arc<Router>,
         options: IngressOptions,
         cluster_domain: &str,
+        guard: Option<Arc<AddressGuard>>,
         tasks: &Tasks,
     ) -> Self {
         let state = Arc::new(ProxyState {
             router,
-            filters: FilterState::new(cluster_domain),
+            filters: FilterState::new(cluster_domain, guard.clone()),
             tls: tls::ServerConfigs::default(),
-            pool: Arc::default(),
+            pool: backend::Pool::new(guard),
             metrics: Metrics::default(),
             access_log: options
                 .ingress_access_log

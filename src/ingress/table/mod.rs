@@ -28,7 +28,7 @@ pub(crate) use self::matches::{
     Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, ValueMatch, literal_start,
 };
 use self::paths::HostRoutes;
-pub(crate) use self::references::{Backend, Endpoints, References, ServicePort};
+pub(crate) use self::references::{Backend, Endpoints, NamespaceId, References, ServicePort};
 pub(crate) use self::route::{
     Action, HostCertificate, Listener, ObjectName, Route, RouteSet, Scheme, Source,
     WeightedBackend, creation_seconds,

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
@@ -54,6 +55,20 @@ pub(crate) struct Endpoints {
     pub(crate) app_protocol: Option<String>,
     /// The host name of an ExternalName Service.
     pub(crate) external_name: Option<String>,
+    /// Whether the addresses may be other than those of pods in the Service's namespace. Connections to
+    /// them must obey network policies and the host's firewall.
+    pub(crate) is_chosen_by_tenant: bool,
+}
+
+/// Stands for a namespace where requests compare and copy it. Tenants cannot predict it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NamespaceId(u64);
+
+impl NamespaceId {
+    pub(crate) fn of(namespace: &str) -> Self {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        Self(HASHER.hash_one(namespace))
+    }
 }
 
 /// A port of a Service, shared by all routes to it.
@@ -61,6 +76,7 @@ pub(crate) struct Endpoints {
 pub(crate) struct Backend {
     pub(crate) service: ObjectName,
     pub(crate) port: ServicePort,
+    pub(crate) namespace_id: NamespaceId,
     endpoints: ArcSwap<Endpoints>,
     next_index: AtomicUsize,
     /// For the endpoints beyond [`FREE_ENDPOINTS`].
@@ -141,6 +157,7 @@ impl References {
         let entry = backends.entry((service.clone(), port.clone())).or_default();
         entry.upgrade().unwrap_or_else(|| {
             let backend = Arc::new(Backend {
+                namespace_id: NamespaceId::of(&service.namespace),
                 service,
                 port,
                 endpoints: ArcSwap::default(),

@@ -9,6 +9,7 @@ mod legacy;
 pub(crate) mod listeners;
 mod nftables;
 mod packet;
+mod pod_view;
 mod xtables;
 
 use std::fmt;
@@ -188,7 +189,7 @@ struct BaseChain {
 struct FilterTable {
     firewall: Firewall,
     base_chains: Vec<BaseChain>,
-    matched_rules: Box<dyn Fn(&Packet) -> MatchedRules>,
+    matched_rules: Box<dyn Fn(&Packet) -> MatchedRules + Send>,
     /// The chain to which the node will add its rules for routed traffic, if it has not yet done so.
     pending_accept_chain: Option<&'static str>,
 }

@@ -14,7 +14,7 @@ use super::plan::{Rule, Ruleset, SetKind, pod_chain};
 use super::{Settings, TABLE};
 use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
-use crate::reconcile::network_policy::{Direction, Protocol};
+use crate::reconcile::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::stdx::limits::TUNNEL_PORT;
 
 /// After IPVS, which has priority 99.
@@ -72,9 +72,9 @@ fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
     }
     let chain = "ingress-postrouting";
     transaction.add_chain(chain, Some(INGRESS_HOOK)).add_rule(chain, accept_established);
-    // A pod always accepts its own node's connections, such as probes.
+    // A pod accepts its own node's connections, such as probes, unless a tenant chose their address.
     transaction.add_rule(chain, |rule| {
-        rule.source_is_local().verdict(Verdict::Accept);
+        rule.packet_mark_bit(TENANT_MARK, false).source_is_local().verdict(Verdict::Accept);
     });
     transaction.add_rule(chain, |rule| {
         rule.destination_address(register(0));
@@ -162,6 +162,10 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: Ipv4Addr) {
                 };
                 expr.member(set, register(0));
             }
+            verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
+        }
+        Rule::LocalIngress { ports } => {
+            expr.packet_mark_bit(TENANT_MARK, true).source_is_local();
             verdict = ports.as_deref().map_or(Verdict::Accept, Verdict::Jump);
         }
         Rule::AcceptPorts { protocol, first, last } => {

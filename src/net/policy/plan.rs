@@ -70,6 +70,11 @@ pub(super) enum Rule {
         set: Option<String>,
         ports: Option<String>,
     },
+    /// Matches the connections of this node's ingress to addresses that tenants have chosen. Then jumps to
+    /// the chain `ports`, or accepts.
+    LocalIngress {
+        ports: Option<String>,
+    },
     AcceptPorts {
         protocol: Protocol,
         first: u16,
@@ -195,6 +200,15 @@ impl Planner<'_> {
                 set,
                 ports: ports.clone(),
             }));
+
+            // The mark identifies the ingress, so unlike with addresses, a broad selector can admit it.
+            let mut pod_peers = rule.peers.iter().flat_map(|peers| &peers.pods);
+            if direction == Direction::Ingress
+                && pod_peers.any(|peer| self.selects_component(peer, INGRESS_COMPONENT))
+            {
+                chain.push(Rule::LocalIngress { ports });
+            }
+
             if direction == Direction::Egress
                 && rule.peers.as_ref().is_none_or(|it| self.includes_dns(it))
             {
@@ -475,6 +489,22 @@ mod tests {
         };
         assert!(admits(json!({"matchLabels": {"k8s-app": "clusterd-ingress"}})));
         assert!(!admits(json!({})) && !admits(json!({"matchLabels": {"k8s-app": "kube-dns"}})));
+    }
+
+    #[test]
+    fn marked_connections_are_admitted_by_the_rules_that_would_admit_an_ingress_pod() {
+        let ingress = json!({"matchLabels": {"k8s-app": "clusterd-ingress"}});
+        let other = json!({"matchLabels": {"app": "other"}});
+        for (peer, expected) in [
+            (json!({"namespaceSelector": {}, "podSelector": ingress}), true),
+            (json!({"namespaceSelector": {}}), true),
+            (json!({"namespaceSelector": {}, "podSelector": other}), false),
+            (json!({"podSelector": {}}), false),
+        ] {
+            let spec = json!({"policyTypes": ["Ingress"], "ingress": [{"from": [peer]}]});
+            let rules = &plan_policy(spec, Some(json!({}))).chains["ingress/a/p"];
+            assert_eq!(rules.contains(&Rule::LocalIngress { ports: None }), expected, "{peer}");
+        }
     }
 
     #[test]

@@ -50,7 +50,7 @@ struct Forwarded {
 
 impl Site {
     fn with_filters(filters: Arc<Filters>) -> Self {
-        let (references, state) = (References::default(), FilterState::new("cluster.local"));
+        let (references, state) = (References::default(), FilterState::new("cluster.local", None));
         Self { references, state, filters, warnings: Vec::new(), client: CLIENT.into(), port: 80 }
     }
 

@@ -1,10 +1,12 @@
 //! Opens a connection to an endpoint.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use socket2::SockRef;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
 
@@ -23,7 +25,13 @@ pub(super) async fn connect(
     attempt: &Attempt<'_>,
     deadline: Instant,
 ) -> Result<Transport, Failure> {
-    let (address, started) = (attempt.target.address, Instant::now());
+    let address = attempt.target.address;
+    let mark = match attempt.pool.guard.as_ref().filter(|_| attempt.target.chosen_by.is_some()) {
+        Some(guard) => guard.admit(attempt.namespace, address).await?,
+        None => None,
+    };
+
+    let started = Instant::now();
     let removed = async {
         loop {
             sleep(REMOVAL_CHECK_INTERVAL).await;
@@ -34,27 +42,37 @@ pub(super) async fn connect(
     };
     tokio::select! {
         biased;
-        result = open(&attempt.target, attempt.is_http2) => result.map_err(|error| {
+        result = open(&attempt.target, mark, attempt.is_http2) => result.map_err(|error| {
             tracing::debug!(endpoint = %address, %error, "failed to connect to an ingress backend");
             // An unreachable host is reported only after seconds, which costs as much as a timeout.
             let was_slow = started.elapsed() > AVOID_AFTER_ERROR;
             let duration = if was_slow { AVOID_AFTER_TIMEOUT } else { AVOID_AFTER_ERROR };
-            attempt.pool.mark_failed(address, duration);
+            attempt.pool.mark_failed(&attempt.target, duration);
             Failure::Connect
         }),
         () = removed => Err(Failure::Connect),
         () = sleep_until(deadline) => {
             if !attempt.timeouts.is_past_deadline() {
-                attempt.pool.mark_failed(address, AVOID_AFTER_TIMEOUT);
+                attempt.pool.mark_failed(&attempt.target, AVOID_AFTER_TIMEOUT);
             }
             Err(Failure::ConnectTimeout)
         }
     }
 }
 
-async fn open(target: &Target, is_http2: bool) -> io::Result<Transport> {
-    let socket = TcpStream::connect(target.address).await?;
-    socket.set_nodelay(true)?;
+async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if let Some(mark) = mark {
+        SockRef::from(&socket).set_mark(mark)?;
+    }
+
+    let stream = socket.connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> io::Result<Transport> {
+    let socket = open_socket(target.address, mark).await?;
     if !target.uses_tls {
         return Ok(Transport::Plain(socket));
     }

@@ -1,6 +1,7 @@
 //! Forwards a request to an endpoint of its backend, and to another one if that is safe after a failure.
 
 mod connect;
+mod guard;
 mod http1;
 mod http1_response;
 mod http2;
@@ -18,6 +19,7 @@ use http::{HeaderValue, Response};
 use http_body::Frame;
 use tokio::time::Instant;
 
+pub(crate) use self::guard::{AddressGuard, ServiceEndpoints};
 use self::http1::Http1Stream;
 use self::http2::Http2Stream;
 pub(super) use self::pool::Pool;
@@ -26,7 +28,7 @@ use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
-use crate::ingress::table::{Backend, Endpoints};
+use crate::ingress::table::{Backend, Endpoints, NamespaceId};
 
 /// The defaults of ingress-nginx.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,8 +56,8 @@ pub(super) struct BackendRequest<'a> {
 pub(super) enum Destination<'a> {
     /// By round robin, unless session affinity prefers an endpoint.
     Service { backend: &'a Arc<Backend>, preferred: Option<SocketAddr> },
-    /// In their order.
-    Addresses { addresses: &'a [SocketAddr], server_name: &'a str },
+    /// In their order. `chosen_by` is a namespace, unless the addresses are those of its own pods.
+    Addresses { addresses: &'a [SocketAddr], server_name: &'a str, chosen_by: Option<&'a str> },
 }
 
 pub(super) enum BackendBody {
@@ -96,6 +98,8 @@ struct Target {
     uses_tls: bool,
     /// For SNI.
     server_name: Option<String>,
+    /// The namespace that chose the address. It must not get a connection that was opened for another.
+    chosen_by: Option<NamespaceId>,
 }
 
 #[derive(Clone, Copy)]
@@ -136,6 +140,8 @@ impl Timeouts {
 struct Attempt<'a> {
     pool: &'a Arc<Pool>,
     backend: Option<&'a Arc<Backend>>,
+    /// The name for [`Target::chosen_by`].
+    namespace: &'a str,
     target: Target,
     is_http2: bool,
     timeouts: Timeouts,
@@ -152,9 +158,9 @@ pub(super) async fn forward(
     endpoint: &mut Option<SocketAddr>,
 ) -> Result<Response<BackendBody>, Failure> {
     let timeouts = Timeouts::new(settings);
-    let backend = match destination {
-        Destination::Service { backend, .. } => Some(backend),
-        Destination::Addresses { .. } => None,
+    let (backend, namespace) = match destination {
+        Destination::Service { backend, .. } => (Some(backend), &*backend.service.namespace),
+        Destination::Addresses { chosen_by, .. } => (None, chosen_by.unwrap_or_default()),
     };
     let (mut tried, mut failure, mut may_reuse_connection) =
         (Vec::new(), Failure::NoEndpoint, true);
@@ -167,6 +173,7 @@ pub(super) async fn forward(
         let mut attempt = Attempt {
             pool,
             backend,
+            namespace,
             target,
             is_http2: is_http2 && request.upgrade.is_none(),
             timeouts,
@@ -213,12 +220,15 @@ fn choose_target(
     tried: &[SocketAddr],
 ) -> Option<(Target, bool)> {
     let endpoints;
+    let chosen_by;
     let (addresses, start, declared, server_name) = match destination {
-        Destination::Addresses { addresses, server_name } => {
+        Destination::Addresses { addresses, server_name, chosen_by: namespace } => {
+            chosen_by = namespace.map(NamespaceId::of);
             (addresses, 0, BackendProtocol::Http, Some(server_name))
         }
         Destination::Service { backend, preferred } => {
             endpoints = backend.endpoints();
+            chosen_by = endpoints.is_chosen_by_tenant.then_some(backend.namespace_id);
             let addresses = match &endpoints.cluster_address {
                 Some(address) if settings.use_cluster_address => std::slice::from_ref(address),
                 _ => endpoints.addresses.as_slice(),
@@ -233,13 +243,13 @@ fn choose_target(
     };
     let in_order = addresses[start..].iter().chain(&addresses[..start]);
     let mut untried = in_order.filter(|address| !tried.contains(address));
-    let working = untried.clone().find(|address| !pool.has_failed_recently(address));
+    let working = untried.clone().find(|address| !pool.has_failed_recently(**address, chosen_by));
     let address = *working.or_else(|| untried.next())?;
     let protocol = settings.protocol.unwrap_or(declared);
     let uses_tls = matches!(protocol, BackendProtocol::Https | BackendProtocol::Grpcs);
     let server_name = server_name.filter(|_| uses_tls).map(str::to_owned);
     let is_http2 = matches!(protocol, BackendProtocol::Grpc | BackendProtocol::Grpcs);
-    Some((Target { address, uses_tls, server_name }, is_http2))
+    Some((Target { address, uses_tls, server_name, chosen_by }, is_http2))
 }
 
 /// Returns the protocol that the Service port's `appProtocol` names.

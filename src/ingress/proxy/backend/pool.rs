@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::http1::Http1Connection;
 use super::http2::Http2Connection;
-use super::{Attempt, Target, has_endpoint};
-use crate::ingress::table::Backend;
+use super::{AddressGuard, Attempt, Target, has_endpoint};
+use crate::ingress::table::{Backend, NamespaceId};
 use crate::stdx::tasks::Tasks;
 
 /// Each thread keeps HTTP/1 connections in one shard, and looks into the others only if that has none.
@@ -35,8 +35,8 @@ pub(in crate::ingress::proxy) struct Pool {
     http1: [Shard; SHARDS],
     /// Each request holds a reference to its connection.
     http2: Mutex<BTreeMap<Target, Vec<Pooled<Arc<Http2Connection>>>>>,
-    /// Until when each endpoint is avoided.
-    failed: Mutex<BTreeMap<SocketAddr, Instant>>,
+    /// Until when each endpoint is avoided. A namespace that a policy stops must not make others avoid it.
+    failed: Mutex<BTreeMap<(SocketAddr, Option<NamespaceId>), Instant>>,
     /// Whether `failed` has entries, so that requests normally need not lock it.
     has_failed: AtomicBool,
     /// The number of expiry runs. It serves as a clock that costs nothing to read.
@@ -44,6 +44,8 @@ pub(in crate::ingress::proxy) struct Pool {
     is_expiry_running: AtomicBool,
     /// They end by themselves when the pool is empty, and never delay the exit of the process.
     pub(super) tasks: Tasks,
+    /// `None` in a proxy that is not part of a node.
+    pub(super) guard: Option<Arc<AddressGuard>>,
 }
 
 /// Aligned, so that two shards share no cache line.
@@ -73,6 +75,10 @@ impl Shard {
 }
 
 impl Pool {
+    pub(in crate::ingress::proxy) fn new(guard: Option<Arc<AddressGuard>>) -> Arc<Self> {
+        Arc::new(Self { guard, ..Self::default() })
+    }
+
     /// Takes an idle connection that the backend has not closed.
     pub(super) fn take_http1(
         &self,
@@ -134,16 +140,21 @@ impl Pool {
         }
     }
 
-    pub(super) fn mark_failed(self: &Arc<Self>, address: SocketAddr, duration: Duration) {
+    pub(super) fn mark_failed(self: &Arc<Self>, target: &Target, duration: Duration) {
         let mut failed = self.failed.lock();
-        failed.insert(address, Instant::now() + duration);
+        failed.insert((target.address, target.chosen_by), Instant::now() + duration);
         self.has_failed.store(true, Ordering::Relaxed);
         drop(failed);
         self.start_expiry();
     }
 
-    pub(super) fn has_failed_recently(&self, address: &SocketAddr) -> bool {
-        self.has_failed.load(Ordering::Relaxed) && self.failed.lock().contains_key(address)
+    pub(super) fn has_failed_recently(
+        &self,
+        address: SocketAddr,
+        chosen_by: Option<NamespaceId>,
+    ) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+            && self.failed.lock().contains_key(&(address, chosen_by))
     }
 
     /// Call it after adding an entry.

@@ -10,7 +10,7 @@ use http::header::HOST;
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response};
 
-use super::{BackendRequest, Destination, Pool, forward};
+use super::{AddressGuard, BackendRequest, Destination, Pool, forward};
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
 use crate::ingress::proxy::request_body::RequestBody;
 
@@ -18,18 +18,23 @@ use crate::ingress::proxy::request_body::RequestBody;
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// An HTTP/1.1 client with a connection pool.
-#[derive(Default)]
 pub(crate) struct SubrequestClient {
     pool: Arc<Pool>,
 }
 
 impl SubrequestClient {
+    pub(crate) fn new(guard: Option<Arc<AddressGuard>>) -> Self {
+        Self { pool: Pool::new(guard) }
+    }
+
     /// Sends a request with an absolute URI to the first of `addresses` that works, and returns the head of
-    /// the response. The server's certificate is not verified.
+    /// the response. The server's certificate is not verified. `chosen_by` is the namespace that chose
+    /// the addresses, unless they are those of its own pods.
     pub(crate) async fn send(
         &self,
         request: Request<()>,
         addresses: &[SocketAddr],
+        chosen_by: Option<&str>,
         timeout: Duration,
     ) -> Result<Response<()>, String> {
         let (mut head, ()) = request.into_parts();
@@ -42,7 +47,8 @@ impl SubrequestClient {
             request_timeout: Some(timeout),
             ..RouteSettings::default()
         };
-        let destination = Destination::Addresses { addresses, server_name: authority.host() };
+        let destination =
+            Destination::Addresses { addresses, server_name: authority.host(), chosen_by };
         let body = RequestBody::Complete(Bytes::new());
         let mut request = BackendRequest { head: &mut head, forwarded: None, upgrade: None, body };
         let response = forward(&self.pool, &mut request, destination, &settings, &mut None).await;

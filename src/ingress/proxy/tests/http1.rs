@@ -286,12 +286,14 @@ async fn a_response_before_the_end_of_the_request_is_passed_on_and_ends_the_conn
 #[tokio::test]
 async fn subrequests_reuse_their_connection() {
     let (server, client) =
-        (Server::new().await, crate::ingress::proxy::SubrequestClient::default());
+        (Server::new().await, crate::ingress::proxy::SubrequestClient::new(None));
     let send_two = async {
         for _ in 0..2 {
             let request = http::Request::get("http://auth:81/check?x").body(()).unwrap();
-            let response =
-                client.send(request, &[server.address], Duration::from_secs(60)).await.unwrap();
+            let response = client
+                .send(request, &[server.address], None, Duration::from_secs(60))
+                .await
+                .unwrap();
             assert!(response.status() == 401 && response.headers()["x-user"] == "none");
         }
     };

@@ -36,6 +36,13 @@ impl Expr<'_> {
         })
     }
 
+    /// Matches if the packet mark has this bit, or lacks it if `set` is false.
+    pub(crate) fn packet_mark_bit(&mut self, bit: u32, set: bool) -> &mut Self {
+        const MARK: u32 = 3;
+        self.load_meta(MARK, 1).mask(1, &bit.to_ne_bytes());
+        self.compare(1, if set { NOT_EQUAL } else { EQUAL }, &[0; 4])
+    }
+
     /// Inverts a bit of the packet mark.
     pub(crate) fn toggle_packet_mark(&mut self, bit: u32) -> &mut Self {
         const MARK: u32 = 3;

@@ -1,0 +1,138 @@
+//! Keeps a connection to an address that a tenant has chosen from reaching more than a pod could.
+//!
+//! The proxy connects from the node's own network, which its pods' policies and its firewall trust. Such a
+//! connection gets a mark, which makes the kernel apply the policies, and the firewall is consulted first.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::ingress::proxy::failure::Failure;
+use crate::reconcile::network_policy::{PodView, TENANT_MARK};
+use crate::stdx::budget::{Tenant, Turns};
+
+/// How long the firewall's verdict on an address is used for new connections.
+const VERDICT_TTL: Duration = Duration::from_secs(2);
+const VERDICTS_MAX: usize = 4096;
+
+/// Returns the endpoints behind the address of a Service, and none for another address.
+pub(crate) type ServiceEndpoints = Box<dyn Fn(SocketAddr) -> Vec<SocketAddr> + Send + Sync>;
+
+pub(crate) struct AddressGuard {
+    pods: Arc<dyn PodView>,
+    service_endpoints: ServiceEndpoints,
+    verdicts: Mutex<HashMap<SocketAddr, Verdict>>,
+    /// For the blocking thread that evaluates the firewall.
+    turns: Turns,
+}
+
+#[derive(Clone, Copy)]
+struct Verdict {
+    is_open: bool,
+    expiry: Instant,
+}
+
+impl AddressGuard {
+    pub(crate) fn new(pods: Arc<dyn PodView>, service_endpoints: ServiceEndpoints) -> Self {
+        Self { pods, service_endpoints, verdicts: Mutex::default(), turns: Turns::new(1) }
+    }
+
+    /// Checks an address that `namespace` has chosen. Returns the mark that the connection needs.
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        namespace: &str,
+        address: SocketAddr,
+    ) -> Result<Option<u32>, Failure> {
+        // A Service with a selector reaches these pods too.
+        if matches!(address.ip(), IpAddr::V4(ip) if self.pods.is_pod_of(namespace, ip)) {
+            return Ok(None);
+        }
+
+        let is_open = match self.recent_verdict(address) {
+            Some(is_open) => is_open,
+            None => self.evaluate_in_turn(namespace, address).await,
+        };
+        if is_open { Ok(Some(TENANT_MARK)) } else { Err(Failure::ClosedToPods) }
+    }
+
+    fn recent_verdict(&self, address: SocketAddr) -> Option<bool> {
+        let verdict = *self.verdicts.lock().get(&address)?;
+        (Instant::now() < verdict.expiry).then_some(verdict.is_open)
+    }
+
+    async fn evaluate_in_turn(self: &Arc<Self>, namespace: &str, address: SocketAddr) -> bool {
+        let turn = self.turns.acquire(&Tenant::namespace(namespace)).await;
+        // Many connections are opened at once, and the first has its verdict by now.
+        if let Some(is_open) = self.recent_verdict(address) {
+            return is_open;
+        }
+
+        let guard = self.clone();
+        let evaluation = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            guard.evaluate(address)
+        });
+        evaluation.await.unwrap_or(false)
+    }
+
+    fn evaluate(&self, address: SocketAddr) -> bool {
+        // A Service's endpoint can be a port of this node.
+        let mut reached = (self.service_endpoints)(address).into_iter().chain([address]);
+        let is_open = reached.all(|reached| self.pods.is_open_to_pods(reached));
+
+        let mut verdicts = self.verdicts.lock();
+        if verdicts.len() >= VERDICTS_MAX {
+            verdicts.clear();
+        }
+        verdicts.insert(address, Verdict { is_open, expiry: Instant::now() + VERDICT_TTL });
+        is_open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    /// Has one pod, of the namespace `a`, and closes the port 22.
+    struct Host;
+
+    impl PodView for Host {
+        fn is_pod_of(&self, namespace: &str, address: Ipv4Addr) -> bool {
+            namespace == "a" && address == Ipv4Addr::new(10, 42, 0, 2)
+        }
+
+        fn is_open_to_pods(&self, address: SocketAddr) -> bool {
+            address.port() != 22
+        }
+    }
+
+    #[tokio::test]
+    async fn only_own_pods_are_reached_without_a_mark_and_closed_ports_not_at_all() {
+        let service: SocketAddr = "10.43.0.9:80".parse().unwrap();
+        let behind = move |address| match address == service {
+            true => vec!["192.0.2.1:22".parse().unwrap()],
+            false => Vec::new(),
+        };
+        let guard = Arc::new(AddressGuard::new(Arc::new(Host), Box::new(behind)));
+
+        for (namespace, address, expected) in [
+            ("a", "10.42.0.2:80", Ok(None)),
+            ("b", "10.42.0.2:80", Ok(Some(TENANT_MARK))),
+            ("a", "192.0.2.1:80", Ok(Some(TENANT_MARK))),
+            ("a", "192.0.2.1:22", Err(Failure::ClosedToPods)),
+            ("a", "10.43.0.9:80", Err(Failure::ClosedToPods)),
+        ] {
+            assert_eq!(
+                guard.admit(namespace, address.parse().unwrap()).await,
+                expected,
+                "{address}"
+            );
+        }
+    }
+}
