@@ -22,7 +22,7 @@ pub(super) const REVISION: &str = "federation.clusterd.io/revision";
 pub(super) const ORIGIN: &str = "federation.clusterd.io/origin";
 
 /// Prefixes of the annotations that describe an object's life in one cluster.
-const LOCAL_ANNOTATIONS: [&str; 13] = [
+const LOCAL_ANNOTATIONS: [&str; 14] = [
     "federation.clusterd.io/",
     "kubectl.kubernetes.io/last-applied-configuration",
     "deployment.kubernetes.io/",
@@ -31,6 +31,7 @@ const LOCAL_ANNOTATIONS: [&str; 13] = [
     "volume.kubernetes.io/",
     "volume.beta.kubernetes.io/storage-provisioner",
     "batch.kubernetes.io/job-tracking",
+    "clusterd.io/claimed-at",
     "clusterd.io/manifest",
     // A member's own rollback would be undone as drift.
     "clusterd.io/auto-rollback",

@@ -18,10 +18,12 @@ use super::annotations::{OrderState, order_states, requested_hosts, state_key};
 use super::certificate::{IssuedCertificate, is_managed, renewal_time, updated_secret};
 use super::failure::Failure;
 use super::order::PendingOrder;
+use super::ownership::{BY_HOST, BY_REQUESTED_HOST, foreign_owner, named_hosts};
 use super::transport::Transport;
 use super::{AcmeConfig, account, sha256_hex};
 use crate::client::{Target, WriteOptions};
 use crate::ingress::control::{Caches, get_secret};
+use crate::ingress::node::class_name;
 use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
@@ -59,6 +61,8 @@ struct CertificateRequest {
     key: ObjectKey,
     ingresses: Vec<Arc<Ingress>>,
     hosts: BTreeSet<String>,
+    /// Says which host is left out because it belongs to another namespace.
+    refusal: Option<String>,
     /// The value of [`OrderState::request`].
     digest: String,
 }
@@ -113,6 +117,8 @@ async fn check_writable(secret: &Secret, pass: &Pass) -> Result<()> {
 impl AcmeController {
     pub(crate) fn new(caches: &Caches, config: Arc<AcmeConfig>, clock: SharedClock) -> Self {
         caches.ingresses.add_index(&BY_SECRET);
+        caches.ingresses.add_index(&BY_HOST);
+        caches.ingresses.add_index(&BY_REQUESTED_HOST);
         Self {
             caches: caches.clone(),
             config,
@@ -133,8 +139,37 @@ impl AcmeController {
                 ingresses.push(ingress.clone());
             }
         }
+
+        let mut refusal = None;
+        hosts.retain(|host: &String| {
+            let Some(owner) = foreign_owner(&self.caches, &key.namespace, host) else {
+                return true;
+            };
+            let owner = owner.key();
+            refusal =
+                Some(format!("{host} gets no certificate: Ingress {owner} was first to claim it"));
+            false
+        });
+
         let digest = sha256_hex(json!([self.config.server, hosts]).to_string())[..16].to_owned();
-        CertificateRequest { key: key.clone(), ingresses, hosts, digest }
+        CertificateRequest { key: key.clone(), ingresses, hosts, refusal, digest }
+    }
+
+    /// Enqueues the Secrets that wait for a host when another namespace's Ingress gives it up.
+    fn watch_owners(&self, queue: &Queue<ObjectKey>) -> Subscription {
+        let ingresses = self.caches.ingresses.clone();
+        let queue = queue.clone();
+        self.caches.ingresses.subscribe(move |event| {
+            let Some(old) = event.old else { return };
+            let kept = event.new.filter(|new| class_name(new) == class_name(old));
+            let kept = kept.map(|new| named_hosts(new)).unwrap_or_default();
+
+            for host in named_hosts(old).difference(&kept) {
+                let waiting = ingresses.by_index(&BY_REQUESTED_HOST, host);
+                let foreign = waiting.iter().filter(|it| it.namespace() != old.namespace());
+                foreign.flat_map(|it| secret_keys(it)).for_each(|key| queue.add(key));
+            }
+        })
     }
 
     /// Returns the time until `at`, or `None` if it has passed.
@@ -325,6 +360,7 @@ impl Controller for AcmeController {
                     .flat_map(|it| secret_keys(it))
                     .for_each(|it| for_ingress.add(it));
             }),
+            self.watch_owners(queue),
             self.caches.classes.subscribe(move |_| for_class()),
             self.caches.secrets.subscribe(move |key| match key {
                 Some(key) if ingresses.by_index(&BY_SECRET, &key.to_string()).is_empty() => {}
@@ -337,6 +373,10 @@ impl Controller for AcmeController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let ingresses = self.caches.ingresses.by_index(&BY_SECRET, &key.to_string());
         let request = self.collect_request(key, &ingresses);
+        if let Some(message) = &request.refusal {
+            request.event(pass, EventType::Warning, "HostConflict", message);
+        }
+
         let (state, action) = self.next_step(&request, pass).await?;
         match &state {
             _ if request.hosts.is_empty() => self.jobs.forget(&key.namespace, &key.name),

@@ -11,6 +11,7 @@ mod controller;
 mod failure;
 mod options;
 mod order;
+mod ownership;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -33,7 +33,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use self::access::AccessControl;
 use self::affinity::{CookieAffinity, Session};
 pub(crate) use self::annotations::{
-    ParsedAnnotations, annotation_cost, auth_secret_name, parse_annotations,
+    ParsedAnnotations, annotation_cost, auth_secret_name, parse_annotations, server_aliases,
 };
 use self::basic_auth::PasswordChecker;
 use self::canary::Canary;

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use super::addresses::{Addresses, assign_addresses, parse_pool};
 use super::caches::Caches;
+use super::claims::listener_key;
 use super::conditions::Problem;
 use super::cost::GatewayAccount;
 use super::resources::{Gateway, GatewayClass, ListenerSpec, RouteKind};
 use super::{CONTROLLER_NAME, GROUP};
+use crate::ingress::claims::Stamps;
 use crate::ingress::table::{Listener, Scheme, creation_seconds};
 use crate::object::selector::{Selector, is_dns_subdomain};
 use crate::reconcile::{Object, ObjectKey};
@@ -24,7 +26,6 @@ pub(super) type Gateways = BTreeMap<ObjectKey, ResolvedGateway>;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ResolvedGateway {
-    pub(super) created: i64,
     /// The generation that was resolved.
     pub(super) generation: Option<i64>,
     /// Why the Gateway as a whole is not accepted.
@@ -41,6 +42,8 @@ pub(super) struct ResolvedListener {
     pub(super) scheme: Option<Scheme>,
     /// An exact or wildcard hostname, or "" for all.
     pub(super) hostname: String,
+    /// Since when the Gateway has had this hostname and port, in milliseconds since the epoch.
+    pub(super) since: i64,
     pub(super) kinds: Vec<RouteKind>,
     /// The namespaces whose routes may attach, or `None` for only that of the Gateway.
     pub(super) namespaces: Option<Selector>,
@@ -116,15 +119,15 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
         let specs = if limit_problem.is_none() { &gateway.spec.listeners[..] } else { &[] };
         let rejection = class_problem.or(limit_problem).or_else(|| check_gateway(gateway).err());
 
+        let stamps = Stamps::of(&gateway.metadata);
         let mut listeners: Vec<_> =
-            specs.iter().map(|spec| resolve_listener(caches, gateway, spec)).collect();
+            specs.iter().map(|spec| resolve_listener(caches, gateway, &stamps, spec)).collect();
         reject_conflicting_listeners(&mut listeners);
         if rejection.is_none() {
             claim_ports(&gateway.key(), &mut listeners, &mut port_owners);
         }
-        let (created, generation) =
-            (creation_seconds(&gateway.metadata), gateway.metadata.generation);
-        let resolved = ResolvedGateway { created, generation, rejection, addresses, listeners };
+        let generation = gateway.metadata.generation;
+        let resolved = ResolvedGateway { generation, rejection, addresses, listeners };
         gateways.insert(gateway.key(), resolved);
     }
     gateways
@@ -163,7 +166,12 @@ fn check_gateway(gateway: &Gateway) -> Result<(), Problem> {
     Err(Problem::new("Invalid", format!("spec.{field} is not supported")))
 }
 
-fn resolve_listener(caches: &Caches, gateway: &Gateway, spec: &ListenerSpec) -> ResolvedListener {
+fn resolve_listener(
+    caches: &Caches,
+    gateway: &Gateway,
+    stamps: &Stamps,
+    spec: &ListenerSpec,
+) -> ResolvedListener {
     let scheme = match spec.protocol.as_str() {
         "HTTP" => Some(Scheme::Http),
         "HTTPS" => Some(Scheme::Https),
@@ -190,6 +198,7 @@ fn resolve_listener(caches: &Caches, gateway: &Gateway, spec: &ListenerSpec) -> 
         port: spec.port,
         scheme,
         hostname: spec.hostname.clone(),
+        since: stamps.since(&listener_key(gateway, spec)),
         kinds,
         certificates,
         rejection: check_listener(spec, scheme).err().or_else(|| namespaces.clone().err()),

@@ -9,6 +9,7 @@ mod addresses;
 mod attachment;
 mod caches;
 mod certificates;
+mod claims;
 mod conditions;
 mod cost;
 mod gateways;
@@ -22,6 +23,7 @@ mod status;
 mod tests;
 mod translate;
 
+pub(crate) use claims::{CLAIMING_RESOURCES, claims_of};
 pub(crate) use leader::{Demand, LeaderContext, remove_class, start_leader};
 pub(crate) use node::start_node;
 
@@ -30,4 +32,4 @@ const CONTROLLER_NAME: &str = "clusterd.io/gateway";
 /// The GatewayClass that the leader creates.
 const CLASS_NAME: &str = "clusterd";
 /// The API group of Gateway API.
-const GROUP: &str = "gateway.networking.k8s.io";
+pub(crate) const GROUP: &str = "gateway.networking.k8s.io";

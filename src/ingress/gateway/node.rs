@@ -155,7 +155,7 @@ impl TableWriter {
                         listener,
                         host: HostMatch::gateway(&resolved.hostname),
                         secret: self.router.references().secret(name),
-                        created: gateway.created,
+                        since: resolved.since,
                     });
                 }
             }

@@ -11,12 +11,14 @@ use bytes::Bytes;
 use http::{HeaderName, Method, StatusCode};
 
 use super::caches::Caches;
+use super::claims::match_key;
 use super::conditions::Problem;
 use super::cost::{filters_cost, match_cost};
 use super::resources::{
     BackendRef, Filter, HeaderFilter, Match, MethodMatch, NamedValue, OtherFields, RouteKind,
     RouteObject, Rule, UrlFilter,
 };
+use crate::ingress::claims::ClaimKey;
 use crate::ingress::filters::{
     BackendProtocol, Cors, FilterRule, Filters, HeaderModifier, PathModifier, Redirect,
     RouteSettings, UrlRewrite,
@@ -41,6 +43,7 @@ pub(super) struct TranslatedMatch {
     pub(super) action: Action,
     /// The cost of the conditions and backends, of which each host has a copy.
     pub(super) copy_cost: usize,
+    pub(super) key: ClaimKey,
 }
 
 /// Why a match cannot be used.
@@ -139,6 +142,7 @@ pub(super) fn translate_rules(
                 filters,
                 action,
                 copy_cost,
+                key: match_key(spec),
             });
         }
         if let Some(error) = first_error {

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::attachment::{Attachment, served_hostnames};
+use super::claims::{parent_key, route_hosts};
 use super::cost::ITEM_BYTES;
 use super::resources::RouteObject;
 use super::rules::{TranslatedMatch, TranslatedRules};
+use crate::ingress::claims::{ClaimKey, Stamps};
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
-    Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_seconds,
+    Claim, Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_seconds,
 };
 use crate::stdx::budget::{Charge, Exceeded};
 
@@ -21,10 +23,17 @@ struct ServedHost<'a> {
     name: &'a str,
     /// The hosts that belong to more specific listeners.
     excluded: Vec<&'a str>,
+    gateway_namespace: &'a str,
+}
+
+/// Where a route is served for a host, and since when it has been, in milliseconds since the epoch.
+struct Presence {
+    listeners: BTreeSet<Listener>,
+    since: i64,
 }
 
 /// The hosts for which a route is served, each with its listeners.
-pub(super) struct ServedHosts<'a>(BTreeMap<ServedHost<'a>, BTreeSet<Listener>>);
+pub(super) struct ServedHosts<'a>(BTreeMap<ServedHost<'a>, Presence>);
 
 impl<'a> ServedHosts<'a> {
     pub(super) fn new(
@@ -33,9 +42,18 @@ impl<'a> ServedHosts<'a> {
         node_ip: Option<IpAddr>,
         charge: &mut Charge,
     ) -> Result<Self, Exceeded> {
-        let mut hosts: BTreeMap<ServedHost<'a>, BTreeSet<Listener>> = BTreeMap::new();
+        let mut hosts: BTreeMap<ServedHost<'a>, Presence> = BTreeMap::new();
+        let stamps = Stamps::of(&object.metadata);
+        let own_hosts: BTreeMap<HostMatch, i64> = route_hosts(object)
+            .into_iter()
+            .map(|host| (host.clone(), stamps.since(&ClaimKey::of_host(&host))))
+            .collect();
+        let latest_host = own_hosts.values().copied().max().unwrap_or(0);
+
         for attachment in attachments {
             let gateway = attachment.gateway;
+            let gateway_namespace = attachment.key.namespace.as_str();
+            let parent_since = stamps.since(&parent_key(attachment.parent));
             for &resolved in attachment.listeners.iter().flatten() {
                 let listeners = gateway.table_listeners(resolved, node_ip);
                 if listeners.is_empty() {
@@ -44,8 +62,16 @@ impl<'a> ServedHosts<'a> {
 
                 for (name, excluded) in served_hostnames(gateway, resolved, object) {
                     charge.add(ENTRY_BYTES + (listeners.len() + excluded.len()) * ITEM_BYTES)?;
-                    let host = ServedHost { name, excluded };
-                    hosts.entry(host).or_default().extend(&listeners);
+
+                    // A name that the route does not have itself is the listener's.
+                    let own = own_hosts.get(&HostMatch::gateway(name)).copied();
+                    let since = own.unwrap_or(latest_host.max(resolved.since)).max(parent_since);
+
+                    let host = ServedHost { name, excluded, gateway_namespace };
+                    let presence =
+                        hosts.entry(host).or_insert(Presence { listeners: BTreeSet::new(), since });
+                    presence.listeners.extend(&listeners);
+                    presence.since = presence.since.min(since);
                 }
             }
         }
@@ -63,7 +89,7 @@ impl<'a> ServedHosts<'a> {
         rules: &TranslatedRules,
         charge: &mut Charge,
     ) -> Result<(), Exceeded> {
-        for (host, listeners) in &self.0 {
+        for (host, Presence { listeners, .. }) in &self.0 {
             let lists = (listeners.len() + host.excluded.len()) * size_of::<HostMatch>();
             charge.add_each(rules.matches.len(), ENTRY_BYTES + lists)?;
             charge.add(rules.matches.iter().map(|matched| matched.copy_cost).sum())?;
@@ -78,15 +104,18 @@ impl<'a> ServedHosts<'a> {
         rules: &TranslatedRules,
     ) -> RouteSet {
         let created = creation_seconds(&object.metadata);
+        let stamps = Stamps::of(&object.metadata);
+
         let mut set = RouteSet::default();
-        for (served, listeners) in &self.0 {
+        for (served, Presence { listeners, since }) in &self.0 {
+            let gateway_namespace: Arc<str> = served.gateway_namespace.into();
             let host = HostMatch::gateway(served.name);
             let excluded: Vec<_> =
                 served.excluded.iter().map(|it| HostMatch::gateway(it)).collect();
             let listeners: Vec<Listener> = listeners.iter().copied().collect();
 
             for (index, matched) in (0..).zip(&rules.matches) {
-                let TranslatedMatch { path, conditions, filters, action, .. } = matched;
+                let TranslatedMatch { path, conditions, filters, action, key, .. } = matched;
                 let mut route = Route::new(
                     source.clone(),
                     created,
@@ -96,6 +125,11 @@ impl<'a> ServedHosts<'a> {
                     path.clone(),
                     action.clone(),
                 );
+                route.claim = Claim {
+                    host_since: *since,
+                    path_since: stamps.since(key).max(*since),
+                    gateway_namespace: Some(gateway_namespace.clone()),
+                };
                 route.filters = filters.clone();
                 route.conditions =
                     Arc::new(Conditions { excluded_hosts: excluded.clone(), ..conditions.clone() });

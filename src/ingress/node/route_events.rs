@@ -89,6 +89,12 @@ fn find_problems(router: &Router) -> Vec<Problem> {
         problems.push(Problem { source, reason: "LimitExceeded", message });
     }
 
+    let table = Arc::clone(&router.table());
+    for conflict in table.conflicts() {
+        let message = conflict.message;
+        problems.push(Problem { source: conflict.source, reason: "HostConflict", message });
+    }
+
     problems
 }
 

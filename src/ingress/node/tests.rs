@@ -161,7 +161,10 @@ async fn a_secret_is_loaded_only_while_a_served_ingress_names_it() {
     let mut web = ingress("web", "/", "web");
     web["spec"]["tls"] = json!([{"secretName": "tls"}]);
     node.put::<Ingress>("web", web.clone());
-    wait_until(|| node.router.table().has_tls_host("web")).await;
+    wait_until(|| {
+        node.find("web", "/").is_some_and(|it| node.router.table().has_tls_host("web", &it.0))
+    })
+    .await;
     let loaded = || node.router.references().secrets().first()?.data()?.get("key").cloned();
     for (encoded, value) in [("YQ==", b"a"), ("Yg==", b"b")] {
         node.put::<Secret>("tls", json!({"data": {"key": encoded}}));

@@ -9,10 +9,11 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use super::classes::{NGINX_CLASS_NAME, class_name};
 use crate::ingress::acme;
+use crate::ingress::claims::Stamps;
 use crate::ingress::filters::{Filters, ParsedAnnotations, annotation_cost, parse_annotations};
 use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES};
 use crate::ingress::table::{
-    Action, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
+    Action, Claim, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
     RouteSet, SecretHandle, ServicePort, Source, WeightedBackend, creation_seconds, literal_start,
 };
 use crate::reconcile::Object;
@@ -70,7 +71,8 @@ pub(crate) fn translate_ingress(
     warnings.extend(annotations.warnings);
     routes.extend(acme::challenge_routes(ingress, charge)?);
 
-    let routes = RouteSet { listeners: LISTENERS.to_vec(), certificates, routes };
+    let mut routes = RouteSet { listeners: LISTENERS.to_vec(), certificates, routes };
+    Stamps::of(&ingress.metadata).apply(&mut routes);
     Ok(Translation { routes, warnings })
 }
 
@@ -99,7 +101,7 @@ pub(super) fn refusing_routes(ingress: &Ingress) -> Option<RouteSet> {
                 path,
                 unavailable(),
             );
-            set.routes.push(Arc::new(route));
+            set.routes.push(Arc::new(Route { claim: Claim::since(Claim::LAST), ..route }));
         }
     }
 
@@ -225,6 +227,7 @@ impl Translator<'_> {
         let mut route = self.route(HostMatch::Any, path, filters, action);
         if has_rules {
             route.created += i64::MAX / 2;
+            route.claim.path_since += Claim::LAST;
         }
         self.routes.push(Arc::new(route));
         Ok(())
@@ -268,7 +271,7 @@ impl Translator<'_> {
                     listener: Listener::HTTPS,
                     host,
                     secret: secret.clone(),
-                    created: self.created,
+                    since: self.created * 1000,
                 }));
             }
         }

@@ -186,7 +186,7 @@ fn find_route(
     let redirects = !info.https
         && match found.route.filters.settings.https_redirect {
             HttpsRedirect::Never => false,
-            HttpsRedirect::IfCertificate => table.has_tls_host(info.host),
+            HttpsRedirect::IfCertificate => table.has_tls_host(info.host, found.route),
             HttpsRedirect::Always => true,
         };
     if redirects {

@@ -32,6 +32,26 @@ impl<V: Clone + Default> HostMap<V> {
         }
     }
 
+    pub(super) fn get(&self, host: &HostMatch) -> Option<&V> {
+        let value = match host {
+            HostMatch::Exact(name) => self.exact.get(name),
+            HostMatch::OneLabel(name) => self.one_label.get(name),
+            HostMatch::Suffix(name) => self.suffix.get(name),
+            HostMatch::Any => Some(&self.any),
+        };
+        value.map(Arc::as_ref)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (HostMatch, &V)> {
+        let exact = self.exact.iter().map(|(name, it)| (HostMatch::Exact(name.clone()), it));
+        let one_label =
+            self.one_label.iter().map(|(name, it)| (HostMatch::OneLabel(name.clone()), it));
+        let suffix = self.suffix.iter().map(|(name, it)| (HostMatch::Suffix(name.clone()), it));
+
+        let all = exact.chain(one_label).chain(suffix).chain([(HostMatch::Any, &self.any)]);
+        all.map(|(host, value)| (host, &**value))
+    }
+
     /// Calls `visit` with each value whose key matches `host`, most specific first, until it returns a
     /// result.
     pub(super) fn find_map<'a, T>(

@@ -58,6 +58,15 @@ impl HostMatch {
         }
     }
 
+    /// Returns the names that match a host, most specific first, without [`Self::Any`].
+    pub(super) fn names_for(host: &str) -> impl Iterator<Item = Self> {
+        let suffixes = host.match_indices('.').map(|(dot, _)| &host[dot..]);
+        let one_label = suffixes.clone().take(1).map(|suffix| Self::OneLabel(suffix.into()));
+
+        let wildcards = one_label.chain(suffixes.map(|suffix| Self::Suffix(suffix.into())));
+        [Self::Exact(host.into())].into_iter().chain(wildcards)
+    }
+
     pub(crate) fn matches(&self, host: &str) -> bool {
         let labels_before = |suffix: &str| host.strip_suffix(suffix).filter(|it| !it.is_empty());
         match self {
@@ -224,6 +233,13 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
+    /// Whether these conditions plainly hold for every request that meets `other`.
+    pub(super) fn is_implied_by(&self, other: &Self) -> bool {
+        self.headers.is_empty()
+            && self.query.is_empty()
+            && (self.method.is_none() || self.method == other.method)
+    }
+
     /// Returns the total size of the expressions.
     pub(super) fn regex_size(&self) -> usize {
         let headers = self.headers.iter().map(|(_, value)| value);

@@ -7,6 +7,9 @@ mod backlog;
 pub(crate) mod budget;
 mod hosts;
 mod matches;
+mod ownership;
+#[cfg(test)]
+mod ownership_tests;
 mod paths;
 mod references;
 mod route;
@@ -27,14 +30,16 @@ use self::hosts::HostMap;
 pub(crate) use self::matches::{
     Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, ValueMatch, literal_start,
 };
+use self::ownership::CHALLENGE_PATH;
 use self::paths::HostRoutes;
 pub(crate) use self::references::{Backend, Endpoints, NamespaceId, References, ServicePort};
 pub(crate) use self::route::{
-    Action, HostCertificate, Listener, ObjectName, Route, RouteSet, Scheme, Source,
+    Action, Claim, HostCertificate, Listener, ObjectName, Route, RouteSet, Scheme, Source,
     WeightedBackend, creation_seconds,
 };
 pub(crate) use self::router::Router;
 pub(crate) use self::search_cost::SEARCH_COST_MAX;
+use self::secret::Certificate;
 pub(crate) use self::secret::{SecretData, SecretHandle, parse_certificate};
 
 /// The routes, certificates and listeners of all objects that a node serves.
@@ -54,6 +59,12 @@ struct InsertedSet {
     routes: Box<[Arc<Route>]>,
 }
 
+/// A loaded certificate, and since when its object has named the host.
+struct Offered {
+    since: i64,
+    certificate: Arc<Certificate>,
+}
+
 /// The route of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RouteMatch<'a> {
@@ -71,7 +82,10 @@ impl RouteTable {
 
     pub(crate) fn find(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
         let path = matches::decode_path(request.path);
-        self.routes.find_map(request.host, |routes| routes.find(request, &path))
+        let is_challenge = path.starts_with(CHALLENGE_PATH);
+        let owner = if is_challenge { self.owner(request.host, request.listener) } else { None };
+
+        self.routes.find_map(request.host, |routes| routes.find(request, &path, owner))
     }
 
     /// Selects the certificate for a server name. One that has expired or is for other names is used only
@@ -82,23 +96,52 @@ impl RouteTable {
         server_name: Option<&str>,
     ) -> Option<Arc<CertifiedKey>> {
         let host = server_name.unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
-        let (now, mut first) = (jiff::Timestamp::now().as_second(), None);
-        let valid = self.certificates.find_map(&host, |offers| {
-            let offers = offers.iter().filter(|(_, offer)| offer.listener == listener);
-            offers.filter_map(|(_, offer)| offer.secret.certificate()).find(|certificate| {
-                first.get_or_insert_with(|| certificate.clone());
-                certificate.is_valid_for(&host, now)
-            })
+        let owner = self.owner(&host, listener);
+        let now = jiff::Timestamp::now().as_second();
+
+        let mut own_invalid: Option<Offered> = None;
+        let mut foreign_valid: Option<Offered> = None;
+        let mut foreign_invalid: Option<Offered> = None;
+        let own_valid = self.certificates.find_map(&host, |offers| {
+            for (source, offer) in offers.iter().filter(|(_, offer)| offer.listener == listener) {
+                let Some(certificate) = offer.secret.certificate() else { continue };
+                let is_own = owner.is_none_or(|owner| owner.includes(source));
+                let is_valid = certificate.is_valid_for(&host, now);
+
+                let offered = Offered { since: offer.since, certificate };
+                match (is_own, is_valid) {
+                    (true, true) => return Some(offered),
+                    (true, false) => _ = own_invalid.get_or_insert(offered),
+                    (false, true)
+                        if foreign_valid.as_ref().is_some_and(|it| it.since <= offer.since) => {}
+                    (false, true) => foreign_valid = Some(offered),
+                    (false, false) => _ = foreign_invalid.get_or_insert(offered),
+                }
+            }
+            None
         });
-        valid.or(first).map(|certificate| certificate.key.clone())
+
+        // A namespace that came later cannot replace the owner's certificate, even if that is not valid.
+        let foreign_valid =
+            foreign_valid.filter(|it| own_invalid.as_ref().is_none_or(|own| it.since < own.since));
+        let chosen = own_valid.or(foreign_valid).or(own_invalid).or(foreign_invalid)?;
+        Some(chosen.certificate.key.clone())
     }
 
-    /// Whether an object lists the host for TLS on port 443, even if its Secret is missing.
-    pub(crate) fn has_tls_host(&self, host: &str) -> bool {
-        let names_host = |(_, offer): &&(Source, HostCertificate)| {
-            offer.listener == Listener::HTTPS && offer.host != HostMatch::Any
-        };
-        self.certificates.find_map(host, |offers| offers.iter().find(names_host)).is_some()
+    /// Whether an object lists the host for TLS on port 443, even if its Secret is missing. Another
+    /// namespace's object counts for `route` only if it came first, or it could force clients to its own
+    /// certificate.
+    pub(crate) fn has_tls_host(&self, host: &str, route: &Route) -> bool {
+        let found = self.certificates.find_map(host, |offers| {
+            offers.iter().find(|(source, offer)| {
+                offer.listener == Listener::HTTPS
+                    && offer.host != HostMatch::Any
+                    && (offer.since < route.claim.host_since
+                        || source.namespace == route.source.namespace)
+            })
+        });
+
+        found.is_some()
     }
 
     /// Returns one listener per port. If both schemes are wanted, 443 gets HTTPS and other ports HTTP.
@@ -116,8 +159,8 @@ impl RouteTable {
         }
         for offer in &set.certificates {
             self.certificates.update(&offer.host, |offers| {
-                let rank = (offer.created, source);
-                let position = offers.partition_point(|(source, it)| (it.created, source) <= rank);
+                let rank = (offer.since, source);
+                let position = offers.partition_point(|(source, it)| (it.since, source) <= rank);
                 offers.reserve_exact(1);
                 offers.insert(position, (source.clone(), offer.clone()));
                 true

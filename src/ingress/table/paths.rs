@@ -2,13 +2,14 @@
 //!
 //! An exact path comes first. Prefixes and regular expressions follow, by the length of their text.
 //! Ties are broken as the Gateway API specifies: by method, number of headers, number of query parameters,
-//! age, name, and position in the object.
+//! age, name, and position in the object. Between namespaces, `ownership` has the last word.
 
 use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 
 use super::RouteMatch;
 use super::matches::{PathMatch, RouteRequest};
+use super::ownership::{self, Owner};
 use super::route::{Route, Source};
 use super::search_cost::{RegexSizes, TOO_COSTLY, namespaces_over_limit};
 
@@ -25,6 +26,8 @@ pub(super) struct HostRoutes {
     /// Routes that only take a share of the requests of another route.
     canaries: Vec<Arc<Route>>,
     regex_sizes: RegexSizes,
+    /// Whether the main routes belong to several namespaces.
+    is_shared: bool,
 }
 
 fn path_bytes(route: &Route) -> &[u8] {
@@ -39,14 +42,16 @@ fn is_fallback(route: &Route) -> bool {
     matches!(route.path, PathMatch::Fallback)
 }
 
+/// Of two routes with the same path, the one with the greater value precedes.
+pub(super) fn specificity(route: &Route) -> (bool, bool, usize, usize) {
+    let it = &route.conditions;
+    (is_exact(route), it.method.is_some(), it.headers.len(), it.query.len())
+}
+
 /// Orders two routes whose paths are equally specific.
 fn compare_precedence(a: &Route, b: &Route) -> Ordering {
-    let specificity = |route: &Route| {
-        let it = &route.conditions;
-        Reverse((is_exact(route), it.method.is_some(), it.headers.len(), it.query.len()))
-    };
-    let a = (specificity(a), a.created, &a.source, a.index);
-    a.cmp(&(specificity(b), b.created, &b.source, b.index))
+    let a = (Reverse(specificity(a)), a.created, &a.source, a.index);
+    a.cmp(&(Reverse(specificity(b)), b.created, &b.source, b.index))
 }
 
 fn trimmed_path(route: &Route) -> &str {
@@ -88,6 +93,11 @@ impl HostRoutes {
     }
 
     pub(super) fn insert(&mut self, route: &Arc<Route>) {
+        let namespace = &route.source.namespace;
+        let is_foreign =
+            self.main_routes().next().is_some_and(|it| it.source.namespace != *namespace);
+        self.is_shared |= is_foreign && !route.filters.is_canary();
+
         let (list, compare_paths) = self.list_for(route);
         let position = list.partition_point(|other| {
             let by_path = compare_paths(path_bytes(other), path_bytes(route));
@@ -115,6 +125,14 @@ impl HostRoutes {
         let mut sizes = RegexSizes::default();
         self.main_routes().for_each(|route| sizes.add(route));
         self.regex_sizes = sizes;
+
+        let first = self.main_routes().next().map(|route| &route.source.namespace);
+        let is_shared = self.main_routes().any(|route| Some(&route.source.namespace) != first);
+        self.is_shared = is_shared;
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        self.is_shared
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -126,12 +144,20 @@ impl HostRoutes {
         self.literals.iter().chain(&self.regexes).chain(&self.fallbacks)
     }
 
-    /// Finds the route of a request whose decoded path is `path`.
-    pub(super) fn find(&self, request: &RouteRequest<'_>, path: &str) -> Option<RouteMatch<'_>> {
+    /// Finds the route of a request whose decoded path is `path`. With an `owner`, only its routes count.
+    pub(super) fn find(
+        &self,
+        request: &RouteRequest<'_>,
+        path: &str,
+        owner: Option<Owner<'_>>,
+    ) -> Option<RouteMatch<'_>> {
+        let accepts = |route: &Route| {
+            owner.is_none_or(|owner| owner.includes(&route.source)) && route.accepts(request, path)
+        };
         let route = if self.regex_sizes.is_affordable(request) {
-            self.select(path, |route| route.accepts(request, path))?
+            self.select(path, accepts)?
         } else {
-            self.select_within_limit(request, path)?
+            self.select_within_limit(request, path, accepts)?
         };
 
         Some(RouteMatch { route, canary: self.find_canary(route) })
@@ -139,18 +165,26 @@ impl HostRoutes {
 
     /// Leaves out all routes of a namespace whose expressions are too expensive. Leaving out only the
     /// expressions would let a long request pass a protected one, and reach a shorter path.
-    fn select_within_limit(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Arc<Route>> {
+    fn select_within_limit(
+        &self,
+        request: &RouteRequest<'_>,
+        path: &str,
+        accepts: impl Fn(&Route) -> bool,
+    ) -> Option<&Arc<Route>> {
         let excluded = namespaces_over_limit(self.main_routes(), request);
-        let selected = self.select(path, |route| {
-            !excluded.contains(&*route.source.namespace) && route.accepts(request, path)
-        });
+        let selected = self
+            .select(path, |route| !excluded.contains(&*route.source.namespace) && accepts(route));
 
         selected.or((!excluded.is_empty()).then(|| &*TOO_COSTLY))
     }
 
     /// Returns the first route in order of precedence that `accepts`.
     fn select(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
-        let literal = self.find_literal(path, &accepts);
+        if self.is_shared {
+            return self.select_between_namespaces(path, accepts);
+        }
+
+        let literal = self.literals_before(path).find(|route| accepts(route));
         let shortest = literal.map_or(0, |literal| path_bytes(literal).len());
 
         let mut regexes = self.regexes.iter().take_while(|it| path_bytes(it).len() >= shortest);
@@ -160,15 +194,39 @@ impl HostRoutes {
         regex.or(literal).or_else(|| self.fallbacks.iter().find(|route| accepts(route)))
     }
 
-    fn find_literal(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
-        let mut path = path.as_bytes();
-        loop {
-            let routes = longest_prefix_routes(&self.literals, path);
-            if let Some(route) = routes.iter().find(|route| accepts(route)) {
-                return Some(route);
-            }
-            path = &path[..path_bytes(routes.first()?).len().checked_sub(1)?];
+    fn select_between_namespaces(
+        &self,
+        path: &str,
+        accepts: impl Fn(&Route) -> bool,
+    ) -> Option<&Arc<Route>> {
+        let mut regexes: Vec<_> = self.regexes.iter().filter(|route| accepts(route)).collect();
+        let mut candidates = Vec::new();
+        for literal in self.literals_before(path).filter(|route| accepts(route)) {
+            candidates.extend(regexes.extract_if(.., |regex| {
+                path_bytes(regex).len() >= path_bytes(literal).len()
+                    && regex_precedes(regex, literal)
+            }));
+            candidates.push(literal);
         }
+        candidates.append(&mut regexes);
+
+        ownership::choose(&candidates, path).or_else(|| {
+            let fallbacks = self.fallbacks.iter().filter(|route| accepts(route));
+            fallbacks.min_by(|a, b| ownership::seniority(a).cmp(&ownership::seniority(b)))
+        })
+    }
+
+    /// Returns the exact paths and prefixes with whose text `path` starts, in order of precedence.
+    fn literals_before<'a>(&'a self, path: &str) -> impl Iterator<Item = &'a Arc<Route>> {
+        let mut rest = Some(path.as_bytes());
+        let by_length = std::iter::from_fn(move || {
+            let path = rest?;
+            let routes = longest_prefix_routes(&self.literals, path);
+            rest = path_bytes(routes.first()?).len().checked_sub(1).map(|length| &path[..length]);
+            Some(routes)
+        });
+
+        by_length.flatten()
     }
 
     /// Finds the oldest canary with the namespace and path of `route`. The kinds of match may differ,

@@ -96,8 +96,28 @@ pub(crate) struct HostCertificate {
     pub(crate) listener: Listener,
     pub(crate) host: HostMatch,
     pub(crate) secret: Arc<SecretHandle>,
-    /// The object's creation time in seconds. The oldest valid certificate of a host is used.
-    pub(crate) created: i64,
+    /// Since when the object has named the host, in milliseconds since the epoch.
+    pub(crate) since: i64,
+}
+
+/// What decides between routes of different namespaces. Times are milliseconds since the epoch.
+#[derive(Clone, Debug)]
+pub(crate) struct Claim {
+    /// Since when the object has named the route's host.
+    pub(crate) host_since: i64,
+    /// Since when the object has had this path on that host.
+    pub(crate) path_since: i64,
+    /// The namespace of the Gateway through which the route is served.
+    pub(crate) gateway_namespace: Option<Arc<str>>,
+}
+
+impl Claim {
+    /// Later than any real time, for a route that gives way to those of all other namespaces.
+    pub(crate) const LAST: i64 = i64::MAX / 2;
+
+    pub(crate) fn since(time: i64) -> Self {
+        Self { host_since: time, path_since: time, gateway_namespace: None }
+    }
 }
 
 /// A rule that matches requests, and what to do with them.
@@ -106,6 +126,7 @@ pub(crate) struct Route {
     pub(crate) source: Source,
     /// The object's creation time in seconds. Of two equal matches, the older one is used.
     pub(crate) created: i64,
+    pub(crate) claim: Claim,
     /// The position within the object.
     pub(crate) index: u32,
     pub(crate) listeners: Cow<'static, [Listener]>,
@@ -150,7 +171,20 @@ impl Route {
     ) -> Self {
         let (listeners, conditions) = (listeners.into(), NO_CONDITIONS.clone());
         let (filters, metrics) = Default::default();
-        Self { source, created, index, listeners, host, path, conditions, filters, action, metrics }
+        let claim = Claim::since(created * 1000);
+        Self {
+            source,
+            created,
+            claim,
+            index,
+            listeners,
+            host,
+            path,
+            conditions,
+            filters,
+            action,
+            metrics,
+        }
     }
 
     /// Whether the route matches a request to its host, whose decoded path is `path`.

@@ -14,7 +14,7 @@ fn route(name: &str, host: HostMatch, path: PathMatch) -> Route {
     Route::new(source(name), 0, 0, vec![Listener::HTTP], host, path, action)
 }
 
-fn router_with(routes: impl IntoIterator<Item = Route>) -> Router {
+pub(super) fn router_with(routes: impl IntoIterator<Item = Route>) -> Router {
     let router = Router::default();
     for route in routes {
         let (source, listeners) = (route.source.clone(), route.listeners.to_vec());
@@ -25,7 +25,7 @@ fn router_with(routes: impl IntoIterator<Item = Route>) -> Router {
 }
 
 /// Returns the name of the route for a request such as "GET host/path?query name:value", or "".
-fn find(router: &Router, request: &str) -> String {
+pub(super) fn find(router: &Router, request: &str) -> String {
     let mut words = request.split(' ');
     let (method, url) = (words.next().unwrap().parse().unwrap(), words.next().unwrap());
     let headers = words.map(|header| header.split_once(':').unwrap());
@@ -204,7 +204,7 @@ fn backends_are_chosen_by_weight() {
     }
 }
 
-fn tls_data(host: &str) -> SecretData {
+pub(super) fn tls_data(host: &str) -> SecretData {
     let issued = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
     let (certificate, key) = (issued.cert.pem(), issued.signing_key.serialize_pem());
     [("tls.crt".to_owned(), certificate.into()), ("tls.key".to_owned(), key.into())].into()
@@ -213,19 +213,19 @@ fn tls_data(host: &str) -> SecretData {
 #[test]
 fn a_bad_certificate_does_not_replace_a_valid_one() {
     let router = Router::default();
-    let offer = |name: &str, created: i64, host: &str, data: SecretData| {
+    let offer = |name: &str, since: i64, host: &str, data: SecretData| {
         let secret = router.references().secret(ObjectName::new("default", name));
         secret.set_data(Some(data));
         let (listener, host) = (Listener::HTTPS, HostMatch::ingress(host));
-        let certificates =
-            vec![HostCertificate { listener, host, secret: secret.clone(), created }];
+        let certificates = vec![HostCertificate { listener, host, secret: secret.clone(), since }];
         router.update(vec![(source(name), Some(RouteSet { certificates, ..RouteSet::default() }))]);
         secret.certificate().map(|certificate| certificate.key.cert.clone())
     };
     let served = |host| router.table().certificate(Listener::HTTPS, host).map(|it| it.cert.clone());
     assert_eq!(offer("broken", 1, "a.example.com", SecretData::new()), None);
     assert_eq!(served(Some("a.example.com")), None);
-    assert!(router.table().has_tls_host("a.example.com"));
+    let plain = route("plain", HostMatch::Any, PathMatch::Fallback);
+    assert!(router.table().has_tls_host("a.example.com", &plain));
     let other_name = offer("other name", 2, "a.example.com", tls_data("example.org"));
     assert!(other_name.is_some() && served(Some("a.example.com")) == other_name);
     let wildcard = offer("wildcard", 3, "*.example.com", tls_data("*.example.com"));
@@ -234,7 +234,7 @@ fn a_bad_certificate_does_not_replace_a_valid_one() {
     offer("a newer", 5, "a.example.com", tls_data("a.example.com"));
     assert_eq!((served(Some("a.example.com")), served(Some("b.example.com"))), (exact, wildcard));
     assert_eq!(served(None), None);
-    assert!(!router.table().has_tls_host("example.com"));
+    assert!(!router.table().has_tls_host("example.com", &plain));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use async_trait::async_trait;
 
 use super::disable;
+use super::host_claims::HostClaims;
 use super::options::AdditionalOptions;
 use super::snapshots::SnapshotOptions;
 use super::warnings::NetworkingWarnings;
@@ -54,6 +55,7 @@ pub(super) fn build_api(
         objects: objects.clone(),
         disabled: flags.disable.clone(),
     }));
+    plugins.push(Arc::new(HostClaims::new(objects.clone(), store.clone(), clock.clone())));
     let masters = Arc::new(endpoints::EndpointState {
         store: store.clone(),
         pki: pki.clone(),

@@ -8,6 +8,7 @@ mod audit;
 pub(super) mod components;
 mod disable;
 mod etcd;
+mod host_claims;
 mod listeners;
 mod oidc;
 mod open;

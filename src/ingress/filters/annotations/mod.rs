@@ -85,6 +85,11 @@ pub(crate) fn auth_secret_name(ingress: &Ingress) -> Option<ObjectName> {
     access::read_basic_auth_secret(&mut reader, namespace).map(|(secret, _)| secret)
 }
 
+/// Returns the further hosts of an Ingress's rules.
+pub(crate) fn server_aliases(ingress: &Ingress) -> Vec<String> {
+    messages::read_server_aliases(&mut Reader::new(ingress.metadata.annotations.as_ref()))
+}
+
 /// Estimates the memory of what [`parse_annotations`] returns.
 pub(crate) fn annotation_cost(ingress: &Ingress) -> usize {
     let mut cost = 0;

@@ -1,0 +1,237 @@
+//! Decides between namespaces that name the same host.
+//!
+//! They may share it, each with its own paths. A path belongs to the namespace that claimed it first, however
+//! another spells it. The certificate and the ACME challenges belong to the one that claimed the host first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::RouteTable;
+use super::matches::{HostMatch, PathMatch, literal_start};
+use super::paths::{HostRoutes, specificity};
+use super::route::{HostCertificate, Listener, Route, Source};
+
+/// Whoever answers the paths below it can get a certificate for the host.
+pub(super) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// An expression that matches a path followed by this element is not meant for particular paths below it.
+const ARBITRARY_ELEMENT: &str = "q7xw";
+/// So many pairs of routes are compared to find the conflicts of one host, for events only.
+const COMPARISONS_MAX: usize = 100_000;
+
+/// The object that claimed a host first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Owner<'a> {
+    since: i64,
+    source: &'a Source,
+    gateway_namespace: Option<&'a str>,
+}
+
+impl Owner<'_> {
+    /// The namespace of a Gateway has the certificates for the hosts of its routes.
+    pub(super) fn includes(self, source: &Source) -> bool {
+        source.namespace == self.source.namespace
+            || self.gateway_namespace == Some(&*source.namespace)
+    }
+}
+
+/// Something that an object asks for and does not get, because another namespace has it.
+pub(crate) struct Conflict {
+    pub(crate) source: Source,
+    pub(crate) message: String,
+}
+
+/// Whether a route has a longer claim on its path than a route of another namespace.
+fn is_senior(route: &Route, other: &Route) -> bool {
+    route.source.namespace != other.source.namespace && seniority(route) < seniority(other)
+}
+
+pub(super) fn seniority(route: &Route) -> (i64, i64, &Source) {
+    (route.claim.path_since, route.created, &route.source)
+}
+
+/// Returns the path of a route, or the literal start of its expression.
+fn stem(route: &Route) -> &str {
+    match &route.path {
+        PathMatch::Regex(_) => literal_start(route.path.as_str()),
+        literal => literal.as_str(),
+    }
+}
+
+fn trimmed_stem(route: &Route) -> &str {
+    stem(route).trim_end_matches('/')
+}
+
+/// Whether `route` has no path of its own, but is another way to write that of `senior`.
+fn repeats(route: &Route, senior: &Route) -> bool {
+    let base = trimmed_stem(senior);
+    if route.path.regex().is_some() {
+        let samples =
+            [stem(senior).to_owned(), format!("{base}/"), format!("{base}/{ARBITRARY_ELEMENT}")];
+        let mut samples = samples.iter().filter(|sample| senior.path.matches(sample));
+        return route.path.as_str() == senior.path.as_str()
+            || samples.any(|sample| route.path.matches(sample));
+    }
+
+    // The Gateway API specifies that the more specific match wins, between all routes of a Gateway.
+    let gateway = &route.claim.gateway_namespace;
+    let is_refinement = gateway.is_some()
+        && *gateway == senior.claim.gateway_namespace
+        && specificity(route) > specificity(senior);
+
+    trimmed_stem(route) == base && !is_refinement
+}
+
+/// Whether `route` must leave a request for `path` to `other`, if both match it.
+fn gives_way(route: &Route, other: &Route, path: &str) -> bool {
+    if !is_senior(other, route) {
+        return false;
+    }
+
+    // An expression like `/(a|b)/.*` has no path that stands for it. Only a longer start is surely different.
+    if route.path.regex().is_some()
+        && other.path.regex().is_some()
+        && !other.path.matches(stem(other))
+    {
+        let start = path.get(..stem(route).len()).unwrap_or_default();
+        return start.len() <= stem(other).len() || !start.eq_ignore_ascii_case(stem(route));
+    }
+
+    repeats(route, other)
+}
+
+/// Chooses between the routes that match a request, which are in order of precedence.
+pub(super) fn choose<'a>(candidates: &[&'a Arc<Route>], path: &str) -> Option<&'a Arc<Route>> {
+    let mut namespaces = BTreeSet::new();
+    let mut best_of_each = candidates.to_vec();
+    best_of_each.retain(|route| namespaces.insert(route.source.namespace.clone()));
+
+    let mut candidates = candidates.iter().copied();
+    candidates.find(|route| !best_of_each.iter().any(|other| gives_way(route, other, path)))
+}
+
+impl RouteTable {
+    /// Returns the owner of the most specific name that matches `host`. Rules without a host own nothing.
+    pub(super) fn owner(&self, host: &str, listener: Listener) -> Option<Owner<'_>> {
+        let mut names = HostMatch::names_for(host);
+        names.find_map(|name| self.owner_of_name(&name, listener))
+    }
+
+    fn owner_of_name(&self, name: &HostMatch, listener: Listener) -> Option<Owner<'_>> {
+        // A Gateway's own address has its own owners.
+        let routes = self.routes.get(name).into_iter().flat_map(HostRoutes::main_routes);
+        let routes =
+            routes.filter(|it| it.listeners.iter().any(|own| own.address == listener.address));
+        let by_route = routes.map(|route| Owner {
+            since: route.claim.host_since,
+            source: &route.source,
+            gateway_namespace: route.claim.gateway_namespace.as_deref(),
+        });
+
+        let offers = self.certificates.get(name).into_iter().flatten();
+        let offers = offers.filter(|(_, offer)| offer.listener.address == listener.address);
+        let by_offer = offers.map(|(source, offer)| Owner {
+            since: offer.since,
+            source,
+            gateway_namespace: None,
+        });
+
+        by_route.chain(by_offer).min()
+    }
+
+    /// Returns one conflict for each object that loses a path, a certificate or a challenge.
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        let mut messages = BTreeMap::new();
+        for (host, routes) in self.routes.iter() {
+            if routes.is_shared() {
+                find_path_conflicts(&host, routes, &mut messages);
+            }
+            self.find_challenge_conflicts(&host, routes, &mut messages);
+        }
+        for (host, offers) in self.certificates.iter() {
+            find_certificate_conflicts(&host, offers, &mut messages);
+        }
+
+        messages.into_iter().map(|(source, message)| Conflict { source, message }).collect()
+    }
+
+    fn find_challenge_conflicts(
+        &self,
+        host: &HostMatch,
+        routes: &HostRoutes,
+        messages: &mut BTreeMap<Source, String>,
+    ) {
+        let challenges = routes.main_routes().filter(|it| stem(it).starts_with(CHALLENGE_PATH));
+        for route in challenges.take(COMPARISONS_MAX.isqrt()).filter(|_| *host != HostMatch::Any) {
+            let owner = route.listeners.first().and_then(|it| self.owner_of_name(host, *it));
+            if let Some(owner) = owner.filter(|owner| !owner.includes(&route.source)) {
+                let what = format!("the ACME challenges of {host}");
+                messages.insert(route.source.clone(), conflict_message(&what, owner.source));
+            }
+        }
+    }
+}
+
+fn find_certificate_conflicts(
+    host: &HostMatch,
+    offers: &[(Source, HostCertificate)],
+    messages: &mut BTreeMap<Source, String>,
+) {
+    let Some((first_source, first)) = offers.first() else { return };
+    let Some(served) = first.secret.certificate() else { return };
+
+    // Namespaces that share a host often have copies of one certificate.
+    for (source, offer) in offers.iter().filter(|(_, it)| it.listener == first.listener) {
+        let is_copy = offer.secret.certificate().is_some_and(|it| it.key.cert == served.key.cert);
+        if source.namespace != first_source.namespace && !is_copy {
+            let what = format!("the certificate of {host}");
+            messages.entry(source.clone()).or_insert_with(|| conflict_message(&what, first_source));
+        }
+    }
+}
+
+fn find_path_conflicts(
+    host: &HostMatch,
+    routes: &HostRoutes,
+    messages: &mut BTreeMap<Source, String>,
+) {
+    let mut by_stem: BTreeMap<&str, Vec<&Arc<Route>>> = BTreeMap::new();
+    let mut all: Vec<&Arc<Route>> = routes.main_routes().collect();
+    all.sort_by(|a, b| seniority(a).cmp(&seniority(b)));
+
+    let mut comparisons_left = COMPARISONS_MAX;
+    for (position, &route) in all.iter().enumerate() {
+        let same_stem = by_stem.entry(trimmed_stem(route)).or_default();
+        let earlier = if route.path.regex().is_some() { &all[..position] } else { &same_stem[..] };
+        let earlier = &earlier[..earlier.len().min(comparisons_left)];
+
+        let found = earlier.iter().position(|other| is_conflict(route, other));
+        comparisons_left -= found.map_or(earlier.len(), |index| index + 1);
+        if let Some(index) = found {
+            let path = Some(route.path.as_str()).filter(|path| !path.is_empty()).unwrap_or("/");
+            let what = format!("the path {path:.200} of {host}");
+            messages
+                .entry(route.source.clone())
+                .or_insert_with(|| conflict_message(&what, &earlier[index].source));
+        }
+        same_stem.push(route);
+    }
+}
+
+fn is_conflict(route: &Route, other: &Route) -> bool {
+    // Many Ingresses have a default backend, and only one is expected to get the requests for other hosts.
+    let is_fallback = matches!(route.path, PathMatch::Fallback);
+    let is_comparable = is_fallback == matches!(other.path, PathMatch::Fallback)
+        && !(is_fallback && route.host == HostMatch::Any);
+
+    is_comparable
+        && is_senior(other, route)
+        && route.listeners.iter().any(|listener| other.listeners.contains(listener))
+        && other.conditions.is_implied_by(&route.conditions)
+        && (route.path.regex().is_some() || other.path.matches(stem(route)))
+        && repeats(route, other)
+}
+
+fn conflict_message(what: &str, owner: &Source) -> String {
+    let Source { kind, namespace, name } = owner;
+    format!("{kind} {namespace}/{name} was first to claim {what}; remove that from one of the two")
+}

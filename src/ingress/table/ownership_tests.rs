@@ -1,0 +1,155 @@
+//! Tests of hosts that several namespaces name.
+
+use http::Method;
+
+use super::budget::object_charge;
+use super::tests::{find, router_with, tls_data};
+use super::*;
+
+/// A route whose object is named like its namespace. `path` starts with `=` if it is exact, with `~` if it is
+/// an expression, and with `^` if it is a prefix of characters.
+fn route(namespace: &str, since: i64, host: &str, path: &str) -> Route {
+    let path = match path.split_at(1) {
+        ("=", path) => PathMatch::exact(path),
+        ("~", path) => PathMatch::nginx_regex(path, &mut object_charge()).unwrap(),
+        ("^", path) => PathMatch::string_prefix(path),
+        _ => PathMatch::prefix(path),
+    };
+    let source = Source::new("Ingress", namespace, namespace);
+    let host = HostMatch::ingress(host);
+
+    // The later claim belongs to the older object, as after an edit.
+    let route = Route::new(
+        source,
+        -since,
+        0,
+        vec![Listener::HTTP],
+        host,
+        path,
+        Action::Forward(Vec::new()),
+    );
+    Route { claim: Claim::since(since), ..route }
+}
+
+fn losers(router: &Router) -> Vec<String> {
+    router.table().conflicts().iter().map(|it| it.source.name.to_string()).collect()
+}
+
+#[test]
+fn no_spelling_takes_the_path_of_another_namespace() {
+    for (first, later, request) in [
+        ("/", "/", "/x"),
+        ("/", "=/", "/"),
+        ("/", "~/.*", "/x"),
+        ("/", "~/.+", "/x"),
+        ("/", "~/a-long-text|/", "/x"),
+        ("/app", "^/app/", "/app/x"),
+        ("/app", "=/app", "/app"),
+        ("/app", "~/APP(/|$)(.*)", "/app/x"),
+        ("/app", "~/[a-z]+/.*", "/app/x"),
+        ("~/app(/|$)(.*)", "~/app(/|$)(.*)()", "/app/x"),
+        ("~/app(/|$)(.*)", "=/app", "/app"),
+        ("~/(a|b)/.*", "~/(a|b)/.*", "/a/x"),
+    ] {
+        let router = router_with([route("first", 1, "h", first), route("later", 2, "h", later)]);
+        assert_eq!(find(&router, &format!("GET h{request}")), "first", "{first} {later}");
+        assert_eq!(losers(&router), ["later"], "{first} {later}");
+    }
+
+    let router =
+        router_with([route("first", 1, "h", "~/(a|b)/.*"), route("later", 2, "h", "~/(a|b)/.*()")]);
+    assert_eq!(find(&router, "GET h/a/x"), "first");
+}
+
+#[test]
+fn namespaces_share_a_host_with_different_paths() {
+    for (first, later, request) in [
+        ("/", "/api", "/api/x"),
+        ("/api", "/", "/x"),
+        ("/", "~/api(/|$)(.*)", "/api/x"),
+        ("/", "~/(api|auth)/.*", "/auth/x"),
+        ("~/(.*)", "~/api/(.*)", "/api/x"),
+        ("~/(.*)", "~/(api|auth)/.*", "/api/x"),
+        ("~/(a|b)/.*", "~/a/v2/(.*)/x", "/a/v2/y/x"),
+    ] {
+        let router = router_with([route("first", 1, "h", first), route("later", 2, "h", later)]);
+        assert_eq!(find(&router, &format!("GET h{request}")), "later", "{first} {later}");
+        assert_eq!(losers(&router), [""; 0], "{first} {later}");
+    }
+}
+
+#[test]
+fn a_more_specific_match_wins_only_on_the_same_gateway() {
+    for (gateway, expected) in [("shared", "later"), ("own", "first")] {
+        let mut first = route("first", 1, "h", "/");
+        first.claim.gateway_namespace = Some("shared".into());
+        let mut later = route("later", 2, "h", "/");
+        later.claim.gateway_namespace = Some(gateway.into());
+        later.conditions =
+            Arc::new(Conditions { method: Some(Method::GET), ..Conditions::default() });
+
+        assert_eq!(find(&router_with([first, later]), "GET h/"), expected);
+    }
+}
+
+#[test]
+fn only_the_owner_of_a_host_gets_its_challenges() {
+    let challenge = "/.well-known/acme-challenge/token";
+    for host in ["a.test", "*.test", ""] {
+        let router =
+            router_with([route("first", 1, "a.test", "/app"), route("later", 2, host, challenge)]);
+        assert_eq!(find(&router, &format!("GET a.test{challenge}")), "", "{host}");
+        assert_eq!(find(&router, "GET a.test/.well-known%2Facme-challenge/token"), "", "{host}");
+        assert_eq!(losers(&router).len(), usize::from(host == "a.test"));
+
+        router.update(vec![(Source::new("Ingress", "first", "first"), None)]);
+        assert_eq!(find(&router, &format!("GET a.test{challenge}")), "later", "{host}");
+    }
+}
+
+/// Adds an object with a certificate for `name`, and returns that certificate.
+fn offer(
+    router: &Router,
+    namespace: &str,
+    since: i64,
+    host: &str,
+    name: &str,
+) -> Arc<CertifiedKey> {
+    let secret = router.references().secret(ObjectName::new(namespace, "tls"));
+    secret.set_data(Some(tls_data(name)));
+    let key = secret.certificate().unwrap().key.clone();
+
+    let host = HostMatch::ingress(host);
+    let certificates = vec![HostCertificate { listener: Listener::HTTPS, host, secret, since }];
+    let set = RouteSet { certificates, ..RouteSet::default() };
+    router.update(vec![(Source::new("Ingress", namespace, "tls"), Some(set))]);
+    key
+}
+
+#[test]
+fn a_later_namespace_does_not_replace_a_certificate() {
+    for (namespace, host, name) in [
+        ("first", "a.test", "a.test"),
+        ("first", "*.test", "*.test"),
+        ("first", "a.test", "another.name"),
+        ("platform", "*.test", "*.test"),
+    ] {
+        let router = router_with([route("first", 2, "a.test", "/")]);
+        let expected = offer(&router, namespace, 2, host, name);
+        offer(&router, "later", 3, "a.test", "a.test");
+
+        let served = router.table().certificate(Listener::HTTPS, Some("a.test")).unwrap();
+        assert_eq!(served.cert, expected.cert, "{namespace} {host} {name}");
+    }
+}
+
+#[test]
+fn a_later_namespace_may_add_tls_but_forces_no_redirect() {
+    let router = router_with([route("first", 1, "a.test", "/")]);
+    let offered = offer(&router, "later", 2, "a.test", "a.test");
+
+    let table = router.table();
+    assert_eq!(table.certificate(Listener::HTTPS, Some("a.test")).unwrap().cert, offered.cert);
+    assert!(!table.has_tls_host("a.test", &route("first", 1, "a.test", "/")));
+    assert!(table.has_tls_host("a.test", &route("third", 3, "a.test", "/third")));
+}
