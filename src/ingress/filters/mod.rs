@@ -166,6 +166,17 @@ impl Filters {
         self.rules.is_some()
     }
 
+    /// Whether a rule may refuse a request that the backend would serve.
+    pub(crate) fn restricts_access(&self) -> bool {
+        let mut rules = self.rules.as_deref().unwrap_or_default().iter();
+        rules.any(|rule| {
+            matches!(
+                rule,
+                FilterRule::Access(_) | FilterRule::Respond(_) | FilterRule::RateLimit(_)
+            )
+        })
+    }
+
     /// Estimates the memory of the rules, without the parts that the paths of an Ingress share.
     fn unshared_bytes(&self) -> usize {
         let rules = self.rules.as_deref().unwrap_or_default();

@@ -152,8 +152,11 @@ impl AsyncRead for ClientStream {
         };
         match (&mut this.scanner, result.is_ready()) {
             (Some(scanner), true) => {
-                if scanner.scan(&buffer.filled()[start..]) {
+                if scanner.scan(&mut buffer.filled_mut()[start..]) {
                     this.head_timer = None;
+                }
+                if !scanner.masked_targets.is_empty() {
+                    this.client.masked_targets.extend(scanner.masked_targets.drain(..));
                 }
                 if scanner.is_ambiguous() {
                     this.client.has_ambiguous_length.store(true, Ordering::Relaxed);

@@ -26,6 +26,7 @@ use super::client_stream::{ClientStream, HEAD_TIMEOUT};
 use super::failure::Failure;
 use super::proxy_protocol::{self, ProxyHeader};
 use super::response::{ResponseBody, failure_text};
+use super::target::MaskedTargets;
 use super::transport::Transport;
 use super::tunnel::Tunnel;
 use super::wake_filter::WakeFilter;
@@ -59,6 +60,7 @@ pub(super) struct Client {
     /// The requests that wait for something other than the client to read. They have their own timeouts.
     pub waiting_requests: AtomicUsize,
     pub has_ambiguous_length: AtomicBool,
+    pub masked_targets: MaskedTargets,
     /// Set by a request that switches protocols.
     pub tunnel: Mutex<Option<Box<Tunnel>>>,
 }
@@ -155,6 +157,7 @@ async fn open(
         is_trusted_proxy: is_in_ranges(&state.options.ingress_trusted_proxies, address),
         waiting_requests: AtomicUsize::new(0),
         has_ambiguous_length: AtomicBool::new(false),
+        masked_targets: MaskedTargets::default(),
         tunnel: Mutex::new(None),
         state,
     };

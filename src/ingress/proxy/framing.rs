@@ -1,5 +1,9 @@
 //! Finds where HTTP/1 messages end in a stream of bytes.
 
+use bytes::Bytes;
+
+use super::target::{MASK, MaskedTarget, needs_mask};
+
 /// The maximum size of a chunk's extensions, and of all trailers.
 const METADATA_BYTES_MAX: usize = 16 * 1024;
 
@@ -125,6 +129,8 @@ pub(super) fn parse_length(value: &[u8]) -> Option<u64> {
 /// Follows the requests that a client sends to hyper, to learn two things that hyper does not tell: that a
 /// head is incomplete, and that it has both Content-Length and Transfer-Encoding. hyper drops the former,
 /// but a load balancer in front may have used it.
+///
+/// It also masks the bytes of a request target that hyper would refuse, and keeps the original.
 #[derive(Debug, Default)]
 pub(super) struct RequestScanner {
     /// `None` before and in a head.
@@ -135,11 +141,15 @@ pub(super) struct RequestScanner {
     length: Option<u64>,
     is_chunked: bool,
     is_ambiguous: bool,
+    request_lines: u64,
+    /// Whether the current request line has masked bytes.
+    has_masked: bool,
+    pub(super) masked_targets: Vec<MaskedTarget>,
 }
 
 impl RequestScanner {
     /// Follows the next bytes of the connection. Returns whether a head ended in them.
-    pub(super) fn scan(&mut self, mut input: &[u8]) -> bool {
+    pub(super) fn scan(&mut self, mut input: &mut [u8]) -> bool {
         let mut has_ended_head = false;
         while !input.is_empty() {
             if let Some(body) = &mut self.body {
@@ -147,23 +157,55 @@ impl RequestScanner {
                     self.give_up();
                     break;
                 };
-                input = &input[framing + data..];
+                input = &mut input[framing + data..];
                 self.body.take_if(|body| body.is_complete());
-            } else if let Some(end) = input.iter().position(|byte| *byte == b'\n') {
-                has_ended_head |= if self.partial_line.is_empty() {
-                    self.scan_line(&input[..end])
-                } else {
-                    let mut line = std::mem::take(&mut self.partial_line);
-                    line.extend_from_slice(&input[..end]);
-                    self.scan_line(&line)
-                };
-                input = &input[end + 1..];
-            } else {
-                self.partial_line.extend_from_slice(input);
-                break;
+                continue;
             }
+
+            let end = input.iter().position(|byte| *byte == b'\n');
+            let length = end.unwrap_or(input.len());
+            let piece = &mut input[..length];
+            let needs_masks = !self.has_request_line && piece.iter().any(|byte| needs_mask(*byte));
+            if end.is_some() && !needs_masks && self.partial_line.is_empty() {
+                has_ended_head |= self.scan_line(piece);
+            } else {
+                self.partial_line.extend_from_slice(piece);
+                if needs_masks {
+                    self.mask_target(piece);
+                }
+                if end.is_none() {
+                    break;
+                }
+
+                let line = std::mem::take(&mut self.partial_line);
+                self.keep_masked_target(&line);
+                has_ended_head |= self.scan_line(&line);
+            }
+            input = &mut input[length + 1..];
         }
         has_ended_head
+    }
+
+    /// Masks the part of the target that is in `piece`, with which the partial request line ends.
+    fn mask_target(&mut self, piece: &mut [u8]) {
+        let Some(target) = target_range(&self.partial_line) else { return };
+        let offset = self.partial_line.len() - piece.len();
+
+        for (position, byte) in (offset..).zip(piece) {
+            if target.contains(&position) && needs_mask(*byte) {
+                *byte = MASK;
+                self.has_masked = true;
+            }
+        }
+    }
+
+    fn keep_masked_target(&mut self, line: &[u8]) {
+        if std::mem::take(&mut self.has_masked)
+            && let Some(target) = target_range(line)
+        {
+            let original = Bytes::copy_from_slice(&line[target]);
+            self.masked_targets.push(MaskedTarget { request: self.request_lines, original });
+        }
     }
 
     /// Returns whether the line ends a head.
@@ -173,6 +215,7 @@ impl RequestScanner {
             start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
         };
         if !matches!(line, [] | [b'\r']) {
+            self.request_lines += u64::from(!self.has_request_line);
             self.has_request_line = true;
             if let Some(value) = value_of(b"content-length:") {
                 self.length = Some(parse_length(value).unwrap_or(u64::MAX));
@@ -205,6 +248,15 @@ impl RequestScanner {
     pub(super) fn is_ambiguous(&self) -> bool {
         self.is_ambiguous
     }
+}
+
+/// Finds the path and query in the start of a request line. An absolute URL has no range.
+fn target_range(line: &[u8]) -> Option<std::ops::Range<usize>> {
+    let start = line.iter().position(|byte| *byte == b' ')? + 1;
+    let rest = &line[start..];
+
+    let length = rest.iter().position(|byte| matches!(byte, b' ' | b'#')).unwrap_or(rest.len());
+    rest.starts_with(b"/").then_some(start..start + length)
 }
 
 #[cfg(test)]
@@ -263,6 +315,23 @@ mod tests {
     }
 
     #[test]
+    fn only_targets_are_masked_in_pieces_of_any_size() {
+        let rest = " HTTP/1.1\r\nEtag: \"1\"\r\nContent-Length: 9\r\n\r\nGET /<>\r\n";
+        let sent = format!("PUT /a{rest}\r\nP`T /`?q={{\"a\":1}}{rest}");
+        for step in [1, 7, 1000] {
+            let mut scanner = RequestScanner::default();
+            let mut bytes = sent.clone().into_bytes();
+            for piece in bytes.chunks_mut(step) {
+                scanner.scan(piece);
+            }
+
+            assert_eq!(bytes, format!("PUT /a{rest}\r\nP`T /_?q={{_a_:1}}{rest}").into_bytes());
+            let original = Bytes::from("/`?q={\"a\":1}");
+            assert_eq!(scanner.masked_targets, [MaskedTarget { request: 1, original }]);
+        }
+    }
+
+    #[test]
     fn only_a_head_with_both_lengths_is_ambiguous() {
         let both = "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\ncontent-LENGTH: 3\r\n\r\n";
         let valid = format!(
@@ -274,7 +343,7 @@ mod tests {
             let mut scanner = RequestScanner::default();
             let mut scan = |text: &str| {
                 for piece in text.as_bytes().chunks(step) {
-                    scanner.scan(piece);
+                    scanner.scan(&mut piece.to_vec());
                 }
                 (scanner.is_inside_head(), scanner.is_ambiguous())
             };

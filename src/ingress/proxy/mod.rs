@@ -21,6 +21,7 @@ mod proxy_protocol;
 mod request;
 mod request_body;
 mod response;
+mod target;
 #[cfg(test)]
 mod tests;
 mod tls;

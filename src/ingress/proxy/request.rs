@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::header::SERVER;
 use http::request::Parts;
+use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body::Body;
 use hyper::body::Incoming;
@@ -18,6 +19,7 @@ use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use super::response::{self, RequestRecord, ResponseBody};
+use super::target::{self, WrittenTarget};
 use super::tunnel::Tunnel;
 use super::{headers, path};
 use crate::ingress::filters::{self, Exchange, Filters, HttpsRedirect, RequestInfo};
@@ -50,9 +52,16 @@ pub(super) async fn handle(
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let (mut request, body) = request.into_parts();
+    let unmasked = client.masked_targets.take_next();
+    if let Some(original) = &unmasked {
+        // Without a path, the request is refused below.
+        request.uri =
+            target::to_path_and_query(original).map_or_else(|| Uri::from_static("*"), Uri::from);
+    }
+
     let mut record = RequestRecord::new(client.clone(), &request);
     let is_grpc = headers::is_grpc(&request);
-    let (mut head, body) = match respond(&client, &mut request, body, &mut record).await {
+    let (mut head, body) = match respond(&client, &mut request, unmasked, body, &mut record).await {
         Ok(response) => {
             record.status = Some(response.status());
             response.into_parts()
@@ -93,10 +102,11 @@ pub(super) async fn handle(
 async fn respond(
     client: &Client,
     request: &mut Parts,
+    unmasked: Option<Bytes>,
     body: Incoming,
     record: &mut RequestRecord,
 ) -> Result<Response<BackendBody>, LocalAnswer> {
-    check_and_normalize(client, request)?;
+    let mut written = check_and_normalize(client, request, unmasked)?;
     let authority = headers::resolve_authority(request, client.local_ip)?;
     let host = headers::host_name(&authority)?;
     let upgrade = headers::remove_hop_by_hop(request).filter(|_| body.is_end_stream());
@@ -109,7 +119,7 @@ async fn respond(
         port: client.listener.port,
         https_port: client.state.options.ingress_https_port,
     };
-    let (route, canary) = find_route(client, request, &info, record)?;
+    let (route, canary) = find_route(client, request, &mut written, &info, record)?;
     let mut forwarded = Some(&forwarded);
     if route.filters.has_rules() {
         let run = run_filters(client, &route.filters, request, &info, forwarded.take());
@@ -140,13 +150,21 @@ async fn respond(
     let body = RequestBody::new(body, settings.body_bytes_max).await?;
     let preferred = preferred_endpoint(record.route_exchange.as_ref(), backend);
     let destination = Destination::Service { backend, preferred };
-    let mut request = BackendRequest { head: request, forwarded, upgrade, body };
+
+    // A filter that has rewritten the target decides what the backend gets.
+    let written = written.filter(|it| request.uri.path_and_query() == Some(&it.normalized));
+    let target = written.as_ref().map(|written| &written.original[..]);
+    let mut request = BackendRequest { head: request, target, forwarded, upgrade, body };
     let (pool, endpoint) = (&client.state.pool, &mut record.endpoint);
     Ok(backend::forward(pool, &mut request, destination, settings, endpoint).await?)
 }
 
-/// Refuses a malformed request and normalizes its URI.
-fn check_and_normalize(client: &Client, request: &mut Parts) -> Result<(), Failure> {
+/// Refuses a malformed request and normalizes its URI. Returns the target as it was written, if that differs.
+fn check_and_normalize(
+    client: &Client,
+    request: &mut Parts,
+    unmasked: Option<Bytes>,
+) -> Result<Option<Box<WrittenTarget>>, Failure> {
     let is_ambiguous = client.has_ambiguous_length.load(Ordering::Relaxed);
     headers::check_transfer_coding(&request.headers, is_ambiguous)?;
     if request.method == Method::CONNECT {
@@ -155,20 +173,35 @@ fn check_and_normalize(client: &Client, request: &mut Parts) -> Result<(), Failu
     if request.uri.path_and_query().is_some_and(|target| target.as_str().len() > URI_BYTES_MAX) {
         return Err(Failure::UriTooLong);
     }
-    let Some(mut target) = path::normalize(request.uri.path())? else { return Ok(()) };
-    if let Some(query) = request.uri.query() {
-        target.extend(["?", query]);
+
+    let path = path::normalize(request.uri.path())?;
+    if path.is_none() && unmasked.is_none() {
+        return Ok(None);
     }
+
+    let mut text = path.unwrap_or_else(|| request.uri.path().to_owned());
+    if let Some(query) = request.uri.query() {
+        text.extend(["?", query]);
+    }
+    let normalized = PathAndQuery::try_from(text).map_err(|_| Failure::UriTooLong)?;
+
     let mut uri = std::mem::take(&mut request.uri).into_parts();
-    uri.path_and_query = Some(target.try_into().map_err(|_| Failure::UriTooLong)?);
+    let parsed = uri.path_and_query.replace(normalized.clone());
     request.uri = Uri::from_parts(uri).map_err(|_| Failure::BadRequest("the URI is invalid"))?;
-    Ok(())
+
+    Ok(parsed.map(|parsed| {
+        let original =
+            unmasked.unwrap_or_else(|| Bytes::copy_from_slice(parsed.as_str().as_bytes()));
+        Box::new(WrittenTarget { original, parsed, normalized })
+    }))
 }
 
-/// Returns the request's route and that route's canary, or redirects the request to HTTPS.
+/// Returns the request's route and that route's canary, or redirects the request to HTTPS. Clears
+/// `written` if the backend must get the normalized target.
 fn find_route(
     client: &Client,
     request: &Parts,
+    written: &mut Option<Box<WrittenTarget>>,
     info: &RequestInfo<'_>,
     record: &mut RequestRecord,
 ) -> Result<(Arc<Route>, Option<Arc<Route>>), LocalAnswer> {
@@ -190,9 +223,12 @@ fn find_route(
             HttpsRedirect::Always => true,
         };
     if redirects {
-        let target = request.uri.path_and_query().map_or("/", |target| target.as_str());
+        let target = written.as_ref().map(|it| &it.parsed).or(request.uri.path_and_query());
+        let target = target.map_or("/", PathAndQuery::as_str);
         return Err(filters::redirect_to_https(target, info).into());
     }
+
+    written.take_if(|written| !written.is_safe_for(found.route, &table, &wanted));
     Ok((found.route.clone(), found.canary.cloned()))
 }
 

@@ -81,11 +81,27 @@ impl RouteTable {
     }
 
     pub(crate) fn find(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
-        let path = matches::decode_path(request.path);
+        self.find_by_path(request, &matches::decode_path(request.path))
+    }
+
+    /// Like [`Self::find`], but takes the escapes in the path for ordinary characters.
+    pub(crate) fn find_undecoded(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<'_>> {
+        self.find_by_path(request, request.path)
+    }
+
+    /// Whether every path of the host leads to this route.
+    pub(crate) fn takes_all_paths(&self, host: &str, route: &Route) -> bool {
+        let most_specific = self.routes.find_map(host, Some);
+        route.path.as_str().is_empty()
+            && most_specific
+                .is_some_and(|routes| routes.main_routes().all(|it| std::ptr::eq(&**it, route)))
+    }
+
+    fn find_by_path(&self, request: &RouteRequest<'_>, path: &str) -> Option<RouteMatch<'_>> {
         let is_challenge = path.starts_with(CHALLENGE_PATH);
         let owner = if is_challenge { self.owner(request.host, request.listener) } else { None };
 
-        self.routes.find_map(request.host, |routes| routes.find(request, &path, owner))
+        self.routes.find_map(request.host, |routes| routes.find(request, path, owner))
     }
 
     /// Selects the certificate for a server name. One that has expired or is for other names is used only

@@ -331,10 +331,14 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
     let head = &*request.head;
     output.extend_from_slice(head.method.as_str().as_bytes());
     output.push(b' ');
-    output.extend_from_slice(head.uri.path().as_bytes());
-    if let Some(query) = head.uri.query() {
-        output.push(b'?');
-        output.extend_from_slice(query.as_bytes());
+    if let Some(target) = request.target {
+        output.extend_from_slice(target);
+    } else {
+        output.extend_from_slice(head.uri.path().as_bytes());
+        if let Some(query) = head.uri.query() {
+            output.push(b'?');
+            output.extend_from_slice(query.as_bytes());
+        }
     }
     output.extend_from_slice(b" HTTP/1.1\r\n");
     let mut expects_length = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);

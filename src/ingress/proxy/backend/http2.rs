@@ -23,6 +23,7 @@ use super::connect::connect;
 use super::{Attempt, BackendBody, BackendRequest, Timeouts};
 use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::request_body::{BodyReader, RequestBody};
+use crate::ingress::proxy::target::to_path_and_query;
 use crate::ingress::table::Backend;
 use crate::stdx::http2::InlineExecutor;
 
@@ -111,6 +112,7 @@ fn build_request(
     headers.insert(TE, HeaderValue::from_static("trailers"));
     let host = headers.remove(HOST);
     let mut uri = request.head.uri.clone().into_parts();
+    uri.path_and_query = request.target.and_then(to_path_and_query).or(uri.path_and_query);
     uri.scheme = Some(if uses_tls { Scheme::HTTPS } else { Scheme::HTTP });
     uri.authority = host.and_then(|host| host.as_bytes().try_into().ok());
     let mut outgoing = Request::new(body);

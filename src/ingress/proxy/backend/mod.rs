@@ -44,6 +44,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 pub(super) struct BackendRequest<'a> {
     /// A response may take the header map, to reuse its memory.
     pub head: &'a mut Parts,
+    /// The path and query to send instead of those in `head`.
+    pub target: Option<&'a [u8]>,
     /// The forwarded headers, unless `head` has them already.
     pub forwarded: Option<&'a Forwarded<'a>>,
     /// The protocol to which the client asks to switch.

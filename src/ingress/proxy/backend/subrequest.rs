@@ -50,7 +50,8 @@ impl SubrequestClient {
         let destination =
             Destination::Addresses { addresses, server_name: authority.host(), chosen_by };
         let body = RequestBody::Complete(Bytes::new());
-        let mut request = BackendRequest { head: &mut head, forwarded: None, upgrade: None, body };
+        let mut request =
+            BackendRequest { head: &mut head, target: None, forwarded: None, upgrade: None, body };
         let response = forward(&self.pool, &mut request, destination, &settings, &mut None).await;
         let (head, mut body) = response.map_err(|failure| failure.to_string())?.into_parts();
         let mut received = 0;

@@ -11,7 +11,10 @@ async fn requests_share_one_backend_connection_and_are_counted() {
         fixture.send("GET /a//b/../c?q=/../%20 HTTP/1.1\r\nHost: WEB:80\r\n\r\n").await;
     let mut backend = server.accept().await;
     let request = backend.answer(OK).await;
-    assert!(request.starts_with("GET /a/c?q=/../%20 HTTP/1.1\r\nhost: WEB:80\r\n"), "{request}");
+    assert!(
+        request.starts_with("GET /a//b/../c?q=/../%20 HTTP/1.1\r\nhost: WEB:80\r\n"),
+        "{request}"
+    );
     assert_eq!(header(&request, "content-length"), None);
     let response = client.read_message().await;
     assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("\r\n\r\nok"));
