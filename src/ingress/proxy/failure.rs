@@ -1,6 +1,9 @@
 //! The reasons for which the proxy answers a request itself.
 
+use std::io;
+
 use http::StatusCode;
+use rustls::{AlertDescription, PeerIncompatible};
 
 /// Why a request got no response from a backend, or only part of one. Clients see the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +28,8 @@ pub(super) enum Failure {
     Connect,
     #[error("the host's firewall closes the backend's address to pods, and so to this route")]
     ClosedToPods,
+    #[error("the TLS handshake with the backend failed: {0}")]
+    Tls(TlsCause),
     #[error("connecting to the backend timed out")]
     ConnectTimeout,
     /// The backend certainly did not process the request.
@@ -39,6 +44,46 @@ pub(super) enum Failure {
     BackendTimeout,
 }
 
+/// Why a TLS handshake with a backend failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum TlsCause {
+    #[error("it does not answer with TLS; check the port and backend-protocol")]
+    NotTls,
+    #[error("it offers neither TLS 1.2 nor TLS 1.3")]
+    Version,
+    #[error(
+        "it has no cipher suite, curve or key type in common with the ingress; enable TLS 1.3, or \
+         ECDHE with AES-GCM or ChaCha20"
+    )]
+    NoCommonAlgorithm,
+    #[error("it does not offer the HTTP version of backend-protocol")]
+    Protocol,
+    #[error("it closed the connection")]
+    Closed,
+    #[error("the node's log has the reason")]
+    Other,
+}
+
+impl TlsCause {
+    pub(super) fn of(error: &io::Error) -> Self {
+        use rustls::Error::{AlertReceived, InvalidMessage};
+
+        match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+            None => Self::Closed,
+            Some(InvalidMessage(_)) => Self::NotTls,
+            Some(AlertReceived(AlertDescription::ProtocolVersion)) => Self::Version,
+            Some(rustls::Error::PeerIncompatible(
+                PeerIncompatible::ServerDoesNotSupportTls12Or13,
+            )) => Self::Version,
+            Some(AlertReceived(
+                AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
+            )) => Self::NoCommonAlgorithm,
+            Some(AlertReceived(AlertDescription::NoApplicationProtocol)) => Self::Protocol,
+            Some(_) => Self::Other,
+        }
+    }
+}
+
 impl Failure {
     pub(super) fn status(self) -> StatusCode {
         match self {
@@ -51,6 +96,7 @@ impl Failure {
             Self::InvalidBackend => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
             Self::Connect
+            | Self::Tls(_)
             | Self::ClosedToPods
             | Self::NotAccepted
             | Self::BackendClosed
@@ -62,7 +108,11 @@ impl Failure {
     /// Whether the request can be sent again without the risk that it takes effect twice.
     pub(super) fn allows_retry(self, is_idempotent: bool) -> bool {
         match self {
-            Self::Connect | Self::ClosedToPods | Self::ConnectTimeout | Self::NotAccepted => true,
+            Self::Connect
+            | Self::Tls(_)
+            | Self::ClosedToPods
+            | Self::ConnectTimeout
+            | Self::NotAccepted => true,
             Self::BackendClosed => is_idempotent,
             _ => false,
         }

@@ -13,6 +13,16 @@ use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, Signatur
 
 pub(crate) use self::trust::TrustedCertificates;
 
+/// The provider cannot verify these signatures, which does not matter where none is verified.
+const UNCHECKED_SCHEMES: [SignatureScheme; 5] = [
+    SignatureScheme::ECDSA_NISTP521_SHA512,
+    SignatureScheme::ED448,
+    // RSASSA-PSS with a key of that type, and SHA-256, SHA-384 or SHA-512.
+    SignatureScheme::Unknown(0x0809),
+    SignatureScheme::Unknown(0x080a),
+    SignatureScheme::Unknown(0x080b),
+];
+
 /// Returns a client configuration that encrypts, but does not authenticate the server.
 pub(crate) fn unverified_client_config() -> Result<ClientConfig, Error> {
     Ok(unverified_client_builder()?.with_no_client_auth())
@@ -72,6 +82,8 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        let mut schemes = self.provider.signature_verification_algorithms.supported_schemes();
+        schemes.extend(UNCHECKED_SCHEMES);
+        schemes
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
@@ -11,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
 
 use super::{Attempt, Target, has_endpoint};
-use crate::ingress::proxy::failure::Failure;
+use crate::ingress::proxy::failure::{Failure, TlsCause};
 use crate::ingress::proxy::tls;
 use crate::ingress::proxy::transport::Transport;
 
@@ -20,6 +21,16 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long other endpoints are preferred after a connect failed, or timed out.
 const AVOID_AFTER_ERROR: Duration = Duration::from_secs(1);
 const AVOID_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Failed handshakes are logged as warnings at most this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Tcp(io::Error),
+    #[error("TLS: {0}")]
+    Tls(io::Error),
+}
 
 pub(super) async fn connect(
     attempt: &Attempt<'_>,
@@ -48,7 +59,11 @@ pub(super) async fn connect(
             let was_slow = started.elapsed() > AVOID_AFTER_ERROR;
             let duration = if was_slow { AVOID_AFTER_TIMEOUT } else { AVOID_AFTER_ERROR };
             attempt.pool.mark_failed(&attempt.target, duration);
-            Failure::Connect
+
+            match error {
+                OpenError::Tcp(_) => Failure::Connect,
+                OpenError::Tls(error) => report_handshake_failure(attempt, &error),
+            }
         }),
         () = removed => Err(Failure::Connect),
         () = sleep_until(deadline) => {
@@ -58,6 +73,20 @@ pub(super) async fn connect(
             Err(Failure::ConnectTimeout)
         }
     }
+}
+
+fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure {
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+    let failure = Failure::Tls(TlsCause::of(error));
+
+    let mut last = LAST_WARNING.lock();
+    if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+        *last = Some(Instant::now());
+        let service = attempt.backend.map(|backend| backend.service.to_string());
+        tracing::warn!(service, endpoint = %attempt.target.address, %error, "{failure}");
+    }
+
+    failure
 }
 
 async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
@@ -71,13 +100,14 @@ async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpSt
     Ok(stream)
 }
 
-async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> io::Result<Transport> {
-    let socket = open_socket(target.address, mark).await?;
+async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> Result<Transport, OpenError> {
+    let socket = open_socket(target.address, mark).await.map_err(OpenError::Tcp)?;
     if !target.uses_tls {
         return Ok(Transport::Plain(socket));
     }
     let name = target.server_name.clone().and_then(|name| ServerName::try_from(name).ok());
     let name = name.unwrap_or_else(|| target.address.ip().into());
-    let stream = TlsConnector::from(tls::backend_config(is_http2)?).connect(name, socket).await?;
+    let config = tls::backend_config(is_http2).map_err(OpenError::Tls)?;
+    let stream = TlsConnector::from(config).connect(name, socket).await.map_err(OpenError::Tls)?;
     Ok(Transport::Tls(Box::new(stream.into())))
 }

@@ -24,7 +24,7 @@ use self::http1::Http1Stream;
 use self::http2::Http2Stream;
 pub(super) use self::pool::Pool;
 pub(crate) use self::subrequest::SubrequestClient;
-use super::failure::Failure;
+use super::failure::{Failure, TlsCause};
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
@@ -205,7 +205,8 @@ pub(super) async fn forward(
             continue;
         }
         tried.push(attempt.target.address);
-        let default_tries = if failure == Failure::Connect { TRIES_WHILE_REFUSED } else { TRIES };
+        let is_refused = matches!(failure, Failure::Connect | Failure::Tls(TlsCause::Closed));
+        let default_tries = if is_refused { TRIES_WHILE_REFUSED } else { TRIES };
         if tried.len()
             >= settings.tries.filter(|tries| *tries > 0).map_or(default_tries, usize::from)
         {

@@ -175,3 +175,34 @@ async fn a_large_response_reaches_an_http2_client_unchanged() {
         tokio::join!(download, async { server.accept().await.answer(&message).await });
     assert!(received == body.as_bytes());
 }
+
+#[tokio::test]
+async fn a_failed_handshake_names_tls_and_its_cause() {
+    let handshake_failure = "\x15\x03\x03\x00\x02\x02\x28";
+    for (answer, cause) in
+        [(OK, "does not answer with TLS"), (handshake_failure, "no cipher suite")]
+    {
+        let server = Server::new().await;
+        let fixture = with_protocol(&[&server], BackendProtocol::Https);
+        let mut client = fixture.send(GET).await;
+        let mut backend = server.accept().await;
+        backend.send(answer).await;
+
+        let response = client.read_message().await;
+        assert!(response.starts_with("HTTP/1.1 502") && response.contains("TLS handshake"));
+        assert!(response.contains(cause), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn backends_may_sign_with_keys_that_the_proxy_could_not_verify() {
+    let server = Server::new().await;
+    let fixture = with_protocol(&[&server], BackendProtocol::Https);
+    let _client = fixture.send(GET).await;
+
+    let acceptor =
+        tokio_rustls::LazyConfigAcceptor::new(Default::default(), server.accept_socket().await);
+    let handshake = bounded(acceptor).await.unwrap();
+    let p521 = rustls::SignatureScheme::ECDSA_NISTP521_SHA512;
+    assert!(handshake.client_hello().signature_schemes().contains(&p521));
+}
