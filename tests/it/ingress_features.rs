@@ -4,6 +4,7 @@
 
 use serde_json::{Value, json};
 
+use crate::net::namespace::command;
 use crate::support::ingress::{
     Backend, Cluster, NODE_IP, OTHER_IP, Reply, curl, in_namespace, ingress, service, tls_secret,
     wait_for_backend, wait_for_reply,
@@ -38,6 +39,8 @@ fn ingress_nginx_annotations_take_effect() {
         keeps_sessions_on_their_endpoint(&cluster);
         sends_selected_requests_to_a_canary(&cluster);
         fails_closed_without_affecting_other_paths(&cluster, &web);
+        keeps_a_host_with_its_first_namespace(&cluster);
+        obeys_the_firewall_for_external_names(&cluster, &web);
     });
 }
 
@@ -233,4 +236,45 @@ fn fails_closed_without_affecting_other_paths(cluster: &Cluster, web: &Backend) 
     assert_eq!(web.requests(), forwarded);
     cluster.wait_for_event("admin", "configuration-snippet may restrict access");
     cluster.wait_for_event("shared", "proxy-buffer-size is ignored");
+}
+
+fn keeps_a_host_with_its_first_namespace(cluster: &Cluster) {
+    let in_other = |host: &str| {
+        let mut object = ingress("older", host, "/", "missing");
+        object["metadata"]["namespace"] = json!("kube-public");
+        object
+    };
+    cluster.apply(&[in_other("older.test")]);
+    cluster.apply(&[annotated("claimed", "/", "web", &[])]);
+    wait_for_backend("http://claimed.test/", "web");
+
+    cluster.apply(&[in_other("claimed.test")]);
+    cluster.wait_for_event("older", "default/claimed was first");
+    cluster.ctl("-n kube-public annotate ingress older clusterd.io/claimed-at-");
+
+    let stored = cluster.get("ingress older -n kube-public");
+    assert!(stored["metadata"]["annotations"]["clusterd.io/claimed-at"].is_string());
+    assert_eq!(curl("http://claimed.test/", &[]).backend(), "web");
+}
+
+fn obeys_the_firewall_for_external_names(cluster: &Cluster, web: &Backend) {
+    if !crate::support::installed("nft") {
+        return;
+    }
+    command("nft add table inet host");
+    command("nft add chain inet host input { type filter hook input priority 0 ; }");
+    command(&format!("nft add rule inet host input iifname != lo tcp dport {} drop", web.port));
+
+    let spec = json!({"type": "ExternalName", "externalName": NODE_IP,
+        "ports": [{"port": 80, "targetPort": web.port}]});
+    let metadata = json!({"namespace": "kube-public", "name": "node"});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+    let mut object = annotated("node", "/", "node", &[]);
+    object["metadata"]["namespace"] = json!("kube-public");
+    cluster.apply(&[service, object]);
+
+    // Each request needs a new connection until the node has seen the rule.
+    wait_for_status("http://node.test/", &["-H", "echo-header: Connection: close"], 502);
+    command("nft delete table inet host");
+    wait_for_backend("http://node.test/", "web");
 }

@@ -3,6 +3,7 @@
 
 use std::io::Result as IoResult;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use clusterd::stdx::tasks::Tasks;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::json;
+use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
 
 use crate::net::lan::{Host, Lan, until};
@@ -341,6 +343,44 @@ fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
         {"ipBlock": {"cidr": "192.168.7.1/32"}}]}),
     );
     expect_targets([false, false, true, true]);
+}
+
+/// Connects from the first host as the ingress does for an address that a tenant has chosen.
+fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
+    cluster.hosts[0].space.run(move || {
+        let socket = TcpSocket::new_v4().unwrap();
+        let mark: u32 = 0x80_0000;
+        let value = (&raw const mark).cast();
+
+        // SAFETY: The socket is open, and the kernel only reads the four bytes of `mark`.
+        #[allow(unsafe_code)]
+        let result = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, 4) };
+        assert_eq!(result, 0);
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let outcome = runtime.block_on(async {
+            tokio::time::timeout(Duration::from_millis(300), socket.connect(address)).await
+        });
+        matches!(outcome, Ok(Ok(_)))
+    })
+}
+
+#[test]
+fn a_tenant_reaches_an_isolated_pod_through_its_node_only_if_the_ingress_is_admitted() {
+    let Some(cluster) = Cluster::new() else { return };
+    let server = cluster.pod(0, "x/server");
+    cluster.lan.service(json!({}), &[(server.address, &cluster.hosts[0])]);
+    let targets = [format!("{}:80", server.address), format!("{SERVICE}:80")];
+
+    let ingress = json!({"namespaceSelector": {}, "podSelector": selector("k8s-app", "clusterd-ingress")});
+    for (peer, is_allowed) in [(ingress, true), (json!({"podSelector": {}}), false)] {
+        cluster.policy("server", "server", json!({"ingress": [{"from": [peer]}]}));
+        until((true, [is_allowed; 2]), || {
+            let has_table = cluster.has_table(0);
+            (has_table, targets.clone().map(|it| connects_for_a_tenant(&cluster, it.parse().unwrap())))
+        });
+        expect(&[(&cluster.hosts[0].space, server.tcp(80), true)]);
+    }
 }
 
 #[test]
