@@ -174,8 +174,8 @@ impl TableWriter {
             None => Ok(None),
         };
         let spent = charge.amount();
-        if !matches!(routes, Ok(None)) {
-            ledger.settle(&source, charge, routes.as_ref().err());
+        if let Some(outcome) = routes.as_ref().map(Option::as_ref).transpose() {
+            ledger.settle(&source, charge, outcome);
         }
 
         Translated { change: Some((source, routes.unwrap_or_default())), spent }

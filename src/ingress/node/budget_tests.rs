@@ -129,7 +129,7 @@ fn a_full_namespace_waits_for_room_and_leaves_the_others_theirs() {
         let source = Source::new(INGRESS_KIND, namespace, name);
         let mut charge = ledger.open(&source);
         let error = charge.add(15 * MIB).err();
-        ledger.settle(&source, charge, error.as_ref());
+        ledger.settle(&source, charge, error.as_ref().map_or(Ok(&RouteSet::default()), Err));
         refused.extend(error.map(|_| source));
     }
     assert_eq!(refused, [Source::new(INGRESS_KIND, "a", "5")]);
@@ -138,4 +138,26 @@ fn a_full_namespace_waits_for_room_and_leaves_the_others_theirs() {
     assert_eq!(ledger.worth_retrying(), []);
     ledger.release(&Source::new(INGRESS_KIND, "a", "1"));
     assert_eq!(ledger.worth_retrying(), refused);
+}
+
+#[test]
+fn a_secret_is_charged_once_while_any_ingress_names_it() {
+    let ledger = Ledger::default();
+    let references = References::default();
+    let object = ingress(&[], 1, &paths(1, ""), 1);
+    let sources = ["1", "2"].map(|name| Source::new(INGRESS_KIND, "a", name));
+
+    let mut alone = 0;
+    for source in &sources {
+        let mut charge = ledger.open(source);
+        let set = translate_ingress(&object, &references, &mut charge).unwrap().routes;
+        alone = charge.amount();
+        ledger.settle(source, charge, Ok(&set));
+    }
+    assert_eq!(ledger.held_by("a"), 2 * alone - SECRET_BYTES);
+
+    ledger.release(&sources[0]);
+    assert_eq!(ledger.held_by("a"), alone);
+    ledger.release(&sources[1]);
+    assert_eq!(ledger.held_by("a"), 0);
 }

@@ -231,7 +231,7 @@ impl Controller {
             return Translated { change: None, spent };
         };
 
-        ledger.settle(&source, charge, translation.as_ref().err());
+        ledger.settle(&source, charge, translation.as_ref().map(|it| &it.routes));
         let routes = translation.ok().map(|it| it.routes).or_else(|| refusing_routes(&ingress));
         Translated { change: Some((source, routes)), spent }
     }

@@ -1,10 +1,11 @@
 //! What routes cost, and what each object and namespace has been charged for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::route::Source;
+use super::route::{ObjectName, RouteSet, Source};
 use crate::stdx::budget::{Charge, Exceeded, KIB, MIB, Pool, Resource, Tenant};
 
 pub(crate) const MEMORY: Resource = Resource::Bytes("memory for routes");
@@ -30,11 +31,24 @@ pub(crate) struct Ledger {
 
 #[derive(Default)]
 struct Entries {
-    charges: BTreeMap<Source, Charge>,
-    /// The sum of `charges`.
+    charges: BTreeMap<Source, Held>,
+    /// A Secret has one watch, and so one charge, however many Ingresses name it.
+    secrets: BTreeMap<ObjectName, Weak<SecretCharge>>,
+    /// The sum of the objects' own charges.
     total: usize,
     /// The objects that would fit if others left room.
     waiting: BTreeMap<Source, Refusal>,
+}
+
+/// What one object holds.
+struct Held {
+    own: Charge,
+    secrets: Box<[Arc<SecretCharge>]>,
+}
+
+struct SecretCharge {
+    name: ObjectName,
+    _charge: Charge,
 }
 
 struct Refusal {
@@ -59,24 +73,57 @@ impl Ledger {
     }
 
     /// Keeps the charge of a translated object, or records why it was refused.
-    pub(crate) fn settle(&self, source: &Source, charge: Charge, refusal: Option<&Exceeded>) {
+    pub(crate) fn settle(&self, source: &Source, mut charge: Charge, outcome: Result<&RouteSet, &Exceeded>) {
         let mut entries = self.entries.lock();
-        let Some(error) = refusal else {
-            entries.total += charge.amount();
-            entries.charges.insert(source.clone(), charge);
-            return;
-        };
-
-        drop(charge);
-        if let Some(held) = self.held_for(error, &entries) {
-            entries.waiting.insert(source.clone(), Refusal { error: error.clone(), held });
+        match outcome {
+            Ok(set) => {
+                let secrets = self.share_secrets(set, &mut charge, &mut entries);
+                entries.total += charge.amount();
+                entries.charges.insert(source.clone(), Held { own: charge, secrets });
+            }
+            Err(error) => {
+                drop(charge);
+                if let Some(held) = self.held_for(error, &entries) {
+                    entries.waiting.insert(source.clone(), Refusal { error: error.clone(), held });
+                }
+            }
         }
+    }
+
+    /// Moves the cost of an object's TLS Secrets from its own charge to charges that it shares.
+    fn share_secrets(&self, set: &RouteSet, own: &mut Charge, entries: &mut Entries) -> Box<[Arc<SecretCharge>]> {
+        let names = set.certificates.iter().map(|offer| &offer.secret.name);
+        let names: BTreeSet<&ObjectName> = names.filter(|it| !it.name.is_empty()).collect();
+
+        let mut shared = Vec::new();
+        for name in names {
+            let known = entries.secrets.get(name).and_then(Weak::upgrade);
+            let secret = known.or_else(|| {
+                let tenant = Tenant::Namespace(name.namespace.clone());
+                let charge = self.pool.charge(&tenant, SECRET_BYTES).ok()?;
+                Some(Arc::new(SecretCharge { name: name.clone(), _charge: charge }))
+            });
+
+            // If the namespace has no room for the move, the object keeps the cost.
+            if let Some(secret) = secret {
+                own.release(SECRET_BYTES);
+                entries.secrets.insert(name.clone(), Arc::downgrade(&secret));
+                shared.push(secret);
+            }
+        }
+
+        shared.into()
     }
 
     pub(crate) fn release(&self, source: &Source) {
         let mut entries = self.entries.lock();
         entries.waiting.remove(source);
-        entries.total -= entries.charges.remove(source).map_or(0, |charge| charge.amount());
+        let Some(held) = entries.charges.remove(source) else { return };
+
+        entries.total -= held.own.amount();
+        for unused in held.secrets.into_iter().filter_map(Arc::into_inner) {
+            entries.secrets.remove(&unused.name);
+        }
     }
 
     pub(crate) fn release_all(&self) {
@@ -90,6 +137,11 @@ impl Ledger {
             Exceeded::Share { tenant, .. } => Some(self.pool.held_by(tenant)),
             Exceeded::Total { .. } => Some(entries.total),
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn held_by(&self, namespace: &str) -> usize {
+        self.pool.held_by(&Tenant::namespace(namespace))
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
