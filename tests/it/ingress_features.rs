@@ -268,7 +268,8 @@ fn obeys_the_firewall_for_external_names(cluster: &Cluster, web: &Backend) {
     let spec = json!({"type": "ExternalName", "externalName": NODE_IP,
         "ports": [{"port": 80, "targetPort": web.port}]});
     let metadata = json!({"namespace": "kube-public", "name": "node"});
-    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec});
     let mut object = annotated("node", "/", "node", &[]);
     object["metadata"]["namespace"] = json!("kube-public");
     cluster.apply(&[service, object]);

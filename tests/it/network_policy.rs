@@ -354,7 +354,9 @@ fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
 
         // SAFETY: The socket is open, and the kernel only reads the four bytes of `mark`.
         #[allow(unsafe_code)]
-        let result = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, 4) };
+        let result = unsafe {
+            libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, 4)
+        };
         assert_eq!(result, 0);
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -372,12 +374,16 @@ fn a_tenant_reaches_an_isolated_pod_through_its_node_only_if_the_ingress_is_admi
     cluster.lan.service(json!({}), &[(server.address, &cluster.hosts[0])]);
     let targets = [format!("{}:80", server.address), format!("{SERVICE}:80")];
 
-    let ingress = json!({"namespaceSelector": {}, "podSelector": selector("k8s-app", "clusterd-ingress")});
+    let ingress =
+        json!({"namespaceSelector": {}, "podSelector": selector("k8s-app", "clusterd-ingress")});
     for (peer, is_allowed) in [(ingress, true), (json!({"podSelector": {}}), false)] {
         cluster.policy("server", "server", json!({"ingress": [{"from": [peer]}]}));
         until((true, [is_allowed; 2]), || {
             let has_table = cluster.has_table(0);
-            (has_table, targets.clone().map(|it| connects_for_a_tenant(&cluster, it.parse().unwrap())))
+            (
+                has_table,
+                targets.clone().map(|it| connects_for_a_tenant(&cluster, it.parse().unwrap())),
+            )
         });
         expect(&[(&cluster.hosts[0].space, server.tcp(80), true)]);
     }

@@ -73,7 +73,12 @@ impl Ledger {
     }
 
     /// Keeps the charge of a translated object, or records why it was refused.
-    pub(crate) fn settle(&self, source: &Source, mut charge: Charge, outcome: Result<&RouteSet, &Exceeded>) {
+    pub(crate) fn settle(
+        &self,
+        source: &Source,
+        mut charge: Charge,
+        outcome: Result<&RouteSet, &Exceeded>,
+    ) {
         let mut entries = self.entries.lock();
         match outcome {
             Ok(set) => {
@@ -91,7 +96,12 @@ impl Ledger {
     }
 
     /// Moves the cost of an object's TLS Secrets from its own charge to charges that it shares.
-    fn share_secrets(&self, set: &RouteSet, own: &mut Charge, entries: &mut Entries) -> Box<[Arc<SecretCharge>]> {
+    fn share_secrets(
+        &self,
+        set: &RouteSet,
+        own: &mut Charge,
+        entries: &mut Entries,
+    ) -> Box<[Arc<SecretCharge>]> {
         let names = set.certificates.iter().map(|offer| &offer.secret.name);
         let names: BTreeSet<&ObjectName> = names.filter(|it| !it.name.is_empty()).collect();
 

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
-use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
@@ -92,12 +92,25 @@ fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure
 async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     if let Some(mark) = mark {
-        SockRef::from(&socket).set_mark(mark)?;
+        set_mark(&socket, mark)?;
     }
 
     let stream = socket.connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
+}
+
+/// Sets the mark of a socket's packets, for which neither tokio nor rustix has a function.
+fn set_mark(socket: &TcpSocket, mark: u32) -> io::Result<()> {
+    let value = (&raw const mark).cast();
+    let length = size_of_val(&mark) as libc::socklen_t;
+
+    // SAFETY: The socket is open, and the kernel only reads `length` bytes at `value`, during the call.
+    #[allow(unsafe_code)]
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, length)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> Result<Transport, OpenError> {
