@@ -118,8 +118,10 @@ fn items(list: &Value) -> &[Value] {
 }
 
 fn prefix_paths(fields: &mut [UnsupportedField], list: &str, item: &Value) {
+    // Warnings come before validation, so a name may exceed the 63 characters of a valid one.
+    let name = meta::text(item, &["name"]);
     for field in fields {
-        field.path = format!("{list}[{}].{}", meta::text(item, &["name"]), field.path);
+        field.path = format!("{list}[{name:.63}].{}", field.path);
     }
 }
 
@@ -254,5 +256,11 @@ mod tests {
                 "volumeMounts": [{"recursiveReadOnly": "IfPossible"}]}],
         });
         assert_eq!(unsupported_fields(&spec), []);
+    }
+
+    #[test]
+    fn an_invalid_name_is_not_multiplied() {
+        let spec = json!({"volumes": [{"name": "x".repeat(1 << 20), "iscsi": {}}]});
+        assert_eq!(unsupported_fields(&spec)[0].path, format!("volumes[{}].iscsi", "x".repeat(63)));
     }
 }

@@ -29,8 +29,9 @@ pub(in super::super) fn pod_update_warnings(new: &Value, old: &Value) -> Vec<Str
     }
 
     let known = pod_support::unsupported_fields(&old["spec"]);
+    let known: HashSet<&str> = known.iter().map(|field| field.path.as_str()).collect();
     let mut added = pod_support::unsupported_fields(&new["spec"]);
-    added.retain(|field| !known.contains(field));
+    added.retain(|field| !known.contains(field.path.as_str()));
     truncate_warnings(added.iter().map(|field| field.container_warning("spec")).collect())
 }
 
