@@ -336,6 +336,35 @@ async fn each_built_in_alert_fires_on_its_problem() {
     assert!(others.contains("KubeJobFailed") && !others.contains("TargetDown"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_dashboard_rules_of_the_manual_find_the_workload_of_each_pod() {
+    let rules = Fixture::start(&[
+        r#"kube_pod_owner{namespace="n", pod="web-1-a", owner_kind="ReplicaSet", owner_name="web-1"} 1x9"#,
+        r#"kube_pod_owner{namespace="n", pod="plain-a", owner_kind="ReplicaSet", owner_name="plain"} 1x9"#,
+        r#"kube_pod_owner{namespace="n", pod="bare"} 1x9"#,
+        r#"kube_replicaset_owner{namespace="n", replicaset="web-1", owner_kind="Deployment", owner_name="web"} 1x9"#,
+    ]);
+    let manifest = include_bytes!("../../../docs/dashboard-rules.yaml");
+    let config_map = crate::object::schema::decode::yaml_documents(manifest).unwrap().remove(0);
+    rules.put_file("monitoring", config_map["data"]["rules.yaml"].as_str().unwrap());
+    rules.at(120).await;
+    assert_eq!(rules.events(), "");
+
+    let recorded = rules.stored("namespace_workload_pod:kube_pod_owner:relabel").await;
+    let mut workloads: Vec<_> = recorded
+        .iter()
+        .map(|series| ["pod", "workload", "workload_type"].map(|name| series.labels.value(name)))
+        .collect();
+    workloads.sort();
+
+    let expected = [
+        ["bare", "bare", "barepod"],
+        ["plain-a", "plain", "replicaset"],
+        ["web-1-a", "web", "deployment"],
+    ];
+    assert_eq!(workloads, expected);
+}
+
 #[test]
 fn flags_are_checked() {
     assert_eq!(
