@@ -242,6 +242,23 @@ fn check_json_output(host: &Host) {
 }
 
 #[test]
+fn a_failing_snapshot_has_an_event_a_series_and_an_alert() {
+    let mut host = Host::new();
+    std::fs::write(host.path("kept"), "not a directory").unwrap();
+    let intervals = "--rule-evaluation-interval 1s --monitoring-scrape-interval 1s";
+    host.start("data", "kubeconfig", &format!("--snapshot-schedule 1h {intervals}"));
+
+    for (command, expected) in [
+        ("ctl get events", "SnapshotFailed"),
+        ("ctl get --raw /metrics", "last_success_timestamp_seconds{name=\"snapshot\""),
+        ("ctl alerts", "SnapshotFailing"),
+    ] {
+        eventually(expected, || text(&host.run(command)).contains(expected).then_some(()));
+    }
+    host.stop();
+}
+
+#[test]
 fn scheduled_snapshots_are_taken_and_pruned() {
     let mut host = Host::new();
     let location = host.text("auto");
