@@ -1,4 +1,4 @@
-//! Recognizes the formats whose level is not a word: letters, symbols, numbers, and the first lines of crashes.
+//! Recognizes levels that are not words: letters, symbols, numbers, and the first lines of crashes.
 
 use super::letter_level;
 use crate::logging::entry::Level;
