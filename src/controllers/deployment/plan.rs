@@ -120,7 +120,7 @@ impl<'a> Planner<'a> {
     }
 
     fn total_replicas(&self) -> i32 {
-        self.sets.iter().map(|planned| size(&planned.set)).sum()
+        self.sets.iter().map(|planned| size(&planned.set)).fold(0, i32::saturating_add)
     }
 
     fn next_revision(&self) -> i64 {

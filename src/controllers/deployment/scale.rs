@@ -30,10 +30,12 @@ pub fn is_rolling(deployment: &Deployment) -> bool {
     rolling_update_params(deployment).is_some()
 }
 
-/// `maxSurge` as a number of pods.
+/// `maxSurge` as a number of pods. It can be added to the replicas without an overflow.
 pub fn max_surge(deployment: &Deployment) -> i32 {
     let Some(rolling) = rolling_update_params(deployment) else { return 0 };
-    resolve_against_total(rolling.max_surge.as_ref(), replicas(deployment), true)
+    let replicas = replicas(deployment);
+
+    resolve_against_total(rolling.max_surge.as_ref(), replicas, true).min(i32::MAX - replicas.max(0))
 }
 
 /// `maxUnavailable` as a number of pods.

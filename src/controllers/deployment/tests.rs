@@ -211,3 +211,14 @@ fn the_deadline_passes_and_completion_cleans_the_history() {
     assert_eq!(settled.status, None);
     assert_eq!(settled.requeue_after, None);
 }
+
+#[test]
+fn two_billion_replicas_and_their_surge_do_not_overflow() {
+    let old = deployment(2_000_000_000, "one", json!({}));
+    let first = plan::plan(&old, &[], false, now());
+    assert_eq!(summarize_plan_steps(&first), [("create", 2_000_000_000)]);
+
+    let new = deployment(2_000_000_000, "two", json!({}));
+    let rollout = plan::plan(&new, &[test_replica_set(&old, 2_000_000_000, 0, 1)], false, now());
+    assert_eq!(summarize_plan_steps(&rollout)[0], ("create", 147_483_647));
+}
