@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
 
-/// What any Service may use: enough for a media server's 10,000 ports behind a load balancer.
-const BASE_ENTRIES: usize = 65_536;
+/// What any Service may use: enough for a media server's 10,000 ports on two addresses. An entry takes up to
+/// 1.5 kB while it is sent to the kernel.
+const BASE_ENTRIES: usize = 40_960;
 /// Real pods are costly and limited by the nodes, so each endpoint raises the budget by some ports.
 const PORTS_PER_ENDPOINT: usize = 32;
 
@@ -34,15 +35,17 @@ fn ports_max(service: &Service, endpoints: usize) -> usize {
     let Some(spec) = &service.spec else { return 0 };
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let balancers = balancer.and_then(|balancer| balancer.ingress.as_ref()).map_or(0, Vec::len);
-    let has_node_port = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"));
+    let has_node_port = spec.ports.iter().flatten().any(|port| port.node_port.is_some());
+    let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
+    let endpoint_entries = if is_sticky { 2 * endpoints } else { endpoints };
 
     // The cluster assigns these addresses, and may have one for each node. The user chooses the others.
     let assigned = 1 + usize::from(has_node_port) + balancers;
     let addresses = assigned + spec.external_ips.as_ref().map_or(0, Vec::len);
     let ranges = spec.load_balancer_source_ranges.as_ref().map_or(0, Vec::len);
 
-    let entries_per_port = addresses * (1 + endpoints) + balancers * ranges;
-    (BASE_ENTRIES + PORTS_PER_ENDPOINT * assigned * endpoints) / entries_per_port
+    let entries_per_port = addresses * (1 + endpoint_entries) + balancers * ranges;
+    (BASE_ENTRIES + PORTS_PER_ENDPOINT * assigned * endpoint_entries) / entries_per_port
 }
 
 #[cfg(test)]
@@ -66,7 +69,7 @@ mod tests {
         assert_eq!(served_ports(30, 0, 50_000), 30);
         assert_eq!(served_ports(10, 500, 10), 10);
 
-        assert_eq!(served_ports(1000, 1000, 1), 32);
-        assert_eq!(served_ports(10_000, 0, 100), 247);
+        assert_eq!(served_ports(1000, 1000, 1), 20);
+        assert_eq!(served_ports(10_000, 0, 100), 234);
     }
 }

@@ -116,7 +116,9 @@ pub fn compute_status(
     let ready = |set: &ReplicaSet| {
         set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0)
     };
-    let sum = |of: &dyn Fn(&ReplicaSet) -> i32| sets.iter().map(|set| of(set)).fold(0, i32::saturating_add);
+    let sum = |of: &dyn Fn(&ReplicaSet) -> i32| {
+        sets.iter().map(|set| of(set)).fold(0, i32::saturating_add)
+    };
     let available = sum(&available);
     let some = |number: i32| (number != 0).then_some(number);
     let mut status = DeploymentStatus {

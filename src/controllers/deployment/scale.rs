@@ -35,7 +35,8 @@ pub fn max_surge(deployment: &Deployment) -> i32 {
     let Some(rolling) = rolling_update_params(deployment) else { return 0 };
     let replicas = replicas(deployment);
 
-    resolve_against_total(rolling.max_surge.as_ref(), replicas, true).min(i32::MAX - replicas.max(0))
+    resolve_against_total(rolling.max_surge.as_ref(), replicas, true)
+        .min(i32::MAX - replicas.max(0))
 }
 
 /// `maxUnavailable` as a number of pods.
