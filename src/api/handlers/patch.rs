@@ -18,6 +18,7 @@ use crate::object::{Gvk, Value, patch};
 
 /// Decodes the request body of a PATCH.
 pub fn read(call: &Call, kind: PatchKind, bytes: &[u8], options: &WriteOptions) -> Result<Value> {
+    decode::check_patch_weight(bytes, call.kind.crd_version().is_none())?;
     decode_patch(call, kind, bytes, options).inspect(audit::record_request_object)
 }
 

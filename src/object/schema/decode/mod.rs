@@ -65,6 +65,20 @@ pub fn yaml(body: &[u8], root: Option<Root>, validation: Validation) -> Result<D
     decode_object(node, root, validation, body)
 }
 
+/// Refuses a patch, in JSON or YAML, that has more fields and items than an object of its kind may have.
+/// Patches are decoded without a schema, which alone would allow them more.
+pub(crate) fn check_patch_weight(body: &[u8], is_built_in: bool) -> Result<(), Status> {
+    // A body of this size is always light enough, and need not be parsed twice.
+    const LIGHT_BYTES_MAX: usize = 64 * 1024;
+    if body.len() <= LIGHT_BYTES_MAX {
+        return Ok(());
+    }
+
+    let node = yaml::parse(body)
+        .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
+    Weight::new(is_built_in).add_tree(&node).map_err(Status::too_large)
+}
+
 /// Decodes all non-empty documents of a YAML stream, such as a manifest file, without a schema.
 pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
     let mut all = Vec::new();

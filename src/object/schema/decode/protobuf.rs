@@ -153,6 +153,7 @@ impl ProtobufDecoder<'_> {
             Type::Map(definition) => {
                 let slot = map.entry(name).or_insert_with(|| Value::Object(Map::new()));
                 let Value::Object(entries) = slot else { return Ok(()) };
+                self.weight.borrow_mut().add_entry(entries.len())?;
                 let (key, value) = self.decode_map_entry(definition, depth, payload.bytes()?)?;
                 entries.insert(key, value);
             }

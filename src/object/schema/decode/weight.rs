@@ -13,7 +13,9 @@ const MAP_BYTES: usize = 640;
 const VALUE_BYTES: usize = 64;
 /// What a scalar of a built-in kind can add as an error, and a list's item as defaults and errors.
 const CHECKED_SCALAR_BYTES: usize = 256;
-const CHECKED_ITEM_BYTES: usize = 512;
+const CHECKED_ITEM_BYTES: usize = 768;
+/// A map with more entries is not a struct.
+const STRUCT_FIELDS_MAX: usize = 16;
 
 /// The estimated memory of the values that one body has had so far.
 pub(super) struct Weight {
@@ -45,6 +47,11 @@ impl Weight {
         self.add(if self.is_built_in { CHECKED_ITEM_BYTES } else { VALUE_BYTES })
     }
 
+    /// Adds what a value costs more as this entry of a map. Labels and the like are checked as lists are.
+    pub(super) fn add_entry(&mut self, index: usize) -> Result<(), String> {
+        if index < STRUCT_FIELDS_MAX { Ok(()) } else { self.add_item() }
+    }
+
     /// Adds a parsed value. The parsers limit its depth, and so that of this recursion.
     pub(super) fn add_tree(&mut self, node: &Node) -> Result<(), String> {
         match node {
@@ -52,7 +59,12 @@ impl Weight {
             Node::Object(fields) if fields.is_empty() => self.add(VALUE_BYTES),
             Node::Object(fields) => {
                 self.add_map()?;
-                fields.iter().try_for_each(|(_, value)| self.add_tree(value))
+                fields.iter().enumerate().try_for_each(|(index, (_, value))| {
+                    if !matches!(value, Node::Object(_)) {
+                        self.add_entry(index)?;
+                    }
+                    self.add_tree(value)
+                })
             }
             Node::Array(items) => {
                 self.add(VALUE_BYTES)?;
@@ -77,7 +89,7 @@ impl Weight {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Validation, json, protobuf, yaml};
+    use super::super::{Validation, check_patch_weight, json, protobuf, yaml};
     use crate::object::{Gvk, schema};
 
     fn pod(item: &str, count: usize) -> Vec<u8> {
@@ -107,6 +119,11 @@ mod tests {
             }
             assert_eq!(yaml(&body, root, Validation::Warn).unwrap_err().code, 413);
         }
+
+        let labels = Vec::from_iter((0..60_000).map(|number| format!(r#""{number}":"!""#)));
+        let patch = format!(r#"{{"metadata":{{"labels":{{{}}}}}}}"#, labels.join(","));
+        assert_eq!(check_patch_weight(patch.as_bytes(), true).unwrap_err().code, 413);
+        assert!(check_patch_weight(patch.as_bytes(), false).is_ok());
 
         let containers = [(2 << 3) | 2, 0].repeat(100_000);
         let body = [b"k8s\0".to_vec(), field(2, &field(2, &containers))].concat();
