@@ -21,7 +21,7 @@ pub use crate::object::version::{MINOR, git_version};
 
 /// Serves a version, health, metrics or static document path. Returns 404 for an unknown path.
 pub async fn handle(api: &Arc<Api>, mut parts: http::request::Parts) -> Reply {
-    // Load balancers probe with HEAD. The listener removes the body.
+    // HEAD has the headers of a GET. The listener removes the body.
     if parts.method == http::Method::HEAD {
         parts.method = http::Method::GET;
     }

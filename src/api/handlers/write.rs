@@ -121,7 +121,8 @@ async fn try_create_once(
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
     let name = meta::name(&object).to_owned();
-    let has_version = !matches!(meta::resource_version(&object), "" | "0");
+    // Upstream's storage makes this check, so its result is used only after admission.
+    let version_check = check_has_no_version(&object);
     dedup_owner_references(call, &mut object, "after mutating admission");
     prepare_new_object(call, &mut object);
     let key = call.key(&name);
@@ -138,11 +139,7 @@ async fn try_create_once(
         errors.extend(kind.strategy.validate_create(&write, &attempt));
         reject_invalid(call, &name, &errors)?;
         let attempt = admission.validate(attempt).await?;
-        // Upstream's storage makes this check, so a denial by admission comes first.
-        if has_version {
-            let text = "resourceVersion should not be set on objects to be created";
-            return Err(Status::failure(500, "", text));
-        }
+        version_check.clone()?;
         companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
         if options.dry_run {
             if let Some(entry) = view.0.get(&key) {
@@ -177,6 +174,17 @@ async fn try_create_once(
     }
     let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
     Err(Status::conflict(&kind.gvr(), &name, reason))
+}
+
+fn check_has_no_version(object: &Value) -> Result<()> {
+    match meta::resource_version(object) {
+        "" | "0" => Ok(()),
+        _ => Err(Status::failure(
+            500,
+            "",
+            "resourceVersion should not be set on objects to be created",
+        )),
+    }
 }
 
 /// Sets the defaults and system fields of a new object, and reports its warnings.
