@@ -49,7 +49,7 @@ services:
         fi
         exec postgres -D /data -h 0.0.0.0 -k /tmp -c jit=off
     healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1], interval: 2s, start_period: 1m}
-    secrets: [password]
+    secrets: [{source: password, mode: 0444}]
     volumes: [db_data:/data]
     networks: [back]
 

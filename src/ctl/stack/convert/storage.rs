@@ -292,6 +292,26 @@ impl Converter<'_> {
         let fields = json!({"readOnly": true, "subPath": is_one_file.then_some(CONTENT)});
         let volume = self.mount(None, source, &mount.target, fields);
         self.set_file_table(&volume, &table);
+
+        if let Some(source) = files.first() {
+            self.warn_if_unreadable(&self.locate(key), source.access);
+        }
+    }
+
+    /// Warns if only its owner can read a file, and the service has another user. Of a user's name, it is
+    /// only known that it is not root.
+    fn warn_if_unreadable(&mut self, location: &str, access: FileAccess) {
+        let user = self.service.user.as_deref().and_then(|user| user.split(':').next());
+        let Some(user) = user.filter(|user| !matches!(*user, "root" | "0")) else { return };
+
+        let may_be_owner = user.parse().map_or(access.uid != 0, |uid: u32| uid == access.uid);
+        if access.mode & 0o044 == 0 && !may_be_owner {
+            let text = format!(
+                "{location}: only the user {} can read it, and {} runs as {user}; change its owner or mode",
+                access.uid, self.name
+            );
+            super::push_new(&mut self.output.warnings, text);
+        }
     }
 
     fn set_file_table(&mut self, volume: &str, table: &FileTable) {
@@ -375,6 +395,7 @@ impl Converter<'_> {
         let gid = self.owner_id(location, mount.gid.as_deref());
         let given = FileAccess { uid, gid, mode };
         let access = access_of_file.filter(|_| !is_given).unwrap_or(given);
+        self.warn_if_unreadable(location, access);
         if access != FileAccess::of_root(mode) {
             self.set_file_table(&volume, &[(CONTENT.to_owned(), access)].into());
         }

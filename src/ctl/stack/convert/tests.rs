@@ -401,3 +401,11 @@ fn volumes_that_keep_or_share_nothing_get_warnings() {
     );
     assert!(manifests.warnings[0].contains("a tmpfs of its own"));
 }
+
+#[test]
+fn a_file_that_the_user_cannot_read_gets_a_warning() {
+    for (user, warnings) in [("1000:1000", 1), ("70", 0), ("root", 0), ("postgres", 0)] {
+        let manifests = web(&format!("user: '{user}', volumes: ['./file:/key:ro']"));
+        assert_eq!(manifests.warnings.len(), warnings, "{user}");
+    }
+}
