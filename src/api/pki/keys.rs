@@ -47,7 +47,7 @@ fn wrap_in_pkcs8(algorithm: &[u8], key: &[u8]) -> Result<KeyPair, rcgen::Error> 
 
 /// Returns a key as `EC PRIVATE KEY` or `RSA PRIVATE KEY`, the two forms that client-go writes. A key that
 /// has no such form, or has it already, is returned as it is.
-pub(super) fn with_algorithm_label(pem: &str) -> String {
+pub(crate) fn with_algorithm_label(pem: &str) -> String {
     match PrivateKeyDer::from_pem_slice(pem.as_bytes()) {
         Ok(PrivateKeyDer::Pkcs8(key)) => unwrap_pkcs8(key.secret_pkcs8_der()),
         _ => None,

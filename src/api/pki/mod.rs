@@ -9,7 +9,7 @@
 pub mod ca_hash;
 pub(crate) mod expiry;
 mod files;
-mod keys;
+pub(crate) mod keys;
 mod kubeconfig;
 mod leaf;
 pub mod member;

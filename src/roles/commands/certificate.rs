@@ -14,7 +14,9 @@ use serde_json::json;
 use super::host::{self, Role};
 use super::output::Output;
 use crate::api::masters::files::STORE;
+use crate::api::pki::Identity;
 use crate::api::pki::expiry::{CertificateReport, Condition, ExpiryCheck};
+use crate::api::pki::keys::with_algorithm_label;
 use crate::api::pki::{read_secret, rotation};
 use crate::client::kubeconfig::{self, Access};
 use crate::config::{self, LocalPaths};
@@ -165,13 +167,21 @@ impl Installation {
 
     /// Replaces the administrator's certificate and key in the kubeconfig, and keeps the rest of the file.
     /// Returns false if the file does not have the old ones.
-    fn update_kubeconfig(&self, old: &[String; 2], new: &[String; 2]) -> anyhow::Result<bool> {
+    fn update_kubeconfig(&self, old: &Identity, new: &Identity) -> anyhow::Result<bool> {
         let path = &self.kubeconfig;
         let content = text::read(path).unwrap_or_default();
-        if old.iter().any(|old| old.is_empty() || !content.contains(old)) {
+
+        // The server writes the key with its algorithm's label, and does so again at its next start.
+        let old_keys = [with_algorithm_label(&old.key_pem), old.key_pem.clone()];
+        let old_key = old_keys.iter().find_map(|key| find_encoded(&content, key));
+        let Some(old_key) = old_key else { return Ok(false) };
+        let Some(old_certificate) = find_encoded(&content, &old.certificate_pem) else {
             return Ok(false);
-        }
-        let content = content.replace(&old[0], &new[0]).replace(&old[1], &new[1]);
+        };
+
+        let content = content
+            .replace(&old_certificate, &STANDARD.encode(&new.certificate_pem))
+            .replace(&old_key, &STANDARD.encode(&new.key_pem));
         files::keep_permissions(path, || {
             files::replace(path, content.as_bytes())
                 .with_context(|| format!("cannot write {}", path.display()))
@@ -180,12 +190,17 @@ impl Installation {
     }
 }
 
-/// Returns the administrator's certificate and key as a kubeconfig has them, in base64.
-fn read_admin_files(pki: &Path) -> anyhow::Result<[String; 2]> {
-    let read = |name: &str| {
-        read_secret(&pki.join(name)).map(|text| STANDARD.encode(text.unwrap_or_default()))
-    };
-    Ok([read("admin.crt")?, read("admin.key")?])
+/// Returns the administrator's certificate and key. A missing file gives an empty text.
+fn read_admin_files(pki: &Path) -> anyhow::Result<Identity> {
+    Ok(Identity {
+        certificate_pem: read_secret(&pki.join("admin.crt"))?.unwrap_or_default(),
+        key_pem: read_secret(&pki.join("admin.key"))?.unwrap_or_default(),
+    })
+}
+
+/// Returns `pem` in base64 if the kubeconfig has it.
+fn find_encoded(kubeconfig: &str, pem: &str) -> Option<String> {
+    Some(STANDARD.encode(pem)).filter(|encoded| !pem.is_empty() && kubeconfig.contains(encoded))
 }
 
 /// Returns the number of whole days until a certificate expires, which is negative afterwards.
