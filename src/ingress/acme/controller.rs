@@ -142,7 +142,8 @@ impl AcmeController {
 
         let mut refusal = None;
         hosts.retain(|host: &String| {
-            let Some(owner) = foreign_owner(&self.caches, &key.namespace, host) else {
+            let Some(owner) = foreign_owner(&self.caches.ingresses, &classes, &key.namespace, host)
+            else {
                 return true;
             };
             let owner = owner.key();

@@ -10,11 +10,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use super::annotations::requested_hosts;
 use crate::ingress::claims::{ClaimKey, Stamps};
-use crate::ingress::control::Caches;
 use crate::ingress::filters::server_aliases;
+use crate::ingress::node::Classes;
 use crate::ingress::table::HostMatch;
-use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
+use crate::reconcile::{Informer, Object};
 
 pub(super) static BY_HOST: IndexBy<Ingress> =
     IndexBy(|ingress| named_hosts(ingress).into_iter().collect());
@@ -33,13 +33,17 @@ pub(super) fn named_hosts(ingress: &Ingress) -> BTreeSet<String> {
 }
 
 /// Returns the served Ingress that claimed `host` first, if it is not in `namespace`.
-pub(super) fn foreign_owner(caches: &Caches, namespace: &str, host: &str) -> Option<Arc<Ingress>> {
-    let mut claimants = caches.ingresses.by_index(&BY_HOST, host);
+pub(super) fn foreign_owner(
+    ingresses: &Informer<Ingress>,
+    classes: &Classes,
+    namespace: &str,
+    host: &str,
+) -> Option<Arc<Ingress>> {
+    let mut claimants = ingresses.by_index(&BY_HOST, host);
     if claimants.iter().all(|ingress| ingress.namespace() == namespace) {
         return None;
     }
 
-    let classes = caches.served_classes();
     claimants.retain(|ingress| classes.serves(ingress));
 
     let key = ClaimKey::of_host(&HostMatch::ingress(host));

@@ -3,15 +3,20 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use serde_json::{Value, json};
 
 use super::annotations::{requested_hosts, state_key};
 use super::certificate::{IssuedCertificate, renewal_time, updated_secret};
+use super::ownership::{BY_HOST, foreign_owner};
 use super::*;
+use crate::ingress::claims::STAMPS_ANNOTATION;
+use crate::ingress::node::Classes;
 use crate::ingress::table::budget::object_charge;
+use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
 use crate::object::selector::is_qualified_name;
-use crate::reconcile::ObjectKey;
+use crate::reconcile::reflector::Sink;
+use crate::reconcile::{Informer, Object, ObjectKey};
 
 fn ingress(mut annotations: Value) -> Ingress {
     annotations["kubernetes.io/tls-acme"] = "true".into();
@@ -57,4 +62,33 @@ fn a_certificate_is_renewed_after_two_thirds_and_a_replaced_one_is_left_alone() 
     assert!(is_managed(&secret));
     secret.data.as_mut().unwrap().insert("tls.crt".to_owned(), ByteString(b"mine".to_vec()));
     assert!(!is_managed(&secret));
+}
+
+#[test]
+fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
+    // Stored annotations hold this key for the host, so it must never change.
+    let stamps = json!({"8b5956d0f829380d": 1_800_000_000_000_i64}).to_string();
+    let class = json!({"metadata": {"name": CLASS_NAME}, "spec": {"controller": CONTROLLER_NAME}});
+    let classes = Classes::new([&IngressClass::from_value(class).unwrap()]);
+
+    let ingresses = Informer::<Ingress>::detached();
+    ingresses.add_index(&BY_HOST);
+    for (namespace, year, class, annotations) in [
+        ("unserved", 2023, "other", json!({})),
+        ("edited", 2024, CLASS_NAME, json!({STAMPS_ANNOTATION: stamps})),
+        ("owner", 2025, CLASS_NAME, json!({})),
+        ("later", 2026, CLASS_NAME, json!({})),
+    ] {
+        let metadata = json!({"namespace": namespace, "name": "web", "annotations": annotations,
+            "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+        let spec = json!({"ingressClassName": class, "rules": [{"host": "a.test"}]});
+        ingresses.upsert(json!({"metadata": metadata, "spec": spec}).to_string().into());
+    }
+
+    for (namespace, expected) in
+        [("edited", Some("owner")), ("later", Some("owner")), ("owner", None)]
+    {
+        let owner = foreign_owner(&ingresses, &classes, namespace, "a.test");
+        assert_eq!(owner.as_ref().map(|it| it.namespace()), expected, "{namespace}");
+    }
 }

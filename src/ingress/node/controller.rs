@@ -207,7 +207,9 @@ impl Controller {
         });
         *backlog = round.await?;
 
-        if !backlog.is_empty() {
+        // The round may have made room for Ingresses that were refused.
+        let retries = self.router.ledger().worth_retrying();
+        if !backlog.is_empty() || retries.iter().any(|source| source.kind == INGRESS_KIND) {
             self.pending.ingress_changed.notify_one();
         }
         Ok(())
