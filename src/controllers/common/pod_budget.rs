@@ -18,7 +18,7 @@ const NAMESPACE_BYTES_MAX: usize = 48 * MIB;
 /// The JSON of a pod with several sidecars and its managed fields is well below this.
 const ORDINARY_BYTES_MAX: usize = 64 * KIB;
 /// The store packs ordinary pods as differences. Larger ones are whole in its history and on their node.
-const OVERSIZE_FACTOR: usize = 4;
+const OVERSIZE_FACTOR: usize = 8;
 /// The least that a pod is charged, for its entries in caches and queues.
 const WEIGHT_MIN: usize = 4 * KIB;
 /// What each of a pending pod's claims adds, since it may have been created for the pod.
