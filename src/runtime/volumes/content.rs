@@ -30,7 +30,18 @@ pub fn files(
     snapshot: &Snapshot,
     tokens: &Tokens,
 ) -> Result<Files, String> {
-    let charge = Charge::standalone(Resource::Bytes("files"), VOLUME_BYTES_MAX);
+    files_within(VOLUME_BYTES_MAX, model, volume, snapshot, tokens)
+}
+
+/// Like [`files`], with another limit on their size.
+pub(super) fn files_within(
+    bytes_max: usize,
+    model: &PodModel,
+    volume: &core::Volume,
+    snapshot: &Snapshot,
+    tokens: &Tokens,
+) -> Result<Files, String> {
+    let charge = Charge::standalone(Resource::Bytes("files"), bytes_max);
     let mut files = ChargedFiles { files: Files::new(), charge };
     if let Some(source) = &volume.config_map {
         let projection = KeyProjection {

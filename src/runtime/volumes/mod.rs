@@ -35,6 +35,10 @@ use crate::stdx::budget::{Charge, MIB, Resource};
 const POD_BYTES_MAX: usize = 64 * MIB;
 /// A file takes at least one page.
 const FILE_BYTES_MIN: usize = 4096;
+/// More than a whole ConfigMap or Secret.
+const ORDINARY_VOLUME_BYTES_MAX: usize = 2 * MIB;
+/// Held while a larger volume is in memory, because the replicas of a workload are set up at the same time.
+static LARGE_VOLUME_TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
 /// The directory of `local-path` volumes, in the data directory.
 pub(crate) const STORAGE: &str = "storage";
@@ -112,7 +116,12 @@ fn prepare_volume(
         host::empty_dir(&path, source, group)?;
         return Ok(path);
     }
-    let files = content::files(model, volume, snapshot, tokens)?;
+
+    let ordinary =
+        content::files_within(ORDINARY_VOLUME_BYTES_MAX, model, volume, snapshot, tokens);
+    let _turn = ordinary.is_err().then(|| LARGE_VOLUME_TURN.lock());
+    let files = ordinary.or_else(|_| content::files(model, volume, snapshot, tokens))?;
+
     let bytes = files.values().map(|file| file.bytes.len().max(FILE_BYTES_MIN)).sum();
     charge.add(bytes).map_err(|exceeded| format!("the pod is too large: {exceeded}"))?;
     if volume.secret.is_some() || volume.projected.is_some() {
