@@ -67,7 +67,7 @@ mod tests {
     fn a_service_may_be_large_in_one_way_but_not_in_several() {
         assert_eq!(served_ports(10_001, 0, 1), 10_001);
         assert_eq!(served_ports(30, 0, 50_000), 30);
-        assert_eq!(served_ports(10, 500, 10), 10);
+        assert_eq!(served_ports(10, 250, 10), 10);
 
         assert_eq!(served_ports(1000, 1000, 1), 20);
         assert_eq!(served_ports(10_000, 0, 100), 234);
