@@ -140,6 +140,10 @@ pub(super) struct Disk {
 impl Disk {
     /// Opens or creates the log and the state in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
+        if let Ok(disk) = rustix::fs::statvfs(dir) {
+            reserve::Reserve::in_dir(dir).make_room_to_open(disk.f_bavail * disk.f_frsize);
+        }
+
         Self::with_encryption(dir, RocksDbEngine::open(dir)?)
     }
 

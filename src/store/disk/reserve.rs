@@ -13,6 +13,8 @@ use rustix::io::Errno;
 const FILE: &str = "reserve";
 /// How much of the reserve is released for one attempt to allocate.
 const RELEASE_BYTES: u64 = 512 * 1024;
+/// The free space that a start needs, for RocksDB's new manifest and the server's small files.
+const OPEN_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The reserve of one store directory.
 pub(super) struct Reserve {
@@ -54,16 +56,24 @@ impl Reserve {
         });
     }
 
+    /// Tops up the disk's `free` bytes, so that a master can start and take the deletions that free more.
+    pub fn make_room_to_open(&self, free: u64) {
+        if free < OPEN_BYTES {
+            // If there is no reserve, opening the store reports the lack of space.
+            self.release(OPEN_BYTES - free).ok();
+        }
+    }
+
     fn release_until(&self, mut allocate: impl FnMut() -> rustix::io::Result<()>) {
-        while allocate() == Err(Errno::NOSPC) && self.release().unwrap_or(false) {}
+        while allocate() == Err(Errno::NOSPC) && self.release(RELEASE_BYTES).unwrap_or(false) {}
     }
 
     /// Frees a part of the reserve. Returns false if none is left.
-    fn release(&self) -> std::io::Result<bool> {
+    fn release(&self, wanted: u64) -> std::io::Result<bool> {
         let file = File::options().write(true).open(&self.path)?;
         let bytes = file.metadata()?.len();
 
-        file.set_len(bytes.saturating_sub(RELEASE_BYTES))?;
+        file.set_len(bytes.saturating_sub(wanted))?;
         Ok(bytes > 0)
     }
 }
@@ -71,6 +81,19 @@ impl Reserve {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_takes_from_the_reserve_only_what_the_disk_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = Reserve::in_dir(dir.path());
+        reserve.fill(OPEN_BYTES).unwrap();
+
+        reserve.make_room_to_open(OPEN_BYTES);
+        assert_eq!(reserve.bytes(), OPEN_BYTES);
+
+        reserve.make_room_to_open(4096);
+        assert_eq!(reserve.bytes(), 4096);
+    }
 
     #[test]
     fn the_reserve_is_released_only_as_far_as_a_full_disk_requires() {
