@@ -4,6 +4,7 @@
 //! only two things are charged: pods that are pending, and the size of others beyond an ordinary pod's.
 //! Creation goes on as pending pods start.
 
+use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
 use super::pods::phase;
@@ -19,21 +20,19 @@ const NAMESPACE_BYTES_MAX: usize = 48 * MIB;
 const ORDINARY_BYTES_MAX: usize = 64 * KIB;
 /// The store packs ordinary pods as differences. Larger ones are whole in its history and on their node.
 const OVERSIZE_FACTOR: usize = 8;
-/// The least that a pod is charged, for its entries in caches and queues.
-const WEIGHT_MIN: usize = 4 * KIB;
+/// The least that a pod is charged, for its revisions, its events and its entries in caches and queues.
+const WEIGHT_MIN: usize = 16 * KIB;
 /// What each of a pending pod's claims adds, since it may have been created for the pod.
-pub(in crate::controllers) const CLAIM_BYTES: usize = 2 * KIB;
+const CLAIM_WEIGHT: usize = 16 * KIB;
 /// The limit of the JSON of the pods that one reconcile builds.
 pub(in crate::controllers) const BURST_BYTES: usize = MIB;
 
 /// The pods by namespace and weight. Weights are powers of two, so a sum needs only a few counts.
-static BY_WEIGHT: IndexBy<CachedPod> = IndexBy(|pod| {
-    let claims = if is_pending(pod) { pod.claims.len() * CLAIM_BYTES } else { 0 };
-    match weight(pod.json_size() + claims, is_pending(pod)) {
+static BY_WEIGHT: IndexBy<CachedPod> =
+    IndexBy(|pod| match weight(pod.json_size(), pod.claims.len(), is_pending(pod)) {
         0 => Vec::new(),
         weight => vec![index_value(pod.namespace(), weight)],
-    }
-});
+    });
 
 fn index_value(namespace: &str, weight: usize) -> String {
     format!("{namespace}/{weight}")
@@ -44,9 +43,10 @@ fn is_pending(pod: &CachedPod) -> bool {
 }
 
 /// Returns what a pod with JSON of this length is charged: nothing, or a power of two.
-fn weight(bytes: usize, is_pending: bool) -> usize {
+fn weight(bytes: usize, claims: usize, is_pending: bool) -> usize {
     let oversize = bytes.saturating_sub(ORDINARY_BYTES_MAX) * OVERSIZE_FACTOR;
-    let waiting = if is_pending { bytes.min(ORDINARY_BYTES_MAX) } else { 0 };
+    let waiting =
+        if is_pending { bytes.min(ORDINARY_BYTES_MAX) + claims * CLAIM_WEIGHT } else { 0 };
 
     match oversize + waiting {
         0 => 0,
@@ -84,19 +84,19 @@ impl PodBudget {
         }
 
         let left = NAMESPACE_BYTES_MAX.saturating_sub(used);
-        let may_overdraw = left < ORDINARY_BYTES_MAX
-            && !pods.owned_by(owner.uid()).iter().any(|it| is_pending(it));
+        let may_overdraw =
+            left < MIB && !pods.owned_by(owner.uid()).iter().any(|it| is_pending(it));
         Self { left: Charge::standalone(Resource::Bytes("memory for pods"), left), may_overdraw }
     }
 
     /// Charges for other objects, of `bytes` together, that were created with an existing pod.
     pub(in crate::controllers) fn add_companions(&mut self, pod: &CachedPod, bytes: usize) {
-        self.add_spent(weight(bytes, is_pending(pod)));
+        self.add_spent(weight(bytes, 0, is_pending(pod)));
     }
 
     /// Charges for what admission has added to a new pod.
     pub(in crate::controllers) fn add_growth(&mut self, sent_bytes: usize, stored_bytes: usize) {
-        self.add_spent(weight(stored_bytes, true).saturating_sub(weight(sent_bytes, true)));
+        self.add_spent(weight(stored_bytes, 0, true).saturating_sub(weight(sent_bytes, 0, true)));
     }
 
     fn add_spent(&mut self, amount: usize) {
@@ -105,10 +105,15 @@ impl PodBudget {
         }
     }
 
-    /// Charges for a pod before it is created.
-    pub(in crate::controllers) fn add_pod(&mut self, bytes: usize) -> Result<()> {
+    /// Charges for a pod before it is created. `bytes` is the JSON that will be stored for it.
+    pub(in crate::controllers) fn add_pod(&mut self, pod: &Pod, bytes: usize) -> Result<()> {
+        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let claims =
+            volumes.filter(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());
+        let weight = weight(bytes, claims.count(), true);
+
         let may_overdraw = std::mem::take(&mut self.may_overdraw) && bytes <= ORDINARY_BYTES_MAX;
-        if self.left.add(weight(bytes, true)).is_ok() || may_overdraw {
+        if self.left.add(weight).is_ok() || may_overdraw {
             return Ok(());
         }
 
@@ -119,5 +124,32 @@ impl PodBudget {
             NAMESPACE_BYTES_MAX / MIB
         );
         Err(Status::forbidden(&CachedPod::gvr(), "", &reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::reconcile::reflector::Sink;
+
+    /// Returns how many small pods fit beside 1,000 of this phase.
+    fn room_beside(phase: &str) -> usize {
+        let pods = Informer::<CachedPod>::detached();
+        for number in 0..1000 {
+            let pod = json!({"metadata": {"namespace": "a", "name": format!("p{number}")},
+                "spec": {"containers": []}, "status": {"phase": phase}});
+            pods.upsert(pod.to_string().into());
+        }
+
+        let owner = pods.get("a", "p0").unwrap();
+        let mut budget = PodBudget::of(&pods, &*owner);
+        (0..).take_while(|_| budget.add_pod(&Pod::default(), 500).is_ok()).count()
+    }
+
+    #[test]
+    fn ordinary_pods_count_only_while_they_are_pending() {
+        assert_eq!(["Pending", "Running", "Succeeded"].map(room_beside), [2072, 3072, 3072]);
     }
 }

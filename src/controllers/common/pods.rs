@@ -192,7 +192,7 @@ pub async fn create<C: Object>(
         let mut changes = Vec::new();
         let mut refusal = None;
         for pod in pods[results.len()..].iter().take(batch) {
-            refusal = budget.add_pod(pod_bytes).err();
+            refusal = budget.add_pod(pod, pod_bytes).err();
             if refusal.is_some() {
                 break;
             }

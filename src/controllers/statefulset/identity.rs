@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume,
 };
 
-use crate::controllers::common::pod_budget::CLAIM_BYTES;
 use crate::controllers::common::{pods, revisions};
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::json_size::json_size;
@@ -17,6 +16,8 @@ use crate::stdx::json_size::json_size;
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The label with the pod's ordinal.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+/// What the JSON of a stored claim has more than its template.
+const CLAIM_BYTES: usize = 2048;
 
 /// The ordinal in a pod's name, if the name has the form `<StatefulSet name>-<ordinal>`.
 pub fn ordinal(set: &StatefulSet, pod: &impl Object) -> Option<i32> {

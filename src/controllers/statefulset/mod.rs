@@ -235,7 +235,7 @@ impl StatefulSetController {
         budget: &mut PodBudget,
     ) -> Result<()> {
         let bytes = json_size(pod);
-        budget.add_pod(bytes + identity::claim_bytes(set))?;
+        budget.add_pod(pod, bytes + identity::claim_bytes(set))?;
 
         self.create_claims(pass, set, pod).await?;
         let created = pass.apply(Change::create(pod)).await?;
