@@ -14,9 +14,8 @@ use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, Signatur
 pub(crate) use self::trust::TrustedCertificates;
 
 /// The provider cannot verify these signatures, which does not matter where none is verified.
-const UNCHECKED_SCHEMES: [SignatureScheme; 5] = [
+const UNCHECKED_SCHEMES: [SignatureScheme; 4] = [
     SignatureScheme::ECDSA_NISTP521_SHA512,
-    SignatureScheme::ED448,
     // RSASSA-PSS with a key of that type, and SHA-256, SHA-384 or SHA-512.
     SignatureScheme::Unknown(0x0809),
     SignatureScheme::Unknown(0x080a),
