@@ -13,8 +13,9 @@ use rustix::io::Errno;
 const FILE: &str = "reserve";
 /// How much of the reserve is released for one attempt to allocate.
 const RELEASE_BYTES: u64 = 512 * 1024;
-/// The free space that a start needs, for RocksDB's new manifest and the server's small files.
-const OPEN_BYTES: u64 = 4 * 1024 * 1024;
+/// The free space that a start needs. RocksDB preallocates 4 MiB for its new manifest before it writes its
+/// other files.
+const OPEN_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The reserve of one store directory.
 pub(super) struct Reserve {
