@@ -451,7 +451,7 @@ struct Cursor {
 }
 
 fn too_slow(error: TooSlow) -> String {
-    format!("relabeling the series: {error}; use fewer or simpler metricRelabelings")
+    format!("relabeling the series: {error}; use fewer series or metricRelabelings")
 }
 
 fn check_labels(labels: &Labels, rules: &IngestRules) -> Result<(), String> {

@@ -28,6 +28,8 @@ const PHASE_STEP_MAX: u64 = 1000;
 /// Storing a pod's response may take as long as its timeout, within these bounds. Others may wait that long.
 const INGEST_TIME_MIN: Duration = Duration::from_secs(10);
 const INGEST_TIME_MAX: Duration = Duration::from_secs(30);
+/// Without rules, the time depends mostly on the size of the response and the speed of the node.
+const PLAIN_INGEST_TIME_MAX: Duration = Duration::from_secs(60);
 /// The series of this process are never refused for their number, so this only has to be generous.
 const LOCAL_INGEST_TIME_MAX: Duration = Duration::from_secs(3600);
 /// The memory of a target's task, connection and writer, and the number of copies of its labels and URL.
@@ -89,6 +91,7 @@ impl TargetSpec {
     fn ingest_time_max(&self) -> Duration {
         match self.source {
             Source::Local(_) => LOCAL_INGEST_TIME_MAX,
+            _ if self.rules.metric_relabelings.is_empty() => PLAIN_INGEST_TIME_MAX,
             _ => self.timeout.clamp(INGEST_TIME_MIN, INGEST_TIME_MAX),
         }
     }
