@@ -280,9 +280,9 @@ async fn a_workload_cannot_multiply_a_large_template_and_others_go_on() {
         sleep(Duration::from_millis(50)).await;
 
         let created = cluster.server.all(&Pod::gvr()).len();
-        assert!((6..=12).contains(&created), "{created} pods of {}", gvr.resource);
+        assert!((5..=10).contains(&created), "{created} pods of {}", gvr.resource);
         let events = cluster.server.all(&Event::gvr());
-        let is_refusal = |event: &Value| meta::text(event, &["message"]).contains("48 MiB");
+        let is_refusal = |event: &Value| meta::text(event, &["message"]).contains("40 MiB");
         assert!(events.iter().any(|it| is_refusal(it) && it["involvedObject"]["name"] == "big"));
 
         cluster.put_application::<Deployment>("small", 1);

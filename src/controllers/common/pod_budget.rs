@@ -15,7 +15,7 @@ use crate::reconcile::{CachedPod, Object};
 use crate::stdx::budget::{Charge, KIB, MIB, Resource};
 use crate::stdx::json_size::json_size;
 
-const NAMESPACE_BYTES_MAX: usize = 48 * MIB;
+const NAMESPACE_BYTES_MAX: usize = 40 * MIB;
 /// The JSON of a pod with several sidecars and its managed fields is well below this.
 const ORDINARY_BYTES_MAX: usize = 64 * KIB;
 /// The store packs ordinary pods as differences. Larger ones are whole in its history and on their node.
@@ -150,6 +150,6 @@ mod tests {
 
     #[test]
     fn ordinary_pods_count_only_while_they_are_pending() {
-        assert_eq!(["Pending", "Running", "Succeeded"].map(room_beside), [2072, 3072, 3072]);
+        assert_eq!(["Pending", "Running", "Succeeded"].map(room_beside), [1560, 2560, 2560]);
     }
 }
