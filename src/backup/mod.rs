@@ -18,6 +18,7 @@ pub mod s3;
 
 mod chunks;
 pub mod format;
+pub(crate) mod passphrase;
 pub mod restore;
 mod schedule;
 mod source;

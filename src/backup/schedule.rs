@@ -16,7 +16,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::format::read_passphrase_file;
+use super::format::{Passphrase, read_passphrase_file};
+use super::passphrase;
 use super::source::Source;
 use super::storage::{Name, Storage};
 use crate::api::pki::member::id_text;
@@ -53,6 +54,18 @@ pub struct ScheduleConfig {
     pub location: String,
     /// The passphrase file, which is read for each snapshot.
     pub passphrase_file: Option<PathBuf>,
+    /// Whether the passphrase file is created if it does not exist.
+    pub generates_passphrase: bool,
+}
+
+impl ScheduleConfig {
+    /// Does blocking I/O.
+    fn passphrase(&self) -> anyhow::Result<Option<Passphrase>> {
+        match &self.passphrase_file {
+            Some(file) if self.generates_passphrase => passphrase::read_or_generate(file).map(Some),
+            file => read_passphrase_file(file.as_deref()),
+        }
+    }
 }
 
 /// The outcomes of the schedule. Pruning is a job of its own, because a snapshot is good without it.
@@ -203,11 +216,14 @@ async fn take_and_save_snapshot(
     plan: &ScheduleConfig,
     term: u64,
 ) -> anyhow::Result<Name> {
+    let config = plan.clone();
+    let passphrase = tokio::task::spawn_blocking(move || config.passphrase()).await??;
+
     let taken = source.take(false).await?;
-    let (name, passphrase) =
-        (taken.name.clone(), read_passphrase_file(plan.passphrase_file.as_deref())?);
+    let name = taken.name.clone();
     let write = move |out: &mut dyn std::io::Write| taken.write(out, passphrase.as_ref());
     plan.storage.save(&name, Box::new(write)).await?;
+
     let record = format!("{} {}", time::seconds(name.taken_at), location_id(&source.store, plan));
     let txn = Txn::new(Keyspace::Internal).then(Op::put(LAST_SNAPSHOT_KEY, record)).in_term(term);
     // The snapshot exists now, so later errors must not cause a retry.
@@ -235,6 +251,7 @@ async fn prune(plan: &ScheduleConfig, newest: &Name, job: &BackgroundJob) {
 mod tests {
     use super::*;
     use crate::api::pki::{Pki, tests::temporary_pki};
+    use crate::backup::restore::restore;
     use crate::stdx::clock::SharedClock;
     use crate::store;
     use bytes::Bytes;
@@ -313,8 +330,32 @@ mod tests {
             storage: Storage::parse(&location).unwrap(),
             location,
             passphrase_file: None,
+            generates_passphrase: false,
         };
         (source, plan)
+    }
+
+    #[tokio::test]
+    async fn a_generated_passphrase_is_kept_and_opens_the_snapshot() {
+        let (dir, clock, pki) = temporary_pki();
+        let tasks = Tasks::new();
+        let (source, mut plan) =
+            test_source_and_schedule(dir.path(), clock, pki, false, &tasks).await;
+        plan.passphrase_file = Some(passphrase::file_in(&dir.path().join("kept")));
+        plan.generates_passphrase = true;
+
+        let term = source.store.leadership().borrow().term;
+        let name = ensure_snapshot(&source, &plan, term).await.unwrap();
+        assert_eq!(plan.storage.list().await.unwrap().len(), 1);
+
+        for passphrase in [None, plan.passphrase().unwrap()] {
+            let input = plan.storage.open(&name).await.unwrap().reader;
+            let target = tempfile::tempdir().unwrap();
+            let restored = restore(input, passphrase.as_ref(), target.path(), |_| Ok(()));
+            let error = restored.err();
+            assert_eq!(error.is_none(), passphrase.is_some(), "{error:?}");
+        }
+        tasks.shutdown().await;
     }
 
     #[tokio::test]

@@ -12,12 +12,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::format::{Passphrase, read_passphrase_file};
+use super::passphrase;
 use super::source::Source;
 use super::storage::Storage;
 use crate::api::pki::{read_secret, write_secret};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::Tasks;
-use crate::stdx::{aead, ids};
 
 /// The subdirectory of the data directory that holds pre-upgrade snapshots.
 const DIR: &str = "upgrade-snapshots";
@@ -100,11 +100,12 @@ impl UpgradeSnapshots {
 
     /// Returns the configured passphrase or else the generated one, with the path of its file.
     fn passphrase(&self) -> anyhow::Result<(PathBuf, Passphrase)> {
-        let generated = self.data_dir.join(GENERATED_PASSPHRASE);
-        if self.passphrase_file.is_none() && !generated.exists() {
-            write_secret(&generated, &ids::hex(&aead::random::<32>()))?;
-        }
-        let file = self.passphrase_file.clone().unwrap_or(generated);
+        let Some(file) = self.passphrase_file.clone() else {
+            let file = self.data_dir.join(GENERATED_PASSPHRASE);
+            let passphrase = passphrase::read_or_generate(&file)?;
+            return Ok((file, passphrase));
+        };
+
         let passphrase = read_passphrase_file(Some(&file))?.context("no passphrase")?;
         Ok((file, passphrase))
     }

@@ -83,7 +83,7 @@ enum SnapshotSubcommand {
         /// file, else /var/lib/clusterd]
         #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR")]
         data_dir: Option<PathBuf>,
-        /// File with the snapshot's passphrase
+        /// File with the snapshot's passphrase [default: `passphrase` beside the snapshot, if it exists]
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
@@ -121,6 +121,9 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
         }
         SnapshotSubcommand::Restore { snapshot, data_dir, passphrase_file } => {
             let input = open(&storage, &snapshot).await?;
+            let passphrase_file =
+                passphrase_file.or_else(|| passphrase_beside(&storage, &snapshot));
+
             // Default to the directory that `clusterd server` would use.
             let data_dir =
                 data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
@@ -141,6 +144,18 @@ async fn open(storage: &Storage, text: &str) -> anyhow::Result<OpenedSnapshot> {
         Some(name) if !Path::new(text).exists() => storage.open(&name).await,
         _ => open_file(Path::new(text)),
     }
+}
+
+/// Returns the file with the generated passphrase in a snapshot's directory, if there is one.
+fn passphrase_beside(storage: &Storage, text: &str) -> Option<PathBuf> {
+    let path = Path::new(text);
+    let dir = match storage {
+        _ if path.exists() => path.parent()?,
+        Storage::Directory(dir) => dir,
+        Storage::Bucket(_) => return None,
+    };
+
+    Some(backup::passphrase::file_in(dir)).filter(|file| file.exists())
 }
 
 async fn save(

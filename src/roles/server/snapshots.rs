@@ -1,7 +1,7 @@
 //! Decides on the snapshot schedule of a master from its flags.
 //!
 //! Without `--snapshot-schedule` there is a default one. Nobody asked for its snapshots, so it has a size
-//! limit, and never keeps the server from starting.
+//! limit, never keeps the server from starting, and leaves no Secret in clear text on the disk.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use clap::Args;
 
 use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
-use crate::backup::{self, ScheduleConfig};
+use crate::backup::{self, ScheduleConfig, passphrase};
 use crate::config::Server;
 use crate::monitoring::options::parse_size;
 
@@ -56,6 +56,7 @@ impl SnapshotOptions {
             storage: Storage::parse(&location).context("--snapshot-dir")?,
             location,
             passphrase_file: server.snapshot_passphrase_file.clone(),
+            generates_passphrase: false,
         };
 
         if server.snapshot_schedule.is_some() {
@@ -64,7 +65,13 @@ impl SnapshotOptions {
         } else {
             config.start_delay = DEFAULT_START_DELAY;
             config.max_bytes.get_or_insert(DEFAULT_MAX_BYTES);
+
+            if let (Storage::Directory(dir), None) = (&config.storage, &config.passphrase_file) {
+                config.passphrase_file = Some(passphrase::file_in(dir));
+                config.generates_passphrase = true;
+            }
         }
+
         Ok(Some(config))
     }
 }
@@ -86,6 +93,17 @@ mod tests {
 
         let off = SnapshotOptions { is_off: true, ..NO_FLAGS };
         assert!(off.schedule_config(&server).unwrap().is_none());
+    }
+
+    #[test]
+    fn only_the_default_schedule_generates_a_passphrase() {
+        let mut server = Server::defaults().unwrap();
+        let config = NO_FLAGS.schedule_config(&server).unwrap().unwrap();
+        assert!(config.generates_passphrase);
+        assert_eq!(config.passphrase_file, Some(server.data_dir.join("snapshots/passphrase")));
+
+        server.snapshot_schedule = Some("6h".to_owned());
+        assert_eq!(NO_FLAGS.schedule_config(&server).unwrap().unwrap().passphrase_file, None);
     }
 
     #[test]
