@@ -1,5 +1,6 @@
 # Dry-run creates with the response of kube-apiserver 1.34: the causes of a 422, or the warnings and
-# some values of the object. Read by src/api/handlers/prepare/write_tests.rs.
+# some values of the object. Warnings that a field "is not supported" are clusterd's own.
+# Read by src/api/handlers/prepare/tests/writes.rs.
 - kind: Pod
   object: {metadata: {annotations: {container.apparmor.security.beta.kubernetes.io/c: localhost/a}},
     spec: {containers: [{name: c, image: i}]}}
@@ -59,6 +60,8 @@
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, iscsi: {targetPortal: a, iqn: "iqn.2001-04.com.example:a"}}]}}
+  warnings:
+  - 'spec.volumes[v].iscsi is not supported: the pod will fail with UnsupportedField'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, fc: {targetWWNs: [a]}}]}}
@@ -68,6 +71,7 @@
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, gitRepo: {repository: a}}]}}
   warnings:
+  - 'spec.volumes[v].gitRepo is not supported: the pod will fail with UnsupportedField'
   - 'spec.volumes[0].gitRepo: deprecated in v1.11, and disabled by default in v1.33+'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
