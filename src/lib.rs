@@ -14,7 +14,7 @@
 //!
 //! | layer | folder | contents |
 //! |---|---|---|
-//! | L0 | [`stdx`] | clock, task supervisor, backoff, limits, metrics, durations, CIDRs, SPDY |
+//! | L0 | [`stdx`] | clock, task supervisor, backoff, limits, budgets, metrics, CIDRs, SPDY |
 //! | L1 | [`object`] | objects as plain values: metadata, selectors, Status, schemas, patches, CEL |
 //! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB; knows no Kubernetes kind |
 //! | L2 | [`client`] | the `Client` trait: over HTTPS, with a persistent watch cache, and a fake |
@@ -133,6 +133,14 @@
 //!   (`api::handlers::write::partial`).
 //! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `stdx::pacer` shares the CPU.
 //!
+//! # Tenants and failures
+//!
+//! - **Budgets**: code that compiles, expands or multiplies a user's input charges it first
+//!   (`stdx::budget`). Users' regular expressions are compiled only by `stdx::regex`.
+//! - **Background jobs** report to `stdx::background_job`, which gives each an event, metrics and an alert.
+//! - **Volume data**: `runtime::volumes::data_guard` records a volume's first use on its PersistentVolume,
+//!   and keeps containers from starting while its data is missing.
+//!
 //! # Where to add things
 //!
 //! - **A kind**: a strategy in `api/resources/<group>/` (often only data, see
@@ -149,6 +157,7 @@
 //! - Killing clusterd, or losing the masters, does not affect running pods.
 //! - No two nodes get the same pod CIDR, and a token alone cannot take over an existing node's name.
 //! - A failed fsync is never retried: the process exits, and recovery reads what is on disk.
+//! - A volume that has held data is never silently replaced by an empty one.
 //! - Every task is supervised, and every queue, body, loop and cache is bounded.
 //!
 //! # Design decisions
