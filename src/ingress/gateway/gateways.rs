@@ -18,8 +18,14 @@ use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 
 /// Ports that a listener could take from their owner while that restarts.
-const RESERVED_PORTS: [(u16, &str); 4] =
-    [(22, "SSH"), (6443, "the API server"), (10053, "DNS"), (10250, "the kubelet API")];
+const RESERVED_PORTS: [(u16, &str); 6] = [
+    (22, "SSH"),
+    (6443, "the API server"),
+    (10053, "DNS"),
+    (10249, "the Service proxy's metrics"),
+    (10250, "the kubelet API"),
+    (10256, "the Service proxy's health check"),
+];
 
 /// The Gateways of our classes.
 pub(super) type Gateways = BTreeMap<ObjectKey, ResolvedGateway>;
