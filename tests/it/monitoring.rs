@@ -120,18 +120,15 @@ fn a_server_answers_queries_with_the_callers_permissions() {
         check_commands(&cluster);
         check_isolation(&cluster);
 
-        let before =
-            format!("count_over_time(up{{job='apiserver'}}[1h] @ {})", now(&cluster) - 2.0);
+        // The range ends at a stored sample, so it is not empty and no later scrape falls into it.
+        let newest = query(&cluster, "timestamp(up{job='apiserver'})")[0].1;
+        let before = format!("count_over_time(up{{job='apiserver'}}[1h] @ {})", newest + 0.01);
         let samples = wait_for_series(&cluster, &before);
         cluster.restart(&["--monitoring-query-max-samples=200"]);
         assert_eq!(wait_for_series(&cluster, &before), samples, "a restart keeps the samples");
         let refused = cluster.try_ctl("query count({__name__=~'.+'})").unwrap_err();
         assert!(refused.contains("more than 200 samples"), "{refused}");
     });
-}
-
-fn now(cluster: &Cluster) -> f64 {
-    query(cluster, "vector(time())")[0].1
 }
 
 #[test]
