@@ -23,6 +23,7 @@ mod host;
 mod hosts;
 mod images;
 mod ingress;
+mod ingress_backend_tls;
 mod ingress_control;
 mod ingress_features;
 mod input;

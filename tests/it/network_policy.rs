@@ -3,7 +3,6 @@
 
 use std::io::Result as IoResult;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -349,15 +348,7 @@ fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
 fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
     cluster.hosts[0].space.run(move || {
         let socket = TcpSocket::new_v4().unwrap();
-        let mark: u32 = 0x80_0000;
-        let value = (&raw const mark).cast();
-
-        // SAFETY: The socket is open, and the kernel only reads the four bytes of `mark`.
-        #[allow(unsafe_code)]
-        let result = unsafe {
-            libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, 4)
-        };
-        assert_eq!(result, 0);
+        socket2::SockRef::from(&socket).set_mark(0x80_0000).unwrap();
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let outcome = runtime.block_on(async {

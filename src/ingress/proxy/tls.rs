@@ -15,7 +15,7 @@ use crate::ingress::table::{Listener, Router};
 use crate::stdx::tls::unverified_client_config;
 
 pub(super) const ALPN_HTTP2: &[u8] = b"h2";
-const ALPN_HTTP1: &[u8] = b"http/1.1";
+pub(super) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The TLS configuration of all listeners, which is created for the first handshake.
 #[derive(Default)]

@@ -34,6 +34,20 @@ pub(crate) fn unverified_client_builder()
     builder_with_verifier(Arc::new(AcceptAnyCertificate { provider }))
 }
 
+/// Like [`unverified_client_config`], for TLS 1.2 alone and with the algorithms of `provider`.
+pub(crate) fn unverified_tls12_client_config(
+    provider: CryptoProvider,
+) -> Result<ClientConfig, Error> {
+    let provider = Arc::new(provider);
+    let verifier = Arc::new(AcceptAnyCertificate { provider: provider.clone() });
+
+    Ok(ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS12])?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth())
+}
+
 fn builder_with_verifier(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {

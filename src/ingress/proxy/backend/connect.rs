@@ -2,16 +2,18 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsConnector;
 
-use super::{Attempt, Target, has_endpoint};
+use super::{Attempt, Target, has_endpoint, legacy_tls};
 use crate::ingress::proxy::failure::{Failure, TlsCause};
 use crate::ingress::proxy::tls;
 use crate::ingress::proxy::transport::Transport;
@@ -92,7 +94,7 @@ fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure
 async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     if let Some(mark) = mark {
-        set_mark(&socket, mark)?;
+        SockRef::from(&socket).set_mark(mark)?;
     }
 
     let stream = socket.connect(address).await?;
@@ -100,27 +102,43 @@ async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpSt
     Ok(stream)
 }
 
-/// Sets the mark of a socket's packets, for which neither tokio nor rustix has a function.
-fn set_mark(socket: &TcpSocket, mark: u32) -> io::Result<()> {
-    let value = (&raw const mark).cast();
-    let length = size_of_val(&mark) as libc::socklen_t;
-
-    // SAFETY: The socket is open, and the kernel only reads `length` bytes at `value`, during the call.
-    #[allow(unsafe_code)]
-    let result = unsafe {
-        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_MARK, value, length)
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
 async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> Result<Transport, OpenError> {
     let socket = open_socket(target.address, mark).await.map_err(OpenError::Tcp)?;
     if !target.uses_tls {
         return Ok(Transport::Plain(socket));
     }
+
+    let config = tls::backend_config(is_http2).map_err(OpenError::Tls)?;
+    match start_tls(target, socket, config).await {
+        Ok(transport) => Ok(transport),
+        // Some servers close the connection without an alert if they like none of the algorithms.
+        Err(error)
+            if matches!(TlsCause::of(&error), TlsCause::NoCommonAlgorithm | TlsCause::Closed) =>
+        {
+            open_with_legacy_tls(target, mark, is_http2).await.map_err(|_| OpenError::Tls(error))
+        }
+        Err(error) => Err(OpenError::Tls(error)),
+    }
+}
+
+async fn open_with_legacy_tls(
+    target: &Target,
+    mark: Option<u32>,
+    is_http2: bool,
+) -> io::Result<Transport> {
+    let socket = open_socket(target.address, mark).await?;
+    start_tls(target, socket, legacy_tls::config(is_http2)?).await
+}
+
+async fn start_tls(
+    target: &Target,
+    socket: TcpStream,
+    config: Arc<ClientConfig>,
+) -> io::Result<Transport> {
     let name = target.server_name.clone().and_then(|name| ServerName::try_from(name).ok());
     let name = name.unwrap_or_else(|| target.address.ip().into());
-    let config = tls::backend_config(is_http2).map_err(OpenError::Tls)?;
-    let stream = TlsConnector::from(config).connect(name, socket).await.map_err(OpenError::Tls)?;
+
+    // The state of a handshake is large, and would otherwise be a part of every request's future.
+    let stream = Box::pin(TlsConnector::from(config).connect(name, socket)).await?;
     Ok(Transport::Tls(Box::new(stream.into())))
 }

@@ -5,6 +5,7 @@ mod guard;
 mod http1;
 mod http1_response;
 mod http2;
+mod legacy_tls;
 mod pool;
 mod subrequest;
 

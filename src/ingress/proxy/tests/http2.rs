@@ -179,14 +179,19 @@ async fn a_large_response_reaches_an_http2_client_unchanged() {
 #[tokio::test]
 async fn a_failed_handshake_names_tls_and_its_cause() {
     let handshake_failure = "\x15\x03\x03\x00\x02\x02\x28";
-    for (answer, cause) in
-        [(OK, "does not answer with TLS"), (handshake_failure, "no cipher suite")]
+    for (answer, connections, cause) in
+        [(OK, 1, "does not answer with TLS"), (handshake_failure, 2, "no cipher suite")]
     {
         let server = Server::new().await;
         let fixture = with_protocol(&[&server], BackendProtocol::Https);
         let mut client = fixture.send(GET).await;
-        let mut backend = server.accept().await;
-        backend.send(answer).await;
+
+        let mut backends = Vec::new();
+        for _ in 0..connections {
+            let mut backend = server.accept().await;
+            backend.send(answer).await;
+            backends.push(backend);
+        }
 
         let response = client.read_message().await;
         assert!(response.starts_with("HTTP/1.1 502") && response.contains("TLS handshake"));

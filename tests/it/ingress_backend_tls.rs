@@ -1,0 +1,90 @@
+//! The ingress in front of OpenSSL servers that accept only older TLS settings.
+
+use std::fs;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::json;
+
+use crate::support::ingress::{Cluster, NODE_IP, in_namespace, ingress, service, wait_for_reply};
+use crate::support::installed;
+
+const FIRST_PORT: u16 = 8440;
+const RSA: &str = "-newkey rsa:2048";
+const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1";
+const P521: &str = "-newkey ec -pkeyopt ec_paramgen_curve:secp521r1";
+
+/// A server of TLS 1.2 for the files in the cluster's directory.
+struct OpensslServer(Child);
+
+impl OpensslServer {
+    fn start(cluster: &Cluster, port: u16, key: &str, ciphers: &str) -> Self {
+        let openssl = |line: String| {
+            let mut command = Command::new("openssl");
+            command.args(line.split(' ')).current_dir(cluster.path(""));
+            command.stdout(Stdio::null()).stderr(Stdio::null());
+            command
+        };
+
+        let create =
+            format!("req -x509 -nodes -subj /CN=a {key} -keyout {port}.key -out {port}.crt");
+        assert!(openssl(create).status().unwrap().success());
+
+        let serve = format!(
+            "s_server -WWW -tls1_2 -accept {NODE_IP}:{port} -cipher {ciphers} -key {port}.key -cert {port}.crt"
+        );
+        Self(openssl(serve).spawn().unwrap())
+    }
+}
+
+impl Drop for OpensslServer {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+/// Publishes a port of the node as an HTTPS backend, and returns the URL of the file `page`.
+fn publish(cluster: &Cluster, port: u16) -> String {
+    let name = format!("tls-{port}");
+    let mut object = ingress(&name, &format!("{name}.test"), "/", &name);
+    object["metadata"]["annotations"] =
+        json!({"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS"});
+
+    cluster.apply(&service("default", &name, &[port]));
+    cluster.apply(&[object]);
+    format!("http://{name}.test/page")
+}
+
+#[test]
+fn backends_with_cbc_suites_or_p521_keys_are_served() {
+    if !installed("openssl") {
+        return;
+    }
+
+    in_namespace(|| {
+        let cluster = Cluster::start("backend-tls", &[]);
+        let page = "more than one record ".repeat(5000);
+        fs::write(cluster.path("page"), &page).unwrap();
+
+        let settings = [
+            (P521, "DEFAULT"),
+            (RSA, "ECDHE-RSA-AES128-SHA256:AES128-GCM-SHA256"),
+            (RSA, "ECDHE-RSA-AES128-SHA"),
+            (RSA, "ECDHE-RSA-AES256-SHA"),
+            (P256, "ECDHE-ECDSA-AES128-SHA256"),
+            (P256, "ECDHE-ECDSA-AES128-SHA"),
+            (P521, "ECDHE-ECDSA-AES256-SHA"),
+        ];
+        for (port, (key, ciphers)) in (FIRST_PORT..).zip(settings) {
+            let _server = OpensslServer::start(&cluster, port, key, ciphers);
+            let reply = wait_for_reply(&publish(&cluster, port), &[], |reply| reply.status == 200);
+            assert!(reply.body == page, "{key} {ciphers}");
+        }
+
+        let port = FIRST_PORT - 1;
+        let _server = OpensslServer::start(&cluster, port, RSA, "AES128-GCM-SHA256");
+        let url = publish(&cluster, port);
+        let reply = wait_for_reply(&url, &[], |reply| reply.body.contains("no cipher suite"));
+        assert_eq!(reply.status, 502);
+    });
+}
