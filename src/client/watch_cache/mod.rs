@@ -218,31 +218,35 @@ impl CacheDir {
         let is_online =
             self.last_event.lock().is_some_and(|last_event| last_event.elapsed() < UNUSED_AGE_MAX);
         for entry in std::fs::read_dir(&self.dir)? {
-            let entry = entry?;
-            let path = entry.path();
-            // A temporary (".new") file is retained as long as the file that it will replace.
-            let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            let is_old = if name == KEY_FILE {
-                false
-            } else if name.starts_with(TOKEN_PREFIX) {
-                let age = SystemTime::now().duration_since(entry.metadata()?.modified()?);
-                is_online && age.is_ok_and(|age| age > TOKEN_AGE_MAX)
-            } else {
-                let mut files = self.files.lock();
-                let usage = files.get(&*name);
-                let in_use = usage.is_some_and(|usage| {
-                    usage.locked || usage.last_used.elapsed() < UNUSED_AGE_MAX
-                });
-                if !in_use {
-                    files.remove(&*name);
-                }
-                !in_use
-            };
-            if is_old {
-                std::fs::remove_file(&path)?;
+            match self.remove_if_unused(&entry?.path(), is_online) {
+                // A writer has renamed its temporary file since the directory was read.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                other => other?,
             }
         }
         Ok(())
+    }
+
+    fn remove_if_unused(&self, path: &Path, is_online: bool) -> std::io::Result<()> {
+        // A temporary (".new") file is retained as long as the file that it will replace.
+        let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        let is_old = if name == KEY_FILE {
+            false
+        } else if name.starts_with(TOKEN_PREFIX) {
+            let age = SystemTime::now().duration_since(path.metadata()?.modified()?);
+            is_online && age.is_ok_and(|age| age > TOKEN_AGE_MAX)
+        } else {
+            let mut files = self.files.lock();
+            let in_use = files
+                .get(&*name)
+                .is_some_and(|usage| usage.locked || usage.last_used.elapsed() < UNUSED_AGE_MAX);
+            if !in_use {
+                files.remove(&*name);
+            }
+            !in_use
+        };
+
+        if is_old { std::fs::remove_file(path) } else { Ok(()) }
     }
 }
 

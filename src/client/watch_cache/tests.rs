@@ -215,6 +215,8 @@ fn cleanup_keeps_locked_files() {
     for name in ["watch-a", "watch-a.new", "watch-b", "watch-b.new", KEY_FILE] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
+    // Like a file that is renamed during the cleanup, it is listed but cannot be opened.
+    std::os::unix::fs::symlink("missing", dir.path().join("token-a.new")).unwrap();
     cache.remove_unused().unwrap();
     let remaining = ["watch-a", "watch-a.new", "watch-b", "watch-b.new", KEY_FILE];
     let remaining = remaining.map(|name| dir.path().join(name).exists());
