@@ -47,7 +47,9 @@ pub enum Error {
     #[error("the write was interrupted while in flight; its outcome is unknown")]
     Unknown,
     /// Free disk space is below the configured minimum. Nothing was proposed.
-    #[error("the store's disk is nearly full ({free} bytes free, {needed} needed)")]
+    #[error(
+        "the store's disk is nearly full ({free} bytes free, {needed} needed), or short of inodes"
+    )]
     DiskFull {
         /// Free space in bytes.
         free: u64,

@@ -11,6 +11,7 @@
 //! and [`Disk::decrypt_row`], so encryption at rest is implemented in one place.
 
 pub(super) mod deferred_writes;
+mod inodes;
 mod journal;
 #[cfg(test)]
 pub(super) mod memory;
@@ -142,6 +143,8 @@ impl Disk {
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
         if let Ok(disk) = rustix::fs::statvfs(dir) {
             reserve::Reserve::in_dir(dir).make_room_to_open(disk.f_bavail * disk.f_frsize);
+            // If no inode can be freed, opening the store reports the lack of space.
+            inodes::SpareInodes::in_dir(dir).release_until_free(inodes::NEEDED_TO_OPEN).ok();
         }
 
         Self::with_encryption(dir, RocksDbEngine::open(dir)?)

@@ -342,7 +342,7 @@ impl Engine for RocksDbEngine {
     fn free_bytes(&self) -> Result<u64, Error> {
         let found =
             rustix::fs::statvfs(&self.dir).io_context("query the free space of", &self.dir)?;
-        Ok(found.f_bavail.saturating_mul(found.f_frsize))
+        Ok(super::inodes::usable_bytes(&found))
     }
 }
 

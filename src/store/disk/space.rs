@@ -12,6 +12,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 
 use super::Disk;
+use super::inodes::{self, SpareInodes};
 use super::reserve::Reserve;
 use crate::stdx::clock::SharedClock;
 
@@ -55,6 +56,7 @@ pub(crate) struct SpaceMonitor {
     ballast_bytes: u64,
     ballast: bool,
     reserve: Reserve,
+    spare_inodes: SpareInodes,
     /// Whether the reserve has been filled since the disk was last low on space.
     is_reserve_filled: bool,
     room: Room,
@@ -102,6 +104,7 @@ impl SpaceMonitor {
             ballast_bytes,
             ballast,
             reserve: Reserve::in_dir(dir),
+            spare_inodes: SpareInodes::in_dir(dir),
             is_reserve_filled: false,
             room: Room::Everything,
             last_check: None,
@@ -163,6 +166,12 @@ impl SpaceMonitor {
         if self.low.is_some() {
             self.is_reserve_filled = false;
             self.room = Room::below_minimum(free.saturating_add(self.reserve.bytes()), self.min);
+
+            if self.ballast_bytes > 0
+                && let Err(error) = self.spare_inodes.release_until_free(inodes::NEEDED_TO_RUN)
+            {
+                tracing::warn!(%error, "failed to free spare inodes");
+            }
             return;
         }
 
@@ -170,7 +179,7 @@ impl SpaceMonitor {
         let bytes = self.ballast_bytes / 2;
         if !self.is_reserve_filled && bytes > 0 && free >= self.min.saturating_add(bytes) {
             self.is_reserve_filled = true;
-            if let Err(error) = self.reserve.fill(bytes) {
+            if let Err(error) = self.reserve.fill(bytes).and_then(|()| self.spare_inodes.fill()) {
                 tracing::warn!(%error, "failed to reserve disk space for the log");
             }
         }
