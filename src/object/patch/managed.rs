@@ -3,6 +3,8 @@
 //! An object has one entry per field manager and operation. Clients may reset the entries, and the number
 //! of update entries is capped.
 
+use std::collections::HashMap;
+
 use super::fields::{self, Set};
 use crate::object::{Map, Value, meta};
 
@@ -68,6 +70,20 @@ impl Entry {
         self.display_name()
     }
 
+    /// Merges a newer entry into this one, in a time that depends only on the newer one's size.
+    fn absorb(&mut self, newer: Entry) {
+        self.manager = OLD_UPDATES_MANAGER.to_owned();
+        self.subresource = String::new();
+        self.set.add_all(&newer.set);
+        self.time = newer.time;
+    }
+
+    /// Returns the key of upstream's sort order.
+    fn order(&self) -> impl Ord {
+        let time = self.time.as_deref().unwrap_or_default();
+        (self.operation, time, &self.manager, &self.api_version, &self.subresource)
+    }
+
     fn from_json(value: &Value) -> Option<Entry> {
         let text = |name| meta::text(value, &[name]).to_owned();
         let operation = match text("operation").as_str() {
@@ -131,18 +147,7 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     if entries.is_empty() {
         return;
     }
-    entries.sort_by(|a, b| {
-        let order = |entry: &Entry| {
-            (
-                entry.operation,
-                entry.time.clone().unwrap_or_default(),
-                entry.manager.clone(),
-                entry.api_version.clone(),
-                entry.subresource.clone(),
-            )
-        };
-        order(a).cmp(&order(b))
-    });
+    entries.sort_by(|a, b| a.order().cmp(&b.order()));
     let values: Vec<Value> = entries.iter().map(Entry::to_json).collect();
     meta::set(object, &PATH, values);
 }
@@ -150,29 +155,24 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
 /// Merges the oldest `Update` entries of each API version to reduce their number to
 /// [`UPDATE_MANAGERS_MAX`].
 pub fn cap(entries: &mut Vec<Entry>) {
-    let mut updates: Vec<Entry> = Vec::new();
-    let mut rest: Vec<Entry> = Vec::new();
-    for entry in entries.drain(..) {
-        if entry.operation == Operation::Update { &mut updates } else { &mut rest }.push(entry);
-    }
+    let is_update = |entry: &mut Entry| entry.operation == Operation::Update;
+    let mut updates: Vec<Entry> = entries.extract_if(.., is_update).collect();
     updates.sort_by(|a, b| (&a.time, &a.manager).cmp(&(&b.time, &b.manager)));
-    let mut index = 0;
-    while updates.len() > UPDATE_MANAGERS_MAX && index < updates.len() {
-        let version = updates[index].api_version.clone();
-        match updates[..index].iter().position(|older| older.api_version == version) {
-            None => index += 1,
-            Some(bucket) => {
-                let newer = updates.remove(index);
-                let bucket = &mut updates[bucket];
-                bucket.manager = OLD_UPDATES_MANAGER.to_owned();
-                bucket.subresource = String::new();
-                bucket.set = bucket.set.union(&newer.set);
-                bucket.time = newer.time;
+
+    let mut excess = updates.len().saturating_sub(UPDATE_MANAGERS_MAX);
+    let mut oldest_by_version: HashMap<String, usize> = HashMap::new();
+    for update in updates {
+        match oldest_by_version.get(&update.api_version) {
+            Some(&index) if excess > 0 => {
+                entries[index].absorb(update);
+                excess -= 1;
+            }
+            _ => {
+                oldest_by_version.entry(update.api_version.clone()).or_insert(entries.len());
+                entries.push(update);
             }
         }
     }
-    entries.extend(rest);
-    entries.extend(updates);
 }
 
 /// An object's entries as canonical JSON. An ordinary write changes few fields, so it edits them in this

@@ -367,6 +367,26 @@ fn kubectl_migrates_from_client_side_to_server_side_apply() {
     );
 }
 
+#[test]
+fn thousands_of_updates_are_merged_into_the_oldest_of_their_version() {
+    let update = |number: usize| managed::Entry {
+        manager: format!("m{number:05}"),
+        operation: Operation::Update,
+        api_version: format!("v{}", number % 2),
+        subresource: String::new(),
+        time: None,
+        set: Set::from_value(&json!({format!("f:{number}"): {}})),
+    };
+    let mut entries = (0..20_000).map(update).collect();
+
+    managed::cap(&mut entries);
+
+    let sizes: Vec<usize> = entries.iter().map(|entry| entry.set.paths().len()).collect();
+    assert_eq!(sizes, [9996, 9996, 1, 1, 1, 1, 1, 1, 1, 1]);
+    assert_eq!(entries[1].manager, "ancient-changes");
+    assert_eq!(entries[2].manager, "m19992");
+}
+
 /// The definition of [`track`], in terms of parsed entries and set operations.
 fn track_with_sets(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager) {
     let mut before = live.cloned().unwrap_or_else(|| json!({}));
