@@ -95,6 +95,7 @@ async fn a_failed_resize_is_reported_and_finished_after_a_restart() {
     let status = first_container_status(&pod);
     assert_eq!(status["resources"], memory_resources(32));
     assert_eq!(status["allocatedResources"], memory_resources(64)["requests"]);
+    assert_eq!(pod["status"]["allocatedResources"], memory_resources(64)["requests"]);
     node.shutdown().await;
     fixture.engine.set_update_error(None);
     let node = fixture.start_node();

@@ -371,11 +371,13 @@ impl Worker {
         {
             let reported = resize.accepted.as_ref().map_or(own, |accepted| &accepted.reported);
             status.resources = Some(reported.clone());
-            let requests = pod_quantities(pod, ResourceField::Requests).into_iter();
-            let requests = requests.map(|(name, amount)| (name, Quantity(amount.to_string())));
-            status.allocated_resources =
-                Some(requests.collect()).filter(|all: &BTreeMap<_, _>| !all.is_empty());
         }
+
+        let requests = pod_quantities(pod, ResourceField::Requests).into_iter();
+        let requests = requests.map(|(name, amount)| (name, Quantity(amount.to_string())));
+        status.allocated_resources =
+            Some(requests.collect()).filter(|all: &BTreeMap<_, _>| !all.is_empty());
+
         let pending = resize.refusal.as_ref().map(|refusal| {
             let Refusal { reason, message, generation } = refusal;
             TrueCondition { kind: PENDING, reason, message, generation: *generation }
