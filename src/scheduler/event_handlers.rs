@@ -135,7 +135,7 @@ impl Scheduler {
             self.add_assigned_pod(newest);
         } else if !is_responsible_for(newest) {
             self.remove_pod(newest.uid());
-        } else if let Some(pod) = newest.decode() {
+        } else if let Some(pod) = newest.decode_without_node_fields() {
             self.enqueue_pod(Arc::new(PodInfo::new(Arc::new(pod))));
             self.wake.notify_one();
         }

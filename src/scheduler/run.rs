@@ -26,6 +26,7 @@ use super::pod::PodInfo;
 use super::queue::Queue;
 use super::rebalance::SchedulerSlot;
 use super::volumes::VolumePluginState;
+use super::writes::StatusWrites;
 use crate::client::SharedClient;
 use crate::reconcile::Object;
 use crate::reconcile::informer::Informers;
@@ -68,6 +69,7 @@ pub(super) struct Scheduler {
     pub(super) wake: Notify,
     pub(super) recorder: Recorder,
     pub(super) volumes: Arc<VolumePluginState>,
+    pub(super) status_writes: StatusWrites,
 }
 
 /// The asynchronous work that follows a scheduling cycle.
@@ -95,6 +97,7 @@ pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks
             state: Mutex::default(),
             wake: Notify::new(),
             recorder: recorder.clone(),
+            status_writes: StatusWrites::default(),
         });
         metrics::set_running(&scheduler);
         let slot = slot.clone();

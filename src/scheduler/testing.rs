@@ -76,6 +76,7 @@ pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let client = FakeServer::new(clock.clone()).client();
     let informers = Informers::new(client.clone(), tasks);
     Scheduler {
+        status_writes: Default::default(),
         volumes: super::volumes::VolumePluginState::new(&informers),
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
         context: Context { informers, client, clock },

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::PodCondition;
 use serde_json::{Value, json};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cycle::{Nomination, Unschedulable};
 use super::framework::ClusterEvent;
@@ -20,11 +21,34 @@ use crate::reconcile::Object;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::errors::log_failure;
 use crate::reconcile::recorder::EventType;
+use crate::stdx::budget::MIB;
+use crate::stdx::json_size::JsonSize;
 
 /// Maximum size of an event message (upstream's `NoteLengthLimit`); longer ones are truncated.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// After this many failed bindings of one pod, transient errors are logged as warnings.
 const PERSISTENT_FAILURES: u32 = 5;
+
+/// The limit of the pods whose status is patched at once, by [`JsonSize::memory_to_write`]. It is low because
+/// the scheduler's copies lack the managed fields, which the API server decodes too.
+const STATUS_WRITE_BYTES_MAX: usize = 4 * MIB;
+
+/// Bounds the memory of concurrent status patches. A patch is small, but the whole pod is decoded for it.
+pub(super) struct StatusWrites(Semaphore);
+
+impl Default for StatusWrites {
+    fn default() -> Self {
+        Self(Semaphore::new(STATUS_WRITE_BYTES_MAX))
+    }
+}
+
+impl StatusWrites {
+    /// Waits for room. A pod that exceeds the limit is patched alone.
+    async fn admit(&self, pod: &PodInfo) -> Option<SemaphorePermit<'_>> {
+        let bytes = JsonSize::of(&*pod.pod).memory_to_write().min(STATUS_WRITE_BYTES_MAX);
+        self.0.acquire_many(bytes as u32).await.ok()
+    }
+}
 
 fn pod_api_target(pod: &PodInfo) -> Target {
     Target::object(&Gvr::new("", "v1", "pods"), &pod.key.0, &pod.key.1)
@@ -167,6 +191,8 @@ impl Scheduler {
     }
 
     async fn patch_status(&self, pod: &PodInfo, status: Value) -> Result<Value> {
+        let _permit = self.status_writes.admit(pod).await;
+
         let body = json!({"metadata": {"uid": pod.uid}, "status": status});
         let (target, options) = (pod_api_target(pod).sub("status"), WriteOptions::default());
         self.context.client.patch(&target, PatchKind::Strategic, body, &options).await

@@ -13,7 +13,7 @@ use crate::object::status::Result;
 use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::budget::{Charge, KIB, MIB, Resource};
-use crate::stdx::json_size::json_size;
+use crate::stdx::json_size::JsonSize;
 
 const NAMESPACE_BYTES_MAX: usize = 40 * MIB;
 /// The JSON of a pod with several sidecars and its managed fields is well below this.
@@ -22,17 +22,19 @@ const ORDINARY_BYTES_MAX: usize = 64 * KIB;
 const OVERSIZE_FACTOR: usize = 8;
 /// The least that a pod is charged, for its revisions, its events and its entries in caches and queues.
 const WEIGHT_MIN: usize = 16 * KIB;
+/// What each map in a pending pod's JSON adds, because the scheduler or a node keeps much of the pod
+/// decoded. Most maps are managed fields, which they drop.
+const MAP_WEIGHT: usize = 256;
 /// What each of a pending pod's claims adds, since it may have been created for the pod.
 const CLAIM_WEIGHT: usize = 16 * KIB;
-/// The limit of the JSON of the pods that one reconcile builds.
-pub(in crate::controllers) const BURST_BYTES: usize = MIB;
+/// The limit of the pods that one reconcile builds, by [`JsonSize::memory_to_write`].
+pub(in crate::controllers) const BURST_BYTES: usize = 16 * MIB;
 
 /// The pods by namespace and weight. Weights are powers of two, so a sum needs only a few counts.
-static BY_WEIGHT: IndexBy<CachedPod> =
-    IndexBy(|pod| match weight(pod.json_size(), pod.claims.len(), is_pending(pod)) {
-        0 => Vec::new(),
-        weight => vec![index_value(pod.namespace(), weight)],
-    });
+static BY_WEIGHT: IndexBy<CachedPod> = IndexBy(|pod| match cached_weight(pod) {
+    0 => Vec::new(),
+    weight => vec![index_value(pod.namespace(), weight)],
+});
 
 fn index_value(namespace: &str, weight: usize) -> String {
     format!("{namespace}/{weight}")
@@ -42,11 +44,22 @@ fn is_pending(pod: &CachedPod) -> bool {
     matches!(phase(pod), "" | "Pending")
 }
 
-/// Returns what a pod with JSON of this length is charged: nothing, or a power of two.
-fn weight(bytes: usize, claims: usize, is_pending: bool) -> usize {
-    let oversize = bytes.saturating_sub(ORDINARY_BYTES_MAX) * OVERSIZE_FACTOR;
-    let waiting =
-        if is_pending { bytes.min(ORDINARY_BYTES_MAX) + claims * CLAIM_WEIGHT } else { 0 };
+fn cached_weight(pod: &CachedPod) -> usize {
+    if is_pending(pod) {
+        weight(pod.json_size(), pod.claims.len(), true)
+    } else {
+        weight(JsonSize::of_bytes(pod.json_bytes()), 0, false)
+    }
+}
+
+/// Returns what a pod with this JSON is charged: nothing, or a power of two.
+fn weight(size: JsonSize, claims: usize, is_pending: bool) -> usize {
+    let oversize = size.bytes.saturating_sub(ORDINARY_BYTES_MAX) * OVERSIZE_FACTOR;
+    let waiting = if is_pending {
+        size.bytes.min(ORDINARY_BYTES_MAX) + size.maps * MAP_WEIGHT + claims * CLAIM_WEIGHT
+    } else {
+        0
+    };
 
     match oversize + waiting {
         0 => 0,
@@ -60,7 +73,7 @@ pub(in crate::controllers) fn burst(template: &impl Serialize, wanted: usize) ->
         return wanted;
     }
 
-    (BURST_BYTES / json_size(template).max(1)).clamp(1, wanted)
+    (BURST_BYTES / JsonSize::of(template).memory_to_write().max(1)).clamp(1, wanted)
 }
 
 /// What is left of a namespace's budget, for one reconcile of one workload.
@@ -91,12 +104,12 @@ impl PodBudget {
 
     /// Charges for other objects, of `bytes` together, that were created with an existing pod.
     pub(in crate::controllers) fn add_companions(&mut self, pod: &CachedPod, bytes: usize) {
-        self.add_spent(weight(bytes, 0, is_pending(pod)));
+        self.add_spent(weight(JsonSize::of_bytes(bytes), 0, is_pending(pod)));
     }
 
     /// Charges for what admission has added to a new pod.
-    pub(in crate::controllers) fn add_growth(&mut self, sent_bytes: usize, stored_bytes: usize) {
-        self.add_spent(weight(stored_bytes, 0, true).saturating_sub(weight(sent_bytes, 0, true)));
+    pub(in crate::controllers) fn add_growth(&mut self, sent: JsonSize, stored: JsonSize) {
+        self.add_spent(weight(stored, 0, true).saturating_sub(weight(sent, 0, true)));
     }
 
     fn add_spent(&mut self, amount: usize) {
@@ -105,14 +118,15 @@ impl PodBudget {
         }
     }
 
-    /// Charges for a pod before it is created. `bytes` is the JSON that will be stored for it.
-    pub(in crate::controllers) fn add_pod(&mut self, pod: &Pod, bytes: usize) -> Result<()> {
+    /// Charges for a pod before it is created. `size` is that of the JSON that will be stored for it.
+    pub(in crate::controllers) fn add_pod(&mut self, pod: &Pod, size: JsonSize) -> Result<()> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let claims =
             volumes.filter(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());
-        let weight = weight(bytes, claims.count(), true);
+        let weight = weight(size, claims.count(), true);
 
-        let may_overdraw = std::mem::take(&mut self.may_overdraw) && bytes <= ORDINARY_BYTES_MAX;
+        let may_overdraw =
+            std::mem::take(&mut self.may_overdraw) && size.bytes <= ORDINARY_BYTES_MAX;
         if self.left.add(weight).is_ok() || may_overdraw {
             return Ok(());
         }
@@ -145,7 +159,18 @@ mod tests {
 
         let owner = pods.get("a", "p0").unwrap();
         let mut budget = PodBudget::of(&pods, &*owner);
-        (0..).take_while(|_| budget.add_pod(&Pod::default(), 500).is_ok()).count()
+        (0..)
+            .take_while(|_| budget.add_pod(&Pod::default(), JsonSize::of_bytes(500)).is_ok())
+            .count()
+    }
+
+    #[test]
+    fn many_small_items_weigh_more_than_one_text_of_their_length() {
+        let variables = JsonSize { bytes: 10_000, maps: 450 };
+
+        assert_eq!(weight(JsonSize::of_bytes(10_000), 0, true), 16 * KIB);
+        assert_eq!(weight(variables, 0, true), 128 * KIB);
+        assert_eq!(weight(variables, 0, false), 0);
     }
 
     #[test]

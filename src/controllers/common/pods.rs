@@ -20,15 +20,15 @@ use crate::reconcile::change::{CONCURRENT_WRITES_MAX, Pass};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{CachedPod, Change, EventType, Object};
-use crate::stdx::budget::KIB;
-use crate::stdx::json_size::json_size;
+use crate::stdx::budget::MIB;
+use crate::stdx::json_size::JsonSize;
 
 /// The annotation with which users rank pods for scale-down.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Maximum length of an object name. The API server truncates `generateName` further, to 58.
 const NAME_BYTES_MAX: usize = 253;
-/// The limit of the JSON of the pods that are created at once. Decoded, they take up to 100 times as much.
-const BATCH_BYTES_MAX: usize = 256 * KIB;
+/// The limit of the pods that are created at once, by [`JsonSize::memory_to_write`].
+const BATCH_BYTES_MAX: usize = 8 * MIB;
 
 /// Returns the pod's `status.phase`, or "" if it is unset.
 pub fn phase(pod: &CachedPod) -> &str {
@@ -184,7 +184,7 @@ pub async fn create<C: Object>(
 ) -> Vec<Result<()>> {
     let Some(first) = pods.first() else { return Vec::new() };
     let mut budget = PodBudget::of(cache, owner);
-    let mut pod_bytes = json_size(first);
+    let mut pod_size = JsonSize::of(first);
     let mut batch = 1;
 
     let mut results: Vec<Result<()>> = Vec::with_capacity(pods.len());
@@ -192,7 +192,7 @@ pub async fn create<C: Object>(
         let mut changes = Vec::new();
         let mut refusal = None;
         for pod in pods[results.len()..].iter().take(batch) {
-            refusal = budget.add_pod(pod, pod_bytes).err();
+            refusal = budget.add_pod(pod, pod_size).err();
             if refusal.is_some() {
                 break;
             }
@@ -204,14 +204,16 @@ pub async fn create<C: Object>(
             && pods.len() > 1
         {
             // Admission can add much to a pod, such as all pull secrets of its service account.
-            pod_bytes = json_size(created);
+            pod_size = JsonSize::of(created);
         }
 
         for response in responses.into_iter().chain(refusal.map(Err)) {
             record_creation(pass, owner, &response);
             results.push(response.map(drop));
         }
-        batch = (batch * 2).min(BATCH_BYTES_MAX / pod_bytes).clamp(1, CONCURRENT_WRITES_MAX);
+        batch = (batch * 2)
+            .min(BATCH_BYTES_MAX / pod_size.memory_to_write())
+            .clamp(1, CONCURRENT_WRITES_MAX);
     }
 
     results

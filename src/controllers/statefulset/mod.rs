@@ -32,7 +32,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::budget::MIB;
 use crate::stdx::clock::SharedClock;
-use crate::stdx::json_size::json_size;
+use crate::stdx::json_size::JsonSize;
 use identity::ordinal;
 use plan::{Planner, Step};
 
@@ -234,13 +234,13 @@ impl StatefulSetController {
         pod: &Pod,
         budget: &mut PodBudget,
     ) -> Result<()> {
-        let bytes = json_size(pod);
-        budget.add_pod(pod, bytes + identity::claim_bytes(set))?;
+        let size = JsonSize::of(pod);
+        budget.add_pod(pod, JsonSize { bytes: size.bytes + identity::claim_bytes(set), ..size })?;
 
         self.create_claims(pass, set, pod).await?;
         let created = pass.apply(Change::create(pod)).await?;
 
-        budget.add_growth(bytes, json_size(&created));
+        budget.add_growth(size, JsonSize::of(&created));
         Ok(())
     }
 

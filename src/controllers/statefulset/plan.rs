@@ -16,7 +16,7 @@ use crate::controllers::common::pod_budget::BURST_BYTES;
 use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_available};
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::{CachedPod, Object};
-use crate::stdx::json_size::json_size;
+use crate::stdx::json_size::JsonSize;
 
 /// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
@@ -149,7 +149,7 @@ impl Planner<'_> {
                 None => {
                     let pod = self.new_pod(ordinal);
                     if !(self.stale)(&pod) {
-                        created_bytes += json_size(&pod);
+                        created_bytes += JsonSize::of(&pod).memory_to_write();
                         steps.push(Step::Create(Box::new(pod)));
                         created += 1;
                     }

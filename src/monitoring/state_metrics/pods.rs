@@ -183,8 +183,9 @@ impl Objects for PodSnapshot {
     }
 
     fn visit_families(&self, positions: &[usize], visit: FamilyVisitor<'_>) {
-        let decode = |position: &usize| self.0[*position].decode().unwrap_or_default();
-        let pods: Vec<Pod> = positions.iter().map(decode).collect();
+        let decoded =
+            positions.iter().map(|position| self.0[*position].decode_without_node_fields());
+        let pods: Vec<Pod> = decoded.map(Option::unwrap_or_default).collect();
         PODS.visit_families(&Vec::from_iter(&pods), visit);
     }
 }

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{NodeAffinity, Pod};
+use k8s_openapi::api::core::v1::{NodeAffinity, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -28,6 +28,7 @@ use super::counters::{Counter, count};
 use super::encoded::without_managed_fields;
 use super::{Object, ObjectKey, reflector};
 use crate::object::Value;
+use crate::stdx::json_size::JsonSize;
 
 /// The fields of a pod that controllers and the scheduler read. [`Self::decode`] gives the others.
 #[derive(Clone, Debug, PartialEq)]
@@ -97,9 +98,35 @@ impl CachedPod {
         Pod::from_json(&without_managed_fields(&self.json.text())).map_err(log).ok()
     }
 
+    /// Like [`Self::decode`], for callers that hold many pods at once. It leaves out what only a node needs:
+    /// variables, mounts, and volumes other than claims and images. A decoded volume takes several kilobytes.
+    pub(crate) fn decode_without_node_fields(&self) -> Option<Pod> {
+        let mut pod = self.decode()?;
+        if let Some(spec) = &mut pod.spec {
+            if let Some(volumes) = &mut spec.volumes {
+                volumes.retain(is_claim_or_image);
+            }
+
+            let init_containers = spec.init_containers.iter_mut().flatten();
+            for container in spec.containers.iter_mut().chain(init_containers) {
+                container.env = None;
+                container.env_from = None;
+                container.volume_mounts = None;
+            }
+        }
+
+        // A clone's lists have no spare capacity.
+        Some(Pod::clone(&pod))
+    }
+
     /// Returns about the length of the pod's JSON.
-    pub(crate) fn json_size(&self) -> usize {
+    pub(crate) fn json_bytes(&self) -> usize {
         self.json.size()
+    }
+
+    /// Measures the pod's JSON. This reads all of it.
+    pub(crate) fn json_size(&self) -> JsonSize {
+        JsonSize::of_text(&self.json.text())
     }
 
     /// Whether the pod is Succeeded or Failed.
@@ -111,6 +138,10 @@ impl CachedPod {
     pub(crate) fn claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
         self.claims.iter().map(|volume| ObjectKey::new(self.namespace(), &volume.claim_name))
     }
+}
+
+fn is_claim_or_image(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.image.is_some()
 }
 
 impl k8s_openapi::Resource for CachedPod {

@@ -99,3 +99,23 @@ fn text_that_is_not_a_pod_is_an_error() {
         assert!(CachedPod::from_stored(text.into()).is_err(), "{text}");
     }
 }
+
+#[test]
+fn without_node_fields_a_pod_keeps_what_the_scheduler_reads() {
+    let volumes = json!([
+        {"name": "claim", "persistentVolumeClaim": {"claimName": "a"}},
+        {"name": "scratch", "emptyDir": {}},
+        {"name": "ephemeral", "ephemeral": {}},
+        {"name": "image", "image": {"reference": "a"}},
+    ]);
+    let container = json!({"name": "c", "image": "i", "env": [{"name": "A"}]});
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [container], "volumes": volumes}});
+    let cached = CachedPod::from_stored(pod.to_string().into()).unwrap();
+
+    let spec = cached.decode_without_node_fields().unwrap().spec.unwrap();
+
+    let names: Vec<&str> = spec.volumes.iter().flatten().map(|it| it.name.as_str()).collect();
+    assert_eq!(names, ["claim", "ephemeral", "image"]);
+    assert_eq!(json!(spec.containers), json!([{"name": "c", "image": "i"}]));
+}
