@@ -80,6 +80,7 @@ impl Monitoring {
             retention: options.monitoring_retention,
             max_bytes: options.monitoring_max_size,
             max_series: options.monitoring_max_series,
+            trusted_namespaces: trusted_namespaces.clone(),
         };
         let storage = Storage::start(limits, context.clock.clone(), tasks);
         let dir = context.data_dir.join(DIRECTORY);

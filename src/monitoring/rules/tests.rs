@@ -70,6 +70,7 @@ impl Fixture {
             retention: Duration::from_secs(86_400),
             max_bytes: 1 << 30,
             max_series: 10_000,
+            trusted_namespaces: Vec::new(),
         };
         let context = RuleContext {
             querier: querier.clone(),

@@ -215,6 +215,7 @@ impl Scrapes {
             retention,
             max_bytes: 1 << 30,
             max_series: 10_000,
+            trusted_namespaces: Vec::new(),
         };
         let storage =
             Storage::start(config, ManualClock::at(jiff::Timestamp::UNIX_EPOCH), &Tasks::new());

@@ -66,6 +66,8 @@ pub(crate) struct StorageConfig {
     pub(crate) max_bytes: u64,
     /// The most series that receive samples at one time.
     pub(crate) max_series: usize,
+    /// The namespaces that may use most of `max_series`.
+    pub(crate) trusted_namespaces: Vec<String>,
 }
 
 /// Receives every committed row, including its stale markers, on the thread that writes it.

@@ -29,6 +29,7 @@ impl Fixture {
             retention: 24 * HOUR,
             max_bytes: 1 << 30,
             max_series: 100_000,
+            trusted_namespaces: Vec::new(),
         };
         adjust(&mut config);
         let clock = ManualClock::at(jiff::Timestamp::from_millisecond(START).unwrap());

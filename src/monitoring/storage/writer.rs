@@ -353,10 +353,10 @@ impl Batch<'_> {
 
     fn check_series_limit_with(&self, allowance: usize) -> Result<(), WriteError> {
         let Writer { shared, common, counted_series, .. } = &*self.writer;
-        let (namespace, limit) = (common.value(NAMESPACE), shared.config.max_series);
+        let namespace = common.value(NAMESPACE);
         match self.counted_series().saturating_sub(*counted_series) {
             0 => Ok(()),
-            added => shared.active_series.lock().check(namespace, added, limit, allowance),
+            added => shared.active_series.lock().check(namespace, added, &shared.config, allowance),
         }
     }
 
