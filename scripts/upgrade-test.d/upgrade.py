@@ -15,11 +15,16 @@ from pathlib import Path
 from typing import Any
 
 STATE, OLD, NEW = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
+# The first release had no persistent volumes, and another layout of its nftables table.
+IS_FIRST_RELEASE = sys.argv[4] == "d591c38"
+HAS_VOLUMES = not IS_FIRST_RELEASE
 HERE = Path(__file__).parent
 MASTERS, AGENTS = [1, 2, 3], [4, 5]
 HOSTS = MASTERS + AGENTS
 NODE_PORT = 30080
 NAMESPACE = "/api/v1/namespaces/default"
+VOLUME_NAMESPACE = "/api/v1/namespaces/volume"
+VOLUME_HOST = 4
 WAIT_SECONDS = 180
 READY_LOG_LINE = re.compile(rb"(server|agent) is ready|ready after")
 
@@ -170,8 +175,8 @@ def stored_writes(master: int) -> set[str]:
     return {item["data"]["value"] for item in items}
 
 
-def pods() -> Any:
-    return api(1, "GET", f"{NAMESPACE}/pods")["items"]
+def pods(namespace: str = NAMESPACE) -> Any:
+    return api(1, "GET", f"{namespace}/pods")["items"]
 
 
 def running_containers() -> set[str]:
@@ -191,10 +196,10 @@ def require_same_containers(expected: set[str]) -> None:
     require(found == expected, f"gone: {sorted(expected - found)}; new: {sorted(found - expected)}")
 
 
-def container_roots() -> list[Path]:
+def container_roots(namespace: str = NAMESPACE) -> list[Path]:
     """Returns the root directory of each pod's container, as seen through /proc."""
     roots = []
-    for pod in pods():
+    for pod in pods(namespace):
         host = int(pod["spec"]["nodeName"].removeprefix("host"))
         container = pod["status"]["containerStatuses"][0]["containerID"].split("//")[1]
         pid = on_host(host, "docker", "inspect", "--format", "{{.State.Pid}}", container).strip()
@@ -236,6 +241,41 @@ def check_pods_work(phase: str) -> None:
     ctl(f"wait pods --all --for=condition=Ready --timeout={WAIT_SECONDS}s")
 
 
+def start_database() -> None:
+    ctl("apply -f -", (HERE / "volume.yaml").read_text())
+    ctl("-n volume scale deployment database --replicas=1")
+
+
+def database_file() -> Path:
+    """Waits for the pod of volume.yaml, and returns a file in its volume."""
+    ctl(f"-n volume rollout status deployment/database --timeout={WAIT_SECONDS}s")
+    return container_roots(VOLUME_NAMESPACE)[0] / "data/rows"
+
+
+def stop_database() -> None:
+    ctl("-n volume scale deployment database --replicas=0")
+    wait_until("the database has stopped", lambda: not pods(VOLUME_NAMESPACE))
+
+
+def check_volume_is_kept() -> None:
+    start_database()
+    require(database_file().read_text() == "kept", "the volume's data has changed")
+    stop_database()
+
+
+def check_volume_is_guarded() -> None:
+    """A volume that only the old release has used must not be replaced by an empty one."""
+    directory = next((host_dir(VOLUME_HOST) / "data").rglob("rows")).parent
+    moved = directory.rename(host_dir(VOLUME_HOST) / "moved-volume")
+
+    start_database()
+    wait_until("the data is reported missing", lambda: "VolumeDataMissing" in ctl("-n volume get events"))
+    require(pods(VOLUME_NAMESPACE)[0]["status"]["phase"] == "Pending", "the database has started without its data")
+
+    moved.rename(directory)
+    check_volume_is_kept()
+
+
 def start(host: int, executable: str) -> None:
     log = host_dir(host) / "clusterd.log"
     offset = log.stat().st_size
@@ -248,8 +288,8 @@ def replace_executable(hosts: list[int], executable: str, load: Load) -> None:
     for host in hosts:
         print(f"host{host}")
         dev_cluster("stop", str(host))
-        # The old release empties an nftables table of another layout until it has read the Services.
-        load.exempt_host = host if executable == OLD else None
+        # The first release empties an nftables table of another layout until it has read the Services.
+        load.exempt_host = host if executable == OLD and IS_FIRST_RELEASE else None
         start(host, executable)
         load.wait_for_writes()
         load.exempt_host = None
@@ -259,8 +299,9 @@ def replace_executable(hosts: list[int], executable: str, load: Load) -> None:
 def restore_upgrade_snapshot() -> None:
     """Follows docs/upgrades.md, with the snapshot of the master that was upgraded first."""
     data = host_dir(1) / "data"
-    snapshots = list((data / "upgrade-snapshots").iterdir())
-    require(len(snapshots) == 1, f"expected one upgrade snapshot: {snapshots}")
+    snapshots = sorted((data / "upgrade-snapshots").iterdir())
+    # Releases after the first save another one when they start for the rollback.
+    require(len(snapshots) == (1 if IS_FIRST_RELEASE else 2), f"unexpected upgrade snapshots: {snapshots}")
     for master in MASTERS:
         dev_cluster("stop", str(master))
         (host_dir(master) / "data/store").rename(host_dir(master) / "old-store")
@@ -276,6 +317,10 @@ def main() -> None:
     step("Starting pods and load on the old release")
     set_volume_sources("initial")
     create_pods("old")
+    if HAS_VOLUMES:
+        start_database()
+        database_file().write_text("kept")
+        stop_database()
     old_containers = running_containers()
     load = Load()
     load.wait_for_writes()
@@ -284,6 +329,8 @@ def main() -> None:
     step("Upgrading")
     replace_executable(MASTERS + AGENTS, NEW, load)
     check_pods_work("upgraded")
+    if HAS_VOLUMES:
+        check_volume_is_guarded()
     require_same_containers(old_containers)
     load.check()
     after_upgrade = load.acknowledged[1][-1]
@@ -293,6 +340,8 @@ def main() -> None:
     step("Rolling back")
     replace_executable(AGENTS + MASTERS, OLD, load)
     check_pods_work("rolled-back")
+    if HAS_VOLUMES:
+        check_volume_is_kept()
     require_same_containers(all_containers)
     load.check()
     load.stop()
