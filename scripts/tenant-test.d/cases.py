@@ -1,0 +1,235 @@
+"""Small inputs that multiply into much memory or work. Each function takes the input's size."""
+
+import contextlib
+import json
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from urllib.parse import quote
+
+import exporter
+from host import (
+    ADDRESS,
+    API_PORT,
+    QUERY_PATH,
+    CheckFailed,
+    Host,
+    Response,
+    visit,
+    wait_until,
+)
+from manifests import (
+    IMAGE,
+    Manifest,
+    ingress,
+    manifest,
+    pod,
+    pod_monitor,
+    rules,
+    service,
+)
+
+NAMESPACE = "tenant"
+USER = "pat"
+LARGE_REGEX = r"\pL{80}"
+REPLACE = f'label_replace(a, "a", "", "a", {json.dumps(LARGE_REGEX)})'
+
+
+@dataclass
+class Tenant:
+    """The user with the role `edit`, and the statuses of its requests."""
+
+    host: Host
+    open_connections: contextlib.ExitStack
+    statuses: set[int] = field(default_factory=set)
+
+    def note(self, response: Response) -> None:
+        self.statuses.add(response.status)
+
+    def create(self, *manifests: Manifest) -> None:
+        for one in manifests:
+            self.note(self.host.try_create(NAMESPACE, one, USER))
+
+    def get_twice_at_once(self, path: str) -> None:
+        with ThreadPoolExecutor() as threads:
+            for response in threads.map(lambda _: self.host.request("GET", path, user=USER), range(2)):
+                self.note(response)
+
+
+def group_labels(tenant: Tenant, count: int, length: int) -> None:
+    tenant.create(rules([{"labels": {"a": "x" * length}, "rules": [{"record": "a", "expr": "1"}] * count}]))
+
+
+def rule_regexes(tenant: Tenant, count: int) -> None:
+    tenant.create(rules([{"rules": [{"record": "a", "expr": REPLACE}] * count}]))
+
+
+def slow_rules(tenant: Tenant, count: int) -> None:
+    expression = "sum_over_time(quantile_over_time(0.5, vector(time())[5d:1s])[5d:1s])"
+    tenant.create(rules([{"rules": [{"record": "a", "expr": expression}]}] * count))
+
+
+def look_alike_rules(tenant: Tenant, count: int) -> None:
+    names = ["kubelet_volume_stats_available_bytes", "kubelet_volume_stats_capacity_bytes"]
+    records = [
+        {"record": name, "expr": "vector(1)", "labels": {"__type__": str(number)}}
+        for name in names
+        for number in range(count)
+    ]
+    tenant.create(rules([{"rules": records}]))
+
+
+def aliases(tenant: Tenant, paths: int, hosts: int) -> None:
+    names = ",".join(f"h{number}" for number in range(hosts))
+    tenant.create(ingress("big", [f"/{number}" for number in range(paths)], {"server-alias": names}))
+
+
+def path_regexes(tenant: Tenant, count: int) -> None:
+    tenant.create(ingress("big", [rf"/{number}/\w{{18}}" for number in range(count)], {"use-regex": "true"}))
+
+
+def rewrite(tenant: Tenant, count: int) -> None:
+    tenant.create(service("web"), pod("web"), ingress("big", ["/"], {"rewrite-target": "$uri" * count}))
+    if tenant.statuses == {201}:
+        wait_until("the route has a pod", lambda: visit("big.test").status not in (404, 503))
+        tenant.note(visit("big.test", "/" + "a" * 15000))
+
+
+def many_ingresses(tenant: Tenant, count: int) -> None:
+    """Large, but what users really have: up to 5,000 must all be served."""
+    names = [f"site{number}" for number in range(count)]
+    tenant.create(service("web"), pod("web"))
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(lambda name: tenant.create(ingress(name, ["/", "/api"])), names))
+
+    wait_until("every Ingress is served", lambda: all(visit(f"{name}.test").status == 200 for name in names))
+
+
+def scraped_ports(tenant: Tenant, ports: int, length: int) -> None:
+    tenant.create(pod("big", {"prometheus.io/scrape": "true", "prometheus.io/param_a": "x" * length}, ports))
+
+
+def monitor_regexes(tenant: Tenant, count: int) -> None:
+    relabelings = [{"action": "drop", "regex": LARGE_REGEX}] * count
+    tenant.create(pod_monitor("none", [{"port": "http", "relabelings": relabelings}]))
+
+
+def scrape(tenant: Tenant, manifests: list[Manifest]) -> None:
+    tenant.create(*manifests)
+
+    targets = len(manifests[-1]["spec"]["podMetricsEndpoints"])
+    all_tried = f'count(up{{namespace="{NAMESPACE}"}}) == {targets}'
+    wait_until("every target is scraped", lambda: tenant.host.has_series(all_tried))
+
+
+def slow_relabeling(tenant: Tenant, series: int) -> None:
+    rule: Manifest = {"sourceLabels": ["i"], "regex": "(.*)(.*)x(.*)", "targetLabel": "z", "replacement": "1"}
+    scrape(tenant, exporter.targets("long", series, 2, [*[rule] * 255, {"action": "drop"}]))
+
+
+def many_series(tenant: Tenant, count: int) -> None:
+    per_target = min(count, 130_000)
+    scrape(tenant, exporter.targets("series", per_target, count // per_target))
+
+
+def policy_peers(tenant: Tenant, count: int) -> None:
+    terms = [{"key": f"k{number}", "operator": "DoesNotExist"} for number in range(count)]
+    peers = [{"namespaceSelector": {}, "podSelector": {"matchExpressions": [term]}} for term in terms]
+    spec = {"podSelector": {}, "ingress": [{"from": peers}]}
+    tenant.create(pod("web"), manifest("networking.k8s.io/v1", "NetworkPolicy", "big", spec=spec))
+
+
+def replicas(tenant: Tenant, variables: int = 0, volumes: int = 0) -> None:
+    environment = [{"name": f"V{number}", "value": "1"} for number in range(variables)]
+    pod_spec = {
+        "containers": [{"name": "main", "image": IMAGE, "env": environment}],
+        "volumes": [{"name": f"v{number}", "emptyDir": {}} for number in range(volumes)],
+        # No node has this label, so that the test does not wait for a hundred containers.
+        "nodeSelector": {"absent": "true"},
+    }
+
+    labels = {"app": "big"}
+    template = {"metadata": {"labels": labels}, "spec": pod_spec}
+    spec = {"replicas": 2_000_000_000, "selector": {"matchLabels": labels}, "template": template}
+    tenant.create(manifest("apps/v1", "Deployment", "big", spec=spec))
+
+    events = f"/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=reason=FailedCreate"
+    if tenant.statuses == {201}:
+        wait_until("the budget is used up", lambda: "FailedCreate" in tenant.host.request("GET", events).text)
+
+
+def field_managers(tenant: Tenant, count: int) -> None:
+    entry = {"operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1"}
+    entries = [{"manager": f"m{number}", "fieldsV1": {f"f:{number}": {}}, **entry} for number in range(count)]
+    tenant.create(manifest("v1", "ConfigMap", "big", {"managedFields": entries}))
+
+
+def replace_tree(count: int) -> str:
+    half = count // 2
+    return REPLACE if count == 1 else f"({replace_tree(half)} or {replace_tree(count - half)})"
+
+
+def query_regexes(tenant: Tenant, count: int) -> None:
+    tenant.get_twice_at_once(f"{QUERY_PATH}?query={quote(replace_tree(count))}")
+
+
+def query_case_folding(tenant: Tenant, count: int) -> None:
+    pattern = json.dumps("(?i)" + r"\p{Any}" * count)
+    tenant.get_twice_at_once(f"{QUERY_PATH}?query={quote(f'a{{a=~{pattern}}}')}")
+
+
+def log_regex(tenant: Tenant, count: int) -> None:
+    tenant.get_twice_at_once("/clusterd/v1/logs/search?query=" + quote("/" + r"[\s\S]" * count + "/"))
+
+
+def unfinished_requests(tenant: Tenant, count: int) -> None:
+    accounts = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts"
+    response = tenant.host.request("POST", f"{accounts}/default/token", {"spec": {}}, USER)
+    if response.status != 201:
+        raise CheckFailed(f"no token: {response.text}")
+
+    token = json.loads(response.text)["status"]["token"]
+    head = f"POST {QUERY_PATH} HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\nContent-Length: 9\r\n\r\n"
+    for _ in range(count):
+        plain = socket.create_connection((ADDRESS, API_PORT))
+        connection = tenant.host.anonymous_tls.wrap_socket(plain, server_hostname=ADDRESS)
+        tenant.open_connections.enter_context(connection).sendall(head.encode())
+
+
+@dataclass
+class Case:
+    send: Callable[[Tenant, int], None]
+    size: int
+    growth_megabytes_max: int = 100
+
+
+CASES = {
+    "labelled-rules": Case(lambda tenant, size: group_labels(tenant, size, 30_000), 4000),
+    "rule-label-length": Case(lambda tenant, size: group_labels(tenant, 15_000, size), 300_000),
+    "rule-regexes": Case(rule_regexes, 30),
+    "slow-rules": Case(slow_rules, 2),
+    "look-alike-rules": Case(look_alike_rules, 2),
+    "aliased-paths": Case(lambda tenant, size: aliases(tenant, size, 3000), 300),
+    "aliases": Case(lambda tenant, size: aliases(tenant, 300, size), 3000),
+    "path-regexes": Case(path_regexes, 100),
+    "rewrite": Case(rewrite, 10_000),
+    # These multiply nothing. Most of their memory is for the series of each route that has had a request.
+    "ingresses": Case(many_ingresses, 500, growth_megabytes_max=200),
+    "scraped-ports": Case(lambda tenant, size: scraped_ports(tenant, size, 100_000), 2000),
+    "scrape-parameter": Case(lambda tenant, size: scraped_ports(tenant, 2000, size), 100_000),
+    "monitor-regexes": Case(monitor_regexes, 30),
+    "scraped-labels": Case(lambda tenant, size: scrape(tenant, exporter.targets("labels", size)), 4_000_000),
+    "stalled-targets": Case(lambda tenant, size: scrape(tenant, exporter.targets("stalled", 3_000_000, size)), 4),
+    "slow-relabeling": Case(slow_relabeling, 300),
+    "series": Case(many_series, 260_000),
+    "policy-peers": Case(policy_peers, 1000),
+    "small-replicas": Case(lambda tenant, size: replicas(tenant, variables=size), 10),
+    "large-replicas": Case(lambda tenant, size: replicas(tenant, variables=size), 300),
+    "replicas-of-volumes": Case(lambda tenant, size: replicas(tenant, volumes=size), 100),
+    "field-managers": Case(field_managers, 800),
+    "query-regexes": Case(query_regexes, 140),
+    "query-case-folding": Case(query_case_folding, 100),
+    "log-regex": Case(log_regex, 150),
+    "unfinished-requests": Case(unfinished_requests, 128),
+}

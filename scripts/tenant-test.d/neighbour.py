@@ -1,0 +1,60 @@
+"""A namespace with a site, a scraped pod and an alert, which must not notice the tenant."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+
+import exporter
+from host import CheckFailed, Host, visit, wait_until
+from manifests import ingress, manifest, pod, role_binding, rules, service
+
+NAMESPACE = "neighbour"
+USER = "nel"
+REQUEST_INTERVAL_SECONDS = 0.2
+
+
+def create(host: Host) -> None:
+    host.create("", manifest("v1", "Namespace", NAMESPACE))
+    account = f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts/default"
+    wait_until("the namespace has its account", lambda: host.request("GET", account).status == 200)
+
+    alert = rules([{"rules": [{"alert": "Pending", "expr": "count(kube_pod_status_phase) > 0"}]}])
+    site = [pod("web"), service("web"), ingress("neighbour", ["/"])]
+    target = exporter.targets("series", 3, port=exporter.NEIGHBOUR_PORT)
+    for one in [role_binding(USER, "view"), alert, *site, *target]:
+        host.create(NAMESPACE, one)
+
+
+def wait_for_service(host: Host) -> None:
+    """Waits until the site answers, and for a scrape and an evaluation of the alert that begin after now."""
+    now = time.time()
+    wait_until("the neighbour's site answers", lambda: visit("neighbour.test").status == 200)
+    wait_until("the neighbour is scraped", lambda: host.has_series(f"up == 1 and timestamp(up) > {now}", USER))
+
+    alert = f'timestamp(ALERTS{{alertname="Pending"}}) > {now}'
+    wait_until("the neighbour's alert is evaluated", lambda: host.has_series(alert, USER))
+
+
+@contextlib.contextmanager
+def requests_succeed(host: Host) -> Iterator[None]:
+    """Uses the API and the site in the background, and fails at the end if any request has failed."""
+    failures = []
+    stopping = threading.Event()
+
+    def keep_requesting() -> None:
+        while not stopping.wait(REQUEST_INTERVAL_SECONDS):
+            from_api = host.request("GET", f"/api/v1/namespaces/{NAMESPACE}/pods/web", user=USER)
+            from_site = visit("neighbour.test")
+            failures.extend([response for response in (from_api, from_site) if response.status != 200])
+
+    thread = threading.Thread(target=keep_requesting)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()
+
+    if failures:
+        raise CheckFailed(f"{len(failures)} requests of the neighbour failed, first with {failures[0]}")

@@ -1,0 +1,117 @@
+"""The steps of scripts/tenant-test. Runs as root in the host's network namespace."""
+
+import argparse
+import contextlib
+import random
+import resource
+import shutil
+import sys
+from pathlib import Path
+
+import exporter
+import neighbour
+from cases import CASES, NAMESPACE, USER, Tenant
+from host import CheckFailed, Host, wait_until
+from manifests import manifest, role_binding
+
+SCALES = [0.1, 1, 10]
+# The rounds of scrapes and rule evaluations for which an input stays before the memory is read.
+ROUNDS = 2
+
+
+def allow_monitors(host: Host) -> None:
+    """Adds PodMonitors to the role `edit`."""
+    labels = {"rbac.authorization.k8s.io/aggregate-to-edit": "true"}
+    rules = [{"apiGroups": ["monitoring.coreos.com"], "resources": ["podmonitors"], "verbs": ["*"]}]
+    host.create("", manifest("rbac.authorization.k8s.io/v1", "ClusterRole", "monitors", {"labels": labels}, rules=rules))
+
+
+def save_store(host: Host) -> None:
+    neighbour.wait_for_service(host)
+    host.stop()
+    shutil.copytree(host.directory / "data/store", host.directory / "saved-store")
+    host.start()
+
+
+def reset(host: Host) -> None:
+    """Gives the tenant an empty namespace in a new process, which has no history or series of earlier inputs."""
+    path = f"/api/v1/namespaces/{NAMESPACE}"
+    host.request("DELETE", path)
+    wait_until("the tenant's namespace is gone", lambda: host.request("GET", path).status == 404)
+
+    host.stop()
+    shutil.rmtree(host.directory / "data/monitoring")
+    shutil.rmtree(host.directory / "data/store")
+    shutil.copytree(host.directory / "saved-store", host.directory / "data/store")
+    host.start()
+
+    host.create("", manifest("v1", "Namespace", NAMESPACE))
+    host.create(NAMESPACE, role_binding(USER, "edit"))
+    account = f"{path}/serviceaccounts/default"
+    wait_until("the tenant has access", lambda: host.request("GET", account, user=USER).status == 200)
+    neighbour.wait_for_service(host)
+
+
+def measure(host: Host, name: str, size: int) -> bool:
+    """Prints what an input adds to the peak memory, and returns whether that is within the limit."""
+    reset(host)
+    at_rest = host.peak_megabytes()
+
+    with neighbour.requests_succeed(host), contextlib.ExitStack() as connections:
+        tenant = Tenant(host, connections)
+        CASES[name].send(tenant, size)
+        for _ in range(ROUNDS):
+            neighbour.wait_for_service(host)
+    growth = host.peak_megabytes() - at_rest
+
+    if tenant.statuses & {401, 403, 404, 500}:
+        raise CheckFailed(f"{name} did not reach its target: {tenant.statuses}")
+
+    host.stop()
+    host.start()
+    neighbour.wait_for_service(host)
+    growth_at_start = host.peak_megabytes() - at_rest
+
+    is_within_limit = max(growth, growth_at_start) <= CASES[name].growth_megabytes_max
+    statuses = ",".join(map(str, sorted(tenant.statuses)))
+    verdict = "" if is_within_limit else "TOO MUCH"
+    print(f"{name:20} {size:10} {statuses:>11} {at_rest:8} {growth:+6} {growth_at_start:+8} {verdict}")
+    return is_within_limit
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/tenant-test")
+    parser.add_argument("state", type=Path)
+    parser.add_argument("cgroup", type=Path)
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("cases", nargs="*")
+    options = parser.parse_intermixed_args()
+    if unknown := set(options.cases) - CASES.keys():
+        raise CheckFailed(f"no case {min(unknown)}; there are: {' '.join(CASES)}")
+
+    # One case keeps more connections open than the usual soft limit allows.
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+    host = Host(options.state, options.cgroup)
+    exporter.start()
+    allow_monitors(host)
+    neighbour.create(host)
+    save_store(host)
+
+    print(f"{'INPUT':20} {'SIZE':>10} {'STATUSES':>11} {'MB, REST':>8} {'ADDED':>6} {'RESTART':>8}")
+    results = []
+    for name in options.cases or CASES:
+        scales = SCALES if options.seed is None else [10 ** random.Random(f"{options.seed} {name}").uniform(-1, 1)]
+        for scale in scales:
+            results.append(measure(host, name, max(1, round(CASES[name].size * scale))))
+
+    if not all(results):
+        raise CheckFailed(f"{results.count(False)} inputs added too much memory")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except CheckFailed as problem:
+        sys.exit(f"error: {problem}")
