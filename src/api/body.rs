@@ -86,15 +86,17 @@ pub(crate) fn joined_lazily(
         }
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         chunk.extend_from_slice(&first.unwrap_or_default());
-        for (at, item) in parts.by_ref() {
+
+        // An item that does not fit starts the next chunk, because a buffer that grows is copied.
+        while let Some((at, item)) =
+            parts.next_if(|(_, item)| chunk.is_empty() || chunk.len() + item.len() < CHUNK_BYTES)
+        {
             if at > 0 {
                 chunk.extend_from_slice(b",");
             }
             append(&item, &mut chunk);
-            if chunk.len() >= CHUNK_BYTES {
-                break;
-            }
         }
+
         if parts.peek().is_none() {
             chunk.extend_from_slice(tail);
         }
@@ -184,6 +186,17 @@ mod tests {
             let texts: Vec<String> = (0..count).map(|n| format!("{n:06}")).collect();
             assert_eq!(body, format!("[{}]", texts.join(",")), "{count}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_an_item_that_is_too_large_exceeds_a_chunk() {
+        let sizes = [CHUNK_BYTES / 2, CHUNK_BYTES / 2, 2 * CHUNK_BYTES, 1];
+        let items = sizes.map(|size| Bytes::from(vec![b'1'; size])).to_vec();
+
+        let chunks = joined(b"[".to_vec(), items, b"]").into_data_stream();
+        let lengths: Vec<usize> = chunks.map(|chunk| chunk.unwrap().len()).collect().await;
+
+        assert_eq!(lengths, [sizes[0] + 1, sizes[1] + 1, sizes[2] + 1, 3]);
     }
 
     #[tokio::test]
