@@ -88,9 +88,20 @@ pub(crate) fn joined_lazily(
         chunk.extend_from_slice(&first.unwrap_or_default());
 
         // An item that does not fit starts the next chunk, because a buffer that grows is copied.
+        let mut size = chunk.len();
+        let mut batch = Vec::new();
         while let Some((at, item)) =
-            parts.next_if(|(_, item)| chunk.is_empty() || chunk.len() + item.len() < CHUNK_BYTES)
+            parts.next_if(|(_, item)| size == 0 || size + item.len() < CHUNK_BYTES)
         {
+            size += item.len() + 1;
+            batch.push((at, item));
+        }
+
+        for (_, item) in &batch {
+            prefetch(item);
+        }
+
+        for (at, item) in batch {
             if at > 0 {
                 chunk.extend_from_slice(b",");
             }
@@ -102,6 +113,15 @@ pub(crate) fn joined_lazily(
         }
         Some((Ok(Bytes::from(chunk)), (None, parts)))
     }))
+}
+
+/// Loads an item into the processor's cache. These reads overlap, whereas parsing would wait for each cache
+/// line in turn, which takes longer than the parsing itself.
+fn prefetch(item: &[u8]) {
+    const CACHE_LINE_BYTES: usize = 64;
+
+    let folded = item.iter().step_by(CACHE_LINE_BYTES).fold(0, |folded, byte| folded ^ byte);
+    std::hint::black_box::<u8>(folded);
 }
 
 /// Reads a body of at most `limit` bytes. Before a longer one is rejected, up to `limit` more bytes are
