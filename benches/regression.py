@@ -1,6 +1,7 @@
 """Measures the CPU time of API and ingress requests beside an earlier clusterd executable.
 
-Run it through scripts/bench, in a network namespace. See benches/README.md for the method.
+Both executables get their load at the same time on the same core, so that the machine's changing speed affects
+them alike. Run it through scripts/bench, in a network namespace. See benches/README.md for the method.
 """
 
 import argparse
@@ -83,20 +84,32 @@ def compare_api(directory: Path, programs: list[str], rounds: int) -> None:
             for number, program in enumerate(programs)
         ]
         for operation in OPERATIONS:
-            measured = [[microseconds(server, operation) for server in servers] for _ in range(rounds + 1)]
+            with ThreadPoolExecutor() as pool:
+                measured = [list(pool.map(microseconds, servers, [operation] * 2)) for _ in range(rounds + 1)]
             report(operation.name, measured[1:])
 
 
-def measure_ingress(work: Path, setup: peers.Setup, program: str) -> list[float]:
-    """Returns microseconds for each protocol, from a new server. Two nodes cannot share a network namespace."""
+def serve_ingress(work: Path, address: str, program: str) -> None:
+    """Starts a node, and prints microseconds for each protocol that it reads. Runs in a new network namespace."""
+    for line in ("link add out type veth peer name far", f"address add {address}/24 dev out"):
+        subprocess.run(["ip", *line.split()], check=True)
+    for link in ("lo", "out", "far"):
+        subprocess.run(["ip", "link", "set", link, "up"], check=True)
+
+    setup = peers.Setup(work, address)
+    setup.routes = INGRESS_ROUTES
+    setup.create_certificate()
+
     with ExitStack() as stack:
-        server = ingress.start_clusterd(stack, work, setup, [program, "server"])
+        stack.callback(stack.enter_context(subprocess.Popen(peers.backend(setup))).kill)
+        server = ingress.start_clusterd(stack, work / "node", setup, [program, "server"])
         proxy = ingress.Proxy("clusterd", server.process, 80, 443)
         ingress.create_ingresses(server, range(setup.routes))
-        ingress.wait_for_route(proxy, setup.address, peers.host(setup.routes - 1))
+        ingress.wait_for_route(proxy, address, peers.host(setup.routes - 1))
         wait_until_idle(server)
 
-        return [1000 / ingress.measure(setup, proxy, protocol, 2) for protocol in ingress.PROTOCOLS]
+        for protocol in sys.stdin:
+            print(1000 / ingress.measure(setup, proxy, protocol.strip(), 3), flush=True)
 
 
 def wait_until_idle(server: Server) -> None:
@@ -107,22 +120,29 @@ def wait_until_idle(server: Server) -> None:
         time.sleep(1)
 
 
-def compare_ingress(directory: Path, address: str, programs: list[str], rounds: int) -> None:
-    setup = peers.Setup(directory, address)
-    setup.routes = INGRESS_ROUTES
-    setup.create_certificate()
+def measure_together(nodes: list[subprocess.Popen[str]], protocol: str) -> list[float]:
+    for node in nodes:
+        assert node.stdin
+        print(protocol, file=node.stdin, flush=True)
 
-    with subprocess.Popen(peers.backend(setup)) as backend:
-        try:
-            measured = [
-                [measure_ingress(directory / f"ingress{turn}-{n}", setup, one) for n, one in enumerate(programs)]
-                for turn in range(rounds)
-            ]
-        finally:
-            backend.kill()
+    lines = [node.stdout.readline() if node.stdout else "" for node in nodes]
+    if not all(lines):
+        raise OSError("a node has ended")
+    return [float(line) for line in lines]
 
-    for index, protocol in enumerate(ingress.PROTOCOLS):
-        report(f"ingress, {protocol}", [[figures[index] for figures in row] for row in measured])
+
+def compare_ingress(address: str, programs: list[str], rounds: int) -> None:
+    """Two nodes cannot share a network namespace, so each gets a process of this script."""
+    with ExitStack() as stack:
+        nodes = []
+        for program in programs:
+            command = ["unshare", "--net", sys.executable, "-B", __file__, program, address, program, "--serve"]
+            node = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            nodes.append(stack.enter_context(node))
+
+        for protocol in ingress.PROTOCOLS:
+            measured = [measure_together(nodes, protocol) for _ in range(rounds + 1)]
+            report(f"ingress, {protocol}", measured[1:])
 
 
 def main() -> None:
@@ -132,14 +152,19 @@ def main() -> None:
     parser.add_argument("earlier", help="the executable to compare it with")
     parser.add_argument("--only", choices=("api", "ingress"), help="one part of the benchmark")
     parser.add_argument("--rounds", type=int, default=9, help="counted rounds")
+    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
 
     programs = [options.clusterd, options.earlier]
     with tempfile.TemporaryDirectory() as directory:
+        if options.serve:
+            serve_ingress(Path(directory), options.address, options.clusterd)
+            return
+
         if options.only != "ingress":
             compare_api(Path(directory), programs, options.rounds)
         if options.only != "api":
-            compare_ingress(Path(directory), options.address, programs, options.rounds)
+            compare_ingress(options.address, programs, options.rounds)
 
 
 if __name__ == "__main__":
