@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::node::{NodeBody, NodeStreams, SharedNodeStreams, full_body};
 use crate::object::status::{Result, Status};
+use crate::stdx::sort::StableSort;
 
 /// The prefix of the paths of node services. The service's name follows.
 pub(crate) const NODE_SERVICE_PREFIX: &str = "/clusterd/v1/node/";
@@ -218,8 +219,8 @@ impl FanOut {
                 Err(status) => gathered.failures.push(NodeFailure { node, status }),
             }
         }
-        gathered.responses.sort_by(|a, b| a.0.cmp(&b.0));
-        gathered.failures.sort_by(|a, b| a.node.cmp(&b.node));
+        gathered.responses.sort_stable_by(|a, b| a.0.cmp(&b.0));
+        gathered.failures.sort_stable_by(|a, b| a.node.cmp(&b.node));
         Ok(gathered)
     }
 

@@ -22,6 +22,7 @@ use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, Encoded, Object, ObjectKey};
+use crate::stdx::sort::StableSort;
 
 /// Maximum number of endpoints in one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
@@ -193,7 +194,7 @@ impl Planner<'_> {
             }
         }
         let mut remaining: Vec<Endpoint> = wanted.into_values().collect();
-        touched.sort_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
+        touched.sort_stable_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
         for slice in &mut touched {
             let free =
                 SLICE_ENDPOINTS_MAX.saturating_sub(endpoints_of(slice).len()).min(remaining.len());

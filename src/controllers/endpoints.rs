@@ -22,6 +22,7 @@ use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, Encoded, EventType, Object, ObjectKey};
+use crate::stdx::sort::StableSort;
 
 /// Maximum number of addresses in one Endpoints object. Truncation is marked with an annotation.
 const ADDRESSES_MAX: usize = 1000;
@@ -60,7 +61,7 @@ fn build_endpoint_subsets(
     let mut remaining = [ADDRESSES_MAX, ADDRESSES_MAX.saturating_sub(total(0))];
     let subsets = by_ports.into_iter().map(|(ports, mut both)| {
         for (side, addresses) in both.iter_mut().enumerate() {
-            addresses.sort_by(|a, b| a.ip.cmp(&b.ip));
+            addresses.sort_stable_by(|a, b| a.ip.cmp(&b.ip));
             addresses.truncate(remaining[side]);
             remaining[side] -= addresses.len();
         }

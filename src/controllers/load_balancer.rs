@@ -25,6 +25,7 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
 use crate::reconcile::{Change, Encoded, Object, ObjectKey};
 use crate::stdx::limits::RESERVED_PORTS;
+use crate::stdx::sort::StableSort;
 
 /// Maximum number of ingress addresses in a Service's status, to keep it small. Unlisted nodes also
 /// accept its traffic.
@@ -153,7 +154,7 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
     let age = |service: &Service| (service.metadata.creation_timestamp.clone(), service.key());
     let own = age(input.service);
     let mut older: Vec<_> = input.others.iter().filter(|other| age(other) < own).collect();
-    older.sort_by_key(|other| age(other));
+    older.sort_stable_by_key(|other| age(other));
     for other in older {
         if let Some((protocol, port)) = ports(other).intersection(&wanted).next() {
             return Err(format!("port {port}/{protocol} is taken by the Service {}", other.key()));

@@ -24,6 +24,7 @@ use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 
 /// This controller's entry in `spec.finalizers`.
 const FINALIZER: &str = "kubernetes";
@@ -227,7 +228,7 @@ impl NamespaceController {
         let mut kinds: Vec<&ServedKind> =
             served.iter().filter(|kind| kind.namespaced && kind.deletable).collect();
         let is_pods = |kind: &ServedKind| kind.gvr == Pod::gvr();
-        kinds.sort_by_key(|kind| !is_pods(kind));
+        kinds.sort_stable_by_key(|kind| !is_pods(kind));
         for kind in kinds {
             let grace = if is_pods(kind) { self.pod_grace_period_seconds(namespace) } else { 0 };
             match delete_all(pass, &kind.gvr, namespace.name()).await {

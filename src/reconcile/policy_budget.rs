@@ -12,6 +12,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use super::Object;
 use super::network_policy::{PeerGroup, Policy, Rule};
 use crate::stdx::budget::{Charge, Exceeded, Pool, Resource, Tenant};
+use crate::stdx::sort::StableSort;
 
 const SELECTORS_MAX: usize = 1024;
 /// A group that reaches beyond the policy's namespace can list every pod of the cluster.
@@ -28,7 +29,7 @@ pub(crate) struct Budgeted {
 
 /// Parses all policies of one namespace, and returns them oldest first.
 pub(crate) fn parse_namespace(mut objects: Vec<Arc<NetworkPolicy>>) -> Vec<Budgeted> {
-    objects.sort_by(|one, other| age_order(one).cmp(&age_order(other)));
+    objects.sort_stable_by(|one, other| age_order(one).cmp(&age_order(other)));
 
     let mut budget = Budget::new();
     let mut all = Vec::with_capacity(objects.len());

@@ -35,6 +35,7 @@ use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::{Policy, Tasks};
 
 /// Interval between full lists of the engine's containers, in case an event was lost.
@@ -345,7 +346,9 @@ impl SyncLoop {
         let mut pods = self.host.pods.entries();
         // Start the workers of older pods first, because pods are admitted in the order of worker
         // creation.
-        pods.sort_by_key(|pod| pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0));
+        pods.sort_stable_by_key(|pod| {
+            pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0)
+        });
         let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
         for (uid, mailbox) in workers.iter() {

@@ -51,6 +51,7 @@ use crate::client::SharedClient;
 use crate::client::node::SharedPodNetwork;
 use crate::reconcile::{EventType, Informer, Object, Recorder};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::Tasks;
 use engine::{Container, EngineInfo, SharedEngine, State};
 use pod::config_cache;
@@ -122,7 +123,7 @@ pub struct NodeConfig {
     pub taints: Vec<core::Taint>,
     /// The kubelet port reported in the Node's status.
     pub port: u16,
-    /// `status.nodeInfo.kubeletVersion`, such as "v1.36.2+clusterd".
+    /// `status.nodeInfo.kubeletVersion`, such as "v1.36.2+clusterd.0.2.0.1a2b3c4".
     pub version: String,
 }
 
@@ -213,7 +214,7 @@ impl Host {
                     State::Exited { started_at, .. } => started_at.is_some(),
                 }
         });
-        found.sort_by_key(worker::plan::attempt_of);
+        found.sort_stable_by_key(worker::plan::attempt_of);
         Ok(found)
     }
 

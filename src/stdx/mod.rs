@@ -25,6 +25,7 @@ pub(crate) mod percent;
 pub(crate) mod progress;
 pub(crate) mod regex;
 pub(crate) mod relay;
+pub(crate) mod sort;
 pub mod spdy;
 pub mod tasks;
 pub(crate) mod text;

@@ -15,6 +15,7 @@ use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 
 /// The backoff before a failed pod is replaced. It applies from the second failure on; the first failed
 /// pod is replaced at once.
@@ -67,7 +68,7 @@ pub fn excess_terminated_pods(pods: &Informer<CachedPod>, owner: &str) -> Vec<Ar
     failed.retain(|pod| {
         is_terminal(pod) && !pod.is_deleting() && pod.controller().is_some_and(|it| it.uid == owner)
     });
-    failed.sort_by_key(|pod| pod.revision());
+    failed.sort_stable_by_key(|pod| pod.revision());
     failed.truncate(failed.len().saturating_sub(FAILED_PODS_MAX));
     failed
 }

@@ -22,6 +22,7 @@ use crate::reconcile::informer::{IndexBy, Informer};
 use crate::reconcile::{CachedPod, Change, EventType, Object};
 use crate::stdx::budget::MIB;
 use crate::stdx::json_size::JsonSize;
+use crate::stdx::sort::StableSort;
 
 /// The annotation with which users rank pods for scale-down.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -135,7 +136,7 @@ pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>]
         "Running" => 2,
         _ => 3,
     };
-    pods.sort_by(|a, b| {
+    pods.sort_stable_by(|a, b| {
         let ready = (is_ready(a), is_ready(b));
         let created = |pod: &CachedPod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let colocated = |pod: &CachedPod| on_node.get(node_name(pod)).copied().unwrap_or(0);

@@ -16,6 +16,7 @@ use crate::object::{Status, Value};
 use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
 use crate::stdx::ids;
+use crate::stdx::sort::StableSort;
 
 /// The label that identifies a pod's ControllerRevision. Its value is the revision's hash for a
 /// DaemonSet, whose revisions carry the same label, and the revision's name for a StatefulSet.
@@ -126,7 +127,7 @@ pub async fn truncate_history(
 ) -> Result<()> {
     let surplus = revisions.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
     let mut oldest: Vec<_> = revisions.iter().collect();
-    oldest.sort_by_key(|revision| revision.revision);
+    oldest.sort_stable_by_key(|revision| revision.revision);
     oldest.retain(|revision| !is_live(revision));
     let deletes: Vec<Change> =
         oldest.into_iter().take(surplus).map(|it| Change::delete(&**it)).collect();

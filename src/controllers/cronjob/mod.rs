@@ -26,6 +26,7 @@ use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 use schedule::CronSchedule;
 
 /// The Job annotation with its scheduled time.
@@ -145,7 +146,7 @@ impl CronJobSync<'_> {
                 .filter(|job| finished_condition(job) == Some(kind) && !job.is_deleting())
                 .collect();
             // Newest first; Jobs that never started sort as newest.
-            finished.sort_by_key(|job| {
+            finished.sort_stable_by_key(|job| {
                 let start = job.status.as_ref().and_then(|status| status.start_time.as_ref());
                 Reverse((start.map_or(Timestamp::MAX, |time| time.0), job.name().to_owned()))
             });

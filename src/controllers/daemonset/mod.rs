@@ -34,6 +34,7 @@ use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sort::StableSort;
 use placement::{NodeEligibility, Placement};
 use plan::{ByNode, FailedPodBackoff, PlannedPodChanges, Planner};
 
@@ -83,7 +84,7 @@ impl DaemonSetController {
         let (mut same, old): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|revision| revisions::has_data(revision, &data));
         let next = revisions::highest_revision_number(&old) + 1;
-        same.sort_by_key(|revision| revision.revision);
+        same.sort_stable_by_key(|revision| revision.revision);
         let Some(current) = same.pop() else {
             let current = self.create_revision(pass, set, spec, next).await?;
             return Ok(RevisionHistory { current, old });

@@ -15,6 +15,7 @@ use crate::controllers::common::pods::{self, node_name};
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::predicates::{node_affinity_matches, untolerated};
 use crate::reconcile::{CachedPod, Object};
+use crate::stdx::sort::StableSort;
 
 /// The pod label that holds the DaemonSet's template generation. It predates `controller-revision-hash`.
 const GENERATION_LABEL: &str = "pod-template-generation";
@@ -169,7 +170,7 @@ pub fn group_pods_by_node(pods: &[Arc<CachedPod>]) -> BTreeMap<String, Vec<Arc<C
         }
     }
     for list in nodes.values_mut() {
-        list.sort_by_key(|pod| {
+        list.sort_stable_by_key(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
             (node_name(pod).is_empty(), created, pod.name().to_owned())
         });

@@ -15,6 +15,7 @@ use super::progress::{self, find, new_condition, set_condition};
 use super::scale::{self, replicas};
 use super::sets::{self, DESIRED_REPLICAS, REVISION, available, size};
 use crate::reconcile::{Change, Object};
+use crate::stdx::sort::StableSort;
 
 /// A write to a ReplicaSet, and the event to record if it succeeds.
 #[derive(Debug, PartialEq)]
@@ -101,7 +102,7 @@ impl<'a> Planner<'a> {
                 delete: false,
             })
             .collect();
-        sets.sort_by(|a, b| sets::compare_by_creation_time(&a.set, &b.set));
+        sets.sort_stable_by(|a, b| sets::compare_by_creation_time(&a.set, &b.set));
         let newest = sets.iter().position(|planned| sets::has_template(&planned.set, deployment));
         let status = deployment.status.clone().unwrap_or_default();
         Self { deployment, now, sets, newest, status, revision: None }
@@ -236,7 +237,7 @@ impl<'a> Planner<'a> {
             (0..self.sets.len()).filter(|index| self.size(*index) > 0).collect();
         // Largest ReplicaSet first; on a tie, the newer when scaling up and the older when scaling down.
         let age = |index: &usize| if to_add > 0 { usize::MAX - *index } else { *index };
-        active.sort_by_key(|index| (-self.size(*index), age(index)));
+        active.sort_stable_by_key(|index| (-self.size(*index), age(index)));
         let mut added = 0;
         let mut sizes = Vec::with_capacity(active.len());
         for index in &active {
@@ -367,7 +368,7 @@ impl<'a> Planner<'a> {
         let mut old = self.old_replica_set_indexes();
         old.retain(|index| !self.sets[*index].set.is_deleting());
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        old.sort_by_key(|index| sets::revision(&self.sets[*index].set));
+        old.sort_stable_by_key(|index| sets::revision(&self.sets[*index].set));
         for index in old.into_iter().take(surplus) {
             let set = &self.sets[index].set;
             let status = set.status.clone().unwrap_or_default();
@@ -392,7 +393,7 @@ impl<'a> Planner<'a> {
         let mut steps: Vec<Step> =
             self.sets.into_iter().filter_map(PlannedReplicaSet::into_step).collect();
         // Create the new ReplicaSet first: if that fails, for example on quota, the old pods stay.
-        steps.sort_by_key(|step| !matches!(step.change, Change::Create { .. }));
+        steps.sort_stable_by_key(|step| !matches!(step.change, Change::Create { .. }));
         Plan { steps, revision: self.revision, status: changed.then_some(status), requeue_after }
     }
 }

@@ -13,6 +13,7 @@ use super::scale::max_surge;
 use crate::object::{rollout, schema};
 use crate::reconcile::Object;
 use crate::stdx::ids;
+use crate::stdx::sort::StableSort;
 
 /// The label that distinguishes the pods of a Deployment's different ReplicaSets.
 pub const HASH: &str = "pod-template-hash";
@@ -90,7 +91,7 @@ fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
 pub fn newest<'a>(deployment: &Deployment, sets: &'a [Arc<ReplicaSet>]) -> Option<&'a ReplicaSet> {
     let mut matching: Vec<&ReplicaSet> =
         sets.iter().map(|set| &**set).filter(|set| has_template(set, deployment)).collect();
-    matching.sort_by(|a, b| compare_by_creation_time(a, b));
+    matching.sort_stable_by(|a, b| compare_by_creation_time(a, b));
     matching.first().copied()
 }
 

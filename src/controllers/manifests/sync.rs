@@ -13,6 +13,7 @@ use super::prune::{Pruned, prune};
 use super::{DIRECTORY, ManifestsContext};
 use crate::controllers::ServedKind;
 use crate::reconcile::recorder::EventType;
+use crate::stdx::sort::StableSort;
 
 /// An error that may pass by itself, such as a CRD that is not established yet, is reported only after
 /// this many passes have failed in a row.
@@ -132,7 +133,7 @@ impl Synchronizer {
             manifests.push(manifest);
         }
         manifests.reverse();
-        manifests.sort_by_key(|manifest| manifest.id.rank());
+        manifests.sort_stable_by_key(|manifest| manifest.id.rank());
         manifests
     }
 
@@ -193,7 +194,7 @@ impl Synchronizer {
         removed.retain(|(id, file)| {
             !held.contains(id) && !listing.is_skipped(file) && !pass.failed_files.contains(file)
         });
-        removed.sort_by_key(|(id, _)| std::cmp::Reverse(id.rank()));
+        removed.sort_stable_by_key(|(id, _)| std::cmp::Reverse(id.rank()));
         removed
     }
 

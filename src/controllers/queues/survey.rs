@@ -16,6 +16,7 @@ use super::resource::Queue;
 use crate::controllers::common::admission;
 use crate::reconcile::predicates::{self, Amounts};
 use crate::reconcile::{CachedPod, Informer, Object};
+use crate::stdx::sort::StableSort;
 
 /// A pod that still exists this long after its grace period is no longer expected to stop soon.
 pub(super) const OVERDUE: SignedDuration = SignedDuration::from_secs(30);
@@ -107,7 +108,7 @@ pub(super) fn survey(
     now: Timestamp,
 ) -> (Survey, Snapshot) {
     let Objects { queues, mut jobs, all_jobs, nodes, pods } = objects;
-    jobs.sort_by(|a, b| age(a).cmp(&age(b)));
+    jobs.sort_stable_by(|a, b| age(a).cmp(&age(b)));
     let queued = |job: Arc<Job>| {
         let name = admission::queue_of(&job).unwrap_or_default();
         QueuedJob {
@@ -306,7 +307,9 @@ impl Survey {
             });
         }
         for queue in &mut snapshot.queues {
-            queue.admitted.sort_by_key(|it| admission::changed_at(&self.jobs[it.gang.job].job));
+            queue
+                .admitted
+                .sort_stable_by_key(|it| admission::changed_at(&self.jobs[it.gang.job].job));
         }
     }
 

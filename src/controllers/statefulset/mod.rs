@@ -33,6 +33,7 @@ use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::budget::MIB;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::json_size::JsonSize;
+use crate::stdx::sort::StableSort;
 use identity::ordinal;
 use plan::{Planner, Step};
 
@@ -95,7 +96,7 @@ impl StatefulSetController {
         let selector = selector_of(&spec.selector);
         let candidates = self.revisions.claimable(set.namespace(), set.uid(), &selector);
         let mut all = claim_objects(pass, set, &selector, candidates, None).await?;
-        all.sort_by_key(|revision| revision.revision);
+        all.sort_stable_by_key(|revision| revision.revision);
         let data = revisions::data(&spec.template);
         let next = revisions::highest_revision_number(&all) + 1;
         let equal = all.iter().rposition(|revision| revisions::has_data(revision, &data));

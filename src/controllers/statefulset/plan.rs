@@ -17,6 +17,7 @@ use crate::controllers::common::pods::{is_ready, is_terminal, phase, time_until_
 use crate::controllers::common::revisions::HASH;
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::json_size::JsonSize;
+use crate::stdx::sort::StableSort;
 
 /// Maximum number of pods that a `Parallel` set creates in one reconcile.
 const BURST_PODS: usize = 500;
@@ -127,7 +128,7 @@ impl Planner<'_> {
                 None => {}
             }
         }
-        condemned.sort_by_key(|pod| std::cmp::Reverse(number(pod)));
+        condemned.sort_stable_by_key(|pod| std::cmp::Reverse(number(pod)));
         if self.process_replicas(&wanted, &mut steps)
             || self.scale_down(&wanted, &condemned, &mut steps)
         {

@@ -5,6 +5,7 @@ use clap::Args;
 use crate::ctl::output::{self, ColumnWidths};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::session::Session;
+use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl api-resources`.
 #[derive(Args, Clone, Debug)]
@@ -41,7 +42,7 @@ impl ApiResources {
                 kinds.push(kind);
             }
         }
-        kinds.sort_by_key(|kind| (&kind.gvr.group, &kind.gvr.resource));
+        kinds.sort_stable_by_key(|kind| (&kind.gvr.group, &kind.gvr.resource));
         if self.output.as_deref() == Some("name") {
             let names = kinds.iter().map(|kind| kind.gvr.group_resource() + "\n");
             output::print(&names.collect::<String>())?;

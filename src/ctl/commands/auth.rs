@@ -11,6 +11,7 @@ use crate::client::{Client, Target, WriteOptions};
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::session::Session;
 use crate::object::{Gvr, Value, meta};
+use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl auth`.
 #[derive(Args, Clone, Debug)]
@@ -230,7 +231,7 @@ fn permission_rows(status: &Value) -> Vec<Vec<String>> {
     let mut lines: Vec<_> = lines.into_iter().map(|(key, verbs)| (verbs.join(" "), key)).collect();
     // Match kubectl's row order: it sorts cells formatted as `[a b]`, so the closing `]` affects the
     // comparison.
-    lines.sort_by_key(|(verbs, [group, resource, name, url])| {
+    lines.sort_stable_by_key(|(verbs, [group, resource, name, url])| {
         [verbs, *group, *resource, *name, *url].map(|part| format!("{part}]"))
     });
     let row = |(verbs, [group, resource, name, url]): (String, [&str; 4])| {

@@ -12,6 +12,7 @@ use crate::ctl::output::{self, ColumnWidths, OutputFormat};
 use crate::ctl::session::GlobalFlags;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl config`.
 #[derive(Args, Clone, Debug)]
@@ -117,7 +118,7 @@ fn format_context_list(
     names_only: bool,
 ) -> anyhow::Result<String> {
     let mut all: Vec<(&str, &Value)> = named_entries(config, "contexts").collect();
-    all.sort_by_key(|(name, _)| *name);
+    all.sort_stable_by_key(|(name, _)| *name);
     if let Some(only) = only {
         all.retain(|(name, _)| *name == only);
         anyhow::ensure!(!all.is_empty(), "context {only} not found");

@@ -16,6 +16,7 @@ use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
 use crate::object::Value;
 use crate::stdx::progress::{self, StderrWriter};
+use crate::stdx::sort::StableSort;
 
 /// Size of the in-memory pipe between the local tar task and the exec connection to the container.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -224,7 +225,7 @@ fn append_path_to_archive(
     archive.append_path_with_name(from, name)?;
     if fs::symlink_metadata(from)?.is_dir() {
         let mut entries = fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
-        entries.sort_by_key(fs::DirEntry::file_name);
+        entries.sort_stable_by_key(fs::DirEntry::file_name);
         for entry in entries {
             append_path_to_archive(archive, &entry.path(), &name.join(entry.file_name()))?;
         }

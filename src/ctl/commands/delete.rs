@@ -17,6 +17,7 @@ use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::duration;
+use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl delete`.
 #[derive(Args, Clone, Debug)]
@@ -109,7 +110,7 @@ impl Delete {
         let mut deleted = Vec::new();
         let mut all = self.resolve_objects(session).await?;
         // Delete CRDs last, because deleting a CRD also deletes its custom resources.
-        all.sort_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
+        all.sort_stable_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
         for info in all {
             let target = session.target(info.kind, &info.namespace, &info.name);
             match session.http.delete(&target, &options).await {

@@ -9,6 +9,7 @@ use crate::client::http::list_path;
 use crate::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions, notice};
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl events`.
 #[derive(Args, Clone, Debug)]
@@ -66,7 +67,7 @@ impl Events {
                     || self.types.iter().any(|item| item.eq_ignore_ascii_case(event_type))
             };
             rows.retain(selected);
-            rows.sort_by(|a, b| last_seen(&a["object"]).cmp(last_seen(&b["object"])));
+            rows.sort_stable_by(|a, b| last_seen(&a["object"]).cmp(last_seen(&b["object"])));
         }
         let header = TableColumnDefinitions::from_table(&table, table_options).unwrap_or_default();
         let mut lines = header.rows(&table, kind, table_options);

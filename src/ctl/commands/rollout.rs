@@ -21,6 +21,7 @@ use crate::ctl::session::Session;
 use crate::object::rollout::ROLLED_BACK;
 use crate::object::{Gvr, Map, Value, meta, time};
 use crate::stdx::duration;
+use crate::stdx::sort::StableSort;
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
@@ -282,7 +283,7 @@ async fn revisions(
         Some((revision?, item))
     });
     let mut revisions: Vec<(i64, Value)> = numbered.collect();
-    revisions.sort_by_key(|(revision, _)| *revision);
+    revisions.sort_stable_by_key(|(revision, _)| *revision);
     Ok(revisions)
 }
 

@@ -9,6 +9,7 @@ use crate::object::Value;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::patch::go_print;
 use crate::object::quantity::Quantity;
+use crate::stdx::sort::StableSort;
 
 /// The value of `get --output`.
 #[derive(Clone, Debug)]
@@ -112,7 +113,7 @@ pub fn sort_by_jsonpath<T>(
     };
     let mut keyed: Vec<(Option<Value>, usize)> =
         items.iter().enumerate().map(|(index, item)| (key(item), index)).collect();
-    keyed.sort_by(|(a, _), (b, _)| match (a, b) {
+    keyed.sort_stable_by(|(a, _), (b, _)| match (a, b) {
         (Some(a), Some(b)) => compare_values(a, b),
         (a, b) => a.is_some().cmp(&b.is_some()),
     });

@@ -15,6 +15,7 @@ use crate::client::ListOptions;
 use crate::client::http::EMPTY_NAME_MESSAGE;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 use discovery::Kind;
 use manifests::Files;
 
@@ -222,7 +223,7 @@ pub async fn from_files<'s>(
         found.push(info);
     }
     // Order custom resources after the CRDs that define them.
-    found.sort_by_key(|info| pending_crds::is_pending(info.kind));
+    found.sort_stable_by_key(|info| pending_crds::is_pending(info.kind));
     Ok(found)
 }
 

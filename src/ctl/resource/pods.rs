@@ -6,6 +6,7 @@ use crate::client::ListOptions;
 use crate::ctl::output::notice;
 use crate::ctl::session::Session;
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
@@ -61,7 +62,7 @@ pub async fn list_by_selector(session: &Session, labels: &str) -> anyhow::Result
     let options = ListOptions { label_selector: labels.to_owned(), ..ListOptions::default() };
     let target = session.target(pods, &session.namespace, "");
     let (mut pods, _) = session.list(pods, &target, &options).await?;
-    pods.sort_by_key(|pod| {
+    pods.sort_stable_by_key(|pod| {
         meta::is_deleting(pod) || meta::text(pod, &["status", "phase"]) != "Running"
     });
     Ok(pods)

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::ctl::compose::model::Project;
 use crate::ctl::compose::read_file;
 use crate::object::annotations::FileAccess;
+use crate::stdx::sort::StableSort;
 
 /// The content of a Secret or ConfigMap is limited to 1 MiB.
 const BYTES_MAX: u64 = 1 << 20;
@@ -74,7 +75,7 @@ fn read_tree(source: &Path) -> io::Result<Vec<File>> {
         let bytes = Some(read_file(&path, BYTES_MAX)?);
         files.push(File { path: relative.to_owned(), bytes, access });
     }
-    files.sort_by(|a, b| a.path.cmp(&b.path));
+    files.sort_stable_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
 }
 

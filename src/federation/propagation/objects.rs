@@ -24,6 +24,7 @@ use crate::object::status::Result;
 use crate::object::{Gvk, Map, Value, meta, time};
 use crate::reconcile::errors::{is_transient, transient_conflict};
 use crate::reconcile::{EventType, Object};
+use crate::stdx::sort::StableSort;
 
 /// How long the workloads of a deleted policy stay as they are. `kubectl delete -f` deletes them a moment
 /// after the policy, and the hub must not start them in between.
@@ -161,7 +162,7 @@ impl Propagation {
         let sites = self.sites(key, &members);
         let namespace = policy.as_ref().map_or(key.namespace.as_str(), |it| it.namespace());
         let mut override_policies = self.context.overrides.list(namespace);
-        override_policies.sort_by(|a, b| a.name().cmp(b.name()));
+        override_policies.sort_stable_by(|a, b| a.name().cmp(b.name()));
         let overrides = overrides_of(&override_policies, key, source);
         let namespace_labels = self.namespace_labels(key, resource)?;
         let snapshot = Snapshot {
@@ -220,7 +221,7 @@ impl Propagation {
         let mut members = self.context.members.list();
         members.retain(|member| !is_abandoned(member));
         // The hub's ReplicaSets are the history of a rollout, so it has the first turn.
-        members.sort_by_key(|member| !member.is_hub());
+        members.sort_stable_by_key(|member| !member.is_hub());
         members
     }
 

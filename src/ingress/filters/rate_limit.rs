@@ -11,6 +11,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use super::access::AddressRanges;
+use crate::stdx::sort::StableSort;
 
 /// The most clients whose rates a node tracks, over all Ingresses.
 const TRACKED_CLIENTS_MAX: usize = 28_000;
@@ -130,7 +131,7 @@ impl RateTable {
             by_namespace.entry(id.namespace).or_default().push(latest(due));
         }
         let mut largest_first: Vec<_> = by_namespace.into_iter().collect();
-        largest_first.sort_by_key(|(_, times)| Reverse(times.len()));
+        largest_first.sort_stable_by_key(|(_, times)| Reverse(times.len()));
 
         let mut cutoffs = HashMap::new();
         while let Some((namespace, mut times)) = largest_first.pop() {

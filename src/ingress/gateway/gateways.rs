@@ -16,6 +16,7 @@ use crate::ingress::table::{Listener, Scheme, creation_seconds};
 use crate::object::selector::{Selector, is_dns_subdomain};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
+use crate::stdx::sort::StableSort;
 
 /// Ports that a listener could take from their owner while that restarts.
 const RESERVED_PORTS: [(u16, &str); 6] = [
@@ -108,7 +109,7 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
             ours.push((gateway, class.clone().unwrap_or_default()));
         }
     }
-    ours.sort_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
+    ours.sort_stable_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
     let (mut gateways, mut port_owners) = (Gateways::new(), BTreeMap::new());
     let mut accounts: BTreeMap<&str, GatewayAccount> = BTreeMap::new();
     for ((gateway, _), addresses) in ours.iter().zip(assign_addresses(&ours)) {

@@ -40,7 +40,9 @@ pub(crate) use self::route::{
 pub(crate) use self::router::Router;
 pub(crate) use self::search_cost::SEARCH_COST_MAX;
 use self::secret::Certificate;
+
 pub(crate) use self::secret::{SecretData, SecretHandle, parse_certificate};
+use crate::stdx::sort::StableSort;
 
 /// The routes, certificates and listeners of all objects that a node serves.
 #[derive(Clone, Default)]
@@ -164,7 +166,7 @@ impl RouteTable {
     fn listeners_to_bind(&self) -> Vec<Listener> {
         let listeners = self.listeners.keys().map(|it| Listener { address: None, ..*it });
         let mut listeners: Vec<Listener> = listeners.collect();
-        listeners.sort_by_key(|it| (it.port, *it != Listener::HTTPS, it.scheme));
+        listeners.sort_stable_by_key(|it| (it.port, *it != Listener::HTTPS, it.scheme));
         listeners.dedup_by_key(|it| it.port);
         listeners
     }

@@ -10,6 +10,7 @@ use super::RouteTable;
 use super::matches::{HostMatch, PathMatch, literal_start};
 use super::paths::{HostRoutes, specificity};
 use super::route::{HostCertificate, Listener, Route, Source};
+use crate::stdx::sort::StableSort;
 
 /// Whoever answers the paths below it can get a certificate for the host.
 pub(super) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -196,7 +197,7 @@ fn find_path_conflicts(
 ) {
     let mut by_stem: BTreeMap<&str, Vec<&Arc<Route>>> = BTreeMap::new();
     let mut all: Vec<&Arc<Route>> = routes.main_routes().collect();
-    all.sort_by(|a, b| seniority(a).cmp(&seniority(b)));
+    all.sort_stable_by(|a, b| seniority(a).cmp(&seniority(b)));
 
     let mut comparisons_left = COMPARISONS_MAX;
     for (position, &route) in all.iter().enumerate() {

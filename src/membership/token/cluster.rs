@@ -17,6 +17,7 @@ use crate::client::{ListOptions, SharedClient, Target, WriteOptions};
 use crate::object::{Value, meta};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object};
+use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The name of the join token file in the data directory.
@@ -58,7 +59,7 @@ impl DefaultToken {
     fn newest_token(&self) -> Option<JoinToken> {
         let mut tokens = self.informer.list(NAMESPACE);
         tokens.retain(|secret| !secret.is_deleting());
-        tokens.sort_by_key(|secret| {
+        tokens.sort_stable_by_key(|secret| {
             let created = secret.metadata.creation_timestamp.as_ref().map(|time| time.0);
             (created, secret.name().to_owned())
         });

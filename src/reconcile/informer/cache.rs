@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::object::selector::{Operator, Requirement, Selector};
 use crate::reconcile::counters::{Counter, count};
 use crate::reconcile::{MetadataRef, Object, ObjectKey};
+use crate::stdx::sort::StableSort;
 
 pub(super) trait AnyObject: Any + Send + Sync {
     fn object_meta(&self) -> MetadataRef<'_>;
@@ -317,5 +318,5 @@ impl Cache {
 }
 
 fn sort_by_name(objects: &mut [Erased]) {
-    objects.sort_by(|a, b| a.object_meta().name.cmp(b.object_meta().name));
+    objects.sort_stable_by(|a, b| a.object_meta().name.cmp(b.object_meta().name));
 }

@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 use crate::config;
+use crate::stdx::sort::StableSort;
 use crate::stdx::text;
 use redact::Redactor;
 
@@ -228,7 +229,7 @@ impl Bundle {
             archive.append_data(&mut header, format!("{name}/{path}"), content.as_bytes())
         };
         // Redact API objects first, so that secrets found in them are removed from the logs too.
-        self.parts.sort_by_key(|(path, _)| !path.ends_with(".json"));
+        self.parts.sort_stable_by_key(|(path, _)| !path.ends_with(".json"));
         for (path, content) in self.parts {
             let content = if path.ends_with(".json") {
                 let Ok(mut objects) = serde_json::from_str(&content) else {

@@ -14,6 +14,7 @@ use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::volumes::manager::write_options;
 use crate::runtime::volumes::record::MountRecord;
+use crate::stdx::sort::StableSort;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
@@ -115,7 +116,7 @@ async fn update_csi_node_driver(
         client.patch(&target, PatchKind::Merge, patch(&entries), &options).await?;
     }
     entries.extend(new);
-    entries.sort_by_key(|one| one["name"].to_string());
+    entries.sort_stable_by_key(|one| one["name"].to_string());
     // Write the Node's topology labels first: a provisioner reads them as soon as the driver appears in
     // the CSINode.
     let ids: BTreeMap<&str, &Value> =

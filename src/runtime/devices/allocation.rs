@@ -17,6 +17,7 @@ use crate::reconcile::predicates::{amounts, is_terminal, pod_requests};
 use crate::runtime::Host;
 use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
+use crate::stdx::sort::StableSort;
 
 /// The environment variables, mounts and device nodes that device plugins add to a container.
 #[derive(Debug, Default)]
@@ -133,7 +134,7 @@ async fn allocate(
         let response: DeviceIdsByContainer =
             plugin.call("GetPreferredAllocation", &request).await?;
         let preferred: BTreeSet<_> = response.containers.iter().flat_map(|one| &one.ids).collect();
-        free.sort_by_key(|id| !preferred.contains(id));
+        free.sort_stable_by_key(|id| !preferred.contains(id));
     }
     free.truncate(count - ids.len());
     ids.extend(free);

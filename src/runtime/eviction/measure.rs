@@ -16,6 +16,7 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::stats::machine;
 use crate::runtime::volumes::{system, tree};
 use crate::runtime::{Host, SharedHost, labels, node};
+use crate::stdx::sort::StableSort;
 
 /// Maximum number of pods whose disk usage is measured concurrently.
 const CONCURRENT_MEASUREMENTS_MAX: usize = 2;
@@ -134,7 +135,7 @@ pub(super) async fn measure_container_storage(
     counts_bytes: bool,
 ) -> BTreeMap<String, i64> {
     let mut containers = host.engine.list(labels::POD_UID, pod.uid()).await.unwrap_or_default();
-    containers.sort_by_key(|container| container.created_at);
+    containers.sort_stable_by_key(|container| container.created_at);
     let mut newest = BTreeMap::new();
     for container in containers {
         newest.insert(

@@ -7,6 +7,7 @@ use clap::Args;
 
 use crate::object::quantity::Quantity;
 use crate::stdx::duration;
+use crate::stdx::sort::StableSort;
 
 const HARD_VARIABLE: &str = "CLUSTERD_EVICTION_HARD";
 const DEFAULT_HARD: &str = "memory.available<100Mi,nodefs.available<5%,nodefs.inodesFree<5%,\
@@ -159,7 +160,7 @@ impl EvictionOptions {
             all.push(threshold(signal, amount, Some(period.copied().unwrap_or_default())));
         }
         all.retain(|one| ![Amount::Units(0), Amount::Percent(0.0)].contains(&one.amount));
-        all.sort_by_key(|one| (one.grace_period.is_some(), one.signal));
+        all.sort_stable_by_key(|one| (one.grace_period.is_some(), one.signal));
         all
     }
 

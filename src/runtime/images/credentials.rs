@@ -13,6 +13,7 @@ use super::reference::{Reference, normalize_registry};
 use crate::reconcile::Object;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Credentials, IDENTITY_TOKEN_USER};
+use crate::stdx::sort::StableSort;
 use crate::stdx::text;
 
 /// Credentials for the registries that match their `server`.
@@ -54,7 +55,7 @@ impl Login {
 pub(super) fn matching_logins(logins: &[Login], image: &Reference) -> Vec<Login> {
     let mut found: Vec<Login> =
         logins.iter().filter(|login| login.matches(image)).cloned().collect();
-    found.sort_by_key(|login| std::cmp::Reverse(login.host_and_path().1.len()));
+    found.sort_stable_by_key(|login| std::cmp::Reverse(login.host_and_path().1.len()));
     found
 }
 

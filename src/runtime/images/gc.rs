@@ -22,6 +22,7 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::RESTART;
 
 /// Interval between image garbage collections (as upstream), while the node has pulled images or image
@@ -159,7 +160,7 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
     }
     // A full disk must not prevent the removal of images.
     file.save().await.inspect_err(log_failure).ok();
-    unused.sort_by_key(|(pulled_at, one)| (one.last_used, *pulled_at));
+    unused.sort_stable_by_key(|(pulled_at, one)| (one.last_used, *pulled_at));
     Ok(unused.into_iter().map(|(_, one)| one).collect())
 }
 

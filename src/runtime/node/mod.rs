@@ -25,6 +25,7 @@ use crate::object::{Gvr, Map, Status, meta, time};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::Policy;
 
 pub use resources::allocatable;
@@ -395,7 +396,7 @@ fn image_list(mut images: Vec<Image>) -> Value {
     let named = |list: &[String]| -> Vec<String> {
         list.iter().filter(|name| !name.contains("<none>")).cloned().collect()
     };
-    images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    images.sort_stable_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     let shown = images.iter().filter_map(|image| {
         let names = [named(&image.digests), named(&image.tags)].concat();
         (!names.is_empty()).then(|| json!({"names": names, "sizeBytes": image.size}))

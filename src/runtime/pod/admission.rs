@@ -14,6 +14,7 @@ use crate::reconcile::predicates::{
 };
 use crate::runtime::Host;
 use crate::runtime::static_pods::is_static;
+use crate::stdx::sort::StableSort;
 
 /// The resources that every node has, in the order in which upstream checks them.
 const STANDARD_RESOURCES: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
@@ -170,7 +171,7 @@ pub(in crate::runtime) fn find_shortages(
         }
     }
     let position = |name: &str| STANDARD_RESOURCES.iter().position(|known| *known == name);
-    shortages.sort_by_key(|shortage| position(&shortage.resource).unwrap_or(usize::MAX));
+    shortages.sort_stable_by_key(|shortage| position(&shortage.resource).unwrap_or(usize::MAX));
     shortages
 }
 

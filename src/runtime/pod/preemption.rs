@@ -8,6 +8,7 @@ use super::admission::{Shortage, requests_with_count};
 use super::resources::{SYSTEM_CRITICAL_PRIORITY, qos_class};
 use crate::reconcile::predicates::Amounts;
 use crate::runtime::static_pods::is_static;
+use crate::stdx::sort::StableSort;
 
 fn priority(pod: &core::Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
@@ -30,7 +31,7 @@ pub(in crate::runtime) fn select_victims(
     let mut victims: Vec<_> =
         candidates.into_iter().map(|other| (requests_with_count(&other), other)).collect();
     let amount = |requests: &Amounts, name: &str| requests.get(name).copied().unwrap_or(0);
-    victims.sort_by_key(|(requests, other)| {
+    victims.sort_stable_by_key(|(requests, other)| {
         let class = ["BestEffort", "Burstable"].iter().position(|name| *name == qos_class(other));
         (class.unwrap_or(usize::MAX), amount(requests, "memory"), amount(requests, "cpu"))
     });

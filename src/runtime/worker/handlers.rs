@@ -12,6 +12,7 @@ use crate::runtime::pod::container_spec;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::{cgroups, labels};
+use crate::stdx::sort::StableSort;
 
 impl Worker {
     /// Replaces the known containers with a full list from the engine.
@@ -26,10 +27,12 @@ impl Worker {
             }
         }
         for list in attempts.values_mut() {
-            list.sort_by_key(|container| (plan::attempt_of(container), container.created_at));
+            list.sort_stable_by_key(|container| {
+                (plan::attempt_of(container), container.created_at)
+            });
         }
         self.attempts = attempts;
-        sandboxes.sort_by_key(plan::attempt_of);
+        sandboxes.sort_stable_by_key(plan::attempt_of);
         self.next_sandbox_attempt = sandboxes.last().map_or(self.next_sandbox_attempt, |last| {
             self.next_sandbox_attempt.max(plan::attempt_of(last) + 1)
         });
@@ -148,7 +151,7 @@ impl Worker {
             Some(known) => *known = container,
             None => {
                 list.push(container);
-                list.sort_by_key(plan::attempt_of);
+                list.sort_stable_by_key(plan::attempt_of);
             }
         }
         self.sync_derived_state();

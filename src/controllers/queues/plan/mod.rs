@@ -15,6 +15,8 @@ use std::collections::BinaryHeap;
 
 use room::{NodeRoom, Placement, Rooms, Shape, Vector, When, add};
 
+use crate::stdx::sort::StableSort;
+
 /// The most Jobs that one pass admits or preempts for.
 pub(super) const ADMISSIONS_MAX: usize = 1024;
 
@@ -146,7 +148,7 @@ pub(super) fn plan(snapshot: Snapshot) -> Plan {
     let Snapshot { capacity, nodes, shapes, mut queues } = snapshot;
     // A Job that has preempted keeps its turn. Otherwise its victim could take the room back.
     for queue in &mut queues {
-        queue.waiting.sort_by_key(|waiting| !waiting.was_reclaiming);
+        queue.waiting.sort_stable_by_key(|waiting| !waiting.was_reclaiming);
     }
     let mut available = vec![0; capacity.len()];
     for node in &nodes {

@@ -19,6 +19,7 @@ use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 use writer::{DescribeWriter, since, text};
 
 pub use pod::describe_pod_template;
@@ -82,7 +83,7 @@ async fn list_events(
     let target = session.target(kind, &found.namespace, "");
     let options = ListOptions { field_selector: fields, ..ListOptions::default() };
     let (mut all, _) = session.list(kind, &target, &options).await?;
-    all.sort_by(|a, b| events::last_seen(a).cmp(events::last_seen(b)));
+    all.sort_stable_by(|a, b| events::last_seen(a).cmp(events::last_seen(b)));
     Ok(all)
 }
 

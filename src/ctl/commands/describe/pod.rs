@@ -5,6 +5,7 @@ use super::writer::{
     string_array_at, text,
 };
 use crate::object::{Value, meta};
+use crate::stdx::sort::StableSort;
 
 pub fn describe(pod: &Value) -> DescribeWriter {
     let mut out = DescribeWriter::default();
@@ -125,7 +126,7 @@ pub fn write_template(out: &mut DescribeWriter, template: &Value) {
 fn write_scheduling(out: &mut DescribeWriter, spec: &Value, indent: &str) {
     out.write_string_map(&format!("{indent}Node-Selectors"), spec.get("nodeSelector"), "=");
     let mut tolerations: Vec<&Value> = items(spec, &["tolerations"]).collect();
-    tolerations.sort_by_key(|entry| text(entry, "key"));
+    tolerations.sort_stable_by_key(|entry| text(entry, "key"));
     let lines: Vec<String> = tolerations.into_iter().map(format_toleration).collect();
     out.list(&format!("{indent}Tolerations"), &lines);
 }
@@ -337,7 +338,7 @@ fn write_env_vars(out: &mut DescribeWriter, pod: &Value, container: &Value) {
 
 fn write_volume_mounts(out: &mut DescribeWriter, container: &Value) {
     let mut mounts: Vec<&Value> = items(container, &["volumeMounts"]).collect();
-    mounts.sort_by_key(|mount| text(mount, "mountPath"));
+    mounts.sort_stable_by_key(|mount| text(mount, "mountPath"));
     out.write_line(2, if mounts.is_empty() { "Mounts:\t<none>" } else { "Mounts:" });
     for mount in mounts {
         let mut flags =

@@ -9,6 +9,8 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde_json::{Map, Value};
 
+use crate::stdx::sort::StableSort;
+
 const REDACTED: &str = "REDACTED";
 /// Minimum length of a secret value to search for in logs. Shorter values, such as "true" and port
 /// numbers, would match unrelated text.
@@ -135,7 +137,7 @@ fn remember(values: &mut BTreeSet<String>, value: &str) {
 fn remove_values(text: &str, values: &BTreeSet<String>) -> String {
     let mut found: Vec<&String> = values.iter().filter(|value| text.contains(*value)).collect();
     // Replace longer secrets first, because one may contain another.
-    found.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    found.sort_stable_by_key(|value| std::cmp::Reverse(value.len()));
     found.into_iter().fold(text.to_owned(), |text, value| text.replace(value, REDACTED))
 }
 

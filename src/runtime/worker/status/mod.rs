@@ -20,6 +20,7 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::pod::user;
+use crate::stdx::sort::StableSort;
 
 pub(super) use conditions::TrueCondition;
 
@@ -83,7 +84,7 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
     status.container_statuses = of(&[ContainerKind::Regular]);
     status.ephemeral_container_statuses = of(&[ContainerKind::Ephemeral]);
     if let Some(list) = &mut status.container_statuses {
-        list.sort_by(|a, b| a.name.cmp(&b.name));
+        list.sort_stable_by(|a, b| a.name.cmp(&b.name));
     }
     let was_terminal = inputs.model.is_terminal();
     let phase = match inputs.failure {
