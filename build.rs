@@ -1,5 +1,6 @@
 //! Compiles the embedded programs (`embedded/`) into static executables, generates the protobuf
-//! messages of the etcd endpoint, extracts the API's field descriptions and chooses link options.
+//! messages of the etcd endpoint, extracts the API's field descriptions, records the commit and chooses
+//! link options.
 //!
 //! Building the embedded images from source avoids a registry, a download and binaries in the repository.
 
@@ -22,6 +23,7 @@ fn main() {
     compile_messages("src/etcd/rpc.proto", "src/etcd");
     extract_descriptions();
     fold_identical_code();
+    record_commit();
 }
 
 fn variable(name: &str) -> String {
@@ -37,11 +39,38 @@ fn rustc() -> Command {
     command
 }
 
+/// Records the checkout's commit for `cargo build` and `cargo install --git`.
+///
+/// Whenever this script runs again, Cargo recompiles the whole library. Our scripts therefore pass the
+/// commit in `CLUSTERD_COMMIT`, which only `src/main.rs` reads, and it is not tracked here.
+fn record_commit() {
+    // Without its own `.git`, git would report the repository of a parent directory.
+    if std::env::var_os("CLUSTERD_COMMIT").is_some() || !Path::new(".git").exists() {
+        return;
+    }
+    let Some(commit) = git(&["rev-parse", "HEAD"]) else { return };
+    println!("cargo::rustc-env=CLUSTERD_CHECKOUT_COMMIT={commit}");
+
+    // HEAD changes with a checkout, and its log with every commit.
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = git(&["rev-parse", "--git-path", name]);
+        if let Some(path) = path.filter(|path| Path::new(path).exists()) {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+}
+
+/// Returns the output of a git command, or `None` if git is missing or fails.
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
 /// Makes identical functions of an optimized executable share their code, if the linker can: lld
 /// can, GNU ld cannot. Two functions may then have the same address, which Rust allows anyway.
 fn fold_identical_code() {
     const OPTION: &str = "-Wl,--icf=all";
-    if variable("PROFILE") != "release" {
+    if variable("OPT_LEVEL") == "0" {
         return;
     }
     let out = PathBuf::from(variable("OUT_DIR"));
@@ -135,7 +164,7 @@ fn compile_messages(file: &str, folder: &str) {
 /// Compiles `embedded/NAME/main.rs` for the target architecture into `OUT_DIR`.
 fn compile(name: &str, options: &[&str]) {
     let source = format!("embedded/{name}/main.rs");
-    println!("cargo::rerun-if-changed={source}");
+    println!("cargo::rerun-if-changed=embedded/{name}");
     let output = Path::new(&variable("OUT_DIR")).join(name);
     let status =
         rustc().args(options).args(["--crate-name", name, "-o"]).arg(&output).arg(&source).status();

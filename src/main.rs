@@ -7,5 +7,10 @@ use tikv_jemallocator::Jemalloc;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 fn main() {
+    // The scripts set this. For other builds, `build.rs` asks git.
+    if let Some(commit) = option_env!("CLUSTERD_COMMIT") {
+        clusterd::roles::set_commit(commit);
+    }
+
     std::process::exit(clusterd::roles::main(std::env::args_os().collect()));
 }

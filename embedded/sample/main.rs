@@ -2,6 +2,10 @@
 //! serving until Services have stopped routing to it, finishes the requests in flight and exits with 0,
 //! so a rolling update loses no request.
 
+#![allow(clippy::disallowed_methods, reason = "the list is for clusterd's async code")]
+
+mod dns;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -70,7 +74,7 @@ fn get(url: &str) -> std::io::Result<()> {
     let rest = url.strip_prefix("http://").unwrap_or(url);
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let address = if host.contains(':') { host.to_owned() } else { format!("{host}:80") };
-    let mut stream = TcpStream::connect(address)?;
+    let mut stream = TcpStream::connect(dns::resolve(&address)?.as_slice())?;
     stream.set_read_timeout(Some(IDLE))?;
     write!(stream, "GET /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")?;
     let mut reader = BufReader::new(stream);

@@ -135,8 +135,7 @@ fn v3_discovery_index(api: &Api, registry: &Registry) -> Value {
 /// cheaper than building the document.
 fn document_hash(api: &Api, registry: &Registry, version: Option<&GroupVersion>) -> String {
     let mut hasher = Sha256::new();
-    hasher.update(concat!(env!("CARGO_PKG_VERSION"), " 1.36 r2 "));
-    hasher.update(option_env!("CLUSTERD_COMMIT").unwrap_or(""));
+    hasher.update(crate::object::version::git_version());
     let mut add = |version: &GroupVersion| {
         for entry in path_entries(api, registry, version) {
             hasher.update(format!("{version} {} {} {:?};", entry.path, entry.kind, entry.verbs));

@@ -18,6 +18,7 @@ use super::state::{Api, Document};
 use crate::object::Value;
 
 pub use crate::object::version::{MINOR, git_version};
+use crate::stdx::build_info::Commit;
 
 /// Serves a version, health, metrics or static document path. Returns 404 for an unknown path.
 pub async fn handle(api: &Arc<Api>, mut parts: http::request::Parts) -> Reply {
@@ -104,13 +105,16 @@ pub fn version() -> Value {
         "aarch64" => "linux/arm64",
         other => other,
     };
+    let commit = Commit::current();
+    let tree_state = if commit.is_dirty { "dirty" } else { "clean" };
+
     json!({
         "major": "1", "minor": MINOR,
         "emulationMajor": "1", "emulationMinor": MINOR,
         "minCompatibilityMajor": "1", "minCompatibilityMinor": "35",
         "gitVersion": git_version(),
-        "gitCommit": option_env!("CLUSTERD_COMMIT").unwrap_or("unknown"),
-        "gitTreeState": "clean", "buildDate": "1970-01-01T00:00:00Z",
+        "gitCommit": commit.id,
+        "gitTreeState": tree_state, "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "none", "compiler": "rustc", "platform": platform,
     })
 }

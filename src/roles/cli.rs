@@ -11,11 +11,12 @@ use super::ctl;
 use crate::config::{self, Agent, ProxyMode, Server};
 use crate::ingress::options::IngressOptions;
 use crate::net::options::{IpvsScheduler, NetworkOptions, PodNetworkBackend};
+use crate::stdx::build_info;
 use crate::stdx::cidr::Cidr;
 
 /// Kubernetes in one executable.
 #[derive(Debug, Parser)]
-#[command(name = "clusterd", version, about, disable_help_subcommand = true)]
+#[command(name = "clusterd", version = build_info::description(), about, disable_help_subcommand = true)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]

@@ -38,6 +38,12 @@ pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
 /// Exit code of an invalid configuration; nothing was started.
 pub const EXIT_BAD_CONFIG: i32 = 64;
 
+/// Sets the commit that `--version`, `/version` and the Node report. Call it before [`main`].
+#[doc(hidden)]
+pub fn set_commit(commit: &'static str) {
+    crate::stdx::build_info::set_commit(commit);
+}
+
 /// Runs the command that `arguments` select and returns the exit code.
 pub fn main(arguments: Vec<OsString>) -> i32 {
     let ParsedCommand { cli, merged } = match configuration::load(&arguments) {

@@ -6,6 +6,7 @@ pub mod aead;
 pub(crate) mod background_job;
 pub mod backoff;
 pub(crate) mod budget;
+pub(crate) mod build_info;
 pub mod cidr;
 pub mod clock;
 pub(crate) mod delta;

@@ -110,6 +110,8 @@ fn pods_communicate_across_hosts_and_a_partitioned_node_recovers() {
     let Some(cluster) = Cluster::named("network", 2) else { return };
     let nodes = cluster.ctl("get nodes -o jsonpath={.items[*].metadata.name}");
     assert_eq!(nodes, "host1 host2");
+    let version = cluster.ctl("get node host2 -o jsonpath={.status.nodeInfo.kubeletVersion}");
+    assert!(version.contains(concat!("+clusterd.", env!("CARGO_PKG_VERSION"), ".")), "{version}");
 
     cluster.apply(&pod("one", "host1"));
     cluster.apply(&pod("two", "host2"));

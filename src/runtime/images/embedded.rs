@@ -9,8 +9,9 @@ use sha2::{Digest, Sha256};
 
 use crate::runtime::engine::{Engine, Result};
 
-/// The image of pod sandboxes.
-pub const PAUSE_IMAGE: &str = concat!("clusterd/pause:", env!("CARGO_PKG_VERSION"));
+/// The image of pod sandboxes. Its tag changes only with `embedded/pause`, not with each release, so that
+/// upgrades leave no old copies on a node.
+pub const PAUSE_IMAGE: &str = "clusterd/pause:0.1.0";
 /// The names and versions of the embedded sample server images. There are two versions, to demonstrate a
 /// rollout.
 pub const SAMPLE_IMAGES: [(&str, &str); 2] =

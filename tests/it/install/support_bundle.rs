@@ -84,6 +84,21 @@ fn collect(dir: &Path, name: &str, secrets: &[&str]) -> BTreeMap<String, String>
     files
 }
 
+/// The bundle holds the output of `--version` and of `/version`.
+fn assert_names_this_build(files: &BTreeMap<String, String>) {
+    let release = env!("CARGO_PKG_VERSION");
+    let built_from = option_env!("CLUSTERD_COMMIT").or(option_env!("CLUSTERD_CHECKOUT_COMMIT"));
+    let built_from = built_from.filter(|commit| !commit.is_empty()).unwrap_or("unknown");
+    let commit = built_from.trim_end_matches("-dirty");
+    let short = format!("{}{}", &commit[..7], &built_from[commit.len()..]);
+
+    assert_eq!(files["version.txt"], format!("clusterd {release} ({short})\n"));
+
+    let server: serde_json::Value = serde_json::from_str(&files["cluster/version.txt"]).unwrap();
+    assert_eq!(server["gitVersion"], format!("v1.36.2+clusterd.{release}.{short}"));
+    assert_eq!(server["gitCommit"], commit);
+}
+
 fn collect_with_and_without_a_server(dir: &Path) {
     command("ip link set lo up");
     let config = CONFIG.replace("DIR", dir.to_str().unwrap());
@@ -114,6 +129,7 @@ fn collect_with_and_without_a_server(dir: &Path) {
     ] {
         assert!(files.get(name).is_some_and(|found| found.contains(text)), "{name}: {files:#?}");
     }
+    assert_names_this_build(&files);
     serde_json::from_str::<serde_json::Value>(&files["cluster/pods.json"]).unwrap();
     let again = clusterd(dir, "support-bundle --output up.tar.gz").output().unwrap();
     assert!(!again.status.success() && dir.join("up.tar.gz").exists());

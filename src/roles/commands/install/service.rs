@@ -16,7 +16,7 @@ use crate::stdx::{files, text};
 pub(super) const HEADER: &str = "# Created by `clusterd install`; `clusterd uninstall` removes it.";
 pub(super) const TOKEN_FILE: &str = "/etc/clusterd/join-token";
 pub(in crate::roles::commands) const ENVIRONMENT_FILE: &str = "/etc/clusterd/clusterd.env";
-/// Where the Debian package puts the executable.
+/// Where the Debian and RPM packages put the executable.
 const PACKAGED_EXECUTABLE: &str = "/usr/bin/clusterd";
 const LOCAL_EXECUTABLE: &str = "/usr/local/bin/clusterd";
 const PROXY_VARIABLES: [&str; 4] = ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
