@@ -6,6 +6,16 @@ ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/clusterd
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE/target}
 
+# Prints the checkout's commit, followed by -dirty if tracked files have changed.
+checkout_commit() {
+  [ -e "$ROOT/.git" ] || return 0
+  git -C "$ROOT" describe --always --abbrev=40 --dirty --exclude '*' 2>/dev/null || true
+}
+
+# Only src/main.rs reads this, so a new commit does not recompile the library.
+CLUSTERD_COMMIT=${CLUSTERD_COMMIT:-$(checkout_commit)}
+export CLUSTERD_COMMIT
+
 step() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
@@ -13,6 +23,8 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; elif command -v sudo >/dev/null; then sudo "$@"
   else fail "this needs root: $*"; fi
 }
+
+can_be_root() { [ "$(id -u)" = 0 ] || sudo --non-interactive true 2>/dev/null; }
 
 # need COMMAND:PACKAGE ... installs the packages whose commands are missing (Debian and Ubuntu).
 need() {
@@ -28,34 +40,50 @@ need() {
     apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-need_build_tools() {
-  need cc:build-essential clang:clang protoc:protobuf-compiler pkg-config:pkg-config
-  # bindgen loads libclang at build time
-  ls /usr/lib/llvm-*/lib/libclang*.so* >/dev/null 2>&1 || need no-such-command:libclang-dev
+need_rust() {
   command -v cargo >/dev/null || PATH=$HOME/.cargo/bin:$PATH
   command -v cargo >/dev/null || fail "Rust is missing: see https://rustup.rs"
 }
 
-# RocksDB is 9 to 12 minutes of C++ on two cores. It is built once into the cache and linked by
-# every profile and every clone (librocksdb-sys honours ROCKSDB_LIB_DIR).
-# need_rocksdb [TRIPLE] takes the target of a cross build.
+need_build_tools() {
+  need cc:build-essential clang:clang protoc:protobuf-compiler pkg-config:pkg-config
+  # bindgen loads libclang at build time
+  ls /usr/lib/llvm-*/lib/libclang*.so* >/dev/null 2>&1 || need no-such-command:libclang-dev
+  need_rust
+}
+
+# rocksdb_directory [TRIPLE]: prints where the library is cached. Another version, recipe or compiler for the
+# target gives another directory.
+rocksdb_directory() {
+  local triple=${1:-} version recipe
+  local compiler=CXX_${triple//-/_}
+  version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
+  recipe=$(grep -hvE '^ *(#|//) ' "$ROOT"/scripts/build-rocksdb{,.d/*} - <<<"${!compiler:-}" | sha256sum)
+  echo "$CACHE/rocksdb/$version-${recipe:0:8}${triple:+-$triple}"
+}
+
+# RocksDB is built once into the cache and linked by every profile and every clone (librocksdb-sys honours
+# ROCKSDB_LIB_DIR). need_rocksdb [TRIPLE] takes the target of a cross build.
 # shellcheck disable=SC2120
 need_rocksdb() {
-  local triple=${1:-} version dir out began=$SECONDS target=$CACHE/rocksdb-build
-  version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
-  dir=$CACHE/rocksdb/$version${triple:+-$triple}
+  local dir began=$SECONDS
+  dir=$(rocksdb_directory "$@")
   if [ ! -f "$dir/librocksdb.a" ]; then
-    step "Building RocksDB $version once (about 10 minutes on two cores)"
-    (cd "$ROOT" && unset ROCKSDB_LIB_DIR ROCKSDB_STATIC &&
-      CARGO_TARGET_DIR=$target cargo build --locked --release -p librocksdb-sys ${triple:+--target "$triple"})
-    out=$(ls -t "$target/$triple"/release/build/librocksdb-sys-*/out/librocksdb.a | head -1)
-    mkdir -p "$dir"
-    cp "$out" "$dir/librocksdb.a.new"
-    mv "$dir/librocksdb.a.new" "$dir/librocksdb.a"
-    rm -rf "$target"
+    "$ROOT/scripts/build-rocksdb" "$dir" "$@"
     step "RocksDB took $((SECONDS - began)) s"
   fi
   export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
+}
+
+# need_conda COMMAND PACKAGE...: installs a program from conda-forge, if micromamba is installed.
+need_conda() {
+  local home=$CACHE/$1
+  PATH=$home/bin:$PATH
+  if [ ! -x "$home/bin/$1" ] && command -v micromamba >/dev/null; then
+    step "Installing ${*:2}"
+    micromamba create --quiet --yes --prefix "$home" --channel conda-forge "${@:2}" >&2
+  fi
+  command -v "$1" >/dev/null
 }
 
 # For clusters that tests start: they must not depend on how full this machine's disk is, or delay
@@ -102,13 +130,15 @@ need_docker() {
   fail "Docker does not answer"
 }
 
-# need_unpacked COMMAND PACKAGE: puts a server's programs on PATH. Installing the package would also start
-# its service on this machine.
+# need_unpacked COMMAND PACKAGE: puts a package's programs on PATH. Installing the package would need root,
+# and would start a server's service on this machine.
 need_unpacked() {
   local home=$CACHE/$2
   PATH=$PATH:$home/usr/bin
   command -v "$1" >/dev/null && return
   step "Unpacking $2"
   mkdir -p "$home"
-  as_root apt-get update -qq && (cd "$home" && apt-get download -qq "$2" && dpkg-deb -x ./*.deb .)
+  (cd "$home" && apt-get download -qq "$2" 2>/dev/null) ||
+    { as_root apt-get update -qq && (cd "$home" && apt-get download -qq "$2"); } || return
+  dpkg-deb -x "$home"/*.deb "$home"
 }

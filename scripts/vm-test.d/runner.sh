@@ -18,6 +18,19 @@ build_test_executable() {
     sed -n 's|.*"executable":"\([^"]*/it-[^"]*\)".*|\1|p'
 }
 
+# Copies the release that CLUSTERD_DEB belongs to, signed by a key that exists only for this run.
+copy_release() {
+  local release=${CLUSTERD_DEB%/*} keys=$MACHINE/keys file
+  need minisign:minisign
+  mkdir -p "$keys"
+  minisign -G -W -f -p "$keys/key.pub" -s "$keys/secret" >/dev/null
+  minisign -S -s "$keys/secret" -m "$release/SHA256SUMS" -x "$keys/SHA256SUMS.minisig"
+
+  for file in "$CLUSTERD_DEB" "$release"/{install.sh,SHA256SUMS} "$keys"/{key.pub,SHA256SUMS.minisig}; do
+    copy_in "$file" "/opt/vm-test/release/${file##*/}"
+  done
+}
+
 # run_scenario SCENARIO INDEX
 run_scenario() {
   "$REUSE" || start_machine
@@ -26,6 +39,7 @@ run_scenario() {
     copy_in "$CLUSTERD_DEB" /opt/vm-test/clusterd.deb
   fi
   [ "$1" != upgrade ] || copy_in "$CLUSTERD_OLD_BIN" /opt/vm-test/previous-release
+  [ "$1" != installer ] || copy_release
   [ "$1" != ipvs-tests ] || copy_in "${CLUSTERD_TEST_BIN:-$(build_test_executable)}" /opt/vm-test/it
   call_in_guest "$1" scenario
   if grep -q '^after_reboot()' "$SCENARIOS/$1.sh"; then
@@ -49,6 +63,7 @@ run_scenarios() {
     CLUSTERD_DEB=$("$ROOT/scripts/package" --output "$CACHE/vm/packages-$NAME" \
       ${CLUSTERD_BIN:+--executable "$CLUSTERD_BIN"} amd64 | grep '\.deb$')
   fi
+  CLUSTERD_DEB=$(realpath "$CLUSTERD_DEB")
   for scenario in "${names[@]}"; do
     if [ "$scenario" = upgrade ] && [ -z "${CLUSTERD_OLD_BIN:-}" ]; then
       results+=("skipped  $scenario: CLUSTERD_OLD_BIN is not set")

@@ -58,11 +58,24 @@ wait $pid || status=$?
 "$0/up" down
 "#;
 
-/// Packages the executable `$1`, and runs the copies in both packages.
+/// Packages and signs the executable `$1`, and compares the copies in the three packages.
 const PACKAGE: &str = r#"
 set -ex
-"$0/package" --executable "$1" --output .
+minisign -G -W -p key.pub -s key.secret
+export CLUSTERD_SECRET_KEY_FILE=key.secret CLUSTERD_PUBLIC_KEY=$(tail -1 key.pub)
+echo old >clusterd_0.0.1_amd64.deb
+CLUSTERD_RELEASE_URL=https://releases.example/clusterd "$0/package" --executable "$1" --output .
+rm clusterd_0.0.1_amd64.deb
+
+minisign -V -p key.pub -m SHA256SUMS
 sha256sum --check SHA256SUMS
+[ "$(wc -l <SHA256SUMS)" = 5 ]
+grep -xF "DEFAULT_PUBLIC_KEY='$CLUSTERD_PUBLIC_KEY'" install.sh
+grep -xF "DEFAULT_SOURCE='https://releases.example/clusterd'" install.sh
+
+read -r _ version commit < <("$1" --version | tr -d '()')
+[ "$(dpkg-deb --field clusterd_*.deb Version)" = "$version" ]
+dpkg-deb --field clusterd_*.deb Description | grep "commit $commit"
 dpkg-deb --field clusterd_*.deb Depends | grep -E '^libc6 \(>= 2\.[0-9]+\), .*libstdc\+\+6 \(>= [0-9.]+\)'
 dpkg-deb --extract clusterd_*.deb deb
 tar -xzf clusterd-*.tar.gz --strip-components=1
@@ -70,7 +83,39 @@ cmp clusterd deb/usr/bin/clusterd
 ./clusterd sample | cmp - "$0/sample.yaml"
 grep -q support-bundle deb/usr/share/bash-completion/completions/clusterd
 ls LICENSE deb/usr/share/doc/clusterd/copyright
+
+query() { rpm --dbpath "$PWD/database" --query --package clusterd-*.rpm "$@"; }
+[ "$(query --queryformat '%{VERSION}')" = "$version" ]
+query --dump | grep -E "^/usr/bin/clusterd .* $(sha256sum <clusterd | cut -c 1-64) 0100755 root root"
+query --requires | grep '^libc.so.6(GLIBC_2'
+query --scripts | grep 'try-restart clusterd'
+
+grep -q '"pkg:generic/rocksdb@' clusterd-*.cdx.json
+grep -q '"pkg:cargo/tokio@' clusterd-*.cdx.json
+grep -q '"pkg:npm/' clusterd-*.cdx.json
+[ "$(grep -c '"pkg:cargo/proptest@' clusterd-*.cdx.json)" = 0 ]
+
+"$0/package" --tag v0.0.1 2>&1 | grep 'not the version in Cargo.toml'
 ! "$0/package" --executable LICENSE --output .
+"#;
+
+/// Fails if a build without the tests' dependencies has tokio's paused clock.
+const NO_TEST_FEATURES: &str = r#"
+set -e
+cd "$0/.."
+features=$(cargo tree --locked --edges normal --invert tokio --depth 0 --format '{f}')
+[[ $features = *rt-multi-thread* && $features != *test-util* ]]
+"#;
+
+/// Checks which folders the unit tests of a folder are compiled with.
+const SLICES: &str = r#"
+set -eo pipefail
+cd "$0/.."
+. scripts/test.d/unit.sh
+folders() { slice_root "$1" | sed -n 's/^pub mod \(.*\);/\1/p' | xargs; }
+[ "$(folders stdx)" = stdx ]
+[ "$(folders etcd)" = 'etcd stdx store' ]
+[ "$(folders controllers)" = 'client controllers object reconcile stdx' ]
 "#;
 
 /// Runs a bash snippet in a temporary directory and asserts success.
@@ -81,6 +126,13 @@ fn succeeds(lines: &str, arguments: &[&str]) {
     let output = command.current_dir(dir.path()).stdin(Stdio::null()).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {}: {stderr}", output.status);
+}
+
+/// Runs a function of a file in `tests/it/scripts/`, if the programs that it needs are installed.
+fn case_succeeds(file: &str, function: &str, programs: &[&str]) {
+    if programs.iter().copied().all(crate::support::installed) {
+        succeeds(r#"SCRIPTS=$0; . "$0/../tests/it/scripts/$1"; set -x; "$2""#, &[file, function]);
+    }
 }
 
 #[test]
@@ -100,8 +152,57 @@ fn up_down_stops_only_the_process_that_was_started() {
 }
 
 #[test]
-fn an_executable_is_packaged_as_a_tarball_and_a_deb() {
-    if ["dpkg-deb", "readelf"].into_iter().all(crate::support::installed) {
+fn an_executable_is_packaged_as_a_signed_release() {
+    if ["dpkg-deb", "readelf", "rpmbuild", "minisign"].into_iter().all(crate::support::installed) {
         succeeds(PACKAGE, &[env!("CARGO_BIN_EXE_clusterd")]);
     }
+}
+
+#[test]
+fn the_shipped_build_has_no_test_features() {
+    succeeds(NO_TEST_FEATURES, &[]);
+}
+
+#[test]
+fn unit_tests_compile_only_the_folders_that_they_import() {
+    succeeds(SLICES, &[]);
+}
+
+#[test]
+fn the_installer_verifies_with_minisign_or_openssl() {
+    case_succeeds("install.sh", "verifies_with_either_program", &["minisign", "openssl"]);
+}
+
+#[test]
+fn the_installer_installs_docker_only_where_it_is_needed() {
+    case_succeeds("install.sh", "installs_docker_only_where_it_is_needed", &["minisign"]);
+}
+
+#[test]
+fn a_forged_or_damaged_release_changes_nothing() {
+    case_succeeds("install.sh", "refuses_forged_and_damaged_releases", &["minisign", "openssl"]);
+}
+
+#[test]
+fn a_cut_download_changes_nothing() {
+    case_succeeds(
+        "install.sh",
+        "downloads_and_refuses_a_cut_download",
+        &["minisign", "curl", "python3"],
+    );
+}
+
+#[test]
+fn a_cut_installer_changes_nothing() {
+    case_succeeds("install.sh", "a_cut_installer_does_nothing", &["minisign"]);
+}
+
+#[test]
+fn rocksdb_is_compiled_in_units() {
+    case_succeeds("rocksdb.sh", "units_hold_each_needed_file_once", &["ar"]);
+}
+
+#[test]
+fn rocksdb_is_compiled_file_by_file_if_memory_is_short_or_a_unit_fails() {
+    case_succeeds("rocksdb.sh", "falls_back_to_the_plain_build", &[]);
 }

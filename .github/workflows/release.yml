@@ -1,0 +1,28 @@
+# Builds and signs the release of a version tag, and uploads it as a draft. CONTRIBUTING.md lists the settings.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: write
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    # The environment holds the signing key, and can require an approval.
+    environment: release
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: ./scripts/audit
+      - run: ./scripts/release "$GITHUB_REF_NAME"
+        env:
+          GH_TOKEN: ${{ github.token }}
+          CLUSTERD_SECRET_KEY: ${{ secrets.CLUSTERD_SECRET_KEY }}
+          CLUSTERD_PUBLIC_KEY: ${{ vars.CLUSTERD_PUBLIC_KEY }}
+          CLUSTERD_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}

@@ -1,0 +1,218 @@
+#!/bin/sh
+# Installs clusterd from a release, and starts a server or joins an agent. Run it with --help for its usage.
+#
+# Nothing on the host changes until the download is verified. All work is in functions, and the call is in
+# braces on the last line, so that a copy of this script that is cut short does nothing either.
+set -eu
+
+# scripts/package fills these in for the copy in a release.
+DEFAULT_SOURCE=''
+DEFAULT_PUBLIC_KEY=''
+
+# Where `clusterd install` copies an executable that is not from a package.
+UNPACKAGED_EXECUTABLE=/usr/local/bin/clusterd
+
+usage() {
+  cat <<'TEXT'
+Usage: install.sh [OPTION...] server [FLAG...]
+       install.sh [OPTION...] agent --join URL --token-file FILE [FLAG...]
+
+Verifies a release, installs it, installs Docker if it is missing, and runs `clusterd install`
+with the role and the flags. Run it again with a newer release to upgrade.
+
+  --from URL|DIRECTORY   the release's files (or set CLUSTERD_RELEASE_URL)
+  --public-key KEY       the minisign key that signed them (or set CLUSTERD_PUBLIC_KEY)
+  --unsigned             check only the checksums, as for a release that you built yourself
+  --format deb|rpm|tar   default: that of this host's package manager, or else tar
+TEXT
+}
+
+step() { printf '==> %s\n' "$*" >&2; }
+fail() { printf 'error: %s\n' "$*" >&2 && exit 1; }
+refuse() { fail "$*; nothing was installed"; }
+has() { command -v "$1" >/dev/null 2>&1; }
+
+check_host() {
+  [ "$(uname -s)" = Linux ] || refuse "clusterd runs only on Linux"
+  case $(uname -m) in
+    x86_64) CPU=x86_64 ARCHITECTURE=amd64 ;;
+    aarch64 | arm64) CPU=aarch64 ARCHITECTURE=arm64 ;;
+    *) refuse "there are releases for amd64 and arm64, but this host is $(uname -m)" ;;
+  esac
+
+  [ "$(id -u)" = 0 ] || refuse "this needs root: run it with sudo"
+  systemctl show-environment >/dev/null 2>&1 ||
+    refuse "this host does not run systemd: unpack the tarball, and have the init system run \`clusterd server\`"
+}
+
+default_format() {
+  # A package would leave the older executable in place, ahead of its own on PATH.
+  if [ -e "$UNPACKAGED_EXECUTABLE" ]; then
+    echo tar
+  elif has apt-get && has dpkg; then
+    echo deb
+  elif has rpm; then
+    echo rpm
+  else
+    echo tar
+  fi
+}
+
+# download NAME: copies a file of the release into WORK. It is verified and used only there.
+download() {
+  case $SOURCE in
+    http://* | https://*)
+      if has curl; then
+        # The speed limit ends a transfer that has stalled for a minute.
+        curl --fail --silent --show-error --location --retry 3 --connect-timeout 30 --speed-limit 1 \
+          --speed-time 60 --output "$WORK/$1" "${SOURCE%/}/$1"
+      elif has wget; then
+        wget -q -t 3 -T 60 -O "$WORK/$1" "${SOURCE%/}/$1"
+      else
+        refuse "downloading needs curl or wget"
+      fi
+      ;;
+    *) cp -- "${SOURCE#file://}/$1" "$WORK/$1" ;;
+  esac || refuse "cannot get $1 from $SOURCE"
+}
+
+# Few hosts have minisign, and installing it would change the host. A minisign signature is Ed25519 over the
+# file's BLAKE2b-512 hash. In both the key and the signature, ten bytes name the algorithm and the key.
+verify_with_openssl() {
+  {
+    # The DER prefix of an Ed25519 public key (RFC 8410).
+    echo MCowBQYDK2VwAyEA | base64 -d
+    echo "$PUBLIC_KEY" | base64 -d | tail -c +11
+  } >"$WORK/key.der"
+  sed -n 2p "$WORK/SHA256SUMS.minisig" | base64 -d | tail -c +11 >"$WORK/signature"
+
+  openssl dgst -blake2b512 -binary "$WORK/SHA256SUMS" >"$WORK/hash" &&
+    openssl pkeyutl -verify -pubin -keyform DER -inkey "$WORK/key.der" -rawin -in "$WORK/hash" \
+      -sigfile "$WORK/signature"
+}
+
+verify_signature() {
+  download SHA256SUMS.minisig
+
+  if has minisign; then
+    minisign -V -P "$PUBLIC_KEY" -m "$WORK/SHA256SUMS" >/dev/null 2>&1
+  elif openssl pkeyutl -help 2>&1 | grep -q -e -rawin; then
+    verify_with_openssl >/dev/null 2>&1
+  else
+    refuse "checking the signature needs minisign or OpenSSL 3: install one of them"
+  fi || refuse "SHA256SUMS is not signed by the key $PUBLIC_KEY: check the key and the release's address"
+}
+
+# Sets PACKAGE to the verified file for this host.
+download_package() {
+  version='[0-9][0-9A-Za-z.+-]*'
+  case $FORMAT in
+    deb) pattern="clusterd_${version}_$ARCHITECTURE\\.deb" ;;
+    rpm) pattern="clusterd-$version\\.$CPU\\.rpm" ;;
+    tar) pattern="clusterd-$version-linux-$ARCHITECTURE\\.tar\\.gz" ;;
+  esac
+
+  entries=$(grep -E "^[0-9a-f]{64}  $pattern\$" "$WORK/SHA256SUMS") ||
+    refuse "SHA256SUMS in $SOURCE lists no $FORMAT file for $ARCHITECTURE"
+  [ "$(echo "$entries" | wc -l)" = 1 ] || refuse "SHA256SUMS in $SOURCE lists several releases"
+  name=${entries#*  }
+
+  step "Getting $name"
+  download "$name"
+  PACKAGE=$WORK/$name
+
+  checksum=$(sha256sum <"$PACKAGE")
+  [ "${checksum%% *}" = "${entries%% *}" ] || refuse "$name has the wrong checksum: it is damaged or incomplete"
+}
+
+# A new host may still be installing its own updates, so wait for the lock.
+apt_get() { DEBIAN_FRONTEND=noninteractive apt-get -qq -y -o DPkg::Lock::Timeout=600 "$@" </dev/null; }
+
+# Sets EXECUTABLE. From a tarball, `clusterd install` copies it into place.
+install_package() {
+  step "Installing ${PACKAGE##*/}"
+  EXECUTABLE=/usr/bin/clusterd
+
+  case $FORMAT in
+    deb) apt_get -o APT::Sandbox::User=root install --reinstall --no-install-recommends "$PACKAGE" ;;
+    rpm) rpm --upgrade --replacepkgs --replacefiles "$PACKAGE" ;;
+    tar)
+      EXECUTABLE=$WORK/unpacked/clusterd
+      mkdir "$WORK/unpacked"
+      tar -xzf "$PACKAGE" -C "$WORK/unpacked" --strip-components=1
+      "$EXECUTABLE" --version >/dev/null ||
+        refuse "the executable does not run here: it needs glibc, and a TMPDIR that is not mounted noexec"
+      ;;
+  esac || fail "the package manager refused ${PACKAGE##*/}; to go back to an older release, use it directly"
+}
+
+# needs_docker ROLE FLAG...
+needs_docker() {
+  for flag in "$@"; do
+    case $flag in
+      --disable-agent | --docker-host | --docker-host=*) return 1 ;;
+    esac
+  done
+  [ -z "${DOCKER_HOST:-}" ] && ! has dockerd && ! docker version >/dev/null 2>&1
+}
+
+# Only from the distribution's own repositories.
+install_docker() {
+  step "Installing Docker"
+  if has apt-get; then
+    apt_get update && apt_get install docker.io
+  elif has dnf; then
+    # On RHEL, "docker" is Podman. Amazon Linux has Docker Engine under that name.
+    if grep -qs '^ID="\?amzn' /etc/os-release; then engine=docker; else engine=moby-engine; fi
+    dnf install -y "$engine" </dev/null
+  elif has zypper; then
+    zypper --non-interactive install docker </dev/null
+  else
+    false
+  fi || fail "cannot install Docker Engine: see https://docs.docker.com/engine/install/, then run this again"
+
+  systemctl enable --now docker
+}
+
+main() {
+  PATH=$PATH:/usr/sbin:/sbin
+  SOURCE=${CLUSTERD_RELEASE_URL:-$DEFAULT_SOURCE}
+  PUBLIC_KEY=${CLUSTERD_PUBLIC_KEY:-$DEFAULT_PUBLIC_KEY}
+  UNSIGNED=false
+  FORMAT=$(default_format)
+
+  while :; do
+    case ${1:-} in
+      --from) SOURCE=${2:?--from needs a URL or a directory} && shift ;;
+      --public-key) PUBLIC_KEY=${2:?--public-key needs a key} && shift ;;
+      --format) FORMAT=${2:?--format needs deb, rpm or tar} && shift ;;
+      --unsigned) UNSIGNED=true ;;
+      server | agent) break ;;
+      -h | --help) usage && exit ;;
+      *) printf 'error: expected an option, "server" or "agent", not "%s"\n\n' "${1:-}" >&2 && usage >&2 && exit 2 ;;
+    esac
+    shift
+  done
+
+  case $FORMAT in
+    deb | rpm | tar) ;;
+    *) refuse "--format takes deb, rpm or tar, not $FORMAT" ;;
+  esac
+  [ -n "$SOURCE" ] || refuse "say where the release is, with --from URL or --from DIRECTORY"
+  [ -n "$PUBLIC_KEY" ] || "$UNSIGNED" || refuse "give the release's key with --public-key, or pass --unsigned"
+  check_host
+
+  WORK=$(mktemp -d)
+  trap 'rm -rf "$WORK"' EXIT
+  trap 'exit 130' HUP INT TERM
+
+  download SHA256SUMS
+  "$UNSIGNED" || verify_signature
+  download_package
+
+  install_package
+  ! needs_docker "$@" || install_docker
+  "$EXECUTABLE" install "$@"
+}
+
+{ main "$@"; }

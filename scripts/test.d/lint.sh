@@ -1,0 +1,38 @@
+# The lints of scripts/test. Sourced, never run.
+# shellcheck shell=bash
+
+check_types() { mypy --strict --cache-dir "$CACHE/mypy-cache" "$@"; }
+
+# What Cargo does not see: Python, the newer shell scripts and the programs that rustc compiles directly.
+lint_scripts() {
+  local program
+  ruff check --no-cache benches scripts scripts/compose-compare
+  check_types benches/*.py scripts/soak.d/*.py
+  check_types scripts/upgrade-test.d/*.py scripts/compose-compare
+  check_types scripts/tenant-test.d/*.py scripts/package.d/*.py
+
+  shellcheck --external-sources scripts/{audit,browser-test,build-rocksdb,cargo,e2e,federation-test,fuzz} \
+    scripts/{install.sh,minimum-rust,package,release,soak,stack-test,tenant-test,test,up,upgrade-test,vm-test} \
+    scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
+    scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh
+
+  for program in scripts/soak.d/workload.rs embedded/sample/main.rs; do
+    rustfmt --check --edition 2024 $program
+    clippy-driver --edition 2024 --emit metadata --out-dir "$WORK" -D warnings $program
+  done
+}
+
+# Types, lints, unit tests, and whether the committed bundle is that of the source.
+check_dashboard() { (cd embedded/dashboard && npm ci --silent && npm run --silent check); }
+
+# Advisories are left to scripts/audit: they need the network, and appear without any change of ours.
+check_dependencies() { cargo deny --locked check --hide-inclusion-graph bans licenses sources; }
+
+lint() {
+  part "Formatting" cargo fmt --check
+  part "Lints of scripts" lint_scripts
+  ! command -v actionlint >/dev/null || part "Workflows" actionlint .github/workflows/*.yml
+  ! command -v cargo-deny >/dev/null || part "Licences and sources" check_dependencies
+  ! has_recent_node || part "Dashboard source" check_dashboard
+  part "Clippy" cargo clippy --locked --all-targets --quiet -- -D warnings
+}

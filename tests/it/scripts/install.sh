@@ -1,0 +1,155 @@
+# The cases of tests/it/scripts.rs for scripts/install.sh. Each runs in an empty directory, on a release with a
+# real signature. The host's tools are stand-ins that append their arguments to the file `calls`.
+# shellcheck shell=bash
+set -euo pipefail
+
+INSTALL=$SCRIPTS/install.sh
+
+# stand_in PATH [COMMANDS]
+stand_in() {
+  printf '#!/bin/sh\n%s\n' "${2:-echo \"${1##*/} \$*\" >>$PWD/calls}" >"$1"
+  chmod +x "$1"
+}
+
+# A host with only the programs that the installer may count on, and the extra ones that are named.
+make_host() {
+  local program
+  rm -rf host && mkdir host
+  for program in base64 cat cp grep gzip mkdir mktemp rm sed sha256sum tail tar wc "$@"; do
+    ln -s "$(command -v "$program")" host/
+  done
+
+  stand_in host/id 'echo 0'
+  # shellcheck disable=SC2016 # the stand-in expands it
+  stand_in host/uname 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi'
+  stand_in host/systemctl "[ \"\$1\" = show-environment ] || echo \"systemctl \$*\" >>$PWD/calls"
+  stand_in host/apt-get
+  : >calls
+
+  # The installer adds the system's sbin directories, which have this machine's dockerd.
+  sed 's|:/usr/sbin:/sbin||' "$INSTALL" >installer
+}
+
+make_release() {
+  mkdir -p release clusterd-9.0.0-linux-amd64
+  stand_in clusterd-9.0.0-linux-amd64/clusterd "[ \"\$1\" = --version ] || printf '<%s>' \"\$@\" >>$PWD/calls"
+  tar -czf release/clusterd-9.0.0-linux-amd64.tar.gz clusterd-9.0.0-linux-amd64
+  echo 'for another host' >release/clusterd-9.0.0-linux-arm64.tar.gz
+  (cd release && sha256sum -- *.tar.gz >SHA256SUMS)
+
+  minisign -G -W -p key.pub -s key.secret >/dev/null
+  minisign -S -s key.secret -m release/SHA256SUMS
+  KEY=$(tail -1 key.pub)
+}
+
+run_installer() { env -i PATH="$PWD/host" TMPDIR="$PWD" /bin/sh installer --format tar "$@"; }
+
+# refused MESSAGE ARGUMENT...: the installer fails with that message, calls nothing and leaves no file.
+refused() {
+  if run_installer "${@:2}" 2>error; then
+    echo "accepted, instead of: $1" >&2
+    return 1
+  fi
+  grep -F -- "$1" error || { cat error >&2 && return 1; }
+  [ ! -s calls ]
+  [ -z "$(find . -name 'tmp.*')" ]
+}
+
+verifies_with_either_program() {
+  local verifier
+  make_release
+  for verifier in minisign openssl; do
+    make_host $verifier
+    stand_in host/dockerd
+    run_installer --from release --public-key "$KEY" agent --join https://master:6443 --node-label 'a=b c'
+    [ "$(cat calls)" = '<install><agent><--join><https://master:6443><--node-label><a=b c>' ]
+  done
+}
+
+installs_docker_only_where_it_is_needed() {
+  make_release
+  make_host
+  run_installer --from "file://$PWD/release" --unsigned server --disable-agent
+  [ "$(cat calls)" = '<install><server><--disable-agent>' ]
+
+  make_host
+  run_installer --from release --unsigned server
+  [[ $(cat calls) = *'install docker.io'$'\n''systemctl enable --now docker'$'\n''<install><server>' ]]
+}
+
+refuses_forged_and_damaged_releases() {
+  local verifier tarball=release/clusterd-9.0.0-linux-amd64.tar.gz
+  make_release
+  minisign -G -W -p other.pub -s other.secret >/dev/null
+  cp -r release intact
+
+  for verifier in minisign openssl; do
+    make_host $verifier
+    refused 'not signed by the key' --from release --public-key "$(tail -1 other.pub)" server
+    refused 'not signed by the key' --from release --public-key nonsense server
+
+    truncate --size 100 $tarball
+    refused 'wrong checksum' --from release --public-key "$KEY" server
+    refused 'wrong checksum' --from release --unsigned server
+
+    (cd release && sha256sum -- *.tar.gz >SHA256SUMS)
+    refused 'not signed by the key' --from release --public-key "$KEY" server
+    : >release/SHA256SUMS.minisig
+    refused 'not signed by the key' --from release --public-key "$KEY" server
+    rm release/SHA256SUMS.minisig
+    refused 'cannot get SHA256SUMS.minisig' --from release --public-key "$KEY" server
+    cp intact/* release/
+  done
+
+  make_host
+  refused 'needs minisign or OpenSSL 3' --from release --public-key "$KEY" server
+  refused 'or pass --unsigned' --from release server
+  refused 'say where the release is' --unsigned server
+  refused 'lists no deb file for amd64' --from release --unsigned --format deb server
+}
+
+# Serves the release, and under /cut/ closes the connection halfway through the tarball.
+SERVER='
+import http.server, pathlib
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = pathlib.Path("release", self.path.rpartition("/")[2]).read_bytes()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        is_cut = self.path.startswith("/cut/") and self.path.endswith(".gz")
+        self.wfile.write(body[:len(body) // 2] if is_cut else body)
+server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
+print(server.server_port, flush=True)
+server.serve_forever()
+'
+
+downloads_and_refuses_a_cut_download() {
+  local port
+  make_release
+  make_host curl minisign
+  stand_in host/dockerd
+
+  coproc WEB { exec python3 -c "$SERVER" 2>/dev/null; }
+  trap 'kill "$WEB_PID"' EXIT
+  read -r port <&"${WEB[0]}"
+
+  refused 'cannot get clusterd-9.0.0' --from "http://127.0.0.1:$port/cut/" --public-key "$KEY" server
+  run_installer --from "http://127.0.0.1:$port/" --public-key "$KEY" server
+  [ "$(cat calls)" = '<install><server>' ]
+}
+
+a_cut_installer_does_nothing() {
+  local size length
+  make_release
+  make_host
+  mv installer whole
+  size=$(wc -c <whole)
+
+  # Every cut in the last lines, which hold the call, and a sample of the others.
+  for length in $(seq 1 211 "$size") $(seq $((size - 60)) $((size - 2))); do
+    head -c "$length" whole >installer
+    run_installer --from release --unsigned server >/dev/null 2>&1 || true
+    [ ! -s calls ]
+  done
+}
