@@ -167,6 +167,8 @@
 //! - State rows are written only when they leave the watch history or the log grows long
 //!   (`store::disk::deferred_writes`). Many are obsolete by then, and a restart replays the log.
 //! - The dev profile does not optimize this crate, to keep builds short on two cores.
+//! - This is one crate, so that `pub(crate)` spans the layers. `scripts/test unit` gets a workspace's short
+//!   rebuilds by compiling one folder with only its imports.
 //! - Bodies may nest 120 levels, so that every JSON parser we use can read what is stored.
 //! - Links and routes use `rtnetlink`. nf_tables and conntrack messages use our own encoder in
 //!   `net::netlink`, because no crate supports the expressions that we need.
