@@ -2,7 +2,7 @@
 #
 # An executable needs a glibc as new as the one it was linked with. conda-forge has compilers that link with
 # an old one, for both architectures. Without micromamba, this machine's compilers and glibc are used.
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2034 # the other parts of scripts/package read the variables
 
 # That of RHEL 8, Debian 10 and Ubuntu 18.10.
 OLDEST_GLIBC=2.28

@@ -20,7 +20,7 @@ all_folders() { sed -n 's/^\(pub \)\?mod \([a-z_]*\);$/\2/p' src/lib.rs; }
 # slice_root FOLDER: prints a lib.rs with the folder and everything that it imports, also indirectly.
 slice_root() {
   local folders=("$1") count=0 folder
-  while [ ${#folders[@]} != $count ]; do
+  while [ ${#folders[@]} != "$count" ]; do
     count=${#folders[@]}
     mapfile -t folders < <(imported_folders "${folders[@]}")
   done
@@ -34,7 +34,7 @@ slice_root() {
 
 # use_unit_test_slice NAME: makes Cargo compile a slice, if the test name starts with a folder.
 use_unit_test_slice() {
-  local folder=${1%%::*} slice root source
+  local folder=${1%%::*} slice library source
   # roles imports everything.
   if [ "$folder" = roles ] || ! all_folders | grep -xF -- "$folder" >/dev/null; then
     return 0
@@ -48,8 +48,8 @@ use_unit_test_slice() {
   done
 
   # Writing the same text again would make Cargo recompile.
-  root=$(slice_root "$folder")
-  [ "$root" = "$(cat "$slice/src/lib.rs" 2>/dev/null)" ] || echo "$root" >"$slice/src/lib.rs"
+  library=$(slice_root "$folder")
+  [ "$library" = "$(cat "$slice/src/lib.rs" 2>/dev/null)" ] || echo "$library" >"$slice/src/lib.rs"
 
   # Cargo keeps separate results for each path of a wrapper.
   ln -sf "$ROOT/scripts/test.d/rustc-slice" "$slice/rustc"
