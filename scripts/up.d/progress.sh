@@ -61,9 +61,9 @@ current_stage() {
   fi
 }
 
+# report_progress PERCENT
 report_progress() {
-  local started=$EPOCHSECONDS next_report=0 percent stage stage_started now_in measured
-  percent=$(($(compiler_milliseconds) * 100 / REFERENCE_MILLISECONDS))
+  local percent=$1 started=$EPOCHSECONDS next_report=0 stage stage_started now_in measured
   stage=$(current_stage "$started")
   stage_started=$started
 
@@ -89,7 +89,9 @@ report_progress() {
 
 # The reporter also ends by itself when the script has gone.
 start_progress() {
-  report_progress &
+  # Before the build, which would slow the compiler run down.
+  local percent=$(($(compiler_milliseconds) * 100 / REFERENCE_MILLISECONDS))
+  report_progress $percent &
   REPORTER=$!
 }
 
