@@ -8,12 +8,12 @@ STAGES=(RocksDB "the dependencies" clusterd)
 PROGRESS_INTERVAL=60
 
 # Seconds on the reference machine for each stage: work that uses one core, and work that cores share.
-SERIAL_SECONDS=(15 30 240)
-SHARED_SECONDS=(400 540 600)
+SERIAL_SECONDS=(15 30 260)
+SHARED_SECONDS=(400 670 570)
 # The number of cores that each stage can keep busy.
 USEFUL_CORES=(6 16 16)
 # The time of compiler_milliseconds on the reference machine.
-REFERENCE_MILLISECONDS=780
+REFERENCE_MILLISECONDS=1000
 
 compiler_milliseconds() {
   local began=${EPOCHREALTIME/[.,]/}
