@@ -58,6 +58,8 @@ build() {
   if command -v micromamba >/dev/null; then
     use_old_glibc "$1"
     use_tools "$triple"
+    # bindgen parses RocksDB's C header for the target, which this machine's own headers do not describe.
+    is_native "$1" || export "BINDGEN_EXTRA_CLANG_ARGS_${triple//-/_}=--sysroot=$SYSROOT"
   else
     step "Without micromamba, the packages need this machine's glibc and libstdc++, not glibc $OLDEST_GLIBC"
     if is_native "$1"; then triple=''; else use_debian_cross_compiler "$1" "$triple"; fi
