@@ -24,6 +24,10 @@ fn main() {
     extract_descriptions();
     fold_identical_code();
     record_commit();
+
+    // Clones share one target directory, and Cargo compares only modification times. Without this, a clone
+    // would run what a newer clone has built.
+    println!("cargo::rerun-if-env-changed=CLUSTERD_CHECKOUT");
 }
 
 fn variable(name: &str) -> String {

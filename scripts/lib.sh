@@ -5,6 +5,8 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/clusterd
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE/target}
+# Makes Cargo recompile clusterd if another clone used that directory last; see build.rs.
+export CLUSTERD_CHECKOUT=$ROOT
 
 # Prints the checkout's commit, followed by -dirty if tracked files have changed.
 checkout_commit() {
