@@ -115,7 +115,8 @@ copy_in() {
   local staged
   [ -f "$1" ] || fail "$1 is not a file"
   staged=$(mktemp -p "$MACHINE/share")
-  strip -o "$staged" "$1" 2>/dev/null || cp "$1" "$staged"
+  # strip would also rewrite a .deb, which is an ar archive.
+  if cmp --silent --bytes 4 "$1" <(printf '\177ELF'); then strip -o "$staged" "$1"; else cp "$1" "$staged"; fi
   guest "mountpoint -q /share || mount -t 9p -o ro,trans=virtio,msize=512000 share /share
     install -D -m $(stat -L -c %a "$1") /share/${staged##*/} ${2@Q}" </dev/null
   rm "$staged"
