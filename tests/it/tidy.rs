@@ -1,8 +1,5 @@
 //! Checks project rules that the compiler cannot: layers, module docs, banned calls and lengths.
-//!
-//! The exceptions to the length limits in `tidy_debt.txt` may shrink but not grow. Do not add any.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -145,63 +142,72 @@ fn each_external_crate_has_one_owner() {
     report(errors);
 }
 
-/// The lengths measured, by what they measure: "path" for files, "path::function" for functions.
-fn lengths() -> BTreeMap<String, usize> {
-    let mut lengths = BTreeMap::new();
-    for (path, text) in sources() {
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or("");
-        let total = code.lines().count();
-        if total > LINES_MAX {
-            lengths.insert(path.clone(), total);
-        }
-        let mut open: Option<(String, usize, String)> = None;
-        for (number, line) in code.lines().enumerate() {
-            let indent = line.len() - line.trim_start().len();
-            if let Some((name, start, close)) = &open {
-                if line == close.as_str() {
-                    let length = number - start + 1;
-                    if length > FUNCTION_LINES_MAX {
-                        lengths.insert(format!("{path}::{name}"), length);
-                    }
-                    open = None;
-                }
-                continue;
-            }
-            let mut words = line.split_whitespace().peekable();
-            while words
-                .next_if(|word| {
-                    word.starts_with("pub") || ["async", "const", "unsafe"].contains(word)
-                })
-                .is_some()
-            {}
-            if words.next() == Some("fn") && !line.trim_end().ends_with(['}', ';']) {
-                let name = words.next().unwrap_or("").split(['(', '<']).next().unwrap_or("");
-                open = Some((name.to_owned(), number, format!("{}}}", &line[..indent])));
-            }
+/// Blank lines and comments do not count towards a length limit, so that it is no reason to omit them.
+fn is_code(line: &str) -> bool {
+    let line = line.trim_start();
+    !line.is_empty() && !line.starts_with("//")
+}
+
+/// Returns the name of the function whose body starts on or after this line.
+fn function_name(line: &str) -> Option<&str> {
+    if line.trim_end().ends_with(['}', ';']) {
+        return None;
+    }
+
+    let mut rest = line.trim_start();
+    if rest.starts_with("pub(") {
+        rest = rest.split_once(") ")?.1;
+    }
+    for keyword in ["pub ", "const ", "async ", "unsafe "] {
+        rest = rest.strip_prefix(keyword).unwrap_or(rest);
+    }
+
+    rest.strip_prefix("fn ")?.split(['(', '<']).next()
+}
+
+/// Returns a message for the file, and for each of its functions, that has too many lines of code.
+fn length_errors(path: &str, text: &str) -> Vec<String> {
+    let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or("");
+    let code: Vec<&str> = without_tests.lines().filter(|line| is_code(line)).collect();
+
+    let mut errors = Vec::new();
+    if code.len() > LINES_MAX {
+        errors.push(format!("{path} has {} lines of code", code.len()));
+    }
+
+    for (start, line) in code.iter().enumerate() {
+        let Some(name) = function_name(line) else { continue };
+
+        // rustfmt ends a function at the indentation where it starts, also one without a body.
+        let indentation = &line[..line.len() - line.trim_start().len()];
+        let last = code[start + 1..].iter().position(|line| {
+            let rest = line.strip_prefix(indentation).unwrap_or("");
+            rest == "}" || (rest.starts_with(')') && rest.ends_with(';'))
+        });
+
+        let length = last.map_or(0, |last| last + 2);
+        if length > FUNCTION_LINES_MAX {
+            errors.push(format!("{path}::{name} has {length} lines of code"));
         }
     }
-    lengths
+    errors
 }
 
 #[test]
 fn files_and_functions_stay_short() {
-    let path = root().join("tests/it/tidy_debt.txt");
-    let measured = lengths();
-    if std::env::var_os("REWRITE").is_some() {
-        let lines = measured.iter().map(|(what, lines)| format!("{lines} {what}\n"));
-        fs::write(&path, lines.collect::<String>()).unwrap();
-        return;
-    }
-    let text = fs::read_to_string(&path).unwrap_or_default();
-    let debt: BTreeMap<&str, usize> = text
-        .lines()
-        .filter_map(|line| line.split_once(' '))
-        .map(|(lines, what)| (what, lines.parse().unwrap()))
-        .collect();
-    let grown = measured
-        .iter()
-        .filter(|(what, lines)| debt.get(what.as_str()).is_none_or(|allowed| *lines > allowed));
-    report(grown.map(|(what, lines)| format!("{what} has {lines} lines")).collect());
+    report(sources().iter().flat_map(|(path, text)| length_errors(path, text)).collect());
+}
+
+#[test]
+fn length_limits_count_only_code() {
+    let paragraph = "    // A reason.\n    step();\n\n";
+    let function = |steps| format!("pub(in crate::api) fn f() {{\n{}}}\n", paragraph.repeat(steps));
+
+    assert!(length_errors("a.rs", &function(FUNCTION_LINES_MAX - 2)).is_empty());
+    assert_eq!(
+        length_errors("a.rs", &function(FUNCTION_LINES_MAX - 1)),
+        ["a.rs::f has 71 lines of code"]
+    );
 }
 
 #[test]

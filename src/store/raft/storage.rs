@@ -239,6 +239,30 @@ pub(in crate::store) fn last_index_and_term(disk: &Disk) -> Result<(u64, u64), E
     Ok(last)
 }
 
+/// Checks that the entries from index `first` on are intact and have no gap, and returns their sizes.
+fn verify_entries(disk: &Disk, first: u64) -> Result<VecDeque<u32>, Error> {
+    let mut sizes = VecDeque::new();
+    disk.load_log(|key, value| {
+        if key.first() != Some(&ENTRY_PREFIX) {
+            return Ok(());
+        }
+
+        let entry: Entry = decode(value)?;
+        let expected = first + sizes.len() as u64;
+        if entry.index < expected && sizes.is_empty() {
+            return Ok(());
+        }
+        if entry.index != expected || key != entry_key(expected) {
+            let text = format!("the log lacks entry {expected} (found {})", entry.index);
+            return Err(Error::Corrupt(text));
+        }
+
+        sizes.push_back(value.len() as u32);
+        Ok(())
+    })?;
+    Ok(sizes)
+}
+
 impl LogStore {
     /// Loads the log and verifies every entry. The published state must be the one on disk. A state at
     /// index 0 means that this member is waiting for a snapshot.
@@ -247,39 +271,25 @@ impl LogStore {
         shared: Arc<SharedStoreState>,
     ) -> Result<Self, Error> {
         let state = shared.state.load_full();
-        let (members, applied) = (decode_members(&state.members)?, (state.index, state.term));
+        let members = decode_members(&state.members)?;
+        let applied = (state.index, state.term);
+
         let missing =
             || Error::Corrupt("the log's hard state or start position is missing".to_owned());
         let mut hard_state: HardState =
             decode(&disk.read_log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
         let truncated = read_index_and_term(&disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
         let installing = read_index_and_term(&disk, INSTALL_KEY)?;
-        let mut sizes = VecDeque::new();
-        let mut bytes = 0_u64;
-        disk.load_log(|key, value| {
-            if key.first() != Some(&ENTRY_PREFIX) {
-                return Ok(());
-            }
-            let entry: Entry = decode(value)?;
-            let expected = truncated.0 + 1 + sizes.len() as u64;
-            if entry.index < expected && sizes.is_empty() {
-                return Ok(());
-            }
-            if entry.index != expected || key != entry_key(expected) {
-                return Err(Error::Corrupt(format!(
-                    "the log lacks entry {expected} (found {})",
-                    entry.index
-                )));
-            }
-            sizes.push_back(value.len() as u32);
-            bytes += value.len() as u64;
-            Ok(())
-        })?;
+
+        let sizes = verify_entries(&disk, truncated.0 + 1)?;
+        let bytes = sizes.iter().copied().map(u64::from).sum();
         let last = truncated.0 + sizes.len() as u64;
+
         // The commit index is only persisted with the next batch, so the flushed state may be ahead of
         // it. Everything that was applied was committed.
         hard_state.commit = hard_state.commit.max(applied.0);
         shared.replay_end.store(hard_state.commit, std::sync::atomic::Ordering::Relaxed);
+
         let mut log = Self {
             disk,
             replay_end: hard_state.commit,
@@ -293,6 +303,7 @@ impl LogStore {
             cache_bytes: 0,
             offers: RefCell::new(OutgoingSnapshots::new(shared)),
         };
+
         // If the log contains the last applied entry, log and state are consistent. A snapshot
         // installation marker for that index is then a leftover from a snapshot that never arrived.
         let within = (log.truncated.0..=last).contains(&applied.0);
@@ -300,6 +311,7 @@ impl LogStore {
             log.load_without_state()?;
             return Ok(log);
         }
+
         if within && log.term_at(applied.0)? == applied.1 {
             let mut batch = Batch::default();
             if installing.is_some() {
@@ -310,12 +322,14 @@ impl LogStore {
             log.disk.write_log(batch, false)?;
             return Ok(log);
         }
+
         if installing == Some(applied) {
             // The last run crashed after replacing the state and before resetting the log.
             let members = log.members.clone();
             log.reset_to_snapshot(applied, members)?;
             return Ok(log);
         }
+
         Err(Error::Corrupt(format!(
             "the state is at entry {} of term {}, but the log holds entries {} to {last}",
             applied.0,
