@@ -141,8 +141,24 @@
 //! - **Volume data**: `runtime::volumes::data_guard` records a volume's first use on its PersistentVolume,
 //!   and keeps containers from starting while its data is missing.
 //!
+//! # A pod's representations
+//!
+//! | form | where | why |
+//! |---|---|---|
+//! | JSON bytes | [`store`], watches, responses | encoded once, and shared by all readers |
+//! | differences from another pod's bytes | `store::state::stored` | saves memory in a large cluster |
+//! | a JSON value | [`api`], [`object`] | one codec, patcher and field manager for all kinds |
+//! | only the changed fields | `api::handlers::write::partial` | statuses and bindings are most writes |
+//! | `k8s_openapi`'s `Pod` | controllers' writes, [`runtime`] | typed, but more than 10 KB |
+//! | `CachedPod` | [`reconcile`] | replicas share their spec in the control plane's caches |
+//! | `PodInfo` | `scheduler::pod` | quantities and selectors are parsed once for all nodes |
+//! | `PodModel` | `runtime::pod::model` | all kinds of container in one list, with restart rules |
+//!
 //! # Where to add things
 //!
+//! - **A pod field**: it is stored once `embedded/schema.txt` has it (see `tests/it/schema_gen.rs`). Validate
+//!   it in `api/resources/podspec/`, apply it in `runtime/pod/`, and then remove it from
+//!   `object/pod_support.rs`, which warns about the fields that nodes do not implement.
 //! - **A kind**: a strategy in `api/resources/<group>/` (often only data, see
 //!   `apps/controllerrevision.rs`) and its row in `api/resources/list.rs`.
 //! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`.
