@@ -9,6 +9,8 @@ mod commands;
 mod configuration;
 pub mod ctl;
 #[cfg(test)]
+mod flag_reference;
+#[cfg(test)]
 mod multiplying_objects;
 mod node;
 mod process;

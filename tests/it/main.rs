@@ -31,6 +31,7 @@ mod install;
 mod ipvs;
 mod join;
 mod logging;
+mod manual;
 mod masters;
 mod metrics;
 mod monitoring;
