@@ -1,4 +1,4 @@
-# The cases of tests/it/scripts.rs for scripts/install.sh. Each runs in an empty directory, on a release with a
+# The cases of tests/it/scripts/mod.rs for scripts/install.sh. Each runs in an empty directory, on a release with a
 # real signature. The host's tools are stand-ins that append their arguments to the file `calls`.
 # shellcheck shell=bash
 set -euo pipefail

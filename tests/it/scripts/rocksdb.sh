@@ -1,4 +1,4 @@
-# The cases of tests/it/scripts.rs for scripts/build-rocksdb, with stand-ins for the compilers.
+# The cases of tests/it/scripts/mod.rs for scripts/build-rocksdb, with stand-ins for the compilers.
 # shellcheck shell=bash
 set -euo pipefail
 

@@ -321,7 +321,7 @@ async fn templates_have_the_functions_of_prometheus_and_limits() {
 #[tokio::test(start_paused = true)]
 async fn each_built_in_alert_fires_on_its_problem() {
     let series: Vec<&str> =
-        include_str!("problems.test").lines().filter(|line| !line.starts_with('#')).collect();
+        include_str!("../problems.test").lines().filter(|line| !line.starts_with('#')).collect();
     let rules = Fixture::with_options(&series, RuleOptions::default());
     rules.at(17 * 60).await;
     let expected = definition::default_alert_names().into_iter().map(|name| name + ":firing");
@@ -345,7 +345,7 @@ async fn the_dashboard_rules_of_the_manual_find_the_workload_of_each_pod() {
         r#"kube_pod_owner{namespace="n", pod="bare"} 1x9"#,
         r#"kube_replicaset_owner{namespace="n", replicaset="web-1", owner_kind="Deployment", owner_name="web"} 1x9"#,
     ]);
-    let manifest = include_bytes!("../../../docs/dashboard-rules.yaml");
+    let manifest = include_bytes!("../../../../docs/dashboard-rules.yaml");
     let config_map = crate::object::schema::decode::yaml_documents(manifest).unwrap().remove(0);
     rules.put_file("monitoring", config_map["data"]["rules.yaml"].as_str().unwrap());
     rules.at(120).await;

@@ -20,7 +20,7 @@ use super::net::namespace::{Namespace, command};
 use crate::support::skipped;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
-const SAMPLE: &str = include_str!("../../scripts/sample.yaml");
+const SAMPLE: &str = include_str!("../../../scripts/sample.yaml");
 /// The timeout of one command, in seconds.
 const COMMAND_TIMEOUT_SECONDS: &str = "300";
 /// The number of concurrent clients of the Service.
