@@ -212,11 +212,11 @@ fn read_snapshot_content(
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::Writer;
-    use super::super::source::Source;
     use super::*;
     use crate::api::masters::records::MemberRecord;
     use crate::api::pki::tests::temporary_pki;
+    use crate::backup::format::Writer;
+    use crate::backup::source::Source;
     use crate::stdx::tasks::Tasks;
     use crate::store::Store;
     use std::sync::Arc;

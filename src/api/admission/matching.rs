@@ -224,7 +224,7 @@ mod tests {
             ("*", "Namespaced", "namespaces", "", false),
         ] {
             let rule = json!({"operations": ["CREATE"], "resources": [pattern], "scope": scope});
-            let mut request = super::super::tests::request(resource, "", "a", json!({}));
+            let mut request = crate::api::admission::tests::request(resource, "", "a", json!({}));
             request.attributes.subresource = subresource.to_owned();
             let found =
                 Rule::parse(&rule).matches_resource(&request, &Gvr::new("", "v1", resource));

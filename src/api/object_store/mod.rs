@@ -410,7 +410,7 @@ mod tests {
             let mut want = value;
             meta::set(&mut want, &["metadata", "resourceVersion"], "42");
             assert_eq!(decode(&spliced).unwrap(), want);
-            assert_eq!(spliced, super::super::body::to_bytes(&want), "canonical");
+            assert_eq!(spliced, crate::api::body::to_bytes(&want), "canonical");
         }
         assert_eq!(encode(&json!({"a": 1})).1, None);
     }

@@ -55,8 +55,8 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::temporary_pki;
     use super::*;
+    use crate::api::pki::tests::temporary_pki;
 
     #[test]
     fn install_copies_the_cas_and_never_overwrites() {

@@ -527,12 +527,12 @@ mod tests {
     }
 
     fn cacheable_test_response(name: &str, ttl: u32) -> (CacheKey, Vec<u8>, usize) {
-        let name = super::super::wire::name(name).unwrap();
+        let name = crate::net::dns::wire::name(name).unwrap();
         let mut bytes = vec![0, 0, 0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
         bytes.extend_from_slice(&name);
         bytes.extend([0, 1, 0, 1]);
         let end = bytes.len();
-        bytes.extend(super::super::zone::record_bytes(&[0xc0, 12], kind::A, ttl, &[1, 2, 3, 4]));
+        bytes.extend(crate::net::dns::zone::record_bytes(&[0xc0, 12], kind::A, ttl, &[1, 2, 3, 4]));
         ((name, kind::A, 1, None), bytes, end)
     }
 

@@ -207,7 +207,7 @@ pub(super) mod tests {
 
     fn owner_names(records: &Records) -> Vec<String> {
         let text = |label: &[u8]| String::from_utf8_lossy(label).into_owned();
-        let join = |name: &Name| super::super::wire::labels(name).map(text).collect::<Vec<_>>();
+        let join = |name: &Name| crate::net::dns::wire::labels(name).map(text).collect::<Vec<_>>();
         records.keys().map(|name| join(name).join(".")).collect()
     }
 

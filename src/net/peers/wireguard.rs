@@ -214,9 +214,9 @@ fn value_of(parent: Attr<'_>, kind: u16) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::plan::{LocalNode, desired_state};
     use super::*;
     use crate::net::netlink::HEADER;
+    use crate::net::peers::plan::{LocalNode, desired_state};
     use serde_json::json;
 
     #[test]

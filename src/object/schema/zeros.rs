@@ -163,7 +163,7 @@ mod tests {
     use serde_json::json;
 
     fn normalized(name: &str, mut value: Value) -> Value {
-        super::super::builtin().root_by_name(name).unwrap().normalize(&mut value);
+        crate::object::schema::builtin().root_by_name(name).unwrap().normalize(&mut value);
         value
     }
 

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::super::certificates::tests::signing_request;
-use super::super::tests::{request, update};
 use super::*;
+use crate::api::admission::certificates::tests::signing_request;
+use crate::api::admission::tests::{request, update};
 use crate::api::authz::node::NODES;
 use crate::api::authz::tests::user;
 use crate::api::objects::MemoryObjects;

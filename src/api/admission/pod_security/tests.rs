@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use super::super::tests::{request, update};
 use super::*;
+use crate::api::admission::tests::{request, update};
 use crate::api::objects::MemoryObjects;
 
 fn plugin_with_labels(labels: Value) -> PodSecurity {

@@ -4,14 +4,14 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, integer_column, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
 use super::{check_rule, default_match_criteria, validate_match_criteria};
 use crate::api::admission::policy::compile::{Compiler, ExpressionPurpose};
+use crate::api::resources::columns::{AGE, CellSource, integer_column, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::jsonpath::Template;
 use crate::object::{Value, cel, meta};
 
@@ -19,7 +19,7 @@ const MATCH_CONDITIONS_MAX: usize = 64;
 const AUDIT_ANNOTATIONS_MAX: usize = 20;
 const AUDIT_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 
-pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[("", FieldValidationRule::Check(validate_validating_policy))],
     status_rules: &[
@@ -53,7 +53,7 @@ pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy
     ..DeclarativeStrategy::DEFAULT
 };
 
-pub(in super::super) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("spec", FieldValidationRule::Check(validate_mutating_policy)),
         ("spec.reinvocationPolicy", FieldValidationRule::OneOf(&["IfNeeded", "Never"])),

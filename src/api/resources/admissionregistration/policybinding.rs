@@ -1,16 +1,16 @@
 //! The API strategy for ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::existing_map_mut;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
 use super::default_match_criteria;
 use super::policy::{check_match_resources, check_mutable_operations};
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::existing_map_mut;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
 
-pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(resources) = existing_map_mut(object, &["spec", "matchResources"]) {
             default_match_criteria(resources);
@@ -33,7 +33,7 @@ pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy
     ..DeclarativeStrategy::DEFAULT
 };
 
-pub(in super::super) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const MUTATING: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("spec.policyName", FieldValidationRule::RequiredFormat(names::validate_dns_subdomain)),
         ("spec.paramRef", FieldValidationRule::Check(validate_param_ref)),
@@ -47,7 +47,7 @@ fn param_ref_cell(object: &Value) -> Value {
     let Some(reference) = meta::at(object, &["spec", "paramRef"]) else { return "<unset>".into() };
     let text = |name: &str| meta::text(reference, &[name]);
     match (text("namespace"), text("name")) {
-        ("", "") => super::super::columns::selector_cell(reference, &["selector"]),
+        ("", "") => crate::api::resources::columns::selector_cell(reference, &["selector"]),
         ("", name) => format!("*/{name}").into(),
         (namespace, name) => format!("{namespace}/{name}").into(),
     }

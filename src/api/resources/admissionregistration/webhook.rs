@@ -2,16 +2,16 @@
 
 use std::collections::HashSet;
 
-use super::super::columns::{AGE, CellSource, integer_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
 use super::{check_rule, default_match_criteria, validate_match_criteria};
+use crate::api::resources::columns::{AGE, CellSource, integer_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{list_items_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::Value;
 
-pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| set_defaults(object, false),
     rules: &[("webhooks", FieldValidationRule::Check(validate_webhooks))],
     generation: true,
@@ -21,7 +21,7 @@ pub(in super::super) const VALIDATING: DeclarativeStrategy = DeclarativeStrategy
     ..DeclarativeStrategy::DEFAULT
 };
 
-pub(in super::super) const MUTATING: DeclarativeStrategy =
+pub(in crate::api::resources) const MUTATING: DeclarativeStrategy =
     DeclarativeStrategy { defaults: |object| set_defaults(object, true), ..VALIDATING };
 
 fn set_defaults(object: &mut Value, mutating: bool) {

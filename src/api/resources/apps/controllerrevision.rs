@@ -1,25 +1,26 @@
 //! The API strategy for ControllerRevision.
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
 use crate::object::{GroupVersion, Value, meta};
 
-pub(in super::super) const CONTROLLER_REVISION: DeclarativeStrategy = DeclarativeStrategy {
-    rules: &[
-        ("revision", FieldValidationRule::NonNegative),
-        ("data", FieldValidationRule::Check(validate_data)),
-    ],
-    immutable: &["data"],
-    columns: &[string_column("Controller"), string_column("Revision"), AGE],
-    cells: &[
-        CellSource::Computed(controller_cell),
-        CellSource::Int(&["revision"]),
-        CellSource::Age,
-    ],
-    ..DeclarativeStrategy::DEFAULT
-};
+pub(in crate::api::resources) const CONTROLLER_REVISION: DeclarativeStrategy =
+    DeclarativeStrategy {
+        rules: &[
+            ("revision", FieldValidationRule::NonNegative),
+            ("data", FieldValidationRule::Check(validate_data)),
+        ],
+        immutable: &["data"],
+        columns: &[string_column("Controller"), string_column("Revision"), AGE],
+        cells: &[
+            CellSource::Computed(controller_cell),
+            CellSource::Int(&["revision"]),
+            CellSource::Age,
+        ],
+        ..DeclarativeStrategy::DEFAULT
+    };
 
 fn validate_data(field: &Field, out: &mut Errors) {
     match field.value() {

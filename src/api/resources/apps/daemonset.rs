@@ -6,19 +6,19 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
     AGE, container_and_image_cells, format_labels, integer_at, integer_column, selector_cell,
     string_column, wide_column,
 };
-use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{self, warnings, workload};
-use super::super::validate;
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{self, warnings, workload};
+use crate::api::resources::validate;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct DaemonSet;
+pub(in crate::api::resources) struct DaemonSet;
 
 const COUNTERS: &[&str] = &[
     "currentNumberScheduled",

@@ -5,18 +5,18 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
     AGE, container_and_image_cells, integer_at, selector_cell, string_column, wide_column,
 };
-use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{warnings, workload};
-use super::super::validate;
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{warnings, workload};
+use crate::api::resources::validate;
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-pub(in super::super) struct Deployment;
+pub(in crate::api::resources) struct Deployment;
 
 const COUNTERS: &[&str] = &["updatedReplicas", "readyReplicas", "availableReplicas"];
 const OTHER_COUNTERS: &[&str] = &["unavailableReplicas", "terminatingReplicas", "collisionCount"];

@@ -4,24 +4,24 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
     AGE, container_and_image_cells, integer_at, integer_column, selector_cell, wide_column,
 };
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{warnings, workload};
-use super::super::validate;
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{warnings, workload};
+use crate::api::resources::validate;
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-pub(in super::super) struct ReplicaSet;
+pub(in crate::api::resources) struct ReplicaSet;
 
 /// The replica counts in `status` that must not exceed `status.replicas`.
-pub(in super::super) const COUNTERS: &[&str] =
+pub(in crate::api::resources) const COUNTERS: &[&str] =
     &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 /// Columns of a ReplicaSet and of a ReplicationController.
-pub(in super::super) const COLUMNS: &[Column] = &[
+pub(in crate::api::resources) const COLUMNS: &[Column] = &[
     integer_column("Desired"),
     integer_column("Current"),
     integer_column("Ready"),
@@ -91,7 +91,11 @@ impl Strategy for ReplicaSet {
 }
 
 /// Returns the table cells for [`COLUMNS`].
-pub(in super::super) fn table_cells(object: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
+pub(in crate::api::resources) fn table_cells(
+    object: &Value,
+    now: Timestamp,
+    selector: Value,
+) -> Vec<Value> {
     let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
     vec![
         integer_at(object, &["spec", "replicas"]).into(),

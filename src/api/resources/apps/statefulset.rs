@@ -7,19 +7,21 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
     AGE, container_and_image_cells, integer_at, list_at, string_column, wide_column,
 };
-use super::super::core::persistentvolumeclaim;
-use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{self, warnings, workload};
-use super::super::{names, validate};
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::core::persistentvolumeclaim;
+use crate::api::resources::defaulting::{
+    existing_map_mut, get_or_create_map, list_items_mut, set_default,
+};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{self, warnings, workload};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta};
 
-pub(in super::super) struct StatefulSet;
+pub(in crate::api::resources) struct StatefulSet;
 
 const COUNTERS: &[&str] =
     &["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];

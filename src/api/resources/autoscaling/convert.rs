@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::super::columns::list_at;
+use crate::api::resources::columns::list_at;
 use crate::object::{Map, Value, meta};
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";

@@ -7,19 +7,19 @@ use std::borrow::Cow;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, integer_at, list_at, string_column};
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::resources::validate_container_resource_name;
-use super::super::{names, validate};
 use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, integer_at, list_at, string_column};
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::resources::validate_container_resource_name;
+use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Map, Value, meta};
 
 /// The API strategy for HorizontalPodAutoscaler, in both v1 and v2.
-pub(in super::super) struct HorizontalPodAutoscaler;
+pub(in crate::api::resources) struct HorizontalPodAutoscaler;
 
 const SOURCES: &[(&str, &str)] = &[
     ("Object", "object"),

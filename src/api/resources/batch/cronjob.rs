@@ -4,21 +4,21 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-use super::super::columns::{
+use super::job::{check_template_spec, default_failure_policy};
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
     AGE, boolean_column, container_and_image_cells, format_time_since, integer_column, length_at,
     selector_cell, string_column, wide_column,
 };
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{warnings, workload};
-use super::super::validate;
-use super::job::{check_template_spec, default_failure_policy};
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{warnings, workload};
+use crate::api::resources::validate;
 use crate::object::schedule::Schedule;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct CronJob;
+pub(in crate::api::resources) struct CronJob;
 
 /// Maximum length of a CronJob's name. Job names are limited to 63 bytes, and the controller appends "-"
 /// and a ten-digit timestamp.

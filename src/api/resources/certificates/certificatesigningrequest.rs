@@ -11,15 +11,15 @@ use jiff::Timestamp;
 use serde_json::json;
 use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
 
-use super::super::columns::{AGE, integer_at, list_at, or_placeholder, string_column};
-use super::super::defaulting::{existing_map_mut, list_items_mut};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
+use crate::api::resources::columns::{AGE, integer_at, list_at, or_placeholder, string_column};
+use crate::api::resources::defaulting::{existing_map_mut, list_items_mut};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
-pub(in super::super) struct CertificateSigningRequest;
+pub(in crate::api::resources) struct CertificateSigningRequest;
 
 const USAGES: &[&str] = &[
     "any",

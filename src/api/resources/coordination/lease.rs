@@ -1,11 +1,11 @@
 //! The API strategy for Lease.
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
 
-pub(in super::super) const LEASE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const LEASE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("spec.leaseDurationSeconds", FieldValidationRule::Check(validate_duration)),
         ("spec.leaseTransitions", FieldValidationRule::NonNegative),

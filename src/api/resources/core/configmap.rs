@@ -4,18 +4,18 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, length_at, string_column};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, length_at, string_column};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::dns_config::{self, DnsConfig};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct ConfigMap;
+pub(in crate::api::resources) struct ConfigMap;
 
 /// Maximum total size of the values in a ConfigMap or Secret.
-pub(in super::super) const DATA_BYTES_MAX: usize = 1024 * 1024;
+pub(in crate::api::resources) const DATA_BYTES_MAX: usize = 1024 * 1024;
 
 impl Strategy for ConfigMap {
     fn prepare_create(&self, _write: &Write<'_>, _object: &mut Value) {}

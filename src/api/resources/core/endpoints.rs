@@ -6,12 +6,12 @@ use std::net::IpAddr;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, list_at, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, list_at, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{list_items_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
 
 /// Maximum number of addresses in the Endpoints column.
@@ -19,7 +19,7 @@ const DISPLAYED_MAX: usize = 3;
 const DEPRECATED: &str =
     "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
-pub(in super::super) const ENDPOINTS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const ENDPOINTS: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[("subsets[]", FieldValidationRule::Check(validate_subset))],
     warnings: |_, _| vec![DEPRECATED.to_owned()],
@@ -68,7 +68,7 @@ fn validate_subset(subset: &Field, out: &mut Errors) {
 }
 
 /// Rejects unspecified, loopback and link-local endpoint addresses.
-pub(in super::super) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
     let Ok(address) = ip.str_or_empty().parse::<IpAddr>() else { return };
     if address.is_unspecified() {
         let text = ip.str_or_empty();

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::columns::{
     format_time_since, integer_at, name_column, or_placeholder, string_column, wide_column,
 };
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
-use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::client::Propagation;
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Map, Value, meta};
 use crate::stdx::limits::EVENT_TTL;
 
-pub(in super::super) struct Event {
+pub(in crate::api::resources) struct Event {
     /// Whether this strategy serves `events.k8s.io/v1` Events rather than core `v1` Events.
-    pub(in super::super) events_api: bool,
+    pub(in crate::api::resources) events_api: bool,
 }
 
 /// Event fields whose names differ between the API groups, as (core name, events.k8s.io name).

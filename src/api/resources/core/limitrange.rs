@@ -4,19 +4,19 @@
 
 use serde_json::json;
 
-use super::super::columns::{CREATED_AT, CellSource};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut};
-use super::super::field::{Errors, Field};
-use super::super::podspec::resources::{
+use crate::api::resources::columns::{CREATED_AT, CellSource};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, list_items_mut};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::resources::{
     may_overcommit, validate_container_resource_name, validate_resource_name,
 };
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::{Map, Value};
 
-pub(in super::super) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[("spec", FieldValidationRule::Check(validate_limit_range))],
     create_on_update: true,

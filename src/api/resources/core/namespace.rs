@@ -7,14 +7,14 @@ use serde_json::json;
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, string_column};
-use super::super::field::{Errors, Field};
-use super::super::names;
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, string_column};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::names;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct Namespace;
+pub(in crate::api::resources) struct Namespace;
 
 /// The finalizer of the namespace controller.
 const KUBERNETES_FINALIZER: &str = "kubernetes";

@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::super::columns::{
-    AGE, condition_status, list_at, or_placeholder, string_column, wide_column,
-};
-use super::super::field::{Errors, Field};
-use super::super::podspec::scheduling;
-use super::super::{names, validate};
 use crate::api::allocate::pod_ranges;
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
+    AGE, condition_status, list_at, or_placeholder, string_column, wide_column,
+};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::scheduling;
+use crate::api::resources::{names, validate};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Value, meta};
 
-pub(in super::super) struct Node;
+pub(in crate::api::resources) struct Node;
 
 impl Strategy for Node {
     fn default(&self, object: &mut Value) {

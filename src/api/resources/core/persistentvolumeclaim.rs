@@ -6,18 +6,18 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, string_column, strings_at, wide_column};
-use super::super::defaulting::get_or_create_map;
-use super::super::diff::unified_diff;
-use super::super::field::{Errors, Field};
-use super::super::podspec::warnings;
-use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, string_column, strings_at, wide_column};
+use crate::api::resources::defaulting::get_or_create_map;
+use crate::api::resources::diff::unified_diff;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::warnings;
+use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct PersistentVolumeClaim;
+pub(in crate::api::resources) struct PersistentVolumeClaim;
 
 /// The supported access modes.
 pub(super) const ACCESS_MODES: &[&str] =
@@ -28,7 +28,7 @@ pub(super) const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// Applies the defaults of a claim or a StatefulSet's claim template.
-pub(in super::super) fn default_claim(claim: &mut Value) {
+pub(in crate::api::resources) fn default_claim(claim: &mut Value) {
     if let Some(spec) = claim.as_object_mut().and_then(|it| get_or_create_map(it, "spec")) {
         spec.entry("volumeMode").or_insert("Filesystem".into());
     }
@@ -279,7 +279,7 @@ pub(super) fn validate_access_modes(modes: &Field, out: &mut Errors) {
 }
 
 /// Validates the spec of a claim or a claim template.
-pub(in super::super) fn validate_spec(spec: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_spec(spec: &Field, out: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
         out.push(modes.required("at least 1 access mode is required"));

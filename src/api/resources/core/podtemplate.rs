@@ -1,16 +1,18 @@
 //! The API strategy for PodTemplate.
 
-use super::super::columns::{CellSource, container_and_image_cells, format_labels, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::podspec::{self, workload};
-use super::super::rules::FieldValidationRule;
 use crate::api::kind::Column;
+use crate::api::resources::columns::{
+    CellSource, container_and_image_cells, format_labels, string_column,
+};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::podspec::{self, workload};
+use crate::api::resources::rules::FieldValidationRule;
 use crate::object::meta;
 
 const COLUMNS: &[Column] =
     &[string_column("Containers"), string_column("Images"), string_column("Pod Labels")];
 
-pub(in super::super) const POD_TEMPLATE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const POD_TEMPLATE: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| workload::default_template(object, &["template", "spec"]),
     rules: &[("template", FieldValidationRule::Check(podspec::validate_template))],
     warnings: |new, old| podspec::warnings::workload_warnings(new, old, &["template"]),

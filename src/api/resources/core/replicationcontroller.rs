@@ -5,19 +5,19 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::apps::replicaset::{COLUMNS, COUNTERS, table_cells};
-use super::super::columns::{format_labels, integer_at};
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::podspec::{self, warnings, workload};
-use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::apps::replicaset::{COLUMNS, COUNTERS, table_cells};
+use crate::api::resources::columns::{format_labels, integer_at};
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{self, warnings, workload};
+use crate::api::resources::validate;
 use crate::client::Propagation;
 use crate::object::selector::Selector;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta};
 
-pub(in super::super) struct ReplicationController;
+pub(in crate::api::resources) struct ReplicationController;
 
 fn selector_labels(object: &Value) -> Option<&Map> {
     meta::at(object, &["spec", "selector"])?.as_object()

@@ -4,16 +4,18 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::podspec::resources::{is_standard_resource_name, validate_resource_name};
-use super::super::rules::FieldValidationRule;
-use super::super::validate;
 use super::persistentvolumeclaim::canonical_quantity_at;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::resources::{
+    is_standard_resource_name, validate_resource_name,
+};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::validate;
 use crate::object::{Value, meta};
 
-pub(in super::super) const RESOURCE_QUOTA: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const RESOURCE_QUOTA: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[("spec", FieldValidationRule::Check(validate_quota_spec))],
     status_rules: &[
         ("status.hard", FieldValidationRule::Check(validate_amounts)),

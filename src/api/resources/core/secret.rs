@@ -6,16 +6,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, length_at, string_column};
-use super::super::defaulting::{get_or_create_map, set_default};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use super::configmap::{DATA_BYTES_MAX, decoded_len, validate_immutable_data};
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, length_at, string_column};
+use crate::api::resources::defaulting::{get_or_create_map, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct Secret;
+pub(in crate::api::resources) struct Secret;
 
 impl Strategy for Secret {
     fn default(&self, object: &mut Value) {

@@ -1,10 +1,10 @@
 //! The API strategy for ServiceAccount.
 
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::list_items_mut;
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::list_items_mut;
 use crate::object::{Value, meta};
 
-pub(in super::super) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStrategy {
     defaults: keep_only_secret_names,
     warnings,
     ..DeclarativeStrategy::DEFAULT

@@ -4,13 +4,13 @@
 
 use std::net::IpAddr;
 
-use super::super::columns::{AGE, CellSource, list_at, string_column, strings_at};
-use super::super::core::endpoints::validate_endpoint_ip;
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, list_at, string_column, strings_at};
+use crate::api::resources::core::endpoints::validate_endpoint_ip;
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{list_items_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
 
 const ENDPOINTS_MAX: usize = 1000;
@@ -20,7 +20,7 @@ const HINTS_MAX: usize = 8;
 /// Maximum number of ports or addresses in a table cell.
 const DISPLAYED_MAX: usize = 3;
 
-pub(in super::super) const ENDPOINT_SLICE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const ENDPOINT_SLICE: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[
         ("addressType", FieldValidationRule::OneOf(&["FQDN", "IPv4", "IPv6"])),

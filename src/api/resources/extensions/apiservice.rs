@@ -3,18 +3,20 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, condition_status, render_row, string_column};
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use crate::api::built_in::{built_in_priority, local_available_condition};
 use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::columns::{
+    AGE, CellSource, condition_status, render_row, string_column,
+};
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
-pub(in super::super) const API_SERVICE: ApiService = ApiService;
+pub(in crate::api::resources) const API_SERVICE: ApiService = ApiService;
 
-pub(in super::super) struct ApiService;
+pub(in crate::api::resources) struct ApiService;
 
 impl Strategy for ApiService {
     fn default(&self, object: &mut Value) {
@@ -108,7 +110,8 @@ fn available_cell(object: &Value) -> Value {
         "" => "Unknown".into(),
         "True" => "True".into(),
         other => {
-            let own = super::super::columns::list_at(object, &["status", "conditions"]).iter();
+            let own =
+                crate::api::resources::columns::list_at(object, &["status", "conditions"]).iter();
             let reason = own
                 .filter(|item| meta::text(item, &["type"]) == "Available")
                 .map(|item| meta::text(item, &["reason"]))

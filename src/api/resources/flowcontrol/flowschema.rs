@@ -2,17 +2,17 @@
 
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::flow_control::defaults;
+use crate::api::resources::columns::{
     AGE, CellSource, condition_status, integer_at, or_placeholder, string_column,
 };
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, set_default_if_zero};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
-use crate::api::flow_control::defaults;
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, set_default_if_zero};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 
-pub(in super::super) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const FLOW_SCHEMA: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(spec) = existing_map_mut(object, &["spec"]) {
             set_default_if_zero(spec, "matchingPrecedence", 1000);

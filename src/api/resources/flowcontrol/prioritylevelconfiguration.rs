@@ -2,19 +2,19 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, set_default, set_default_if_zero};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::validate;
 use crate::api::flow_control::defaults;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, set_default, set_default_if_zero};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::validate;
 use crate::object::{Value, meta};
 
 const HASH_BITS_MAX: f64 = 60.0;
 const QUEUES_MAX: i64 = 10_000_000;
 
-pub(in super::super) const PRIORITY_LEVEL_CONFIGURATION: DeclarativeStrategy =
+pub(in crate::api::resources) const PRIORITY_LEVEL_CONFIGURATION: DeclarativeStrategy =
     DeclarativeStrategy {
         defaults: set_defaults,
         rules: &[

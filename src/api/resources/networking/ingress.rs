@@ -8,15 +8,15 @@ use std::net::IpAddr;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, list_at, or_placeholder, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, list_at, or_placeholder, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) const INGRESS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const INGRESS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("spec", FieldValidationRule::Check(validate_backend_or_rules)),
         ("spec.rules[]", FieldValidationRule::Check(validate_rule)),

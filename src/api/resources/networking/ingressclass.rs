@@ -1,15 +1,15 @@
 //! The API strategy for IngressClass.
 
-use super::super::columns::{AGE, CellSource, name_column, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, name_column, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(parameters) = existing_map_mut(object, &["spec", "parameters"]) {
             set_default(parameters, "scope", "Cluster");

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
 
-pub(in super::super) const IP_ADDRESS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const IP_ADDRESS: DeclarativeStrategy = DeclarativeStrategy {
     name: canonical_ip_errors,
     rules: &[("spec", FieldValidationRule::Check(validate_ip_address_spec))],
     immutable: &["spec.parentRef"],

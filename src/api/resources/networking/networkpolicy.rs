@@ -4,19 +4,19 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, list_at, selector_cell, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{existing_map_mut, list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, list_at, selector_cell, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{existing_map_mut, list_items_mut, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Map, Value};
 
 /// Each distinct peer with selectors becomes EndpointSlices outside the policy's namespace.
 const SELECTING_PEERS_MAX: usize = 256;
 
-pub(in super::super) const NETWORK_POLICY: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const NETWORK_POLICY: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[
         ("spec.podSelector", FieldValidationRule::Selector),

@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, string_column, strings_at};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, string_column, strings_at};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::Value;
 use crate::object::status::FieldError;
 
-pub(in super::super) struct ServiceCidr;
+pub(in crate::api::resources) struct ServiceCidr;
 
 impl Strategy for ServiceCidr {
     fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {

@@ -2,14 +2,14 @@
 
 use std::collections::HashSet;
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::names;
-use super::super::podspec::{resources, scheduling};
-use super::super::rules::FieldValidationRule;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::names;
+use crate::api::resources::podspec::{resources, scheduling};
+use crate::api::resources::rules::FieldValidationRule;
 
-pub(in super::super) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("handler", FieldValidationRule::RequiredFormat(names::validate_dns_label)),
         ("scheduling.nodeSelector", FieldValidationRule::Labels),

@@ -4,10 +4,10 @@
 
 use std::collections::HashSet;
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use super::volumes::Volumes;
 use super::{env, probes, resources, security};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 
 /// The pod-level data that container validation needs.

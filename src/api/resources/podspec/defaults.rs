@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::super::defaulting::{get_or_create_map, list_items_mut, set_default};
+use crate::api::resources::defaulting::{get_or_create_map, list_items_mut, set_default};
 use crate::object::{Map, Value};
 
 /// The default file mode in secret, configMap, downwardAPI and projected volumes.
@@ -13,7 +13,7 @@ const FILE_MODE: i64 = 0o644;
 const PROBES: [&str; 3] = ["livenessProbe", "readinessProbe", "startupProbe"];
 
 /// Applies the PodSpec defaults that both Pods and pod templates get.
-pub(in super::super) fn set_pod_spec_defaults(spec: &mut Value) {
+pub(in crate::api::resources) fn set_pod_spec_defaults(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     set_default(map, "dnsPolicy", "ClusterFirst");
     set_default(map, "restartPolicy", "Always");
@@ -50,7 +50,7 @@ fn sync_service_account_alias(spec: &mut Map) {
 }
 
 /// Applies the defaults that only Pods get, not templates.
-pub(in super::super) fn set_pod_only_defaults(spec: &mut Value) {
+pub(in crate::api::resources) fn set_pod_only_defaults(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     for list in ["containers", "initContainers"] {
         for container in list_items_mut(map, list) {

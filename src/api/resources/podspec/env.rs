@@ -1,8 +1,8 @@
 //! Validation of environment variables and their references to fields, resources and keys. Downward API
 //! volumes share the reference checks.
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 
 const ENV_FIELDS: &[&str] = &[

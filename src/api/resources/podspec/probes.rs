@@ -1,8 +1,8 @@
 //! Validation of probes and lifecycle hooks. They share one handler check and differ only in the allowed
 //! handler types.
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 
 const PROBE_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
 const HOOK_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];

@@ -7,10 +7,10 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::defaulting::{existing_map_mut, list_items_mut};
-use super::super::field::{Errors, Field};
-use super::super::validate;
 use super::{PodSpecOwner, each_container, security};
+use crate::api::resources::defaulting::{existing_map_mut, list_items_mut};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 use crate::object::{Value, meta};
 
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
@@ -37,7 +37,7 @@ fn seccomp_profile(annotation: &str) -> Option<Value> {
 }
 
 /// Copies a new Pod's AppArmor annotations to the containers that have no profile.
-pub(in super::super) fn copy_apparmor_annotations(pod: &mut Value) {
+pub(in crate::api::resources) fn copy_apparmor_annotations(pod: &mut Value) {
     const FIELD: &[&str] = &["securityContext", "appArmorProfile"];
     let annotations =
         meta::annotations(pod).filter(|all| all.keys().any(|key| key.starts_with(APPARMOR)));
@@ -103,7 +103,11 @@ pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Err
 
 /// Checks that an annotation and the corresponding `securityContext` field name the same profile, if both
 /// are set.
-pub(in super::super) fn check_fields_match(annotations: &Field, spec: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn check_fields_match(
+    annotations: &Field,
+    spec: &Field,
+    out: &mut Errors,
+) {
     if annotations.is_empty() {
         return;
     }

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::super::defaulting::get_or_create_map;
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
+use crate::api::resources::defaulting::get_or_create_map;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::pod_resources::{ResourceField, aggregate_containers};
 use crate::object::quantity::Quantity;
 use crate::object::quota::Amounts;
@@ -21,7 +21,7 @@ fn is_pod_level(name: &str) -> bool {
 
 /// Returns whether a request may be lower than its limit: only for native resources other than huge
 /// pages.
-pub(in super::super) fn may_overcommit(name: &str) -> bool {
+pub(in crate::api::resources) fn may_overcommit(name: &str) -> bool {
     validate::is_native_resource(name) && !name.starts_with(HUGE_PAGES)
 }
 
@@ -91,7 +91,7 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
 }
 
 /// Validates a pod's `overhead` by the same rules as resource limits.
-pub(in super::super) fn validate_overhead(field: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_overhead(field: &Field, out: &mut Errors) {
     let limits = field.named_child("limits", field.value());
     for (name, amount) in limits.entries() {
         validate_container_resource_name(name, &amount, out);
@@ -163,7 +163,7 @@ fn validate_huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
 
 /// Validates a resource name and returns whether it is valid. A name without a domain must be a standard
 /// resource.
-pub(in super::super) fn validate_resource_name(
+pub(in crate::api::resources) fn validate_resource_name(
     name: &str,
     field: &Field,
     out: &mut Errors,
@@ -183,7 +183,7 @@ pub(in super::super) fn validate_resource_name(
 }
 
 /// Returns whether `name` is a standard resource name without a domain.
-pub(in super::super) fn is_standard_resource_name(name: &str) -> bool {
+pub(in crate::api::resources) fn is_standard_resource_name(name: &str) -> bool {
     name.starts_with(HUGE_PAGES)
         || name.starts_with("requests.hugepages-")
         || matches!(
@@ -212,7 +212,7 @@ pub(in super::super) fn is_standard_resource_name(name: &str) -> bool {
 }
 
 /// Validates the name of a resource that a container requests or limits.
-pub(in super::super) fn validate_container_resource_name(
+pub(in crate::api::resources) fn validate_container_resource_name(
     name: &str,
     field: &Field,
     out: &mut Errors,
@@ -278,7 +278,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
 }
 
 /// Returns the QoS class: Guaranteed, Burstable or BestEffort.
-pub(in super::super) fn quality_of_service(spec: &Value) -> &'static str {
+pub(in crate::api::resources) fn quality_of_service(spec: &Value) -> &'static str {
     let owners: Vec<&Value> = match spec.get("resources") {
         Some(_) => vec![spec],
         None => ["containers", "initContainers"]

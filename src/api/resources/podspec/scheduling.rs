@@ -4,8 +4,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
@@ -44,7 +44,7 @@ fn validate_weight(parent: &Field, out: &mut Errors) {
 }
 
 /// Validates a NodeSelector.
-pub(in super::super) fn validate_node_selector(field: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_node_selector(field: &Field, out: &mut Errors) {
     let terms = field.get("nodeSelectorTerms");
     if terms.is_empty() {
         out.push(terms.required("must have at least one node selector term"));
@@ -157,7 +157,7 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
 }
 
 /// Validates a pod's `tolerations`.
-pub(in super::super) fn validate_tolerations(list: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_tolerations(list: &Field, out: &mut Errors) {
     for toleration in list.items() {
         let (key, operator) = (toleration.get("key"), toleration.get("operator"));
         let (value, effect) = (toleration.get("value"), toleration.get("effect"));
@@ -195,7 +195,7 @@ pub(in super::super) fn validate_tolerations(list: &Field, out: &mut Errors) {
 }
 
 /// Validates a node's `taints`.
-pub(in super::super) fn validate_taints(list: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_taints(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for taint in list.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));

@@ -5,8 +5,8 @@
 
 use std::collections::HashSet;
 
-use super::super::field::{Errors, Field};
-use super::super::validate;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 
 const ID_MAX: i64 = i32::MAX as i64;
 const SYSCTL_NAME_MAX: usize = 253;

@@ -1,8 +1,8 @@
 //! Validation of storage-backed volume sources, such as NFS and iSCSI. PersistentVolumes share many of
 //! them.
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 
 /// The volume source types in the order that upstream validates them, each with its required fields.
 pub(super) const SOURCES: &[(&str, &[&str])] = &[
@@ -50,7 +50,11 @@ const HOST_PATH_TYPES: &[&str] = &[
 ];
 
 /// Validates the volume source of type `name`.
-pub(in super::super) fn validate_volume_source(name: &str, source: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_volume_source(
+    name: &str,
+    source: &Field,
+    out: &mut Errors,
+) {
     let required =
         SOURCES.iter().filter(|(known, _)| *known == name).flat_map(|(_, fields)| *fields);
     required.for_each(|field| validate::require_non_empty(&source.get(field), out));
@@ -98,7 +102,7 @@ fn validate_secret_reference(reference: &Field, out: &mut Errors) {
 }
 
 /// Validates the name of a CSI or DRA driver.
-pub(in super::super) fn validate_driver_name(field: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_driver_name(field: &Field, out: &mut Errors) {
     const BYTES_MAX: usize = 63;
     if field.str_or_empty().len() > BYTES_MAX {
         out.push(field.too_long(BYTES_MAX));
@@ -111,7 +115,7 @@ pub(in super::super) fn validate_driver_name(field: &Field, out: &mut Errors) {
 }
 
 /// Validates an iSCSI source, except for its required fields.
-pub(in super::super) fn validate_iscsi(source: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_iscsi(source: &Field, out: &mut Errors) {
     validate::optional_format(&source.get("iqn"), iscsi_name_errors, out);
     validate::in_range(&source.get("lun"), 0, 255, out);
     let secret = source.get("secretRef");
@@ -195,7 +199,7 @@ fn validate_quobyte(source: &Field, out: &mut Errors) {
 }
 
 /// Validates the `options` of a FlexVolume source.
-pub(in super::super) fn validate_flex_options(source: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_flex_options(source: &Field, out: &mut Errors) {
     for (key, option) in source.get("options").entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {

@@ -4,12 +4,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use super::containers::{self, PodValidationContext};
 use super::{
     PodSpecOwner, each_container, profiles, resources, scheduling, security, volumes, windows,
 };
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 
 const NAMESERVERS_MAX: usize = 3;
@@ -17,7 +17,7 @@ const SEARCH_PATHS_MAX: usize = 32;
 const SEARCH_CHARACTERS_MAX: usize = 2048;
 
 /// Validates a PodSpec. `pod` is the Pod's name, or `None` for a template.
-pub(in super::super) fn validate(spec: &Field, pod: Option<&str>, out: &mut Errors) {
+pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: &mut Errors) {
     let owner = if pod.is_some() { PodSpecOwner::Pod } else { PodSpecOwner::Template };
     let grace = spec.get("terminationGracePeriodSeconds");
     if !grace.is_set() {
@@ -256,7 +256,7 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
 }
 
 /// Runs the PodSpec validation that applies to Pods but not to pod templates.
-pub(in super::super) fn validate_pod_only(spec: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_pod_only(spec: &Field, out: &mut Errors) {
     if spec.get("serviceAccountName").str_or_empty().is_empty() {
         for volume in spec.get("volumes").items() {
             let projected = volume.get("projected");
@@ -277,7 +277,7 @@ pub(in super::super) fn validate_pod_only(spec: &Field, out: &mut Errors) {
 }
 
 /// Validates the well-known pod annotations.
-pub(in super::super) fn validate_pod_annotations(
+pub(in crate::api::resources) fn validate_pod_annotations(
     annotations: &Field,
     spec: &Field,
     out: &mut Errors,
@@ -302,7 +302,7 @@ pub(in super::super) fn validate_pod_annotations(
 }
 
 /// Validates a PodTemplateSpec.
-pub(in super::super) fn validate_template(template: &Field, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_template(template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
     let (labels, annotations) = (metadata.get("labels"), metadata.get("annotations"));
     // Upstream omits "metadata" from the field paths of a template's labels and annotations.

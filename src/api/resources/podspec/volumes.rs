@@ -4,12 +4,12 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::core::persistentvolumeclaim;
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use super::PodSpecOwner;
 use super::env::{DownwardApiLocation, validate_field_reference, validate_resource_reference};
 use super::sources::{self, SOURCES};
+use crate::api::resources::core::persistentvolumeclaim;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 
 /// The volumes of a pod that passed validation, by name.
 pub(super) type Volumes<'v> = HashMap<&'v str, ValidatedVolume>;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::super::field::Field;
-use super::super::{names, validate};
 use super::{PodSpecOwner, each_container, profiles};
+use crate::api::resources::field::Field;
+use crate::api::resources::{names, validate};
 use crate::object::{Value, meta, pod_support};
 
 /// Maximum number of warnings per object. They are sent as response headers, whose number and size
@@ -15,14 +15,14 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 /// Returns the warnings for a new Pod.
-pub(in super::super) fn pod_warnings(pod: &Value) -> Vec<String> {
+pub(in crate::api::resources) fn pod_warnings(pod: &Value) -> Vec<String> {
     let mut out = Vec::from_iter(name_warning(pod, "the Pod's hostname"));
     warn_pod_template(&Field::root(pod), PodSpecOwner::Pod, &mut out);
     truncate_warnings(out)
 }
 
 /// Returns the warnings for a changed Pod. Only ephemeral containers can bring it unsupported fields.
-pub(in super::super) fn pod_update_warnings(new: &Value, old: &Value) -> Vec<String> {
+pub(in crate::api::resources) fn pod_update_warnings(new: &Value, old: &Value) -> Vec<String> {
     let path = ["spec", "ephemeralContainers"];
     if meta::at(new, &path) == meta::at(old, &path) {
         return Vec::new();
@@ -36,7 +36,7 @@ pub(in super::super) fn pod_update_warnings(new: &Value, old: &Value) -> Vec<Str
 }
 
 /// Returns the warnings for a new or changed workload whose pod template is at `path`.
-pub(in super::super) fn workload_warnings(
+pub(in crate::api::resources) fn workload_warnings(
     new: &Value,
     old: Option<&Value>,
     path: &[&str],
@@ -146,7 +146,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
 }
 
 /// Returns the deprecation notice for a node label, if it is deprecated.
-pub(in super::super) fn label_deprecation_notice(key: &str) -> Option<String> {
+pub(in crate::api::resources) fn label_deprecation_notice(key: &str) -> Option<String> {
     let (version, instead) = match key {
         "beta.kubernetes.io/arch" => (14, "\"kubernetes.io/arch\""),
         "beta.kubernetes.io/os" => (14, "\"kubernetes.io/os\""),
@@ -170,7 +170,7 @@ fn warn_deprecated_label(key: &Field, out: &mut Vec<String>) {
 }
 
 /// Warns about deprecated labels and invalid values in a NodeSelectorTerm.
-pub(in super::super) fn node_selector_term(term: &Field, out: &mut Vec<String>) {
+pub(in crate::api::resources) fn node_selector_term(term: &Field, out: &mut Vec<String>) {
     for expression in term.get("matchExpressions").items() {
         warn_deprecated_label(&expression.get("key"), out);
         for value in expression.get("values").items() {
@@ -233,7 +233,7 @@ fn warn_removed_plugins(volume: &Field, out: &mut Vec<String>) {
 }
 
 /// Warns about fractional byte values in a PersistentVolumeClaim spec.
-pub(in super::super) fn warn_fractional_storage(spec: &Field, out: &mut Vec<String>) {
+pub(in crate::api::resources) fn warn_fractional_storage(spec: &Field, out: &mut Vec<String>) {
     warn_resources(spec, out);
 }
 

@@ -1,8 +1,8 @@
 //! Validation of `windowsOptions`, and of the fields that `spec.os` rules out.
 
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use super::each_container;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 
 /// Linux-only fields of a pod or container security context.
 const LINUX_ONLY: &[&str] = &[

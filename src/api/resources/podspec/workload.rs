@@ -1,12 +1,12 @@
 //! Selector, template and status validation shared by the six workload kinds.
 
-use super::super::field::{Errors, Field};
-use super::super::validate;
 use super::validate_template as check_template;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 use crate::object::{Value, meta};
 
 /// Applies PodSpec defaults to the template spec at `path`.
-pub(in super::super) fn default_template(object: &mut Value, path: &[&str]) {
+pub(in crate::api::resources) fn default_template(object: &mut Value, path: &[&str]) {
     if let Some(spec) = path.iter().try_fold(object, |value, step| value.get_mut(step)) {
         super::defaults::set_pod_spec_defaults(spec);
     }
@@ -14,7 +14,7 @@ pub(in super::super) fn default_template(object: &mut Value, path: &[&str]) {
 
 /// Requires a workload to have a valid, non-empty label selector. `kind` names the workload kind in error
 /// messages.
-pub(in super::super) fn validate_selector(spec: &Field, kind: &str, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_selector(spec: &Field, kind: &str, out: &mut Errors) {
     let selector = spec.get("selector");
     if !selector.is_set() {
         out.push(selector.required(""));
@@ -27,7 +27,7 @@ pub(in super::super) fn validate_selector(spec: &Field, kind: &str, out: &mut Er
 }
 
 /// Validates the pod template of a long-running workload, and that the selector matches it.
-pub(in super::super) fn validate_template(spec: &Field, kind: &str, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_template(spec: &Field, kind: &str, out: &mut Errors) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     match validate::parse_selector(&selector) {
         Some(selector) => validate::template_matches_selector(&selector, &template, out),
@@ -41,7 +41,11 @@ pub(in super::super) fn validate_template(spec: &Field, kind: &str, out: &mut Er
 }
 
 /// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds`.
-pub(in super::super) fn validate_long_running(template: &Field, kind: &str, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_long_running(
+    template: &Field,
+    kind: &str,
+    out: &mut Errors,
+) {
     let spec = template.get("spec");
     let (policy, deadline) = (spec.get("restartPolicy"), spec.get("activeDeadlineSeconds"));
     if policy.str_or_empty() != "Always" {
@@ -55,7 +59,7 @@ pub(in super::super) fn validate_long_running(template: &Field, kind: &str, out:
 
 /// Validates a workload's status counters: none may be negative, and those named in `parts`, such as
 /// `readyReplicas`, may not exceed `replicas`.
-pub(in super::super) fn validate_status_counters(
+pub(in crate::api::resources) fn validate_status_counters(
     status: &Field,
     parts: &[&str],
     others: &[&str],
@@ -79,7 +83,11 @@ pub(in super::super) fn validate_status_counters(
 }
 
 /// Rejects a decrease of `status.collisionCount`.
-pub(in super::super) fn validate_collision_count(status: &Field, old: &Value, out: &mut Errors) {
+pub(in crate::api::resources) fn validate_collision_count(
+    status: &Field,
+    old: &Value,
+    out: &mut Errors,
+) {
     let current = status.get("collisionCount");
     let before = meta::at(old, &["status", "collisionCount"]).and_then(Value::as_i64);
     if before.is_some_and(|before| current.as_integer().is_none_or(|current| current < before)) {

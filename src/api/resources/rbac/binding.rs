@@ -2,21 +2,21 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, list_at, string_column, wide_column};
-use super::super::defaulting::{
+use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, list_at, string_column, wide_column};
+use crate::api::resources::defaulting::{
     existing_map_mut, list_items_mut, set_default, set_default_if_zero,
 };
-use super::super::field::{Errors, Field};
-use super::super::validate::supported_value;
-use super::super::{names, validate};
-use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate::supported_value;
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
 /// The strategy for RoleBinding and ClusterRoleBinding.
-pub(in super::super) struct RoleBindingStrategy {
+pub(in crate::api::resources) struct RoleBindingStrategy {
     /// True if this strategy serves RoleBindings, false for ClusterRoleBindings.
-    pub(in super::super) namespaced: bool,
+    pub(in crate::api::resources) namespaced: bool,
 }
 
 const GROUP: &str = "rbac.authorization.k8s.io";

@@ -1,13 +1,13 @@
 //! Role and ClusterRole validation.
 
-use super::super::columns::{CREATED_AT, CellSource};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::names;
-use super::super::rules::FieldValidationRule;
-use super::super::validate;
+use crate::api::resources::columns::{CREATED_AT, CellSource};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::names;
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::validate;
 
-pub(in super::super) const ROLE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const ROLE: DeclarativeStrategy = DeclarativeStrategy {
     name: names::validate_path_segment,
     rules: &[(
         "rules[]",
@@ -19,7 +19,7 @@ pub(in super::super) const ROLE: DeclarativeStrategy = DeclarativeStrategy {
     ..DeclarativeStrategy::DEFAULT
 };
 
-pub(in super::super) const CLUSTER_ROLE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const CLUSTER_ROLE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("rules[]", FieldValidationRule::Check(|rule, out| validate_policy_rule(rule, false, out))),
         ("aggregationRule", FieldValidationRule::Check(validate_aggregation)),

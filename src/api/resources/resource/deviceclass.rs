@@ -1,9 +1,9 @@
 //! The API strategy for DeviceClass.
 
-use super::super::declarative::DeclarativeStrategy;
-use super::super::rules::FieldValidationRule;
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::rules::FieldValidationRule;
 
-pub(in super::super) const DEVICE_CLASS: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const DEVICE_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[("spec", FieldValidationRule::Check(super::devices::validate_class))],
     generation: true,
     ..DeclarativeStrategy::DEFAULT

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use super::super::field::{Errors, Field};
-use super::super::podspec::sources::validate_driver_name;
-use super::super::{names, validate};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::sources::validate_driver_name;
+use crate::api::resources::{names, validate};
 use crate::object::Value;
 use crate::object::cel::{Env, Expression, Type};
 use crate::object::status::FieldError;

@@ -2,13 +2,13 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, list_at, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::existing_map_mut;
-use super::super::rules::FieldValidationRule;
+use crate::api::resources::columns::{AGE, CellSource, list_at, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::existing_map_mut;
+use crate::api::resources::rules::FieldValidationRule;
 use crate::object::{Value, meta};
 
-pub(in super::super) const RESOURCE_CLAIM: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const RESOURCE_CLAIM: DeclarativeStrategy = DeclarativeStrategy {
     defaults: |object| {
         if let Some(spec) = existing_map_mut(object, &["spec"]) {
             super::default_claim(spec);

@@ -1,13 +1,13 @@
 //! The API strategy for ResourceSlice.
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::podspec::{scheduling, sources};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::{scheduling, sources};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 
-pub(in super::super) const RESOURCE_SLICE: DeclarativeStrategy = DeclarativeStrategy {
+pub(in crate::api::resources) const RESOURCE_SLICE: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
         ("spec.driver", FieldValidationRule::Check(sources::validate_driver_name)),
         ("spec.pool", FieldValidationRule::Check(validate_pool)),

@@ -4,15 +4,17 @@
 
 use jiff::Timestamp;
 
-use super::super::columns::{AGE, boolean_column, integer_at, integer_column, string_column};
-use super::super::defaulting::set_default;
-use super::super::field::{Errors, Field};
-use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
+    AGE, boolean_column, integer_at, integer_column, string_column,
+};
+use crate::api::resources::defaulting::set_default;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 
-pub(in super::super) struct PriorityClass;
+pub(in crate::api::resources) struct PriorityClass;
 
 /// The highest priority that a user-defined PriorityClass may have.
 const USER_MAX: i64 = 1_000_000_000;

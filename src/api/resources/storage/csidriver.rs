@@ -4,16 +4,18 @@ use std::collections::HashSet;
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, boolean_column, list_at, string_column, strings_at};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::{get_or_create_map, set_default};
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::validate;
 use super::strategy::StorageKindStrategy;
+use crate::api::resources::columns::{
+    AGE, CellSource, boolean_column, list_at, string_column, strings_at,
+};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::{get_or_create_map, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::validate;
 use crate::object::{Value, meta};
 
-pub(in super::super) const CSI_DRIVER: StorageKindStrategy =
+pub(in crate::api::resources) const CSI_DRIVER: StorageKindStrategy =
     StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {

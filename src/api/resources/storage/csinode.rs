@@ -2,16 +2,16 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::columns::{AGE, CellSource, integer_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
 use super::strategy::StorageKindStrategy;
+use crate::api::resources::columns::{AGE, CellSource, integer_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 
 const NODE_ID_BYTES_MAX: usize = 256;
 
-pub(in super::super) const CSI_NODE: StorageKindStrategy =
+pub(in crate::api::resources) const CSI_NODE: StorageKindStrategy =
     StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {

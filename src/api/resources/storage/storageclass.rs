@@ -4,17 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::super::columns::{AGE, CellSource, name_column, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::defaulting::set_default;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::{names, validate};
 use super::strategy::StorageKindStrategy;
+use crate::api::resources::columns::{AGE, CellSource, name_column, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::defaulting::set_default;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::{names, validate};
 use crate::object::storage_class::{ENFORCE_SIZE, PROVISIONER, is_built_in, is_default};
 use crate::object::{Value, meta};
 
-pub(in super::super) const STORAGE_CLASS: StorageKindStrategy =
+pub(in crate::api::resources) const STORAGE_CLASS: StorageKindStrategy =
     StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {

@@ -3,12 +3,12 @@
 
 use jiff::Timestamp;
 
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
 use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
 use crate::object::{Value, meta};
 
-pub(in super::super) struct StorageKindStrategy {
+pub(in crate::api::resources) struct StorageKindStrategy {
     pub(super) declared: DeclarativeStrategy,
     /// Validates an update, given the new and the old object.
     pub(super) update: fn(&Field, &Field, &mut Errors),

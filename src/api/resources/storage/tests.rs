@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::super::core::persistentvolume::PersistentVolume;
-use super::super::core::persistentvolumeclaim::PersistentVolumeClaim;
-use super::super::testing::{create_errors, prepared_for_create, update_errors};
 use super::csinode::CSI_NODE;
 use super::storageclass::STORAGE_CLASS;
+use crate::api::resources::core::persistentvolume::PersistentVolume;
+use crate::api::resources::core::persistentvolumeclaim::PersistentVolumeClaim;
+use crate::api::resources::testing::{create_errors, prepared_for_create, update_errors};
 use crate::object::storage_class::PROVISIONER;
 
 fn error_field_paths(errors: Vec<String>) -> String {

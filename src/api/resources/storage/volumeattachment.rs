@@ -2,19 +2,19 @@
 
 use serde_json::json;
 
-use super::super::columns::{AGE, CellSource, boolean_column, string_column};
-use super::super::core::persistentvolume::spec::validate_inline_volume_spec;
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
-use super::super::validate;
 use super::strategy::StorageKindStrategy;
 use crate::api::kind::Column;
+use crate::api::resources::columns::{AGE, CellSource, boolean_column, string_column};
+use crate::api::resources::core::persistentvolume::spec::validate_inline_volume_spec;
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
+use crate::api::resources::validate;
 
 const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-pub(in super::super) const VOLUME_ATTACHMENT: StorageKindStrategy =
+pub(in crate::api::resources) const VOLUME_ATTACHMENT: StorageKindStrategy =
     StorageKindStrategy { declared: DECLARED, update: |_, _, _| {} };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {

@@ -1,12 +1,12 @@
 //! The API strategy for VolumeAttributesClass.
 
-use super::super::columns::{AGE, CellSource, string_column};
-use super::super::declarative::DeclarativeStrategy;
-use super::super::field::{Errors, Field};
-use super::super::rules::FieldValidationRule;
 use super::strategy::StorageKindStrategy;
+use crate::api::resources::columns::{AGE, CellSource, string_column};
+use crate::api::resources::declarative::DeclarativeStrategy;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::rules::FieldValidationRule;
 
-pub(in super::super) const VOLUME_ATTRIBUTES_CLASS: StorageKindStrategy =
+pub(in crate::api::resources) const VOLUME_ATTRIBUTES_CLASS: StorageKindStrategy =
     StorageKindStrategy { update: validate_update, declared: DECLARED };
 
 const DECLARED: DeclarativeStrategy = DeclarativeStrategy {

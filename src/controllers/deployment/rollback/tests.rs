@@ -107,7 +107,12 @@ impl World {
             if has_written {
                 continue;
             }
-            let plan = super::super::plan::plan(&self.deployment, &self.sets, false, self.now);
+            let plan = crate::controllers::deployment::plan::plan(
+                &self.deployment,
+                &self.sets,
+                false,
+                self.now,
+            );
             plan.steps.into_iter().for_each(|step| self.apply(step.change));
             if let Some(revision) = plan.revision {
                 self.edit(&["metadata", "annotations", sets::REVISION], json!(revision));

@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use super::super::dependencies::{is_local, references};
-use super::super::key::{Id, Resource, group_kind};
-use super::super::manifest::{Manifest, portable};
-use super::super::plan::{Site, Snapshot, Step, plan};
 use super::{deployment, gvr, object, two_to_one};
 use crate::federation::hub::HubShare;
+use crate::federation::propagation::dependencies::{is_local, references};
+use crate::federation::propagation::key::{Id, Resource, group_kind};
+use crate::federation::propagation::manifest::{Manifest, portable};
+use crate::federation::propagation::plan::{Site, Snapshot, Step, plan};
 use crate::object::federation::{PropagationSpec, SECRET_TYPE};
 use crate::object::{Gvr, Value};
 use crate::reconcile::storage::BOUND_BY_CONTROLLER;

@@ -71,7 +71,7 @@ pub(super) fn value_or_conversion_error<'a>(value: Option<Val<'a>>, to: &str) ->
 }
 
 /// Implements CEL's `string(value)` conversion.
-pub(in super::super) fn convert_to_string(value: &Val) -> Result<String> {
+pub(in crate::object::cel) fn convert_to_string(value: &Val) -> Result<String> {
     Ok(match value {
         Val::Str(text) => (**text).to_owned(),
         Val::Bool(value) => value.to_string(),

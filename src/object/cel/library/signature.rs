@@ -8,9 +8,9 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use super::super::Type;
-use super::super::tree::Node;
 use super::Function;
+use crate::object::cel::Type;
+use crate::object::cel::tree::Node;
 
 const FAMILIES: [(&str, &str); 3] = [
     ("ORD", "bool int uint double string bytes duration timestamp"),
@@ -78,7 +78,7 @@ fn parse(text: &str) -> Type {
 
 /// Resolves the overload of a call. Returns the result type, and whether several overloads match the
 /// argument types.
-pub(in super::super) fn resolve_overload(
+pub(in crate::object::cel) fn resolve_overload(
     function: &Function,
     member: bool,
     args: &[Node],
@@ -128,6 +128,6 @@ fn substitute_type_parameters(ty: &Type, bound: &[Type; 2]) -> Type {
 mod tests {
     #[test]
     fn every_signature_parses_and_every_name_is_unique() {
-        assert_eq!(super::OVERLOADS.len(), super::super::all_functions().count());
+        assert_eq!(super::OVERLOADS.len(), crate::object::cel::library::all_functions().count());
     }
 }

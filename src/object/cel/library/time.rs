@@ -126,7 +126,7 @@ pub(super) fn unix_seconds(at: DateTime) -> i64 {
 }
 
 /// Parses an RFC 3339 timestamp and converts it to UTC.
-pub(in super::super) fn parse_rfc3339_timestamp(text: &str) -> Option<DateTime> {
+pub(in crate::object::cel) fn parse_rfc3339_timestamp(text: &str) -> Option<DateTime> {
     let (local, zone) = text.split_at(19 + text.get(19..)?.find(['Z', 'z', '+', '-'])?);
     let offset =
         if zone.eq_ignore_ascii_case("Z") { SignedDuration::ZERO } else { parse_utc_offset(zone)? };
@@ -135,7 +135,7 @@ pub(in super::super) fn parse_rfc3339_timestamp(text: &str) -> Option<DateTime> 
 }
 
 /// Parses the OpenAPI `duration` format into nanoseconds. Accepts Go's syntax, or words as in `3 days`.
-pub(in super::super) fn parse_openapi_duration(text: &str) -> Option<i64> {
+pub(in crate::object::cel) fn parse_openapi_duration(text: &str) -> Option<i64> {
     if let Some(nanos) = parse_nanos(text) {
         return Some(nanos);
     }

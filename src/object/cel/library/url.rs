@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
-use super::super::types::DYN;
-use super::super::value::MapKey;
 use super::{
     CostMeter, Function, FunctionCostModel, Result, UNIT, Val, define_strict_function,
     evaluation_error, no_such_overload_error,
 };
+use crate::object::cel::types::DYN;
+use crate::object::cel::value::MapKey;
 
 const PART: &str = ".URL > string";
 

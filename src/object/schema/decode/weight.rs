@@ -89,7 +89,7 @@ impl Weight {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Validation, check_patch_weight, json, protobuf, yaml};
+    use crate::object::schema::decode::{Validation, check_patch_weight, json, protobuf, yaml};
     use crate::object::{Gvk, schema};
 
     fn pod(item: &str, count: usize) -> Vec<u8> {

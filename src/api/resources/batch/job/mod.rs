@@ -8,23 +8,23 @@ mod status;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
+use crate::api::kind::{Column, Strategy, Write, age, human_duration};
+use crate::api::resources::columns::{
     AGE, condition_status, container_and_image_cells, format_time_since, integer_at, selector_cell,
     string_column, wide_column,
 };
-use super::super::defaulting::{
+use crate::api::resources::defaulting::{
     existing_map_mut, list_items_mut, set_default, set_default_if_zero,
 };
-use super::super::field::Errors;
-use super::super::podspec::{warnings, workload};
-use crate::api::kind::{Column, Strategy, Write, age, human_duration};
+use crate::api::resources::field::Errors;
+use crate::api::resources::podspec::{warnings, workload};
 use crate::client::Propagation;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta};
 
 pub(super) use spec::check_template_spec;
 
-pub(in super::super) struct Job;
+pub(in crate::api::resources) struct Job;
 
 /// The generated pod labels for the Job's UID and name, each in its legacy and prefixed form.
 const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];

@@ -4,9 +4,9 @@
 
 use std::collections::HashSet;
 
-use super::super::super::field::{Errors, Field};
-use super::super::super::{names, podspec, validate};
 use super::{NAME_LABELS, UID_LABELS};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, podspec, validate};
 use crate::object::selector::Selector;
 use crate::object::{Value, meta};
 
@@ -84,7 +84,7 @@ fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
 }
 
 /// Validates a JobSpec, except for its selector.
-pub(in super::super) fn check_template_spec(spec: &Field, out: &mut Errors) {
+pub(in crate::api::resources::batch) fn check_template_spec(spec: &Field, out: &mut Errors) {
     let numbers = [
         "parallelism",
         "completions",
@@ -367,7 +367,7 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
     let suspended = meta::at(old, &["spec", "suspend"]) == Some(&Value::Bool(true));
     let started = !meta::text(old, &["status", "startTime"]).is_empty();
     let has_suspended_condition =
-        super::super::super::columns::condition_status(old, "Suspended") == "True";
+        crate::api::resources::columns::condition_status(old, "Suspended") == "True";
     let active = meta::at(old, &["status", "active"]).and_then(Value::as_i64).unwrap_or(0);
     if suspended && (!started || has_suspended_condition) && active == 0 {
         let mut allow_change = |path: &[&str]| match meta::at(&template, path) {

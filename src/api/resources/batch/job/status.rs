@@ -3,10 +3,10 @@
 //!
 //! Only changed fields are checked, so that a Job with an invalid stored status can still be updated.
 
-use super::super::super::columns::{condition_status, integer_at, length_at};
-use super::super::super::field::{Errors, Field};
-use super::super::super::validate;
 use super::spec::{count_completion_indexes, invalid_without_value};
+use crate::api::resources::columns::{condition_status, integer_at, length_at};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 use crate::object::queue::QUEUE_LABEL;
 use crate::object::{Value, meta};
 

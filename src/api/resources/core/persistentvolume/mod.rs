@@ -2,27 +2,27 @@
 //!
 //! The volume source is immutable, because it may already hold data.
 
-pub(in super::super) mod spec;
+pub(in crate::api::resources) mod spec;
 
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{AGE, string_column, strings_at, wide_column};
-use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
-use super::super::diff::unified_diff;
-use super::super::field::{Errors, Field};
-use super::super::podspec::warnings;
-use super::super::validate;
 use super::persistentvolumeclaim::{
     abbreviate_access_modes, canonical_quantity_at, class_annotation_warning, displayed_phase,
     spec_field_or_placeholder, storage_class_name,
 };
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{AGE, string_column, strings_at, wide_column};
+use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, set_default};
+use crate::api::resources::diff::unified_diff;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::warnings;
+use crate::api::resources::validate;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 use spec::SOURCES;
 
-pub(in super::super) struct PersistentVolume;
+pub(in crate::api::resources) struct PersistentVolume;
 
 /// The PersistentVolume source types that clusterd's kubelet can mount.
 const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];

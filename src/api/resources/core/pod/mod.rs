@@ -9,15 +9,15 @@ mod update;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::list_at;
-use super::super::defaulting::{existing_map_mut, list_items_mut};
-use super::super::field::{Errors, Field};
-use super::super::podspec;
 use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::columns::list_at;
+use crate::api::resources::defaulting::{existing_map_mut, list_items_mut};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec;
 use crate::object::status::FieldError;
 use crate::object::{Map, Value, meta, time};
 
-pub(in super::super) struct Pod;
+pub(in crate::api::resources) struct Pod;
 
 impl Strategy for Pod {
     fn default(&self, object: &mut Value) {

@@ -1,9 +1,9 @@
 //! The `pods/resize` subresource: only CPU and memory may change, and the QoS class must not.
 
-use super::super::super::columns::list_at;
-use super::super::super::field::{Errors, Field};
-use super::super::super::podspec::resources::quality_of_service;
 use super::update::{CONTAINER_LISTS, MIRROR};
+use crate::api::resources::columns::list_at;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::podspec::resources::quality_of_service;
 use crate::object::quota::{Amounts, amounts};
 use crate::object::{Value, meta};
 
@@ -134,8 +134,8 @@ fn fixed_resources(owner: &Value) -> ([Amounts; 2], &[Value]) {
 mod tests {
     use serde_json::json;
 
-    use super::super::Pod;
     use super::*;
+    use crate::api::resources::core::pod::Pod;
     use crate::api::resources::testing::prepared_for_create;
 
     fn stored_pod() -> Value {

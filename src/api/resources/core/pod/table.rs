@@ -5,10 +5,10 @@
 
 use jiff::Timestamp;
 
-use super::super::super::columns::{
+use crate::api::kind::{Column, age, human_duration};
+use crate::api::resources::columns::{
     AGE, condition_status, integer_at, list_at, or_placeholder, string_column, wide_column,
 };
-use crate::api::kind::{Column, age, human_duration};
 use crate::object::{Value, meta};
 
 /// The columns of `kubectl get pods` that follow the Name column.

@@ -5,10 +5,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::super::super::columns::list_at;
-use super::super::super::diff::unified_diff;
-use super::super::super::field::{Errors, Field};
-use super::super::super::{names, validate as checks};
+use crate::api::resources::columns::list_at;
+use crate::api::resources::diff::unified_diff;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate as checks};
 use crate::object::{Value, meta};
 
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";

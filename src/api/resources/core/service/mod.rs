@@ -10,20 +10,22 @@ use std::collections::HashSet;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{
-    AGE, format_labels, list_at, or_placeholder, string_column, strings_at, wide_column,
-};
-use super::super::defaulting::{existing_map_mut, get_or_create_map, list_items_mut, set_default};
-use super::super::field::{Errors, Field};
-use super::super::{names, validate};
 use crate::api::allocate;
 use crate::api::kind::{Column, Strategy, Write, age};
+use crate::api::resources::columns::{
+    AGE, format_labels, list_at, or_placeholder, string_column, strings_at, wide_column,
+};
+use crate::api::resources::defaulting::{
+    existing_map_mut, get_or_create_map, list_items_mut, set_default,
+};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Map, Value, annotations, meta};
 
 /// The API strategy for Service. The `api::allocate` module allocates cluster IPs and node ports.
-pub(in super::super) struct Service;
+pub(in crate::api::resources) struct Service;
 
 /// The default timeout of `sessionAffinity: ClientIP`.
 const AFFINITY_SECONDS: i64 = 10_800;

@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
-use super::super::super::field::{Errors, Field};
-use super::super::super::{names, validate};
-use super::super::endpoints::validate_endpoint_ip;
 use super::{is_externally_accessible, needs_health_port, spec_field, spec_string};
+use crate::api::resources::core::endpoints::validate_endpoint_ip;
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
 

@@ -13,11 +13,11 @@ mod tests;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::super::columns::{condition_status, list_at, string_column};
-use super::super::defaulting::{existing_map_mut, get_or_create_map, set_default};
-use super::super::field::{Errors, Field};
-use super::super::validate;
 use crate::api::kind::{Column, Strategy, Write};
+use crate::api::resources::columns::{condition_status, list_at, string_column};
+use crate::api::resources::defaulting::{existing_map_mut, get_or_create_map, set_default};
+use crate::api::resources::field::{Errors, Field};
+use crate::api::resources::validate;
 use crate::object::status::FieldError;
 use crate::object::{Value, meta, time};
 
@@ -25,7 +25,7 @@ use crate::object::{Value, meta, time};
 const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 
-pub(in super::super) struct CustomResourceDefinition;
+pub(in crate::api::resources) struct CustomResourceDefinition;
 
 fn storage_version(object: &Value) -> Option<&str> {
     let versions = list_at(object, &["spec", "versions"]).iter();
