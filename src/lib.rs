@@ -21,6 +21,7 @@
 //! | L3 | [`api`] | the API server: filter chain, a handler per verb, a strategy per kind |
 //! | L3 | [`etcd`] | the optional etcd v3 API, on a separate keyspace |
 //! | L4 | [`reconcile`] | informers, work queue, controller driver, change executor, events |
+//! | L4 | `model` | domain types and rules that several components share |
 //! | L5 | [`controllers`] | the controller manager: one file or folder per controller |
 //! | L5 | [`scheduler`] | scheduling queue, node cache, plugins, preemption |
 //! | L5 | [`runtime`] | the kubelet: pod workers on Docker, cgroups, eviction, volumes, exec, metrics |
@@ -36,7 +37,7 @@
 //! | L6 | [`roles`] [`config`] | command line, configuration and wiring |
 //!
 //! L5 modules never import each other. They communicate through API objects and the traits of
-//! [`client::node`], and share helpers such as [`reconcile::predicates`].
+//! [`client::node`], and share helpers such as `model::predicates`.
 //!
 //! # One request: `kubectl apply -f deployment.yaml`
 //!
@@ -131,7 +132,7 @@
 //!   (`store::state::stored`). An idle tunnel has no HTTP/2 state (`membership::tunnel::sessions`).
 //! - **Frequent writes** of statuses, Leases and bindings decode only the fields that they change
 //!   (`api::handlers::write::partial`).
-//! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `stdx::pacer` shares the CPU.
+//! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `api::pacer` shares the CPU.
 //!
 //! # Tenants and failures
 //!
@@ -201,6 +202,7 @@ mod federation;
 mod ingress;
 mod logging;
 mod membership;
+mod model;
 mod monitoring;
 pub mod net;
 pub mod object;

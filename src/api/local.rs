@@ -28,7 +28,7 @@ use crate::client::{
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
-use crate::stdx::pacer::{Account, Paced};
+use crate::api::pacer::{Account, Paced};
 
 /// A client in the server's own process.
 #[derive(Clone)]

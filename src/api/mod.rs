@@ -62,6 +62,7 @@ pub mod object_store;
 pub mod objects;
 mod offload;
 pub mod openapi;
+mod pacer;
 pub mod pki;
 pub mod query;
 pub mod quota;

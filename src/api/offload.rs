@@ -12,7 +12,7 @@ use std::task::Poll;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
-use crate::stdx::pacer;
+use crate::api::pacer;
 
 /// Request bodies up to this size are handled on the async worker threads.
 const INLINE_BYTES_MAX: usize = 64 * 1024;

@@ -19,6 +19,7 @@ pub(crate) mod request_metrics;
 pub mod servers;
 pub(crate) mod service;
 pub(crate) mod session;
+pub(crate) mod telemetry;
 pub mod watch_cache;
 
 use std::collections::BTreeMap;

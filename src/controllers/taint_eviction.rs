@@ -18,7 +18,7 @@ use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
-use crate::reconcile::predicates::tolerates;
+use crate::model::predicates::tolerates;
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::table::{HostMatch, PathMatch, REGEX_OPERATORS, RouteSet, creation_seconds};
-use crate::reconcile::network_policy::hash_name;
+use crate::model::network_policy::hash_name;
 
 /// The annotation with a JSON object that maps each [`ClaimKey`] to milliseconds since the epoch.
 pub(crate) const STAMPS_ANNOTATION: &str = "clusterd.io/claimed-at";

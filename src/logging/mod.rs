@@ -31,7 +31,7 @@ use jiff::Timestamp;
 use options::LoggingOptions;
 use parking_lot::Mutex;
 
-use crate::reconcile::container_logs::ContainerLogs;
+use crate::model::container_logs::ContainerLogs;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;

@@ -28,7 +28,8 @@ use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
 use super::proxy::{Proxy, metrics};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{Informer, Informers, Object, ObjectKey, service_budget};
+use crate::model::service_budget;
+use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 
 /// The label that links an EndpointSlice to its Service.

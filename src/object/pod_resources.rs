@@ -1,7 +1,7 @@
 //! A pod's effective requests and limits (upstream's `component-helpers/resource`).
 //!
 //! Validation, LimitRanger, quota, the scheduler and the kubelet all use this arithmetic, so they agree.
-//! `reconcile::predicates` applies it to typed pods.
+//! `model::predicates` applies it to typed pods.
 
 use super::quota::{Amounts, amounts};
 use super::{Value, meta};

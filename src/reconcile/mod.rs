@@ -9,27 +9,20 @@
 pub(crate) mod batching;
 mod cached_pod;
 pub mod change;
-pub(crate) mod container_logs;
+mod compat;
 pub(crate) mod counters;
 pub(crate) mod definitions;
 pub mod driver;
 mod encoded;
 pub(crate) mod errors;
-pub(crate) mod grants;
 pub(crate) mod hub_view;
 pub mod informer;
 pub(crate) mod job_events;
 mod kinds;
-pub mod local_path;
-pub(crate) mod network_policy;
-pub(crate) mod policy_budget;
-pub mod predicates;
 pub mod queue;
 pub(crate) mod queue_metrics;
 pub mod recorder;
 pub mod reflector;
-pub(crate) mod service_budget;
-pub(crate) mod storage;
 mod zero_values;
 
 use std::fmt;
@@ -43,6 +36,7 @@ use crate::object::{Gvk, Gvr, Value};
 
 pub(crate) use cached_pod::{CachedPod, MetadataRef};
 pub use change::{Change, Executor};
+pub use compat::{local_path, predicates};
 pub use driver::{Action, Controller};
 pub(crate) use encoded::Encoded;
 pub use informer::{CacheEntry, Informer, InformerEvent, Informers};

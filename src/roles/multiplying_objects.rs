@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
-use crate::reconcile::{policy_budget, service_budget};
+use crate::model::policy_budget;
+use crate::model::service_budget;
 use crate::runtime::pod::env::{self, Snapshot};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::{Tokens, content};

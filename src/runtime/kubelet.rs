@@ -30,7 +30,7 @@ use super::{orphan_span, pod_span};
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::{Status, Value, meta};
-use crate::reconcile::container_logs::ContainerLogs;
+use crate::model::container_logs::ContainerLogs;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Informers, Object, Recorder};
 use crate::stdx::backoff::Backoff;

@@ -16,7 +16,7 @@ use super::options::KubeletOptions;
 use super::shutdown::ShutdownState;
 use super::static_pods::StaticPods;
 use super::{Host, Node};
-use crate::reconcile::container_logs::ContainerLogs;
+use crate::model::container_logs::ContainerLogs;
 use crate::reconcile::{EventType, Informer};
 
 /// The kubelet's node-wide managers, kept out of the public [`Host`] struct.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
 use super::cluster::terms::Affinity;
-use crate::reconcile::predicates::{self, Amounts, HostPort};
+use crate::model::predicates::{self, Amounts, HostPort};
 
 /// The CPU request, in millicores, that scoring assumes for a container without one (upstream's
 /// `DefaultMilliCPURequest`).

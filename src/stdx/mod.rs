@@ -16,12 +16,10 @@ pub(crate) mod format;
 #[cfg(test)]
 pub(crate) mod fuzz;
 pub mod http2;
-pub(crate) mod http_sender;
 pub mod ids;
 pub(crate) mod json_size;
 pub mod limits;
 pub(crate) mod metrics;
-pub(crate) mod pacer;
 pub(crate) mod percent;
 pub(crate) mod progress;
 pub(crate) mod regex;

@@ -10,6 +10,7 @@ const LAYERS: &[&[&str]] = &[
     &["store", "client"],
     &["api", "etcd"],
     &["reconcile"],
+    &["model"],
     &[
         "controllers",
         "scheduler",

@@ -4,7 +4,7 @@
 //! of seats, and queues the requests that find none (`queue_set`). Idle levels lend seats (`borrowing`).
 //!
 //! Seats limit the requests that wait for the disk or a webhook. A request that only computes is over before
-//! the next one asks for a seat, so the CPU is shared separately, by [`crate::stdx::pacer`]. In-process
+//! the next one asks for a seat, so the CPU is shared separately, by [`crate::api::pacer`]. In-process
 //! clients are paced too, but take no seats: a request may cause others without blocking itself.
 
 mod borrowing;
@@ -46,7 +46,7 @@ use crate::client::User;
 use crate::object::Value;
 use crate::object::status::Status;
 use crate::stdx::clock::SharedClock;
-use crate::stdx::pacer::{Account, Paced, Pacer};
+use crate::api::pacer::{Account, Paced, Pacer};
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::KeyRange;
 

@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use super::level::Level;
 use super::queue_set::Rejection;
 use crate::api::body::{Body, Reply};
-use crate::stdx::pacer::{Account, Paced, Turn};
+use crate::api::pacer::{Account, Paced, Turn};
 
 /// How long a response body may keep its seat. A slow reader must not block its level.
 const BODY_SEAT_TIME_MAX: Duration = Duration::from_secs(1);

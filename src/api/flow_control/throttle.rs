@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::FlowControl;
 use crate::api::body::Reply;
-use crate::stdx::pacer::Account;
+use crate::api::pacer::Account;
 
 /// The interval between the requests of all throttled connections together.
 const REQUEST_INTERVAL: Duration = Duration::from_micros(150);

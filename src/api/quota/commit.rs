@@ -13,7 +13,7 @@ use super::Write;
 use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
-use crate::stdx::pacer;
+use crate::api::pacer;
 
 /// Maximum commit attempts when the quota update conflicts. Each conflict means that a write on another
 /// master succeeded.

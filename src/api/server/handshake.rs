@@ -17,7 +17,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::client::AGENT_ALPN;
-use crate::stdx::pacer::{Account, Paced, Pacer};
+use crate::api::pacer::{Account, Paced, Pacer};
 
 /// The limit of connections if that of open files is higher.
 const CONNECTIONS_MAX: u64 = 200_000;

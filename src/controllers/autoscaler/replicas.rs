@@ -16,7 +16,8 @@ use super::metrics::{PodValue, Reading};
 use crate::controllers::common::pods;
 use crate::object::pod_resources::ResourceField;
 use crate::object::quantity::Quantity;
-use crate::reconcile::{CachedPod, Object, predicates};
+use crate::model::predicates;
+use crate::reconcile::{CachedPod, Object};
 
 /// For this long after a pod's start, its CPU usage counts only if it was measured while it was ready.
 const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);

@@ -12,7 +12,8 @@ use crate::object::selector::Selector;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{CachedPod, EventType, Object, ObjectKey, service_budget};
+use crate::model::service_budget;
+use crate::reconcile::{CachedPod, EventType, Object, ObjectKey};
 
 /// The label on the Endpoints and slices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{
 
 use crate::controllers::common::pods::{self, node_name};
 use crate::controllers::common::revisions::HASH;
-use crate::reconcile::predicates::{node_affinity_matches, untolerated};
+use crate::model::predicates::{node_affinity_matches, untolerated};
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::sort::StableSort;
 

@@ -1,6 +1,6 @@
 //! The NetworkPolicy controller: publishes the addresses of the pods that policies name as peers.
 //!
-//! The work queue's keys are group IDs (see `reconcile::network_policy`), and namespaces whose policies have
+//! The work queue's keys are group IDs (see `model::network_policy`), and namespaces whose policies have
 //! changed. A group is split into slices by address range, so a pod's change rewrites one slice of each of
 //! its groups.
 
@@ -22,7 +22,7 @@ use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::network_policy::{
+use crate::model::network_policy::{
     DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
     SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };

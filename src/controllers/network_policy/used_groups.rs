@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use crate::reconcile::network_policy::PeerGroup;
-use crate::reconcile::{Informer, ObjectKey, Queue, policy_budget};
+use crate::model::network_policy::PeerGroup;
+use crate::model::policy_budget;
+use crate::reconcile::{Informer, ObjectKey, Queue};
 use crate::stdx::budget::Exceeded;
 
 /// A policy that does not fit its namespace's budget.

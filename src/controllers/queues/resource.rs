@@ -15,7 +15,7 @@ use crate::object::{Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::definitions::Definition;
 use crate::reconcile::informer::{CacheSync, Informer, Subscription};
-use crate::reconcile::predicates::Amounts;
+use crate::model::predicates::Amounts;
 use crate::reconcile::{self, Action, Controller, Object, ObjectKey, custom_kind};
 
 pub(super) const DEFINITION_NAME: &str = "queues.scheduling.clusterd.io";

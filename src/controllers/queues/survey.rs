@@ -14,7 +14,7 @@ use super::plan::room::{NodeRoom, Shape, Vector, add};
 use super::plan::{Admitted, Bounds, Gang, QueueState, Snapshot, Waiting};
 use super::resource::Queue;
 use crate::controllers::common::admission;
-use crate::reconcile::predicates::{self, Amounts};
+use crate::model::predicates::{self, Amounts};
 use crate::reconcile::{CachedPod, Informer, Object};
 use crate::stdx::sort::StableSort;
 

@@ -11,12 +11,13 @@ use super::{
 };
 use crate::client::Target;
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::storage::{
+use crate::model::storage::{
     BETA_CLASS, BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimOrVolume, SELECTED_NODE,
     binding_mismatch_reason, claim_key, claim_uid, is_reserved_for_claim, volume_name,
     waits_for_consumer, with_claim_ref,
 };
-use crate::reconcile::{Change, Object, ObjectKey, local_path};
+use crate::model::local_path;
+use crate::reconcile::{Change, Object, ObjectKey};
 
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, object_keys, warning_event,
 };
-use crate::reconcile::storage::check_ephemeral_claim_owner;
+use crate::model::storage::check_ephemeral_claim_owner;
 use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::client::PatchKind;
 use crate::object::time;
-use crate::reconcile::local_path::ENFORCE_SIZE;
-use crate::reconcile::storage::{
+use crate::model::local_path::ENFORCE_SIZE;
+use crate::model::storage::{
     ClaimOrVolume, capacity, claim_key, parse_storage_quantity, requested_storage,
 };
 use crate::reconcile::{Change, Object, ObjectKey};

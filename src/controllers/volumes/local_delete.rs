@@ -16,10 +16,10 @@ use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, set_finalizer, warning_event,
 };
 use crate::reconcile::informer::IndexBy;
-use crate::reconcile::local_path::{
+use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_valid_volume_handle,
 };
-use crate::reconcile::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
+use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
 /// Maximum number of deletion requests in one Node's annotations.

@@ -1,4 +1,4 @@
-//! Creates the PersistentVolumes of the built-in provisioner; see [`crate::reconcile::local_path`].
+//! Creates the PersistentVolumes of the built-in provisioner; see [`crate::model::local_path`].
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -11,8 +11,8 @@ use super::{
 use crate::client::Target;
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::reconcile::change::reference_to;
-use crate::reconcile::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
-use crate::reconcile::storage::{
+use crate::model::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
+use crate::model::storage::{
     ClaimOrVolume, SELECTED_NODE, csi_source, requested_storage, volume_name,
 };
 use crate::reconcile::{Change, Object, ObjectKey};

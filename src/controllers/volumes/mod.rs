@@ -32,7 +32,7 @@ use crate::object::status::Result;
 use crate::object::{Value, meta, storage_class};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::storage::StorageInformers;
+use crate::model::storage::StorageInformers;
 use crate::reconcile::{
     Action, Change, Controller, EventType, Informer, InformerEvent, Object, ObjectKey, Queue,
 };

@@ -10,7 +10,7 @@ use super::{
     object_keys, object_own_queue_key, usage, warning_event,
 };
 use crate::client::Target;
-use crate::reconcile::storage::{
+use crate::model::storage::{
     BOUND_BY_CONTROLLER, ClaimOrVolume, binding_mismatch_reason, claim_key, claim_uid, csi_source,
     volume_name,
 };

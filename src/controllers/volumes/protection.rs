@@ -11,7 +11,7 @@ use super::{
     object_own_queue_key, set_finalizer,
 };
 use crate::controllers::common::pods::node_name;
-use crate::reconcile::storage::{ClaimOrVolume, pod_uses_claim};
+use crate::model::storage::{ClaimOrVolume, pod_uses_claim};
 use crate::reconcile::{CachedPod, Object, ObjectKey};
 
 pub(super) const CLAIMS: ControllerDefinition = ControllerDefinition {

@@ -14,7 +14,7 @@ use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
-use crate::reconcile::grants::{all_nodes_subject, node_subject, plan_binding, plan_role};
+use crate::model::grants::{all_nodes_subject, node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Controller, Informer, Informers, Object, ObjectKey, Queue};
 

@@ -25,7 +25,7 @@ use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};
 use super::table::Router;
 use crate::reconcile::Informers;
-use crate::reconcile::network_policy::PodView;
+use crate::model::network_policy::PodView;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 

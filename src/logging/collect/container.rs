@@ -13,8 +13,8 @@ use super::rate_limit::RateLimit;
 use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, Level};
 use crate::logging::index::Writer;
-use crate::reconcile::container_logs::files::{LogFiles, Position};
-use crate::reconcile::container_logs::record;
+use crate::model::container_logs::files::{LogFiles, Position};
+use crate::model::container_logs::record;
 
 /// The prefix of a container's key among the store's positions.
 pub(super) const POSITION_PREFIX: &str = "container/";

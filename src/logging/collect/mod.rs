@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::index::Outcome;
 use super::{NodeLogs, own_log};
-use crate::reconcile::container_logs::ContainerChange;
+use crate::model::container_logs::ContainerChange;
 
 /// How long a round waits for further entries after one was pushed.
 const BATCH_DELAY: Duration = Duration::from_millis(100);

@@ -14,7 +14,7 @@ use super::container::GAP_NOTICE;
 use crate::logging::NodeLogs;
 use crate::logging::entry::Entry;
 use crate::logging::options::LoggingOptions;
-use crate::reconcile::container_logs::{ContainerChange, ContainerLog};
+use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::stdx::clock::{Clock, ManualClock};
 
 struct Fixture {

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::entry::Entry;
 use super::index::Store;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
-use crate::stdx::http_sender::{
+use crate::client::telemetry::{
     Attempt, DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
 };
 use crate::stdx::metrics::ScrapeTimeFamily;

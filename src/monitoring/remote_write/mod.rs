@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::storage::{Labels, Matcher, Sample, SampleObserver};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
-use crate::stdx::http_sender::{DeliveryCounters, Destination, HttpSender, Outcome, Response};
+use crate::client::telemetry::{DeliveryCounters, Destination, HttpSender, Outcome, Response};
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 pub(crate) use options::RemoteWriteOptions;

@@ -9,7 +9,7 @@ use url::Url;
 use super::definition::{ALL_DEFAULT_ALERTS, default_alert_names};
 use super::receiver::{Address, Protocol, Receiver};
 use crate::monitoring::promql::parse_duration;
-use crate::stdx::http_sender::parse_url;
+use crate::client::telemetry::parse_url;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 

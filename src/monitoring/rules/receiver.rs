@@ -17,7 +17,7 @@ use url::Url;
 use crate::object::Value;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
-use crate::stdx::http_sender::{Destination, read_file, read_headers};
+use crate::client::telemetry::{Destination, read_file, read_headers};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

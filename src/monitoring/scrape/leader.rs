@@ -17,7 +17,7 @@ use crate::client::SharedClient;
 use crate::object::status::{Result, Status};
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
-use crate::reconcile::grants::{node_subject, plan_binding, plan_role};
+use crate::model::grants::{node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{
     Action, CachedPod, Change, Controller, EventType, Executor, Informer, Informers, Object,

@@ -16,7 +16,7 @@ use super::{FilterTable, find_uplink, read_filter_tables};
 use crate::net::podnet::ipam::Ipam;
 use crate::net::podnet::links::{Links, pod_link};
 use crate::net::{Network, on_new_thread};
-use crate::reconcile::network_policy::PodView;
+use crate::model::network_policy::PodView;
 use crate::stdx::cidr::Cidr;
 
 /// How long the rules are used before they are read again.

@@ -23,7 +23,7 @@ use crate::net::peers::plan::Peer;
 use crate::net::podnet::ipam::Ipam;
 use crate::net::{NFTABLES_GROUP, nft};
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::network_policy::{
+use crate::model::network_policy::{
     BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE, group_of_slice,
 };
 use crate::reconcile::{Informer, Informers, Object};

@@ -14,7 +14,7 @@ use super::plan::{Rule, Ruleset, SetKind, pod_chain};
 use super::{Settings, TABLE};
 use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
-use crate::reconcile::network_policy::{Direction, Protocol, TENANT_MARK};
+use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::stdx::limits::TUNNEL_PORT;
 
 /// After IPVS, which has priority 99.

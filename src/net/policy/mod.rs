@@ -1,7 +1,7 @@
 //! Enforces NetworkPolicies for this node's pods, in the nftables table `ip clusterd-policy`.
 //!
 //! `enforcer` collects the inputs: policies, the kubelet's pods, and the peer groups that the leader
-//! publishes (`reconcile::network_policy`). `plan` turns them into chains and sets, `layout` encodes
+//! publishes (`model::network_policy`). `plan` turns them into chains and sets, `layout` encodes
 //! those, and `table` applies the difference in one transaction. `conntrack` deletes the connections of
 //! released pod addresses.
 //!

@@ -20,11 +20,12 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use super::Settings;
 use crate::net::DNS_PORT;
 use crate::object::selector::Operator;
-use crate::reconcile::network_policy::{
+use crate::model::network_policy::{
     self, AddressBlock, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port,
     Protocol, SYSTEM_NAMESPACE, hash_name, members_of_slice,
 };
-use crate::reconcile::{Informer, Object, policy_budget};
+use crate::model::policy_budget;
+use crate::reconcile::{Informer, Object};
 use crate::stdx::cidr::Cidr;
 
 /// The label by which policies select the built-in components, as if they were pods in kube-system.

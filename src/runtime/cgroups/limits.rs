@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::reconcile::predicates::{Amounts, pod_limits, pod_requests};
+use crate::model::predicates::{Amounts, pod_limits, pod_requests};
 use crate::runtime::Machine;
 use crate::runtime::pod::model::{ContainerKind, PodModel};
 use crate::runtime::pod::resources::{

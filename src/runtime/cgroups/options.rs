@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::limits::PIDS_MAX;
 use crate::object::quantity::Quantity;
-use crate::reconcile::predicates::Amounts;
+use crate::model::predicates::Amounts;
 use crate::runtime::Machine;
 
 const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pid"];

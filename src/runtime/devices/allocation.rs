@@ -13,7 +13,7 @@ use super::plugin::Plugin;
 use super::{Allocation, DeviceState};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::predicates::{amounts, is_terminal, pod_requests};
+use crate::model::predicates::{amounts, is_terminal, pod_requests};
 use crate::runtime::Host;
 use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};

@@ -21,7 +21,7 @@ use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
 use super::worker::Termination;
 use super::{Host, SharedHost, images, labels};
-use crate::reconcile::predicates::is_terminal;
+use crate::model::predicates::is_terminal;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::tasks::RESTART;
 

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::options::{Signal, Threshold};
 use crate::object::quantity::Quantity;
-use crate::reconcile::predicates::{amounts, pod_requests, tolerates};
+use crate::model::predicates::{amounts, pod_requests, tolerates};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;

@@ -16,7 +16,7 @@ use super::reference::canonical_name;
 use super::volumes;
 use crate::reconcile::EventType;
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::predicates::is_terminal;
+use crate::model::predicates::is_terminal;
 use crate::runtime::engine::{Engine, EngineError, Image};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;

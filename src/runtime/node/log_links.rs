@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::reconcile::container_logs::{ContainerChange, ContainerLog, ContainerLogs};
+use crate::model::container_logs::{ContainerChange, ContainerLog, ContainerLogs};
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::labels;
 

@@ -1,7 +1,7 @@
 //! Kubelet admission: as upstream, a pod that is bound to this node but does not fit is failed.
 //!
 //! The scheduler's checks are repeated because pods can be bound manually and schedulers can race. Both
-//! use [`crate::reconcile::predicates`], so they always agree.
+//! use [`crate::model::predicates`], so they always agree.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::reconcile::Object;
-use crate::reconcile::predicates::{
+use crate::model::predicates::{
     Amounts, amounts, host_ports, node_affinity_matches, pod_requests, untolerated,
 };
 use crate::runtime::Host;

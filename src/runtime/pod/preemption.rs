@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::admission::{Shortage, requests_with_count};
 use super::resources::{SYSTEM_CRITICAL_PRIORITY, qos_class};
-use crate::reconcile::predicates::Amounts;
+use crate::model::predicates::Amounts;
 use crate::runtime::static_pods::is_static;
 use crate::stdx::sort::StableSort;
 

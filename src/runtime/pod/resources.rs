@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::model::{ContainerKind, PodContainer, PodModel};
 use crate::object::quantity::Quantity;
-use crate::reconcile::predicates;
+use crate::model::predicates;
 use crate::runtime::Machine;
 use crate::runtime::engine::Resources;
 

@@ -23,7 +23,7 @@ use crate::client::PatchKind;
 use crate::object::Status;
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::storage::ClaimOrVolume;
+use crate::model::storage::ClaimOrVolume;
 use crate::reconcile::{EventType, Object, ObjectKey};
 use crate::runtime::engine::State;
 use crate::runtime::pod::model::PodModel;

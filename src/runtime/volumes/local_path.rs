@@ -1,7 +1,7 @@
 //! The node side of the built-in `local-path` StorageClass: creates, expands and deletes its volumes.
 //!
 //! A volume is the directory `HANDLE` in the storage directory or, with an enforced size, an ext4 file
-//! system in the file `HANDLE.img`. [`crate::reconcile::local_path`] describes the protocol between the
+//! system in the file `HANDLE.img`. [`crate::model::local_path`] describes the protocol between the
 //! provisioner and the node.
 
 use std::fs;
@@ -17,7 +17,7 @@ use super::record::{MountRecord, csi_unique_volume_name};
 use super::system::{self, host_command, run, run_on_blocking_thread};
 use crate::client::PatchKind;
 use crate::reconcile::Object;
-use crate::reconcile::local_path::{
+use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
 };
 use crate::runtime::Host;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::system::run_on_blocking_thread;
-use crate::reconcile::local_path::DRIVER;
+use crate::model::local_path::DRIVER;
 use crate::runtime::NodeConfig;
 
 const FILE: &str = "mounts.json";

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::resize::order::PendingResize;
 use crate::reconcile::Object;
-use crate::reconcile::predicates::is_terminal;
+use crate::model::predicates::is_terminal;
 use crate::runtime::{Host, SharedHost};
 
 /// A request to stop a pod and set its phase to Failed.

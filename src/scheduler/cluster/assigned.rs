@@ -180,7 +180,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::reconcile::storage::pod_claim_keys;
+    use crate::model::storage::pod_claim_keys;
     use crate::scheduler::cycle::Nomination;
     use crate::scheduler::testing::{SchedulerFixture, cached_pod, pod, pod_with_labels};
 

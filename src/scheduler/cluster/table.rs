@@ -15,7 +15,7 @@ use super::pod_index::PodIndex;
 use super::podset::{NamespaceLabels, PodSet};
 use super::shrink_if_sparse;
 use super::topology::Topology;
-use crate::reconcile::predicates::{self, Amounts, HostPort};
+use crate::model::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
 
 /// The resources whose per-node amounts are stored in arrays, for fast fit checks.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::NodeSelectorTerm;
 
-use crate::reconcile::predicates::{node_affinity_matches, term_matches};
+use crate::model::predicates::{node_affinity_matches, term_matches};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{

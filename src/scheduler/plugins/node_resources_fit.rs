@@ -4,7 +4,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::reconcile::predicates::amounts;
+use crate::model::predicates::amounts;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{

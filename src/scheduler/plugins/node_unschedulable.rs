@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
-use crate::reconcile::predicates::tolerates;
+use crate::model::predicates::tolerates;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{ClusterEvent, FilterFailure, Plugin, node_became_feasible};

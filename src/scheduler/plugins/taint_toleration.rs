@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
-use crate::reconcile::predicates::{tolerates, untolerated};
+use crate::model::predicates::{tolerates, untolerated};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{

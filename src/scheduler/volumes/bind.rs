@@ -15,7 +15,7 @@ use crate::client::{PatchKind, WriteOptions};
 use crate::object::meta;
 use crate::object::status::Result as ApiResult;
 use crate::reconcile::change::reference_to;
-use crate::reconcile::storage::{SELECTED_NODE, claim_uid, pod_claim_keys, with_claim_ref};
+use crate::model::storage::{SELECTED_NODE, claim_uid, pod_claim_keys, with_claim_ref};
 use crate::reconcile::{EventType, Object};
 use crate::scheduler::pod::PodInfo;
 use crate::scheduler::run::Scheduler;

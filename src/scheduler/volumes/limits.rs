@@ -6,8 +6,9 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::VolumePluginState;
-use crate::reconcile::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
-use crate::reconcile::{Object, ObjectKey, local_path};
+use crate::model::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
+use crate::model::local_path;
+use crate::reconcile::{Object, ObjectKey};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};
 use crate::scheduler::pod::PodInfo;

@@ -25,7 +25,7 @@ use super::event_handlers::EventHandlers;
 use super::framework::{ClusterEvent, EventKind, Plugin, PreFilterState};
 use super::pod::PodInfo;
 use super::run::{Scheduler, WRITES_MAX};
-use crate::reconcile::storage::{StorageInformers, claim_key, pod_claim_keys};
+use crate::model::storage::{StorageInformers, claim_key, pod_claim_keys};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use bind::Reservation;
 

@@ -10,8 +10,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use super::VolumePluginState;
 use crate::object::selector::Selector;
 use crate::reconcile::Object;
-use crate::reconcile::predicates::term_matches;
-use crate::reconcile::storage::{
+use crate::model::predicates::term_matches;
+use crate::model::storage::{
     ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, check_ephemeral_claim_owner,
     parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
 };

@@ -10,7 +10,7 @@ use crate::federation::propagation::manifest::{Manifest, portable};
 use crate::federation::propagation::plan::{Site, Snapshot, Step, plan};
 use crate::object::federation::{PropagationSpec, SECRET_TYPE};
 use crate::object::{Gvr, Value};
-use crate::reconcile::storage::BOUND_BY_CONTROLLER;
+use crate::model::storage::BOUND_BY_CONTROLLER;
 
 fn resource(group: &str, kind: &str) -> Resource {
     Resource { kind: group_kind(group, kind), gvr: gvr(kind), is_namespaced: true }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::ingress::proxy::failure::Failure;
-use crate::reconcile::network_policy::{PodView, TENANT_MARK};
+use crate::model::network_policy::{PodView, TENANT_MARK};
 use crate::stdx::budget::{Tenant, Turns};
 
 /// How long the firewall's verdict on an address is used for new connections.

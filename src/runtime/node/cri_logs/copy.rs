@@ -13,9 +13,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::reconcile::container_logs::ContainerLog;
-use crate::reconcile::container_logs::files::{LogFiles, Position};
-use crate::reconcile::container_logs::record::{self, Record};
+use crate::model::container_logs::ContainerLog;
+use crate::model::container_logs::files::{LogFiles, Position};
+use crate::model::container_logs::record::{self, Record};
 
 /// The size at which a copy is rotated, and the number of files that are kept (as upstream).
 pub(super) const FILE_BYTES_MAX: u64 = 10 << 20;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use super::copy::{self, CopyPaths, LogCopy};
-use crate::reconcile::container_logs::{ContainerChange, ContainerLog};
+use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::runtime::node::log_links;
 use crate::stdx::clock::{Clock, SharedClock};
 

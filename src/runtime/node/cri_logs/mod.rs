@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use self::directory::{CopyDirectory, Layout};
-use crate::reconcile::container_logs::ContainerLogs;
+use crate::model::container_logs::ContainerLogs;
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};

@@ -10,7 +10,7 @@ use super::copy::FILE_BYTES_MAX;
 use super::directory::{REMOVAL_DELAY, RETRY_DELAY};
 use super::*;
 use crate::reconcile::Informer;
-use crate::reconcile::container_logs::{ContainerChange, ContainerLog};
+use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::stdx::clock::{ManualClock, TokioClock};
 
 struct Fixture {

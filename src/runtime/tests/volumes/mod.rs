@@ -2,7 +2,7 @@
 
 use super::mock_driver::{MockCsiDriver, NAME};
 use super::*;
-use crate::reconcile::local_path::{DELETE_PREFIX, DRIVER};
+use crate::model::local_path::{DELETE_PREFIX, DRIVER};
 use crate::runtime::csi::{messages, sha256_hex};
 use crate::runtime::engine::Mount;
 use crate::runtime::stats;

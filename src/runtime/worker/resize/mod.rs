@@ -24,7 +24,7 @@ use super::status::{TrueCondition, Waiting};
 use super::{RETRY, Worker, plan};
 use crate::object::pod_resources::ResourceField;
 use crate::reconcile::EventType;
-use crate::reconcile::predicates::pod_quantities;
+use crate::model::predicates::pod_quantities;
 use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::pod::admission::{self, Shortage};
 use crate::runtime::pod::allocation::Allocation;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use crate::reconcile::Object;
-use crate::reconcile::predicates::pod_requests;
+use crate::model::predicates::pod_requests;
 use crate::runtime::pod::admission::{self, Shortage};
 use crate::runtime::pod::resources::qos_class;
 

@@ -1,7 +1,7 @@
 //! Tests that services stay with their data.
 
 use super::*;
-use crate::reconcile::storage::SELECTED_NODE;
+use crate::model::storage::SELECTED_NODE;
 
 const BACKUP: &str = "{volumes: {db: {}, files: {}, own: {}}, services: {
     db: {image: x, volumes: ['db:/data']},

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 
-use super::change::reference_to;
-use super::informer::{CacheSync, IndexBy, Informer, Informers};
-use super::{CachedPod, Object, ObjectKey};
+use crate::reconcile::change::reference_to;
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers};
+use crate::reconcile::{CachedPod, Object, ObjectKey};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 

@@ -20,8 +20,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::clock::SharedClock;
-use super::tasks::{RESTART, Tasks};
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::{RESTART, Tasks};
 
 /// An account's budget is one twentieth of a core.
 const BUDGET_DIVISOR: u64 = 20;

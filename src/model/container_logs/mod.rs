@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::Informer;
+use crate::reconcile::Informer;
 
 /// The capacity of the channel. The kubelet's next list makes up for changes beyond it.
 const CHANGES_MAX: usize = 1024;

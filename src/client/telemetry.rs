@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use url::{Host, Url};
 
-use super::background_job::BackgroundJob;
-use super::backoff::Backoff;
-use super::text;
-use super::tls::TrustedCertificates;
+use crate::stdx::background_job::BackgroundJob;
+use crate::stdx::backoff::Backoff;
+use crate::stdx::text;
+use crate::stdx::tls::TrustedCertificates;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The longest `Retry-After` that is honoured.

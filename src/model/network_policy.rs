@@ -16,8 +16,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sha2::{Digest, Sha256};
 
-use super::Object;
-use super::informer::IndexBy;
+use crate::reconcile::Object;
+use crate::reconcile::informer::IndexBy;
 use crate::object::selector::Selector;
 use crate::stdx::cidr::Cidr;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::{Change, ObjectKey};
+use crate::reconcile::{Change, ObjectKey};
 
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 

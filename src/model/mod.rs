@@ -1,0 +1,11 @@
+//! Domain types and pure rules that several components share, such as what a pod requests or which
+//! volume a claim may bind.
+
+pub(crate) mod container_logs;
+pub(crate) mod grants;
+pub mod local_path;
+pub(crate) mod network_policy;
+pub(crate) mod policy_budget;
+pub mod predicates;
+pub(crate) mod service_budget;
+pub(crate) mod storage;
