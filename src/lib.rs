@@ -10,7 +10,7 @@
 //!
 //! # Layers
 //!
-//! Imports go downward only. `tests/it/tidy.rs` checks this, and which module may use which external crate.
+//! Imports go downward only. `tests/it/tidy/` checks this, and which module may use which external crate.
 //!
 //! | layer | folder | contents |
 //! |---|---|---|

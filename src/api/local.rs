@@ -20,6 +20,7 @@ use super::object_store;
 use super::router::Route;
 use super::state::{Api, Call};
 use super::{authn, body, custom, metrics, subresources, virtual_resources};
+use crate::api::pacer::{Account, Paced};
 use crate::client::http::{delete_body, list_path, path_with_write_options};
 use crate::client::request_metrics::{IN_PROCESS, method_label};
 use crate::client::{
@@ -28,7 +29,6 @@ use crate::client::{
 use crate::object::Value;
 use crate::object::status::{Result, Status};
 use crate::stdx::ids;
-use crate::api::pacer::{Account, Paced};
 
 /// A client in the server's own process.
 #[derive(Clone)]

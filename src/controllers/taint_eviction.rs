@@ -14,11 +14,11 @@ use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 use parking_lot::Mutex;
 
 use super::common::{duration, pods};
+use crate::model::predicates::tolerates;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
-use crate::model::predicates::tolerates;
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;

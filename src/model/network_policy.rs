@@ -16,9 +16,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sha2::{Digest, Sha256};
 
+use crate::object::selector::Selector;
 use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
-use crate::object::selector::Selector;
 use crate::stdx::cidr::Cidr;
 
 /// The namespace of the groups' slices, and of the built-in components that policies can select.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use crate::reconcile::Object;
 use crate::model::network_policy::{PeerGroup, Policy, Rule};
+use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, Pool, Resource, Tenant};
 use crate::stdx::sort::StableSort;
 

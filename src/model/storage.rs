@@ -11,11 +11,11 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 
+use crate::object::quantity::Quantity;
+use crate::object::selector::Selector;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers};
 use crate::reconcile::{CachedPod, Object, ObjectKey};
-use crate::object::quantity::Quantity;
-use crate::object::selector::Selector;
 
 /// PVC annotation: the node that the scheduler selected, for which the volume is to be provisioned.
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";

@@ -27,8 +27,8 @@ use super::podnet;
 use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
 use super::proxy::{Proxy, metrics};
-use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::model::service_budget;
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 

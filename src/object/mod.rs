@@ -37,6 +37,7 @@ pub(crate) mod structural;
 pub mod time;
 pub(crate) mod version;
 pub(crate) mod volume_usage;
+pub(crate) mod well_known;
 
 /// Any JSON value; maps are sorted by key.
 pub type Value = serde_json::Value;

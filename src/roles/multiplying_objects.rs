@@ -9,9 +9,9 @@ use rand::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
 use crate::model::policy_budget;
 use crate::model::service_budget;
+use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
 use crate::runtime::pod::env::{self, Snapshot};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::{Tokens, content};

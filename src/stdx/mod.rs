@@ -9,6 +9,7 @@ pub(crate) mod budget;
 pub(crate) mod build_info;
 pub mod cidr;
 pub mod clock;
+pub(crate) mod connector;
 pub(crate) mod delta;
 pub(crate) mod duration;
 pub mod files;
@@ -24,11 +25,13 @@ pub(crate) mod percent;
 pub(crate) mod progress;
 pub(crate) mod regex;
 pub(crate) mod relay;
+pub(crate) mod retry;
 pub(crate) mod sort;
 pub mod spdy;
 pub mod tasks;
 pub(crate) mod text;
 pub(crate) mod tls;
+pub(crate) mod varint;
 pub(crate) mod websocket;
 
 // Former names, kept for compatibility.

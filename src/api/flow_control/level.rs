@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 use super::borrowing::Claim;
 use super::queue_set::{LimitResponse, QueueSet};
+use crate::api::pacer::Account;
 use crate::object::Value;
 use crate::stdx::clock::SharedClock;
-use crate::api::pacer::Account;
 
 /// The seats of a server: the sum of upstream's default limits of reads and writes in flight.
 const SERVER_SEATS: f64 = 600.0;

@@ -42,11 +42,11 @@ pub(crate) use self::throttle::{RejectionDelay, Throttle};
 use super::object_store::{self, ObjectStore};
 use super::router::Route;
 use super::storage;
+use crate::api::pacer::{Account, Paced, Pacer};
 use crate::client::User;
 use crate::object::Value;
 use crate::object::status::Status;
 use crate::stdx::clock::SharedClock;
-use crate::api::pacer::{Account, Paced, Pacer};
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::KeyRange;
 

@@ -11,9 +11,9 @@ use tokio::sync::Mutex;
 
 use super::Write;
 use crate::api::object_store::{Change, ObjectStore, Outcome, StoreView};
+use crate::api::pacer;
 use crate::api::storage::{self, Companion};
 use crate::object::status::Result;
-use crate::api::pacer;
 
 /// Maximum commit attempts when the quota update conflicts. Each conflict means that a write on another
 /// master succeeded.

@@ -16,8 +16,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::client::AGENT_ALPN;
 use crate::api::pacer::{Account, Paced, Pacer};
+use crate::client::AGENT_ALPN;
 
 /// The limit of connections if that of open files is higher.
 const CONNECTIONS_MAX: u64 = 200_000;

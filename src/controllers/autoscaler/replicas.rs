@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use super::metrics::{PodValue, Reading};
 use crate::controllers::common::pods;
+use crate::model::predicates;
 use crate::object::pod_resources::ResourceField;
 use crate::object::quantity::Quantity;
-use crate::model::predicates;
 use crate::reconcile::{CachedPod, Object};
 
 /// For this long after a pod's start, its CPU usage counts only if it was measured while it was ready.

@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::pods::{is_ready, is_terminal};
+use crate::model::service_budget;
 use crate::object::selector::Selector;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::model::service_budget;
 use crate::reconcile::{CachedPod, EventType, Object, ObjectKey};
 
 /// The label on the Endpoints and slices of a headless Service.

@@ -18,14 +18,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::used_groups::{Refusal, UsedGroups};
 use super::common::pods;
-use crate::object::status::Result;
-use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::model::network_policy::{
     DISABLED_SLICE, GROUP_LABEL, MANAGED_BY_LABEL, MANAGER, Member, PeerGroup, PodPeer,
     SYSTEM_NAMESPACE, group_of_slice, members_of_slice,
 };
+use crate::object::status::Result;
+use crate::reconcile::change::Pass;
+use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{
     CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue,
 };

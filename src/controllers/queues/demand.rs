@@ -6,8 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Affinity, LimitRange, Node, Pod, PodSpec};
 
-use crate::reconcile::Object;
 use crate::model::predicates::{self, Amounts};
+use crate::reconcile::Object;
 
 /// A host port is counted as a resource with this prefix, of which each node has one.
 pub(super) const HOST_PORT: &str = "host port ";

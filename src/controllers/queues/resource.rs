@@ -9,13 +9,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{PatchKind, Target, WriteOptions};
+use crate::model::predicates::Amounts;
 use crate::object::quantity::Quantity;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::reconcile::change::Pass;
 use crate::reconcile::definitions::Definition;
 use crate::reconcile::informer::{CacheSync, Informer, Subscription};
-use crate::model::predicates::Amounts;
 use crate::reconcile::{self, Action, Controller, Object, ObjectKey, custom_kind};
 
 pub(super) const DEFINITION_NAME: &str = "queues.scheduling.clusterd.io";

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
-use crate::reconcile::informer::IndexBy;
-use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, pod_uses_claim};
 use crate::model::local_path;
+use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, pod_uses_claim};
+use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
 use crate::stdx::ids;
 

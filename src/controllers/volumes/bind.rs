@@ -10,13 +10,13 @@ use super::{
     WritePrecondition, annotate, normal_event, object_keys, object_own_queue_key, warning_event,
 };
 use crate::client::Target;
-use crate::reconcile::informer::IndexBy;
+use crate::model::local_path;
 use crate::model::storage::{
     BETA_CLASS, BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimOrVolume, SELECTED_NODE,
     binding_mismatch_reason, claim_key, claim_uid, is_reserved_for_claim, volume_name,
     waits_for_consumer, with_claim_ref,
 };
-use crate::model::local_path;
+use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, Object, ObjectKey};
 
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";

@@ -8,11 +8,11 @@ use super::{
     object_own_queue_key,
 };
 use crate::client::PatchKind;
-use crate::object::time;
 use crate::model::local_path::ENFORCE_SIZE;
 use crate::model::storage::{
     ClaimOrVolume, capacity, claim_key, parse_storage_quantity, requested_storage,
 };
+use crate::object::time;
 use crate::reconcile::{Change, Object, ObjectKey};
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {

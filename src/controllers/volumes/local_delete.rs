@@ -15,11 +15,11 @@ use super::phases::reclaim_policy;
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, set_finalizer, warning_event,
 };
-use crate::reconcile::informer::IndexBy;
 use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_valid_volume_handle,
 };
 use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
+use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
 /// Maximum number of deletion requests in one Node's annotations.

@@ -9,12 +9,12 @@ use super::{
     normal_event, object_own_queue_key, warning_event,
 };
 use crate::client::Target;
-use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
-use crate::reconcile::change::reference_to;
 use crate::model::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use crate::model::storage::{
     ClaimOrVolume, SELECTED_NODE, csi_source, requested_storage, volume_name,
 };
+use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
+use crate::reconcile::change::reference_to;
 use crate::reconcile::{Change, Object, ObjectKey};
 
 /// The provisioner's service account.

@@ -28,11 +28,11 @@ use parking_lot::Mutex;
 
 use super::{ControllerContext, Entry, entry};
 use crate::client::{ListOptions, Target};
+use crate::model::storage::StorageInformers;
 use crate::object::status::Result;
 use crate::object::{Value, meta, storage_class};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::model::storage::StorageInformers;
 use crate::reconcile::{
     Action, Change, Controller, EventType, Informer, InformerEvent, Object, ObjectKey, Queue,
 };

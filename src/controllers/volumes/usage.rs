@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use super::local_provision::volume_node_name;
 use super::{VolumeControllerState, annotate};
 use crate::controllers::common::pods;
-use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid};
+use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
 use crate::reconcile::{Change, Object};
 
 /// Returns the update that a claimed volume's record needs. It must be made before the volume becomes

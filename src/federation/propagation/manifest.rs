@@ -5,9 +5,9 @@ use sha2::{Digest, Sha256};
 
 use super::dependencies;
 use super::key::{Key, Resource};
+use crate::model::storage::BOUND_BY_CONTROLLER;
 use crate::object::federation::{HUB_LABEL, workload};
 use crate::object::{Map, Value, meta, patch};
-use crate::model::storage::BOUND_BY_CONTROLLER;
 use crate::stdx::budget::{self, Charge, MIB};
 use crate::stdx::json_size::json_size;
 use crate::stdx::limits::OBJECT_BYTES_MAX;

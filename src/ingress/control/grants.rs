@@ -10,11 +10,11 @@ use k8s_openapi::api::rbac::v1::{Role, RoleBinding, Subject};
 use super::caches::secret_names;
 use super::{Caches, GatewayDemand};
 use crate::ingress::node::class_name;
+use crate::model::grants::{all_nodes_subject, node_subject, plan_binding, plan_role};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
-use crate::model::grants::{all_nodes_subject, node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Controller, Informer, Informers, Object, ObjectKey, Queue};
 

@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::Caches;
 use super::nodes::ServingNode;
-use crate::reconcile::informer::IndexBy;
 use crate::model::predicates::{self, HostPort};
+use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Object};
 
 pub(super) static SERVICES_BY_EXTERNAL_PORT: IndexBy<Service> =

@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use super::NodeContext;
 use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
-use crate::reconcile::informer::{IndexBy, Subscription};
 use crate::model::network_policy::MANAGED_BY_LABEL;
+use crate::reconcile::informer::{IndexBy, Subscription};
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -24,8 +24,8 @@ pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};
 use super::table::Router;
-use crate::reconcile::Informers;
 use crate::model::network_policy::PodView;
+use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 

@@ -14,8 +14,8 @@ use crate::logging::counters::Counts;
 use crate::logging::entry::{Fields, SECOND, source};
 use crate::logging::index::{Job, Outcome, Writer};
 use crate::logging::{NodeLogs, own_log};
-use crate::reconcile::Object;
 use crate::model::container_logs::{ContainerChange, ContainerLog};
+use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
 use crate::stdx::format;
 

@@ -9,9 +9,9 @@ use serde_json::json;
 use url::Url;
 
 use super::{ExportProtocol, entry_id};
+use crate::client::telemetry::{Outcome, Response};
 use crate::logging::entry::Entry;
 use crate::object::{Value, meta};
-use crate::client::telemetry::{Outcome, Response};
 
 pub(super) const DEFAULT_INDEX: &str = "clusterd-logs-%Y.%m.%d";
 /// The errors of a document that does not fit the mapping.

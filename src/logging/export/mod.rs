@@ -23,10 +23,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::entry::Entry;
 use super::index::Store;
-use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::client::telemetry::{
     Attempt, DeliveryCounters, Destination, HttpSender, Outcome, Response, WarningLimiter,
 };
+use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 pub(crate) use options::ExportOptions;

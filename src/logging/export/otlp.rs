@@ -7,8 +7,8 @@ use prost::Message;
 use url::Url;
 
 use super::{ExportProtocol, entry_id};
-use crate::logging::entry::{Entry, Level};
 use crate::client::telemetry::{Outcome, Response};
+use crate::logging::entry::{Entry, Level};
 
 /// The fields from which `service.name` is taken, in order of preference.
 const SERVICE_NAME_FIELDS: [&str; 4] =

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use clap::Args;
 use url::Url;
 
+use crate::client::telemetry::{Destination, parse_url};
 use crate::monitoring::options::parse_size;
 use crate::monitoring::promql;
 use crate::monitoring::storage::Matcher;
-use crate::client::telemetry::{Destination, parse_url};
 
 /// A parsed series selector. It is a type of its own because clap reads `Vec<Vec<_>>` as groups of values.
 #[derive(Clone, Debug)]

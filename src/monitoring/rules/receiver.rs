@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use url::Url;
 
+use crate::client::telemetry::{Destination, read_file, read_headers};
 use crate::object::Value;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
-use crate::client::telemetry::{Destination, read_file, read_headers};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

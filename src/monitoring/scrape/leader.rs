@@ -14,10 +14,10 @@ use super::monitor::{Monitor, MonitorKind};
 use super::monitors::{Monitors, ParsedMonitor};
 use super::{BATCH_DELAY, ScrapeConfig};
 use crate::client::SharedClient;
+use crate::model::grants::{node_subject, plan_binding, plan_role};
 use crate::object::status::{Result, Status};
 use crate::reconcile::change::Pass;
 use crate::reconcile::errors::is_namespace_terminating;
-use crate::model::grants::{node_subject, plan_binding, plan_role};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{
     Action, CachedPod, Change, Controller, EventType, Executor, Informer, Informers, Object,

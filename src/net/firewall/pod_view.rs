@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 
 use super::packet::{Interface, Packet, TCP};
 use super::{FilterTable, find_uplink, read_filter_tables};
+use crate::model::network_policy::PodView;
 use crate::net::podnet::ipam::Ipam;
 use crate::net::podnet::links::{Links, pod_link};
 use crate::net::{Network, on_new_thread};
-use crate::model::network_policy::PodView;
 use crate::stdx::cidr::Cidr;
 
 /// How long the rules are used before they are read again.

@@ -18,14 +18,12 @@ use super::plan::{self, Inputs, LocalPod};
 use super::table::PolicyTable;
 use super::{Settings, TABLE, conntrack};
 use crate::client::{ListOptions, SharedClient, Target};
+use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE, group_of_slice};
 use crate::net::netlink::Notifications;
 use crate::net::peers::plan::Peer;
 use crate::net::podnet::ipam::Ipam;
 use crate::net::{NFTABLES_GROUP, nft};
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::model::network_policy::{
-    BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE, group_of_slice,
-};
 use crate::reconcile::{Informer, Informers, Object};
 
 /// How long a new pod waits for a master to list its policies, before the cached ones are used.

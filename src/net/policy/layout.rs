@@ -12,9 +12,9 @@ use std::net::Ipv4Addr;
 
 use super::plan::{Rule, Ruleset, SetKind, pod_chain};
 use super::{Settings, TABLE};
+use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
-use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::stdx::limits::TUNNEL_PORT;
 
 /// After IPVS, which has priority 99.

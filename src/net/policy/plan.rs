@@ -18,13 +18,13 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::Settings;
-use crate::net::DNS_PORT;
-use crate::object::selector::Operator;
 use crate::model::network_policy::{
     self, AddressBlock, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port,
     Protocol, SYSTEM_NAMESPACE, hash_name, members_of_slice,
 };
 use crate::model::policy_budget;
+use crate::net::DNS_PORT;
+use crate::object::selector::Operator;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::cidr::Cidr;
 

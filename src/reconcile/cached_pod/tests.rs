@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::reconcile::counters::take;
-use crate::model::predicates::{host_ports, reserved_requests};
+use crate::reconcile::predicates::{host_ports, reserved_requests};
 
 /// `container` must differ between tests, which share the table of decoded parts.
 fn replica(container: &str, number: usize) -> Value {

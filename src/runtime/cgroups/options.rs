@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::limits::PIDS_MAX;
-use crate::object::quantity::Quantity;
 use crate::model::predicates::Amounts;
+use crate::object::quantity::Quantity;
 use crate::runtime::Machine;
 
 const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pid"];

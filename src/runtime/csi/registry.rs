@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use super::messages::{NodeCapabilitiesResponse, NodeInfo, PluginInfo, RegistrationStatus};
 use super::{grpc, kubelet_dir, node_status};
-use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::model::local_path;
+use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object};
 use crate::runtime::volumes::manager::RETRY;
 use crate::runtime::{Host, SharedHost};

@@ -11,9 +11,9 @@ use super::messages::{
 };
 use super::plugin::Plugin;
 use super::{Allocation, DeviceState};
+use crate::model::predicates::{amounts, is_terminal, pod_requests};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::model::predicates::{amounts, is_terminal, pod_requests};
 use crate::runtime::Host;
 use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::{HARD_GRACE_SECONDS, evict_pod, is_critical, measure, remove_stopped_containers};
-use crate::object::quantity::Quantity;
 use crate::model::predicates::{amount, pod_limits};
+use crate::object::quantity::Quantity;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::resources::quantity;
 use crate::runtime::{Host, SharedHost};

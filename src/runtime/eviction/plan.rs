@@ -8,8 +8,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::options::{Signal, Threshold};
-use crate::object::quantity::Quantity;
 use crate::model::predicates::{amounts, pod_requests, tolerates};
+use crate::object::quantity::Quantity;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::reconcile::Object;
 use crate::model::predicates::{
     Amounts, amounts, host_ports, node_affinity_matches, pod_requests, untolerated,
 };
+use crate::reconcile::Object;
 use crate::runtime::Host;
 use crate::runtime::static_pods::is_static;
 use crate::stdx::sort::StableSort;

@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use serde::{Deserialize, Serialize};
 
 use super::model::{ContainerKind, PodContainer, PodModel};
-use crate::object::quantity::Quantity;
 use crate::model::predicates;
+use crate::object::quantity::Quantity;
 use crate::runtime::Machine;
 use crate::runtime::engine::Resources;
 

@@ -13,8 +13,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::manifest::{self, ManifestFiles};
 use super::{MIRROR_ANNOTATION, ManifestSource};
-use crate::reconcile::informer::CacheSync;
 use crate::model::predicates::is_terminal;
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Informer, Object, ObjectKey};
 use crate::runtime::SharedHost;
 use crate::runtime::pod::model::PodModel;

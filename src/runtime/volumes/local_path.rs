@@ -16,10 +16,10 @@ use super::manager::write_options;
 use super::record::{MountRecord, csi_unique_volume_name};
 use super::system::{self, host_command, run, run_on_blocking_thread};
 use crate::client::PatchKind;
-use crate::reconcile::Object;
 use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
 };
+use crate::reconcile::Object;
 use crate::runtime::Host;
 
 /// The minimum size of a volume's image file: the smallest ext4 file system with a journal.

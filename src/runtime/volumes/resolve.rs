@@ -8,10 +8,10 @@ use k8s_openapi::apimachinery::pkg::api::resource;
 
 use super::record::{MountProgress, MountRecord, VolumeBackend};
 use crate::client::Target;
-use crate::object::quantity::Quantity;
 use crate::model::local_path;
 use crate::model::predicates;
-use crate::reconcile::{Object};
+use crate::object::quantity::Quantity;
+use crate::reconcile::Object;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, csi};
 

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::resize::order::PendingResize;
-use crate::reconcile::Object;
 use crate::model::predicates::is_terminal;
+use crate::reconcile::Object;
 use crate::runtime::{Host, SharedHost};
 
 /// A request to stop a pod and set its phase to Failed.

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Node, TopologySpreadConstraint};
 
 use super::taint_toleration::tolerates_node_taints;
-use crate::object::selector::Selector;
 use crate::model::predicates::node_affinity_matches;
+use crate::object::selector::Selector;
 use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::{PodSet, selector_of};

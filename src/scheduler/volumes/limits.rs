@@ -6,8 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::VolumePluginState;
-use crate::model::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
 use crate::model::local_path;
+use crate::model::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
 use crate::reconcile::{Object, ObjectKey};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};

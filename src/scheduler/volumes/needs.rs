@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::VolumePluginState;
-use crate::object::selector::Selector;
-use crate::reconcile::Object;
 use crate::model::predicates::term_matches;
 use crate::model::storage::{
     ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, check_ephemeral_claim_owner,
     parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
 };
+use crate::object::selector::Selector;
+use crate::reconcile::Object;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::selector_of;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};

@@ -9,7 +9,9 @@ use rustls::client::WantsClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme, WantsVerifier,
+};
 
 pub(crate) use self::trust::TrustedCertificates;
 
@@ -21,6 +23,22 @@ const UNCHECKED_SCHEMES: [SignatureScheme; 4] = [
     SignatureScheme::Unknown(0x080a),
     SignatureScheme::Unknown(0x080b),
 ];
+
+/// Reads the system's CAs, with blocking I/O. Files that cannot be read are logged and skipped.
+pub(crate) fn system_roots() -> Vec<CertificateDer<'static>> {
+    let loaded = rustls_native_certs::load_native_certs();
+    for error in &loaded.errors {
+        tracing::debug!(%error, "skipped a file of the system's CA certificates");
+    }
+
+    loaded.certs
+}
+
+/// Begins a client configuration with the algorithms and protocol versions of all our clients.
+pub(crate) fn client_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+}
 
 /// Returns a client configuration that encrypts, but does not authenticate the server.
 pub(crate) fn unverified_client_config() -> Result<ClientConfig, Error> {
@@ -48,14 +66,11 @@ pub(crate) fn unverified_tls12_client_config(
         .with_no_client_auth())
 }
 
-fn builder_with_verifier(
+/// Begins a client configuration in which `verifier` judges the server.
+pub(crate) fn builder_with_verifier(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    Ok(ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier))
+    Ok(client_builder()?.dangerous().with_custom_certificate_verifier(verifier))
 }
 
 /// Signatures are not checked either: that would prove nothing, and would refuse X.509 v1 certificates.

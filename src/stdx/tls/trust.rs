@@ -46,7 +46,7 @@ impl TrustedCertificates {
 
     /// Reads the system's CAs, with blocking I/O.
     pub(crate) fn of_system() -> Self {
-        Self::new(rustls_native_certs::load_native_certs().certs)
+        Self::new(super::system_roots())
     }
 
     fn with_anchors(

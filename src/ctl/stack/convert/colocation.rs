@@ -14,8 +14,8 @@ use super::{Inputs, Output, Workload, push, push_new, short_hash};
 use crate::ctl::compose::model::Project;
 use crate::ctl::stack::objects::is_same;
 use crate::ctl::stack::{SERVICE_LABEL, annotation, items, kind, label};
-use crate::object::{Value, meta, storage_class};
 use crate::model::storage::SELECTED_NODE;
+use crate::object::{Value, meta, storage_class};
 
 /// Paths that every node has, and that hold no data of an application.
 const SYSTEM_PATHS: [&str; 9] = [

@@ -8,9 +8,9 @@ use crate::federation::propagation::dependencies::{is_local, references};
 use crate::federation::propagation::key::{Id, Resource, group_kind};
 use crate::federation::propagation::manifest::{Manifest, portable};
 use crate::federation::propagation::plan::{Site, Snapshot, Step, plan};
+use crate::model::storage::BOUND_BY_CONTROLLER;
 use crate::object::federation::{PropagationSpec, SECRET_TYPE};
 use crate::object::{Gvr, Value};
-use crate::model::storage::BOUND_BY_CONTROLLER;
 
 fn resource(group: &str, kind: &str) -> Resource {
     Resource { kind: group_kind(group, kind), gvr: gvr(kind), is_namespaced: true }

@@ -9,8 +9,8 @@ use serde_json::json;
 use super::copy::FILE_BYTES_MAX;
 use super::directory::{REMOVAL_DELAY, RETRY_DELAY};
 use super::*;
-use crate::reconcile::Informer;
 use crate::model::container_logs::{ContainerChange, ContainerLog};
+use crate::reconcile::Informer;
 use crate::stdx::clock::{ManualClock, TokioClock};
 
 struct Fixture {

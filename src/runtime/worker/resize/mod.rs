@@ -22,9 +22,9 @@ use self::operation::{
 };
 use super::status::{TrueCondition, Waiting};
 use super::{RETRY, Worker, plan};
+use crate::model::predicates::pod_quantities;
 use crate::object::pod_resources::ResourceField;
 use crate::reconcile::EventType;
-use crate::model::predicates::pod_quantities;
 use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::pod::admission::{self, Shortage};
 use crate::runtime::pod::allocation::Allocation;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::reconcile::Object;
 use crate::model::predicates::pod_requests;
+use crate::reconcile::Object;
 use crate::runtime::pod::admission::{self, Shortage};
 use crate::runtime::pod::resources::qos_class;
 

@@ -1,0 +1,151 @@
+//! The names of labels, annotations, taints and the like that several modules use.
+//!
+//! Each name is spelled in one place, so that a typing error does not compile. A name that only one
+//! module uses stays in that module.
+
+/// Label keys.
+pub(crate) mod label {
+    /// On a node: the CPU architecture.
+    pub(crate) const ARCH: &str = "kubernetes.io/arch";
+    /// On a node: the operating system.
+    pub(crate) const OS: &str = "kubernetes.io/os";
+    /// On a node: the host name.
+    pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
+    /// On a node: the machine type at its provider.
+    pub(crate) const INSTANCE_TYPE: &str = "node.kubernetes.io/instance-type";
+    /// On a node that is a master.
+    pub(crate) const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+    /// On a node or a volume.
+    pub(crate) const REGION: &str = "topology.kubernetes.io/region";
+    /// On a node or a volume.
+    pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
+
+    /// The deprecated form of [`ARCH`].
+    pub(crate) const BETA_ARCH: &str = "beta.kubernetes.io/arch";
+    /// The deprecated form of [`OS`].
+    pub(crate) const BETA_OS: &str = "beta.kubernetes.io/os";
+    /// The deprecated form of [`INSTANCE_TYPE`].
+    pub(crate) const BETA_INSTANCE_TYPE: &str = "beta.kubernetes.io/instance-type";
+    /// The deprecated form of [`REGION`].
+    pub(crate) const BETA_REGION: &str = "failure-domain.beta.kubernetes.io/region";
+    /// The deprecated form of [`ZONE`].
+    pub(crate) const BETA_ZONE: &str = "failure-domain.beta.kubernetes.io/zone";
+
+    /// On a namespace: its name, for selectors.
+    pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+    /// On a Deployment's ReplicaSets and pods.
+    pub(crate) const POD_TEMPLATE_HASH: &str = "pod-template-hash";
+    /// On a Job's pods: its name.
+    pub(crate) const JOB_NAME: &str = "batch.kubernetes.io/job-name";
+    /// On a Job's pods: its UID.
+    pub(crate) const JOB_CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
+    /// The older form of [`JOB_NAME`], which is still set.
+    pub(crate) const LEGACY_JOB_NAME: &str = "job-name";
+    /// The older form of [`JOB_CONTROLLER_UID`], which is still set.
+    pub(crate) const LEGACY_JOB_CONTROLLER_UID: &str = "controller-uid";
+
+    /// On an EndpointSlice: the Service that it belongs to.
+    pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+    /// On an EndpointSlice: the controller that writes it.
+    pub(crate) const ENDPOINT_SLICE_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+    /// On Endpoints that are not to be mirrored to EndpointSlices.
+    pub(crate) const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+    /// On the endpoints of a Service without a cluster IP.
+    pub(crate) const HEADLESS_SERVICE: &str = "service.kubernetes.io/headless";
+}
+
+/// Annotation keys. Those that only stacks write are in `object::annotations`.
+pub(crate) mod annotation {
+    /// The manifest of the last client-side apply.
+    pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+    /// On an object from the manifests directory.
+    pub(crate) const MANIFEST: &str = "clusterd.io/manifest";
+    /// Free text for people.
+    pub(crate) const DESCRIPTION: &str = "kubernetes.io/description";
+    /// On Endpoints that an old client uses as a lock: the holder.
+    pub(crate) const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
+    /// On the bookmark that ends a watch's initial events.
+    pub(crate) const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
+
+    /// On a workload: the reason for its current revision.
+    pub(crate) const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+    /// On a Deployment and its ReplicaSets.
+    pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
+    /// On a ReplicaSet: the revisions that it had before.
+    pub(crate) const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
+    /// On a ReplicaSet: its Deployment's replicas when it was last scaled.
+    pub(crate) const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+    /// On a ReplicaSet: [`DESIRED_REPLICAS`] plus the surge.
+    pub(crate) const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
+
+    /// On a pod: those with a lower cost are scaled down first.
+    pub(crate) const POD_DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+    /// On a pod that stands for a static pod in the API.
+    pub(crate) const MIRROR_POD: &str = "kubernetes.io/config.mirror";
+    /// On a pod: the deprecated form of `seccompProfile`.
+    pub(crate) const POD_SECCOMP_PROFILE: &str = "seccomp.security.alpha.kubernetes.io/pod";
+    /// On a ServiceAccount whose pods may use only the Secrets that it lists.
+    pub(crate) const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
+    /// On a token Secret: its ServiceAccount.
+    pub(crate) const SERVICE_ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+
+    /// On endpoints: the time of the change that caused the last update.
+    pub(crate) const LAST_CHANGE_TRIGGER_TIME: &str =
+        "endpoints.kubernetes.io/last-change-trigger-time";
+    /// On an Ingress: the deprecated form of `ingressClassName`.
+    pub(crate) const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
+    /// On the IngressClass of Ingresses that name none.
+    pub(crate) const IS_DEFAULT_INGRESS_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+    /// On an Ingress: when it claimed its hosts.
+    pub(crate) const CLAIMED_AT: &str = "clusterd.io/claimed-at";
+
+    /// On a claim or a volume: the deprecated form of `storageClassName`.
+    pub(crate) const BETA_STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+    /// On a claim: the provisioner that is to create its volume, in the deprecated form.
+    pub(crate) const BETA_STORAGE_PROVISIONER: &str =
+        "volume.beta.kubernetes.io/storage-provisioner";
+}
+
+/// The keys of the taints that describe the state of a node.
+pub(crate) mod taint {
+    pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
+    pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+    pub(crate) const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+    pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+    pub(crate) const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
+    pub(crate) const DISK_PRESSURE: &str = "node.kubernetes.io/disk-pressure";
+    pub(crate) const PID_PRESSURE: &str = "node.kubernetes.io/pid-pressure";
+    pub(crate) const NETWORK_UNAVAILABLE: &str = "node.kubernetes.io/network-unavailable";
+}
+
+/// Finalizers.
+pub(crate) mod finalizer {
+    /// On a pod, until its Job has counted it.
+    pub(crate) const JOB_TRACKING: &str = "batch.kubernetes.io/job-tracking";
+    /// On a PersistentVolume, while it is bound.
+    pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+    /// On a claim, while a pod uses it.
+    pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+    /// On a VolumeAttributesClass, while it is in use.
+    pub(crate) const ATTRIBUTES_CLASS_PROTECTION: &str = "kubernetes.io/vac-protection";
+}
+
+/// The types of Secrets.
+pub(crate) mod secret_type {
+    pub(crate) const TLS: &str = "kubernetes.io/tls";
+    pub(crate) const SERVICE_ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
+    pub(crate) const BOOTSTRAP_TOKEN: &str = "bootstrap.kubernetes.io/token";
+}
+
+/// The signers of CertificateSigningRequests.
+pub(crate) mod signer {
+    pub(crate) const API_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+    pub(crate) const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+    pub(crate) const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
+}
+
+/// The keys of a user's extra attributes.
+pub(crate) mod user_extra {
+    /// Identifies the token or certificate that authenticated a request.
+    pub(crate) const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+}

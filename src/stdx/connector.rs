@@ -1,0 +1,99 @@
+//! Opens outbound connections: the TCP socket, the TLS handshake, and the settings of `reqwest`'s clients.
+//!
+//! Every HTTP client connects through this module. Their pools and protocols differ, so those stay with
+//! them. [`super::tls`] decides which servers are trusted.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use url::{Host, Url};
+
+/// Connects to the first of a host's addresses that answers.
+pub(crate) async fn dial(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    without_delay(TcpStream::connect(to).await?)
+}
+
+/// Like [`dial`], with a mark on each packet that firewall rules can match.
+pub(crate) async fn dial_with_mark(to: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if let Some(mark) = mark {
+        SockRef::from(&socket).set_mark(mark)?;
+    }
+
+    without_delay(socket.connect(to).await?)
+}
+
+/// With Nagle's algorithm, the second write of a request would wait for the peer's delayed ACK.
+fn without_delay(stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Performs a client's TLS handshake on a socket or in a tunnel.
+pub(crate) async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
+    config: impl Into<Arc<ClientConfig>>,
+    name: ServerName<'static>,
+    stream: S,
+) -> io::Result<TlsStream<S>> {
+    // The state of a handshake is large, and would otherwise be a part of every request's future.
+    Box::pin(TlsConnector::from(config.into()).connect(name, stream)).await
+}
+
+/// Begins an HTTP/1.1 client for a server outside the cluster, which an operator has configured.
+///
+/// It follows no redirect, because credentials would go with it. Proxies come from `HTTPS_PROXY`,
+/// `HTTP_PROXY` and `NO_PROXY`.
+pub(crate) fn http_client(server_url: &str, tls: ClientConfig) -> reqwest::ClientBuilder {
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .http1_only()
+        .redirect(reqwest::redirect::Policy::none());
+
+    // Unit tests cannot remove a developer's proxy from their own environment.
+    if cfg!(test) || is_this_machine(server_url) { builder.no_proxy() } else { builder }
+}
+
+/// Whether a URL names this machine, which a proxy on another machine cannot reach.
+fn is_this_machine(url: &str) -> bool {
+    let Ok(url) = Url::parse(url) else { return false };
+
+    match url.host() {
+        Some(Host::Ipv4(ip)) => ip.is_loopback(),
+        Some(Host::Ipv6(ip)) => ip.is_loopback(),
+        host => host == Some(Host::Domain("localhost")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_do_not_delay_small_writes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+
+        assert!(dial(address).await.unwrap().nodelay().unwrap());
+        assert!(dial_with_mark(address, None).await.unwrap().nodelay().unwrap());
+    }
+
+    #[test]
+    fn only_loopback_addresses_bypass_the_proxy() {
+        for url in ["http://localhost:9000", "https://127.0.0.2/a", "http://[::1]:80"] {
+            assert!(is_this_machine(url), "{url}");
+        }
+        for url in ["https://example.com", "http://localhost.example", "http://10.0.0.1", ""] {
+            assert!(!is_this_machine(url), "{url}");
+        }
+    }
+}
