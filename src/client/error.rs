@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
-use super::http::EMPTY_NAME_MESSAGE;
 use super::servers::Server;
 use crate::object::status::Status;
+
+/// client-go's error message for a request on a single object without a name.
+pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
 
 /// The start of kubectl's message for a transport error.
 const TRANSPORT_PREFIX: &str = "Unable to connect to the server";

@@ -76,10 +76,12 @@ impl NodeStreams for NodeServices {
         let Some(path) = path else {
             return self.kubelet.get().ok_or_else(Status::no_such_path)?.call(node, request).await;
         };
+
         let (name, path) = path.split_at(path.find('/').unwrap_or(path.len()));
         let service = self.by_name.read().get(name).cloned();
         let service =
             service.ok_or_else(|| Status::unavailable(format!("it does not serve {name} now")))?;
+
         let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect().await;
         let body =
             body.map_err(|error| Status::bad_request(format!("invalid request: {error}")))?;
@@ -195,9 +197,11 @@ impl FanOut {
         nodes: Vec<String>,
         call: &NodeCall,
     ) -> Result<Gathered> {
-        let (started, received) = (Instant::now(), &AtomicUsize::new(0));
+        let started = Instant::now();
+        let received = &AtomicUsize::new(0);
         let deadline = started + call.timeout;
         let interval = self.call_interval.min(call.timeout / 2 / (nodes.len() as u32).max(1));
+
         let mut calls = Vec::with_capacity(nodes.len());
         for (index, node) in (0..).zip(nodes) {
             let delay = interval * (index / PACED_CALLS_AT_ONCE * PACED_CALLS_AT_ONCE);
@@ -210,6 +214,7 @@ impl FanOut {
             };
             calls.push(exchange.boxed());
         }
+
         let mut results = stream::iter(calls).buffer_unordered(CONCURRENT_CALLS_MAX).boxed();
         let mut gathered = Gathered::default();
         while let Some((node, result)) = results.next().await {
@@ -219,6 +224,7 @@ impl FanOut {
                 Err(status) => gathered.failures.push(NodeFailure { node, status }),
             }
         }
+
         gathered.responses.sort_stable_by(|a, b| a.0.cmp(&b.0));
         gathered.failures.sort_stable_by(|a, b| a.node.cmp(&b.node));
         Ok(gathered)

@@ -100,6 +100,7 @@ impl KubeconfigFiles {
         if existing.is_empty() {
             existing.push(paths.first().cloned().unwrap_or_default());
         }
+
         let mut files = Vec::new();
         for path in existing {
             let body =
@@ -114,6 +115,7 @@ impl KubeconfigFiles {
             };
             files.push((path, config));
         }
+
         Ok(Self { files })
     }
 
@@ -153,6 +155,7 @@ impl KubeconfigFiles {
                 return Ok(NamedEntry { fields: &entry[kind], path, label });
             }
         }
+
         let reason = match (kind, name) {
             ("context", "") => "current-context is not set: pass --context".to_owned(),
             _ => format!("{list} has no entry {name:?}"),
@@ -173,17 +176,21 @@ impl KubeconfigFiles {
             Some(name) => self.find("user", name)?,
             None => NamedEntry { fields: &Value::Null, path: context.path, label: "user".into() },
         };
+
         cluster.refuse_unsupported_fields()?;
         user.refuse_unsupported_fields()?;
+
         let server = cluster.text("server").unwrap_or("https://127.0.0.1:6443");
         if server.parse::<http::Uri>().is_ok_and(|uri| !["", "/"].contains(&uri.path())) {
             return Err(cluster.error("a server URL with a path is not supported: use kubectl"));
         }
+
         let identity = match (user.pem("client-certificate")?, user.pem("client-key")?) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
             _ => return Err(user.error("needs both client-certificate and client-key")),
         };
+
         let mut access = Access {
             server: server.to_owned(),
             others: master_urls(cluster.fields),
@@ -246,6 +253,7 @@ fn credential_source(
     if access.token.is_some() {
         return Ok(None);
     }
+
     if let Some(file) = user.text("tokenFile") {
         let file = user.directory().join(file);
         let token =
@@ -253,10 +261,12 @@ fn credential_source(
         access.token = Some(token.trim().to_owned());
         return Ok(Some(CredentialSource::TokenFile(file)));
     }
+
     let exec = &user.fields["exec"];
     if exec.is_null() || access.identity.is_some() {
         return Ok(None);
     }
+
     let config = extension(cluster.fields, "client.authentication.k8s.io/exec");
     let mut info = json!({"server": access.server, "config": config});
     if !access.authority.is_empty() {
@@ -265,6 +275,7 @@ fn credential_source(
     if let Some(name) = &access.tls_server_name {
         info["tls-server-name"] = name.as_str().into();
     }
+
     let plugin = ExecPlugin::parse(exec, user.directory(), info);
     Ok(Some(CredentialSource::Exec(plugin.map_err(|it| user.error(format!("exec: {it}")))?)))
 }
@@ -277,6 +288,7 @@ fn impersonation_headers(user: &Value) -> Vec<(String, String)> {
         let values = values.iter().filter_map(Value::as_str).filter(|value| !value.is_empty());
         headers.extend(values.map(|value| (format!("impersonate-{name}"), value.to_owned())));
     };
+
     for (field, name) in [("as", "user"), ("as-uid", "uid"), ("as-groups", "group")] {
         add(name, &user[field]);
     }

@@ -16,6 +16,7 @@ pub(crate) fn access(secret: &Value) -> Result<Access, String> {
     if secret["type"] != SECRET_TYPE {
         return Err(format!("Secret {name} does not have the type {SECRET_TYPE}"));
     }
+
     let optional = |key: &str| {
         let bytes = STANDARD.decode(secret["data"][key].as_str()?).ok()?;
         let text = String::from_utf8(bytes).ok()?;
@@ -23,6 +24,7 @@ pub(crate) fn access(secret: &Value) -> Result<Access, String> {
     };
     let required =
         |key: &str| optional(key).ok_or_else(|| format!("Secret {name} has no text in {key:?}"));
+
     let others = optional(SECRET_OTHER_SERVERS).unwrap_or_default();
     Ok(Access {
         server: required(SECRET_SERVER)?,

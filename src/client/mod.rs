@@ -4,6 +4,7 @@
 //! the same authentication, authorization and admission. `list` and `watch` return the server's
 //! serialized bytes, so a caller that needs typed objects decodes them only once.
 
+mod compat;
 mod connections;
 pub(crate) mod credentials;
 pub(crate) mod error;
@@ -18,6 +19,7 @@ pub(crate) mod node_feed;
 pub(crate) mod request_metrics;
 pub mod servers;
 pub(crate) mod service;
+pub(crate) mod service_routes;
 pub(crate) mod session;
 pub(crate) mod telemetry;
 pub mod watch_cache;

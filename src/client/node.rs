@@ -15,7 +15,6 @@ use http_body_util::combinators::UnsyncBoxBody;
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
 use crate::object::status::Result;
 
@@ -125,9 +124,7 @@ pub trait NodeStreams: Send + Sync + 'static {
 
 /// Opens a TCP connection from this machine.
 pub(crate) async fn connect_directly(to: SocketAddr) -> std::io::Result<Connection> {
-    let stream = TcpStream::connect(to).await?;
-    stream.set_nodelay(true)?;
-    Ok(Box::new(stream))
+    Ok(Box::new(crate::stdx::connector::dial(to).await?))
 }
 
 /// A reference-counted [`NodeStreams`].

@@ -15,9 +15,12 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-/// TCP keepalive idle time, probe interval and probe count. A watch can be idle for hours and must still
-/// detect that its server has died.
-const KEEP_ALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(5), 3);
+use crate::stdx::connector;
+
+/// A watch can be idle for hours, and must still detect that its server has died.
+const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_PROBES: u32 = 3;
 
 /// The address and connection state of one API server.
 pub struct Server {
@@ -48,9 +51,11 @@ impl Server {
         let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https"));
         let authority = authority
             .with_context(|| format!("invalid server URL {url:?}: expected https://HOST:6443"))?;
+
         let port = authority.port_u16().unwrap_or(443);
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let name = tls_name.unwrap_or(&host).to_owned();
+
         Ok(Self {
             url: format!("https://{}:{port}", authority.host()),
             port,
@@ -65,8 +70,7 @@ impl Server {
 
     /// Opens a TCP connection with keepalive and `TCP_NODELAY`.
     pub async fn connect(&self) -> std::io::Result<TcpStream> {
-        let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        tcp.set_nodelay(true)?;
+        let tcp = connector::dial((self.host.as_str(), self.port)).await?;
         keep_alive(&tcp)?;
         Ok(tcp)
     }
@@ -127,6 +131,7 @@ impl Servers {
         let updated: anyhow::Result<_> = urls.iter().map(|url| Server::parse(url, None)).collect();
         let mut updated = Self::new(updated?).order.into_inner();
         anyhow::ensure!(!updated.is_empty(), "the list of API servers must not be empty");
+
         let mut order = self.order.write();
         let old = std::mem::take(&mut *order);
         for (position, known) in old.into_iter().enumerate() {
@@ -140,6 +145,7 @@ impl Servers {
                 None => known.disconnect(),
             }
         }
+
         *order = updated;
         Ok(())
     }
@@ -160,10 +166,12 @@ impl Servers {
     fn move_to(&self, server: &Arc<Server>, index: usize) {
         let is_same = |known: &Arc<Server>| Arc::ptr_eq(known, server);
         let current = self.order.read().iter().position(is_same);
+
         // The server is almost always at this index already, so avoid the write lock.
         if current.is_none_or(|current| current == index) {
             return;
         }
+
         let mut order = self.order.write();
         if let Some(current) = order.iter().position(is_same) {
             let server = order.remove(current);
@@ -188,6 +196,7 @@ where
     let mut choices = choices.into_iter();
     let mut running = FuturesUnordered::new();
     let mut errors = Vec::new();
+
     loop {
         running.extend(choices.next().map(&mut attempt));
         tokio::select! {
@@ -204,11 +213,11 @@ where
 /// Enables TCP keepalive, so that the kernel detects a peer that disappears without closing.
 pub fn keep_alive(tcp: &TcpStream) -> std::io::Result<()> {
     use rustix::net::sockopt;
-    let (idle, interval, count) = KEEP_ALIVE;
+
     sockopt::set_socket_keepalive(tcp, true)?;
-    sockopt::set_tcp_keepidle(tcp, idle)?;
-    sockopt::set_tcp_keepintvl(tcp, interval)?;
-    sockopt::set_tcp_keepcnt(tcp, count)?;
+    sockopt::set_tcp_keepidle(tcp, KEEP_ALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(tcp, KEEP_ALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(tcp, KEEP_ALIVE_PROBES)?;
     Ok(())
 }
 

@@ -73,7 +73,9 @@ impl Permission {
             "" => self.resource.to_owned(),
             subresource => format!("{}/{subresource}", self.resource),
         };
-        let (name, verb) = (&user.name, self.verb);
+
+        let name = &user.name;
+        let verb = self.verb;
         let text = format!(
             "forbidden: User {name:?} cannot {verb} resource {resource:?} in any namespace"
         );

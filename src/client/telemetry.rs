@@ -17,12 +17,13 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use url::{Host, Url};
+use url::Url;
 
 use crate::stdx::background_job::BackgroundJob;
 use crate::stdx::backoff::Backoff;
-use crate::stdx::text;
+use crate::stdx::retry::Retry;
 use crate::stdx::tls::TrustedCertificates;
+use crate::stdx::{connector, text};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The longest `Retry-After` that is honoured.
@@ -117,12 +118,22 @@ impl WarningLimiter {
     }
 }
 
+/// The reason why a flag's value is not a receiver's URL.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UrlError {
+    #[error("use a URL that starts with http:// or https://")]
+    NotHttp,
+    #[error("put credentials in the headers file, not in the URL")]
+    HasCredentials,
+}
+
 /// Parses a receiver's URL in a flag.
-pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
+pub(crate) fn parse_url(text: &str) -> Result<Url, UrlError> {
     let url = Url::parse(text.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    let url = url.ok_or("use a URL that starts with http:// or https://")?;
+    let url = url.ok_or(UrlError::NotHttp)?;
+
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("put credentials in the headers file, not in the URL".to_owned());
+        return Err(UrlError::HasCredentials);
     }
     Ok(url)
 }
@@ -143,6 +154,7 @@ pub(crate) fn read_headers(path: &Path) -> anyhow::Result<HeaderMap> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let parsed = line.split_once(':').and_then(|(name, value)| {
             Some((
                 name.trim().parse::<HeaderName>().ok()?,
@@ -152,6 +164,7 @@ pub(crate) fn read_headers(path: &Path) -> anyhow::Result<HeaderMap> {
         let (name, mut value) = parsed.with_context(|| {
             format!("line {} of {} must look like `Name: value`", index + 1, path.display())
         })?;
+
         value.set_sensitive(true);
         headers.try_append(name, value)?;
     }
@@ -188,9 +201,11 @@ impl Destination {
     fn tls_config(&self) -> anyhow::Result<ClientConfig> {
         let builder = self.trusted_certificates()?.client_builder()?;
         let Some(path) = &self.certificate_file else { return Ok(builder.with_no_client_auth()) };
+
         let pem = read_file(path)?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok();
         let key = key.with_context(|| format!("{} contains no PEM private key", path.display()))?;
+
         let config = builder.with_client_auth_cert(parse_certificates(&pem, path)?, key);
         config.with_context(|| format!("cannot use {}", path.display()))
     }
@@ -202,19 +217,10 @@ impl Destination {
 
     /// Configures a client, with blocking I/O. Proxies come from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
     pub(crate) fn client_builder(&self) -> anyhow::Result<reqwest::ClientBuilder> {
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(self.tls_config()?)
+        Ok(connector::http_client(self.url.as_str(), self.tls_config()?)
             .user_agent(concat!("clusterd/", env!("CARGO_PKG_VERSION")))
-            .http1_only()
-            .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT);
-        let is_local = match self.url.host() {
-            Some(Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(Host::Ipv6(ip)) => ip.is_loopback(),
-            host => host == Some(Host::Domain("localhost")),
-        };
-        Ok(if is_local { builder.no_proxy() } else { builder })
+            .timeout(REQUEST_TIMEOUT))
     }
 }
 
@@ -227,9 +233,8 @@ pub(crate) struct HttpSender {
     job: BackgroundJob,
     stop: CancellationToken,
     client: Option<reqwest::Client>,
-    /// The number of requests in a row that have failed.
-    failures: u32,
-    /// Whether one of those failures was logged.
+    retry: Retry,
+    /// Whether one of the failures in a row was logged.
     has_warned: bool,
     failure_warnings: WarningLimiter,
     rejection_warnings: WarningLimiter,
@@ -250,7 +255,7 @@ impl HttpSender {
             job,
             stop,
             client: None,
-            failures: 0,
+            retry: Retry::new(RETRY),
             has_warned: false,
             failure_warnings: WarningLimiter::default(),
             rejection_warnings: WarningLimiter::default(),
@@ -305,20 +310,19 @@ impl HttpSender {
             Err(error) => self.report_failure(&printable(&error)),
         }
 
-        let delay = RETRY.delay(self.failures).max(retry_after.unwrap_or_default());
+        let delay = self.retry.next_delay().max(retry_after.unwrap_or_default());
         stop.run_until_cancelled(tokio::time::sleep(delay)).await;
         Attempt::Failed
     }
 
     fn end_failures(&mut self) {
-        self.failures = 0;
+        self.retry.reset();
         if std::mem::take(&mut self.has_warned) {
             tracing::info!(url = self.destination.display_url(), "{} works again", self.feature);
         }
     }
 
     fn report_failure(&mut self, error: &str) {
-        self.failures = self.failures.saturating_add(1);
         self.job.failed(error);
 
         if self.failure_warnings.allows() {
@@ -362,26 +366,31 @@ impl HttpSender {
         protocol_headers: &[(&'static str, &'static str)],
         body: Bytes,
     ) -> anyhow::Result<Response> {
-        let (destination, client) = (self.destination.clone(), self.client.take());
+        let destination = self.destination.clone();
+        let client = self.client.take();
         let prepare = move || -> anyhow::Result<(reqwest::Client, HeaderMap)> {
             let headers = destination.headers_file.as_deref().map(read_headers).transpose()?;
             let client = client.map_or_else(|| destination.build_client(), Ok)?;
             Ok((client, headers.unwrap_or_default()))
         };
         let (client, mut headers) = tokio::task::spawn_blocking(prepare).await??;
+
         for &(name, value) in protocol_headers {
             headers.insert(name, HeaderValue::from_static(value));
         }
         let request = client.post(self.destination.url.clone()).headers(headers).body(body);
         let mut response = request.send().await.map_err(reqwest::Error::without_url)?;
+
         let retry_after = response.headers().get(header::RETRY_AFTER);
         let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+
         let mut body = Vec::new();
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)?
         {
             body.extend_from_slice(&chunk);
         }
+
         self.client = Some(client);
         let retry_after =
             retry_after.map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));

@@ -33,6 +33,7 @@ pub(super) fn serve(
         let message = format!("the dashboard's files do not support the method {method}");
         return Err(Status::failure(405, "MethodNotAllowed", message));
     }
+
     let nonce = ids::hex(&aead::random::<16>());
     let policy = POLICY.lines().collect::<Vec<_>>().join("; ").replace("{nonce}", &nonce);
     let head = |media_type: &str| {
@@ -44,6 +45,7 @@ pub(super) fn serve(
             .header("cross-origin-opener-policy", "same-origin")
             .header("cross-origin-resource-policy", "same-origin")
     };
+
     let (head, body) = match path {
         "/app.js" => negotiate(head("text/javascript"), SCRIPT, headers),
         "/app.css" => negotiate(head("text/css"), STYLES, headers),

@@ -13,54 +13,79 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
+use warp::Filter;
 
-use self::sessions::{Grant, GrantStore};
+use self::sessions::{Grant, GrantStore, Issued};
 use crate::client::SharedClient;
 use crate::client::node::NodeBody;
 use crate::client::service::{HttpService, ServiceRequest, json_response};
+use crate::client::service_routes::{self, Outcome, Routes};
 use crate::client::session::{SESSION_TOKEN_PREFIX, Session, Sessions};
 use crate::object::status::{Result, Status};
+use crate::object::well_known::user_extra::CREDENTIAL_ID;
 use crate::object::{Value, meta, time};
 use crate::stdx::aead::Secret;
 use crate::stdx::clock::SharedClock;
 
-/// The key in a user's `extra` that identifies the credential.
-const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
-
 /// Serves `/ui/` and resolves its session tokens.
 pub(crate) struct Dashboard {
-    grants: GrantStore,
+    grants: Arc<GrantStore>,
+    auth_routes: Routes,
 }
 
 impl Dashboard {
     /// `client` must be allowed to manage the Secrets of `kube-system`. `key` must be secret, and equal
     /// on all masters.
     pub(crate) fn new(client: SharedClient, key: Secret, clock: SharedClock) -> Arc<Self> {
-        Arc::new(Self { grants: GrantStore::new(client, key, clock) })
+        let grants = Arc::new(GrantStore::new(client, key, clock));
+        Arc::new(Self { auth_routes: auth_routes(grants.clone()), grants })
     }
+}
 
-    async fn handle_auth(&self, endpoint: &str, request: &ServiceRequest) -> Result<Value> {
-        check_same_origin(&request.headers)?;
-        let issued = match (request.method.as_str(), endpoint) {
-            ("POST", "links") => self.grants.issue(Grant::Link, session_for(request)?).await?,
-            ("POST", "session") => self.grants.issue(Grant::Session, session_for(request)?).await?,
-            ("POST", "redeem") => {
-                let body: Value = serde_json::from_slice(&request.body).map_err(|_| {
-                    Status::bad_request("the request body must be a JSON object with a code")
-                })?;
-                self.grants.redeem(meta::text(&body, &["code"])).await?
-            }
-            ("DELETE", "session") => {
-                self.grants
-                    .revoke(session_token(request).ok_or_else(Status::unauthorized)?)
-                    .await?;
-                return Ok(json!({}));
-            }
-            _ => return Err(Status::no_such_path()),
-        };
-        let field = if endpoint == "links" { "code" } else { "token" };
-        Ok(json!({ field: issued.token, "expires": time::seconds(issued.expires) }))
-    }
+fn auth_routes(grants: Arc<GrantStore>) -> Routes {
+    let state = warp::any().map(move || grants.clone()).and(service_routes::request());
+
+    let link = warp::path!("auth" / "links").and(warp::post()).and(state.clone()).then(create_link);
+    let redeem =
+        warp::path!("auth" / "redeem").and(warp::post()).and(state.clone()).then(redeem_link);
+    let session = warp::path!("auth" / "session");
+    let start = session.and(warp::post()).and(state.clone()).then(start_session);
+    let end = session.and(warp::delete()).and(state).then(end_session);
+
+    link.or(redeem).unify().or(start).unify().or(end).unify().boxed()
+}
+
+async fn create_link(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
+    let issued = grants.issue(Grant::Link, session_for(&request)?).await?;
+    Ok(grant_response("code", &issued))
+}
+
+async fn redeem_link(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
+    let body: Value = serde_json::from_slice(&request.body)
+        .map_err(|_| Status::bad_request("the request body must be a JSON object with a code"))?;
+
+    let issued = grants.redeem(meta::text(&body, &["code"])).await?;
+    Ok(grant_response("token", &issued))
+}
+
+async fn start_session(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
+    let issued = grants.issue(Grant::Session, session_for(&request)?).await?;
+    Ok(grant_response("token", &issued))
+}
+
+async fn end_session(grants: Arc<GrantStore>, request: Arc<ServiceRequest>) -> Outcome {
+    grants.revoke(session_token(&request).ok_or_else(Status::unauthorized)?).await?;
+    Ok(uncached_response(&json!({})))
+}
+
+fn grant_response(field: &str, issued: &Issued) -> Response<NodeBody> {
+    uncached_response(&json!({ field: issued.token, "expires": time::seconds(issued.expires) }))
+}
+
+fn uncached_response(body: &Value) -> Response<NodeBody> {
+    let mut response = json_response(StatusCode::OK, body.to_string());
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }
 
 #[async_trait]
@@ -74,13 +99,12 @@ impl HttpService for Dashboard {
     }
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
-        let Some(endpoint) = request.path.strip_prefix("/auth/") else {
+        if !request.path.starts_with("/auth/") {
             return assets::serve(&request.method, &request.path, &request.headers);
-        };
-        let body = self.handle_auth(endpoint, &request).await?;
-        let mut response = json_response(StatusCode::OK, body.to_string());
-        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        Ok(response)
+        }
+
+        check_same_origin(&request.headers)?;
+        service_routes::dispatch(&self.auth_routes, request).await
     }
 }
 
@@ -106,6 +130,7 @@ fn session_for(request: &ServiceRequest) -> Result<Session> {
         let message = "a dashboard session cannot create login links or other sessions";
         return Err(Status::failure(403, "Forbidden", message));
     }
+
     // Keep only the credential that was accepted, so that the other one cannot outlast it.
     let mut credential_ids = request.caller.user.extra.get(CREDENTIAL_ID).into_iter().flatten();
     let used_certificate = credential_ids.any(|id| id.starts_with("X509SHA256="))
@@ -115,6 +140,7 @@ fn session_for(request: &ServiceRequest) -> Result<Session> {
     } else if credential.bearer.is_some() {
         credential.certificates.clear();
     }
+
     Ok(Session { user: (*request.caller.user).clone(), credential })
 }
 
@@ -129,6 +155,7 @@ fn check_same_origin(headers: &HeaderMap) -> Result<()> {
         }
         (None, None) => true,
     };
+
     if is_same_origin {
         return Ok(());
     }

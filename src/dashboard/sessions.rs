@@ -122,9 +122,11 @@ fn check_shared_limits(user: &User, own: usize, others: &[String]) -> Result<()>
     fn account_namespace(name: &str) -> Option<&str> {
         name.strip_prefix("system:serviceaccount:")?.split(':').next()
     }
+
     let namespace = account_namespace(&user.name);
     let neighbors = others.iter().filter(|other| account_namespace(other) == namespace).count();
     let is_superuser = user.groups.iter().any(|group| group == "system:masters");
+
     let limit = if namespace.is_some() && own + neighbors >= PER_NAMESPACE_MAX {
         format!("this namespace's service accounts have {PER_NAMESPACE_MAX}")
     } else if own + others.len() >= TOTAL_MAX && !is_superuser {
@@ -132,6 +134,7 @@ fn check_shared_limits(user: &User, own: usize, others: &[String]) -> Result<()>
     } else {
         return Ok(());
     };
+
     let message = format!(
         "{limit} dashboard sessions already: wait until some expire, or delete Secrets with the \
          label {LABEL} in {NAMESPACE}"
@@ -152,20 +155,24 @@ impl GrantStore {
     pub(super) async fn issue(&self, grant: Grant, session: Session) -> Result<Issued> {
         let _issuing = self.issuing.lock().await;
         self.make_room(grant, &session.user).await?;
+
         let random = URL_SAFE_NO_PAD.encode(aead::random::<32>());
         let token = match grant {
             Grant::Link => random,
             Grant::Session => format!("{SESSION_TOKEN_PREFIX}{random}"),
         };
+
         let expires = self.clock.now() + grant.lifetime();
         let record = Record::new(session, expires);
         let plaintext = serde_json::to_vec(&record).map_err(Status::internal)?;
         if plaintext.len() > RECORD_BYTES_MAX {
             return Err(Status::too_large("the credential is too large for a dashboard session"));
         }
+
         let (name, salt) = secret_name_and_salt(grant, &token);
         let mut sealed = Vec::new();
         self.derive_key(&salt).seal(0, name.as_bytes(), &plaintext, &mut sealed);
+
         let annotations =
             json!({USER_ANNOTATION: record.name, EXPIRES_ANNOTATION: time::micros(expires)});
         let secret = json!({
@@ -183,11 +190,14 @@ impl GrantStore {
     async fn make_room(&self, grant: Grant, user: &User) -> Result<()> {
         let options = ListOptions { label_selector: LABEL.to_owned(), ..ListOptions::default() };
         let list = self.client.list(&secret_target(""), &options).await?;
-        let (mut own, mut others) = (Vec::new(), Vec::new());
+
+        let mut own = Vec::new();
+        let mut others = Vec::new();
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item).map_err(Status::internal)?;
             let field = |map: &str, key: &str| meta::text(&secret, &["metadata", map, key]);
             let expires = time::parse(field("annotations", EXPIRES_ANNOTATION));
+
             if expires.is_some_and(|expires| expires <= self.clock.now()) {
                 self.delete(meta::name(&secret)).await?;
             } else if field("annotations", USER_ANNOTATION) == user.name
@@ -198,10 +208,12 @@ impl GrantStore {
                 others.push(field("annotations", USER_ANNOTATION).to_owned());
             }
         }
+
         own.sort();
         for (_, name) in own.iter().rev().skip(PER_USER_MAX - 1) {
             self.delete(name).await?;
         }
+
         check_shared_limits(user, own.len().min(PER_USER_MAX - 1), &others)
     }
 
@@ -237,6 +249,7 @@ impl GrantStore {
         {
             return self.issue(Grant::Session, session).await;
         }
+
         let message =
             "the login link was already used or has expired: run `clusterd ctl dashboard` again";
         Err(Status::failure(401, "Unauthorized", message))
@@ -246,10 +259,12 @@ impl GrantStore {
         let (name, salt) = secret_name_and_salt(Grant::Session, token);
         let now = self.clock.monotonic();
         let is_fresh = |read_at: Duration| now.saturating_sub(read_at) < CACHE_TIME;
+
         let cached = self.cache.lock().get(&name).cloned();
         if let Some((record, _)) = cached.filter(|(_, read_at)| is_fresh(*read_at)) {
             return Ok(record.into_session(self.clock.now()));
         }
+
         let Some(record) = self.read(&name, &salt).await? else { return Ok(None) };
         let mut cache = self.cache.lock();
         cache.retain(|_, (_, read_at)| is_fresh(*read_at));

@@ -13,6 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
+use super::retry::Retry;
 use super::tasks::{RESTART, Tasks};
 
 /// Delay after a failed accept (such as `EMFILE`), to avoid a busy loop.
@@ -31,17 +32,23 @@ pub fn accept<F, Fut>(
     F: Fn(TcpStream, SocketAddr) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = ()> + Send + 'static,
 {
-    let (socket, serve) = (socket.into(), Arc::new(serve));
+    let socket = socket.into();
+    let serve = Arc::new(serve);
     let connections = tasks.child();
+
     tasks.spawn(name, RESTART, move |stop| {
-        let (socket, serve) = (socket.clone(), serve.clone());
+        let socket = socket.clone();
+        let serve = serve.clone();
         let connections = connections.clone();
+
         async move {
+            let mut retry = Retry::every(ACCEPT_RETRY_DELAY);
             loop {
                 let accepted = tokio::select! {
                     accepted = socket.accept() => accepted,
                     () = stop.cancelled() => return Ok(()),
                 };
+
                 match accepted {
                     Ok((stream, peer)) => {
                         let _ = stream.set_nodelay(true);
@@ -49,7 +56,7 @@ pub fn accept<F, Fut>(
                     }
                     Err(error) => {
                         tracing::warn!(listener = name, %error, "failed to accept connection");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                        retry.sleep().await;
                     }
                 }
             }

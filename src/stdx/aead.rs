@@ -49,8 +49,9 @@ impl Key {
         out.reserve(plaintext.len() + TAG_BYTES);
         let start = out.len();
         out.extend_from_slice(plaintext);
-        let (nonce, aad) = (nonce(counter), Aad::from(aad));
-        let tag = self.0.seal_in_place_separate_tag(nonce, aad, &mut out[start..]);
+
+        let tag =
+            self.0.seal_in_place_separate_tag(nonce(counter), Aad::from(aad), &mut out[start..]);
         // AES-GCM encryption fails only for inputs above 64 GiB.
         out.extend_from_slice(tag.expect("the plaintext is below the AES-GCM size limit").as_ref());
     }

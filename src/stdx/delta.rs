@@ -49,14 +49,19 @@ pub(crate) fn encode(base: &[u8], value: &[u8]) -> Option<Box<[u8]>> {
     if !has_encodable_length(value) || !is_comparable {
         return None;
     }
+
     let mut offsets = [0_u16; 1 << TABLE_BITS];
     for (index, word) in base.as_chunks::<WORD>().0.iter().enumerate() {
         offsets[table_slot(u64::from_le_bytes(*word))] = (index * WORD) as u16;
     }
+
     let mut delta = Vec::with_capacity(limit);
     write_number(&mut delta, value.len());
+
     // `value[..done]` is encoded, and its last copy ended at `base[base_done]`.
-    let (mut at, mut done, mut base_done) = (0, 0, 0);
+    let mut at = 0;
+    let mut done = 0;
+    let mut base_done = 0;
     while let Some(word) = word_at(value, at) {
         // Most fields keep their length, so the base usually continues at the same distance.
         let candidates = [base_done + at - done, usize::from(offsets[table_slot(word)])];
@@ -68,17 +73,24 @@ pub(crate) fn encode(base: &[u8], value: &[u8]) -> Option<Box<[u8]>> {
             }
             continue;
         };
+
+        // The match may have begun before this word.
         while at > done && from > 0 && value[at - 1] == base[from - 1] {
-            (at, from) = (at - 1, from - 1);
+            at -= 1;
+            from -= 1;
         }
+
         let length = common_prefix(&value[at..], &base[from..]);
         write_step(&mut delta, &value[done..at], from, length);
         at += length;
-        (done, base_done) = (at, from + length);
+        done = at;
+        base_done = from + length;
     }
+
     if done < value.len() {
         write_step(&mut delta, &value[done..], 0, 0);
     }
+
     // A copy, because shrinking the buffer could leave it in a larger size class.
     (delta.len() <= limit).then(|| delta.as_slice().into())
 }
@@ -96,7 +108,9 @@ pub(crate) fn decode(base: &[u8], mut delta: &[u8]) -> Vec<u8> {
         let literal = read_number(&mut delta);
         value.extend_from_slice(&delta[..literal]);
         delta = &delta[literal..];
-        let (offset, length) = (read_number(&mut delta), read_number(&mut delta));
+
+        let offset = read_number(&mut delta);
+        let length = read_number(&mut delta);
         value.extend_from_slice(&base[offset..offset + length]);
     }
     value

@@ -10,6 +10,7 @@ pub(crate) fn parse_nanos(text: &str) -> Option<i64> {
     if rest == "0" {
         return Some(0);
     }
+
     let numeric = |character: char| character.is_ascii_digit() || character == '.';
     let mut total: i128 = 0;
     loop {
@@ -17,10 +18,12 @@ pub(crate) fn parse_nanos(text: &str) -> Option<i64> {
         let (unit, after) = split_while(after, |character| !numeric(character));
         let unit = unit_nanos(unit)?;
         number.parse::<f64>().ok()?;
+
         let (whole, fraction) = split_while(number, |character| character != '.');
         let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
         let fraction = (fraction.parse().unwrap_or(0.0) * unit as f64 + 1e-3) as i128;
         total = total.checked_add(i128::from(whole) * i128::from(unit) + fraction)?;
+
         rest = after;
         if rest.is_empty() {
             return i64::try_from(if text.starts_with('-') { -total } else { total }).ok();
@@ -41,9 +44,11 @@ pub(crate) fn parse_flag(text: &str) -> Result<Duration, String> {
 
 /// Formats hours, minutes and seconds as Go does (`2m0s`), to the millisecond.
 pub(crate) fn format(duration: Duration) -> String {
-    let (seconds, millis) = (duration.as_secs(), duration.subsec_millis());
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let rest = ((seconds % 60) as f64 * 1000.0 + f64::from(millis)) / 1000.0;
+    let seconds = duration.as_secs();
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
+    let rest = ((seconds % 60) as f64 * 1000.0 + f64::from(duration.subsec_millis())) / 1000.0;
+
     match (hours, minutes) {
         (0, 0) => format!("{rest}s"),
         (0, _) => format!("{minutes}m{rest}s"),

@@ -37,16 +37,6 @@ impl AtomicFile {
         Ok(Self { path: path.to_owned(), temp_path, file, committed: false })
     }
 
-    #[doc(hidden)]
-    pub fn begin(path: &Path) -> io::Result<Self> {
-        Self::create(path)
-    }
-
-    #[doc(hidden)]
-    pub fn keep(self) -> io::Result<()> {
-        self.commit()
-    }
-
     /// Renames the file to its destination. The result is durable when this returns.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;

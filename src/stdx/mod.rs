@@ -9,6 +9,7 @@ pub(crate) mod budget;
 pub(crate) mod build_info;
 pub mod cidr;
 pub mod clock;
+mod compat;
 pub(crate) mod connector;
 pub(crate) mod delta;
 pub(crate) mod duration;

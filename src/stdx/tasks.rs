@@ -99,6 +99,7 @@ impl Tasks {
     fn supervise(&self, name: String, policy: Policy, mut make: Factory) {
         let tasks = self.clone();
         let label = name.clone();
+
         let run = async move {
             let mut failures = 0_u32;
             loop {
@@ -108,11 +109,13 @@ impl Tasks {
                 if stop.is_cancelled() {
                     return;
                 }
+
                 let reason = stringify_task_error(result);
                 if started.elapsed() > HEALTHY_AFTER {
                     failures = 0;
                 }
                 failures += 1;
+
                 match policy {
                     Policy::Once => {
                         if let Err(reason) = reason {
@@ -137,8 +140,10 @@ impl Tasks {
                 }
             }
         };
+
         #[allow(clippy::disallowed_methods)] // This is the supervisor.
         let handle = tokio::spawn(run);
+
         let mut running = self.inner.running.lock();
         // Finished tasks are removed only when the list is full, so that a spawn takes constant time on
         // average even beside thousands of connections.

@@ -74,8 +74,11 @@ struct PooledConnection {
 impl PooledConnection {
     /// Returns another handle to the same connection, if it is HTTP/2.
     fn share(&self) -> Option<Self> {
-        let (server, sender) = (self.server.clone(), self.sender.share()?);
-        Some(Self { server, sender, tls_generation: self.tls_generation })
+        Some(Self {
+            server: self.server.clone(),
+            sender: self.sender.share()?,
+            tls_generation: self.tls_generation,
+        })
     }
 }
 
@@ -140,18 +143,15 @@ pub(super) struct Connections {
 impl Connections {
     /// Creates an empty pool. Connections are opened on demand.
     pub fn new(servers: Servers, headers: HeaderMap, tls: TlsConnector, tasks: Tasks) -> Self {
-        let (tls, idle) = (RwLock::new((tls, 0)), Mutex::default());
-        let (max_revision, warned) = (AtomicU64::new(0), Once::new());
-        let (authorization, offers_http2) = (RwLock::default(), AtomicBool::new(false));
         Self {
             servers,
             headers,
-            authorization,
-            tls,
-            idle,
-            offers_http2,
-            max_revision,
-            warned,
+            authorization: RwLock::default(),
+            tls: RwLock::new((tls, 0)),
+            idle: Mutex::default(),
+            offers_http2: AtomicBool::new(false),
+            max_revision: AtomicU64::new(0),
+            warned: Once::new(),
             tasks,
         }
     }
@@ -195,6 +195,7 @@ impl Connections {
                     .send_read_to_server(&server, request)
                     .await
                     .map_err(AttemptError::Transport)?;
+
                 match is_unavailable(&response) {
                     true => Err(AttemptError::Unavailable(response)),
                     false if self.is_superseded(&server, &response) => {
@@ -206,6 +207,7 @@ impl Connections {
                     false => Ok((server, response)),
                 }
             });
+
         match attempt.await {
             Ok((server, response)) => {
                 self.prefer_server(&server);
@@ -245,6 +247,7 @@ impl Connections {
     ) -> Result<HttpResponse> {
         let mut candidates = self.servers.all();
         let mut failures = Vec::new();
+
         while !candidates.is_empty() {
             let opened =
                 run_hedged_attempts(candidates.clone(), CONNECT_HEDGE_DELAY, |server| async move {
@@ -257,6 +260,7 @@ impl Connections {
                     return result_from_failures(failures);
                 }
             };
+
             let server = pooled.server.clone();
             let _guard = server.monitor_guard();
             let sending = pooled.sender.send(self.request_for_server(&server, request));
@@ -264,6 +268,7 @@ impl Connections {
             if sent.is_err() {
                 self.remove_from_pool(&pooled);
             }
+
             match sent {
                 // Even if a stale, pre-restore master executed the write, the current cluster did not.
                 Ok(response)
@@ -281,6 +286,7 @@ impl Connections {
                         self.prefer_server(&server);
                         return Ok(response);
                     }
+
                     self.servers.demote(&server);
                     if !is_safe_to_retry(&response) {
                         return Ok(response);
@@ -302,8 +308,10 @@ impl Connections {
                     )));
                 }
             }
+
             candidates.retain(|other| !Arc::ptr_eq(other, &server));
         }
+
         result_from_failures(failures)
     }
 
@@ -334,13 +342,17 @@ impl Connections {
         let Some(revision) = value.and_then(|value| value.parse::<u64>().ok()) else {
             return false;
         };
+
         let max_revision = self.max_revision.fetch_max(revision, Ordering::Relaxed);
         let superseded = max_revision.saturating_sub(revision) > SUPERSEDED_REVISION_GAP;
         if superseded {
             // Callers that retry until a master is reachable do not log errors, so log this one here,
             // once.
-            self.warned.call_once(|| { let error = ConnectError::Superseded;
-tracing::warn!(server = server.url, %error, "ignoring responses from an API server"); });
+            self.warned.call_once(|| {
+                let error = ConnectError::Superseded;
+                let server = server.url.as_str();
+                tracing::warn!(server, %error, "ignoring responses from an API server");
+            });
         }
         superseded
     }
@@ -349,7 +361,8 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     /// still have open connections.
     fn prefer_server(self: &Arc<Self>, server: &Arc<Server>) {
         for (other, guard) in self.servers.prefer(server) {
-            let (this, stop) = (self.clone(), self.tasks.stop_token());
+            let this = self.clone();
+            let stop = self.tasks.stop_token();
             self.tasks.spawn_once("API server health check", async move {
                 stop.run_until_cancelled(this.monitor_previous_server(&other)).await;
                 drop(guard);
@@ -363,6 +376,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         // Drop the server's idle connections, so that only open streams cause further health checks.
         self.idle.lock().retain(|it| !Arc::ptr_eq(&it.server, server) || it.sender.streams() > 0);
         self.disconnect_if_unhealthy(server).await;
+
         // The caller holds the server's monitor guard, so no other health check starts during this sleep.
         // Afterwards, the next successful request to another server starts a new check if streams to this
         // one are still open, because it may hang later.
@@ -384,6 +398,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
             let mut pooled = self.connect(server, false).await.ok()?;
             pooled.sender.send(self.request_for_server(server, &request)).await.ok()
         };
+
         let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, attempt).await;
         let response = response.ok().flatten().filter(|response| response.status().is_success());
         response.is_some_and(|response| !self.is_superseded(server, &response))
@@ -398,6 +413,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         let mut request = request.clone();
         let headers = request.headers_mut();
         headers.insert(header::HOST, server.authority.clone());
+
         for (name, value) in &self.headers {
             headers.append(name, value.clone());
         }
@@ -415,12 +431,14 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     ) -> std::result::Result<(PooledConnection, bool), ServerError> {
         let http2 = self.offers_http2.load(Ordering::Relaxed)
             && !request.headers().contains_key(header::UPGRADE);
+
         if let Some(pooled) = self.take_idle_connection(server, http2) {
             return Ok((pooled, false));
         }
         if !http2 {
             return Ok((self.connect(server, false).await?, true));
         }
+
         // Requests that start together wait for the first one's connection.
         let turn = tokio::time::timeout(CONNECT_TIMEOUT, server.connecting.lock()).await;
         let _turn =
@@ -428,6 +446,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
         if let Some(pooled) = self.take_idle_connection(server, true) {
             return Ok((pooled, false));
         }
+
         let pooled = self.connect(server, true).await?;
         if let Some(shared) = pooled.share() {
             self.add_to_pool(shared);
@@ -438,6 +457,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
     fn take_idle_connection(&self, server: &Arc<Server>, http2: bool) -> Option<PooledConnection> {
         let mut idle = self.idle.lock();
         idle.retain(|pooled| !pooled.sender.is_closed());
+
         let is_usable = |pooled: &PooledConnection| {
             Arc::ptr_eq(&pooled.server, server)
                 && pooled.sender.is_ready()
@@ -477,6 +497,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
             protocols.insert(0, HTTP2.to_vec());
             protocols.push(AGENT_ALPN.to_vec());
         }
+
         let connecting = async {
             let tcp = server.connect().await?;
             let socket = tcp.as_fd().try_clone_to_owned()?;
@@ -487,6 +508,7 @@ tracing::warn!(server = server.url, %error, "ignoring responses from an API serv
             Ok(connected) => connected.map_err(|error| ServerError::new(server, error))?,
             Err(_) => return Err(ServerError::new(server, ConnectError::Timeout(CONNECT_TIMEOUT))),
         };
+
         // Boxed, because the handshake's state would otherwise be part of every request's future.
         let starting = Sender::start(tls, socket, disconnect_token, &self.tasks).boxed();
         let sender = starting.await.map_err(|error| ServerError::new(server, error))?;

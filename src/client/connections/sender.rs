@@ -63,6 +63,7 @@ impl Sender {
             let (sender, connection) = http1::handshake(TokioIo::new(tls)).await?;
             (Self::Http1(sender), connection.with_upgrades().boxed())
         };
+
         tasks.spawn_once("http connection", async move {
             let result = tokio::select! {
                 result = &mut connection => result,
@@ -77,6 +78,7 @@ impl Sender {
                 tracing::debug!(%error, "API server connection closed");
             }
         });
+
         Ok(sender)
     }
 
@@ -130,6 +132,7 @@ impl Sender {
                     *request.uri_mut() = uri;
                     request.headers_mut().remove(header::HOST);
                 }
+
                 let mut response = sender.try_send_request(request).await?;
                 response.extensions_mut().insert(slot.clone());
                 Ok(response)
@@ -148,6 +151,7 @@ async fn start_http2(
     let stream = InspectReader::new(tls, move |_: &[u8]| {
         let _owned_by_stream = &guard;
     });
+
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
@@ -156,6 +160,7 @@ async fn start_http2(
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
+
     let (sender, connection) = builder.handshake::<_, Full<Bytes>>(TokioIo::new(stream)).await?;
     let connection = connection.then(|result| closed.cancelled_owned().map(|()| result));
     Ok((Sender::Http2(sender, StreamSlot::default()), connection.boxed()))

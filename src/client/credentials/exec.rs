@@ -39,39 +39,67 @@ pub(crate) struct ExecPlugin {
     cluster: Option<Value>,
 }
 
+/// What is wrong with the `exec` field.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParseError {
+    #[error("apiVersion is {0:?}, but must be {V1} or {V1BETA1}")]
+    ApiVersion(String),
+    #[error("interactiveMode must be Never, IfAvailable or Always")]
+    InteractiveMode,
+    #[error("command must be specified")]
+    NoCommand,
+    #[error("{0} must be a list")]
+    NotAList(&'static str),
+    #[error("args must be strings: quote numbers")]
+    Arguments,
+    #[error("each item of env needs the strings name and value")]
+    Environment,
+}
+
+fn list<'a>(exec: &'a Value, field: &'static str) -> Result<&'a [Value], ParseError> {
+    match &exec[field] {
+        Value::Null => Ok(&[]),
+        Value::Array(items) => Ok(items),
+        _ => Err(ParseError::NotAList(field)),
+    }
+}
+
+fn string(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
+}
+
 impl ExecPlugin {
     /// Reads the field `exec`. A command with a directory is relative to `base`, the kubeconfig's directory.
-    pub(crate) fn parse(exec: &Value, base: &Path, cluster: Value) -> Result<Self, String> {
+    pub(crate) fn parse(exec: &Value, base: &Path, cluster: Value) -> Result<Self, ParseError> {
         let api_version = text(exec, &["apiVersion"]);
         if ![V1, V1BETA1].contains(&api_version) {
-            return Err(format!("apiVersion is {api_version:?}, but must be {V1} or {V1BETA1}"));
+            return Err(ParseError::ApiVersion(api_version.to_owned()));
         }
+
         let interactive_mode = match text(exec, &["interactiveMode"]) {
             "Never" => InteractiveMode::Never,
             "IfAvailable" => InteractiveMode::IfAvailable,
             "Always" => InteractiveMode::Always,
             "" if api_version == V1BETA1 => InteractiveMode::IfAvailable,
-            _ => return Err("interactiveMode must be Never, IfAvailable or Always".to_owned()),
+            _ => return Err(ParseError::InteractiveMode),
         };
+
         let command = match text(exec, &["command"]) {
-            "" => return Err("command must be specified".to_owned()),
+            "" => return Err(ParseError::NoCommand),
             path if path.contains('/') => base.join(path),
             name => name.into(),
         };
-        let list = |field: &str| match &exec[field] {
-            Value::Null => Ok(&[][..]),
-            Value::Array(items) => Ok(items.as_slice()),
-            _ => Err(format!("{field} must be a list")),
-        };
-        let argument = |item: &Value| item.as_str().map(str::to_owned);
-        let arguments: Option<Vec<String>> = list("args")?.iter().map(argument).collect();
-        let variable = |item: &Value| argument(&item["name"]).zip(argument(&item["value"]));
-        let environment: Option<Vec<_>> = list("env")?.iter().map(variable).collect();
+
+        let arguments: Option<Vec<String>> = list(exec, "args")?.iter().map(string).collect();
+        let variables = list(exec, "env")?.iter();
+        let environment: Option<Vec<_>> =
+            variables.map(|item| string(&item["name"]).zip(string(&item["value"]))).collect();
+
         Ok(Self {
             api_version: api_version.to_owned(),
             command,
-            arguments: arguments.ok_or("args must be strings: quote numbers")?,
-            environment: environment.ok_or("each item of env needs the strings name and value")?,
+            arguments: arguments.ok_or(ParseError::Arguments)?,
+            environment: environment.ok_or(ParseError::Environment)?,
             install_hint: text(exec, &["installHint"]).to_owned(),
             interactive_mode,
             cluster: (exec["provideClusterInfo"] == true).then_some(cluster),
@@ -87,11 +115,13 @@ impl ExecPlugin {
             is_interactive || self.interactive_mode != InteractiveMode::Always,
             "exec plugin cannot support interactive mode: standard input is not a terminal"
         );
+
         let mut request = json!({"apiVersion": self.api_version, "kind": "ExecCredential",
             "spec": {"interactive": is_interactive}});
         if let Some(cluster) = &self.cluster {
             request["spec"]["cluster"] = cluster.clone();
         }
+
         let mut command = tokio::process::Command::new(&self.command);
         command.args(&self.arguments).envs(self.environment.iter().cloned());
         command.env("KUBERNETES_EXEC_INFO", request.to_string());
@@ -104,10 +134,12 @@ impl ExecPlugin {
             }
             Err(error) => bail!("exec: cannot run {name}: {error}"),
         };
+
         let mut output = Vec::new();
         let stdout = child.stdout.take().context("exec: the plugin has no standard output")?;
         stdout.take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
         ensure!((output.len() as u64) < OUTPUT_BYTES_MAX, "exec: {name} printed more than 1 MiB");
+
         let status = child.wait().await?;
         match status.code() {
             Some(0) => self.parse_output(&output).with_context(|| format!("exec plugin {name}")),
@@ -121,8 +153,11 @@ impl ExecPlugin {
         let parsed = decode::yaml(output, None, Validation::Ignore).ok().map(|it| it.value);
         let parsed = parsed.filter(|parsed| parsed["kind"] == "ExecCredential");
         let parsed = parsed.context("its standard output is not an ExecCredential")?;
-        let (expected, version) = (&self.api_version, text(&parsed, &["apiVersion"]));
+
+        let expected = &self.api_version;
+        let version = text(&parsed, &["apiVersion"]);
         ensure!(version == expected, "is configured for {expected}, but returned {version:?}");
+
         let field = |name| Some(text(&parsed, &["status", name])).filter(|it| !it.is_empty());
         let identity = match (field("clientCertificateData"), field("clientKeyData")) {
             (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
@@ -131,6 +166,7 @@ impl ExecPlugin {
         };
         let token = field("token").map(|token| token.trim().to_owned());
         ensure!(token.is_some() || identity.is_some(), "returned no token and no certificate");
+
         let expires_at = field("expirationTimestamp").map(str::parse).transpose();
         let expires_at = expires_at.context("expirationTimestamp is not an RFC 3339 time")?;
         Ok(Credential { token, identity, expires_at })

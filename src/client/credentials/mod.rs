@@ -8,10 +8,11 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use http::HeaderValue;
 use jiff::{SignedDuration, Timestamp};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
 use super::connections::Connections;
-use super::http::{bearer_header, tls_config_with_roots};
 use crate::stdx::tls::TrustedCertificates;
 
 pub(crate) use exec::ExecPlugin;
@@ -48,10 +49,12 @@ impl CredentialSource {
             Self::Exec(plugin) => return plugin.run().await,
             Self::TokenFile(path) => path,
         };
+
         let context = || format!("cannot read the token file {}", path.display());
         let bytes = tokio::fs::read(path).await.with_context(context)?;
         let token =
             crate::stdx::text::read_utf8_or_utf16(bytes.as_slice()).with_context(context)?;
+
         let expires_at = Some(Timestamp::now() + TOKEN_FILE_LIFETIME);
         Ok(Credential { token: Some(token.trim().to_owned()), identity: None, expires_at })
     }
@@ -85,6 +88,7 @@ impl CredentialRefresher {
         {
             return Ok(credential.clone());
         }
+
         let fresh = Arc::new(self.source.fetch().await?);
         let header: Option<HeaderValue> = fresh.token.as_deref().map(bearer_header).transpose()?;
         if fresh.identity.as_ref() != current.as_ref().and_then(|old| old.identity.as_ref()) {
@@ -92,7 +96,40 @@ impl CredentialRefresher {
             connections.set_tls(TlsConnector::from(Arc::new(tls)));
         }
         connections.set_authorization(header);
+
         *current = Some(fresh.clone());
         Ok(fresh)
     }
+}
+
+/// Returns the value of the `Authorization` header for a token.
+pub(super) fn bearer_header(token: &str) -> anyhow::Result<HeaderValue> {
+    let header = HeaderValue::from_str(&format!("Bearer {token}"));
+    let mut header = header.context("the token has a line break or another control character")?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+/// `identity` is the client's certificate chain and key in PEM.
+pub(super) fn tls_config_with_roots(
+    roots: TrustedCertificates,
+    identity: Option<&(Vec<u8>, Vec<u8>)>,
+) -> anyhow::Result<rustls::ClientConfig> {
+    let builder = roots.client_builder()?;
+
+    let mut config = match identity {
+        Some((chain, key)) => {
+            let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();
+
+            // Discard the PEM parser's error, which could quote the private key.
+            let key = PrivateKeyDer::from_pem_slice(key).ok();
+            let key = key.context("the client key is not an unencrypted key in PEM format")?;
+
+            builder.with_client_auth_cert(chain?, key).context("invalid client certificate")?
+        }
+        None => builder.with_no_client_auth(),
+    };
+
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(config)
 }

@@ -21,6 +21,7 @@ impl FakeClient {
             state.log.push_back(request.clone());
             state.gate.clone()
         };
+
         match gate.and_then(|gate| gate(&request, body)) {
             Some(status) => Err(status),
             None => Ok(()),
@@ -31,6 +32,7 @@ impl FakeClient {
         let inner = &self.server.inner;
         let mut state = inner.state.lock();
         let stored = state.find(target)?;
+
         match (target.gvr.resource.as_str(), target.subresource.as_str()) {
             ("pods", "binding") => {
                 let mut pod = stored.value.clone();
@@ -56,9 +58,11 @@ impl FakeClient {
         let inner = &self.server.inner;
         let mut state = inner.state.lock();
         state.check_namespace(target)?;
+
         if let Some(namespace) = &target.namespace {
             meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
         }
+
         let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
         if meta::name(&object).is_empty() && !prefix.is_empty() {
             let name = format!("{prefix}{}", ids::suffix(ids::SUFFIX_LENGTH));
@@ -67,14 +71,17 @@ impl FakeClient {
         if meta::name(&object).is_empty() {
             return Err(Status::bad_request("name or generateName is required"));
         }
+
         if state.exists(&target.gvr, &object) {
             return Err(Status::already_exists(&target.gvr, meta::name(&object)));
         }
+
         for server_owned in ["uid", "creationTimestamp", "resourceVersion", "deletionTimestamp"] {
             meta::remove(&mut object, &["metadata", server_owned]);
         }
         self.server.set_uid_and_timestamp(&mut object);
         rules::prepare_create(&target.gvr, &mut object, &mut state.addresses);
+
         if options.dry_run {
             return Ok(object);
         }
@@ -86,6 +93,7 @@ impl FakeClient {
         let root = meta::gvk(body).and_then(|gvk| schema::builtin().root(&gvk));
         let root = root.ok_or_else(|| Status::bad_request("an apply needs a known kind"))?;
         let live = self.server.inner.state.lock().find(target).ok();
+
         let manager = apply::Manager {
             name: options.field_manager.clone(),
             api_version: meta::text(body, &["apiVersion"]).to_owned(),
@@ -93,6 +101,7 @@ impl FakeClient {
             time: self.server.inner.clock.now(),
             reset: Vec::new(),
         };
+
         let live = live.as_ref().map(|stored| &stored.value);
         let object = apply::apply(root, live, body, &manager, options.force)?;
         match live {
@@ -106,10 +115,12 @@ impl FakeClient {
         let inner = &self.server.inner;
         let mut state = inner.state.lock();
         let old = state.find(target)?;
+
         let revision = meta::resource_version(&new);
         if !revision.is_empty() && revision != meta::resource_version(&old.value) {
             return Err(Status::stale(&target.gvr, &target.name));
         }
+
         let uid = meta::uid(&new);
         if !uid.is_empty() && uid != meta::uid(&old.value) {
             let actual = meta::uid(&old.value);
@@ -118,6 +129,7 @@ impl FakeClient {
             );
             return Err(Status::conflict(&target.gvr, &target.name, &message));
         }
+
         let merged = rules::merge_update(&target.gvr, &target.subresource, &old.value, new)?;
         if merged == old.value || dry_run {
             return Ok(merged);
@@ -148,10 +160,12 @@ impl FakeClient {
                 return Err(Status::conflict(gvr, meta::name(object), &message));
             }
         }
+
         let mut terminating = object.clone();
         rules::begin_deletion(gvr, &mut terminating, options, inner.clock.now());
         let is_removed = rules::is_deletion_complete(gvr, &terminating);
         let deleted = Status::deleted(gvr, meta::name(object), meta::uid(object)).to_value();
+
         if options.dry_run {
             return Ok(if is_removed { deleted } else { terminating });
         }
@@ -172,6 +186,7 @@ impl Client for FakeClient {
         let filter = ObjectFilter::new(target, options)?;
         let state = self.server.inner.state.lock();
         let mut found = state.matching_objects(target, &filter);
+
         let object_key = |stored: &StoredObject| {
             format!("{}/{}", meta::namespace(&stored.value), meta::name(&stored.value))
         };
@@ -179,18 +194,21 @@ impl Client for FakeClient {
             let from = options.continue_token.as_str();
             found.retain(|stored| object_key(stored).as_str() > from);
         }
+
         let limit = usize::try_from(options.limit).unwrap_or(usize::MAX);
         let mut continue_token = String::new();
         if limit > 0 && found.len() > limit {
             found.truncate(limit);
             continue_token = found.last().map(|stored| object_key(stored)).unwrap_or_default();
         }
+
         let items = found.iter().map(|stored| stored.bytes.clone()).collect();
         Ok(List { resource_version: state.revision, continue_token, items })
     }
 
     async fn watch(&self, target: &Target, options: &ListOptions) -> Result<Watch> {
         let filter = ObjectFilter::new(target, options)?;
+
         let mut first = Vec::new();
         let from = match options.resource_version.as_str() {
             "" | "0" => {
@@ -203,6 +221,7 @@ impl Client for FakeClient {
                 .parse()
                 .map_err(|_| Status::bad_request(format!("invalid revision {revision:?}")))?,
         };
+
         if options.send_initial_events {
             if let Some(error) = self.server.inner.state.lock().streaming_list_error.clone() {
                 return Ok(futures::stream::iter([Err(error)]).boxed());
@@ -210,6 +229,7 @@ impl Client for FakeClient {
             let resource_version = from;
             first.push(WatchEvent::Bookmark { resource_version, initial_events_end: true });
         }
+
         let watch_changes =
             watch_changes(self.server.clone(), collection_key(&target.gvr), filter, from);
         Ok(futures::stream::iter(first.into_iter().map(Ok)).chain(watch_changes).boxed())
@@ -285,6 +305,7 @@ fn watch_changes(
         ready: VecDeque<WatchEvent>,
         done: bool,
     }
+
     let revisions = server.inner.revision.subscribe();
     let cursor = WatchCursor {
         server,
@@ -295,6 +316,7 @@ fn watch_changes(
         ready: VecDeque::new(),
         done: false,
     };
+
     futures::stream::unfold(cursor, |mut cursor| async move {
         loop {
             if cursor.done {
@@ -303,6 +325,7 @@ fn watch_changes(
             if let Some(event) = cursor.ready.pop_front() {
                 return Some((Ok(event), cursor));
             }
+
             cursor.revisions.borrow_and_update();
             let expired = {
                 let state = cursor.server.inner.state.lock();
@@ -318,6 +341,7 @@ fn watch_changes(
                 cursor.revision = state.revision;
                 expired
             };
+
             if expired {
                 cursor.done = true;
                 let text = "too old resource version";

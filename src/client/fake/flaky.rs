@@ -38,16 +38,6 @@ impl FlakyClient {
         self.failed_lists.load(Ordering::SeqCst)
     }
 
-    #[doc(hidden)]
-    pub fn to(server: SharedClient) -> Arc<Self> {
-        Self::new(server)
-    }
-
-    #[doc(hidden)]
-    pub fn cut(&self, cut: bool) {
-        self.set_offline(cut);
-    }
-
     fn client_if_online(&self) -> Result<&SharedClient> {
         match self.offline.load(Ordering::SeqCst) {
             true => Err(Status::unavailable("simulated network outage")),

@@ -8,7 +8,7 @@
 mod client;
 pub mod flaky;
 mod rules;
-mod snapshot;
+pub(super) mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -251,15 +251,18 @@ impl FakeServerInner {
         state.revision += 1;
         let revision = state.revision;
         meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string());
+
         let object_key = (meta::namespace(&object).to_owned(), meta::name(&object).to_owned());
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap_or_default());
         let after = Arc::new(StoredObject { value: object.clone(), bytes });
+
         let collection = state.collections.entry(collection_key(gvr)).or_default();
         let namespace = object_key.0.clone();
         let before = match deleted {
             true => collection.remove(&object_key),
             false => collection.insert(object_key, after.clone()),
         };
+
         let key = collection_key(gvr);
         state.history.push_back(ObjectChange { revision, key, namespace, before, after, deleted });
         if state.history.len() > HISTORY_CHANGES_MAX
@@ -267,6 +270,7 @@ impl FakeServerInner {
         {
             state.compacted = oldest.revision;
         }
+
         self.revision.send_replace(revision);
         object
     }
@@ -307,6 +311,7 @@ impl FakeServerState {
         if !meta::is_deleting(&found.value) {
             return Ok(());
         }
+
         let message = format!(
             "unable to create new content in namespace {namespace} because it is being terminated"
         );

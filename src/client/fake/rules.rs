@@ -8,6 +8,7 @@ use serde_json::json;
 use super::client::propagation_finalizer;
 use crate::client::{DeleteOptions, PatchKind, Propagation, Target};
 use crate::object::status::Result;
+use crate::object::well_known::label;
 use crate::object::{Gvr, Status, Value, meta, patch, schema, time};
 
 /// Resources whose status can be written only through the `status` subresource.
@@ -42,12 +43,13 @@ pub(super) fn prepare_create(gvr: &Gvr, object: &mut Value, addresses: &mut u32)
         }
         meta::set(object, &["metadata", "generation"], 1);
     }
+
     match resource {
         "namespaces" => {
             meta::set(object, &["spec", "finalizers"], json!(["kubernetes"]));
             meta::set(object, &["status", "phase"], "Active");
             let name = meta::name(object).to_owned();
-            meta::set(object, &["metadata", "labels", "kubernetes.io/metadata.name"], name);
+            meta::set(object, &["metadata", "labels", label::NAMESPACE_NAME], name);
         }
         "pods" => {
             meta::set(object, &["status", "phase"], "Pending");
@@ -114,25 +116,30 @@ fn prepare_job(object: &mut Value) {
     if both_unset {
         default_spec_field(object, "completions", || json!(1));
     }
+
     default_spec_field(object, "parallelism", || json!(1));
     default_spec_field(object, "backoffLimit", || json!(6));
     default_spec_field(object, "completionMode", || json!("NonIndexed"));
     default_spec_field(object, "suspend", || json!(false));
     default_spec_field(object, "podReplacementPolicy", || json!("TerminatingOrFailed"));
+
     if meta::at(object, &["spec", "manualSelector"]) == Some(&Value::Bool(true)) {
         return;
     }
-    let (uid, name) = (meta::uid(object).to_owned(), meta::name(object).to_owned());
-    for (label, value) in [
-        ("controller-uid", &uid),
-        ("job-name", &name),
-        ("batch.kubernetes.io/controller-uid", &uid),
-        ("batch.kubernetes.io/job-name", &name),
+
+    let uid = meta::uid(object).to_owned();
+    let name = meta::name(object).to_owned();
+    for (key, value) in [
+        (label::LEGACY_JOB_CONTROLLER_UID, &uid),
+        (label::LEGACY_JOB_NAME, &name),
+        (label::JOB_CONTROLLER_UID, &uid),
+        (label::JOB_NAME, &name),
     ] {
-        let path = ["spec", "template", "metadata", "labels", label];
+        let path = ["spec", "template", "metadata", "labels", key];
         meta::set(object, &path, value.as_str());
     }
-    let labels = json!({"matchLabels": {"batch.kubernetes.io/controller-uid": uid}});
+
+    let labels = json!({"matchLabels": {label::JOB_CONTROLLER_UID: uid}});
     meta::set(object, &["spec", "selector"], labels);
 }
 
@@ -148,6 +155,7 @@ fn prepare_service(object: &mut Value, addresses: &mut u32) {
         default_spec_field(object, "ipFamilies", || json!(["IPv4"]));
         default_spec_field(object, "ipFamilyPolicy", || json!("SingleStack"));
     }
+
     let ports = meta::at_mut(object, &["spec", "ports"]).and_then(Value::as_array_mut);
     for port in ports.into_iter().flatten() {
         let number = port.get("port").cloned().unwrap_or(Value::Null);
@@ -180,6 +188,7 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
         }
         _ => return Err(Status::no_such_path()),
     };
+
     for preserved in [
         "name",
         "namespace",
@@ -192,12 +201,14 @@ pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value
     ] {
         copy_field(old, &mut merged, &["metadata", preserved]);
     }
+
     if subresource.is_empty() && WITH_STATUS.contains(&gvr.resource.as_str()) {
         copy_field(old, &mut merged, &["status"]);
         if old.get("spec") != merged.get("spec") {
             meta::set(&mut merged, &["metadata", "generation"], meta::generation(old) + 1);
         }
     }
+
     Ok(merged)
 }
 
@@ -227,11 +238,13 @@ fn deletion_grace_seconds(gvr: &Gvr, object: &Value, options: &DeleteOptions) ->
     if gvr.resource != "pods" {
         return 0;
     }
+
     let phase = meta::text(object, &["status", "phase"]);
     let unscheduled = meta::text(object, &["spec", "nodeName"]).is_empty();
     if unscheduled || phase == "Succeeded" || phase == "Failed" {
         return 0;
     }
+
     let from_spec =
         meta::at(object, &["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64);
     options.grace_period_seconds.or(from_spec).unwrap_or(POD_GRACE_SECONDS).max(0)
@@ -248,11 +261,13 @@ pub(super) fn begin_deletion(
     let current = meta::at(object, &["metadata", "deletionGracePeriodSeconds"]);
     let current = current.and_then(Value::as_i64);
     let is_first_delete = !meta::is_deleting(object);
+
     if is_first_delete || current.is_some_and(|current| grace < current) {
         let end = now + std::time::Duration::from_secs(grace.unsigned_abs());
         meta::set(object, &["metadata", "deletionTimestamp"], time::seconds(end));
         meta::set(object, &["metadata", "deletionGracePeriodSeconds"], grace);
     }
+
     if is_first_delete {
         let generation = meta::generation(object);
         if generation > 0 {
@@ -262,11 +277,13 @@ pub(super) fn begin_deletion(
             meta::set(object, &["status", "phase"], "Terminating");
         }
     }
+
     let orphans = matches!(gvr.resource.as_str(), "replicationcontrollers" | "jobs");
     let default = if orphans { Propagation::Orphan } else { Propagation::Background };
     if options.propagation.is_none() && !is_first_delete {
         return;
     }
+
     let policy_finalizer = propagation_finalizer(options.propagation.unwrap_or(default));
     let mut finalizers: Vec<String> =
         meta::finalizers(object).into_iter().map(str::to_owned).collect();
@@ -280,6 +297,7 @@ pub(super) fn begin_deletion(
     {
         finalizers.push(policy_finalizer.to_owned());
     }
+
     if finalizers.is_empty() {
         meta::remove(object, &["metadata", "finalizers"]);
     } else {
@@ -297,6 +315,7 @@ pub(super) fn bind_pod_to_node(
     let node = meta::text(body, &["target", "name"]);
     let current = meta::text(pod, &["spec", "nodeName"]);
     let conflict = |message: String| Err(Status::conflict(&target.gvr, &target.name, &message));
+
     if meta::is_deleting(pod) {
         return conflict(format!(
             "pod {} is being deleted, cannot be assigned to a host",
@@ -306,6 +325,7 @@ pub(super) fn bind_pod_to_node(
     if !current.is_empty() {
         return conflict(format!("pod {} is already assigned to node {current:?}", target.name));
     }
+
     meta::set(pod, &["spec", "nodeName"], node);
     let conditions = meta::at_mut(pod, &["status", "conditions"]);
     if let Some(conditions) = conditions {

@@ -19,11 +19,6 @@ impl FakeServer {
         Snapshot(self.inner.state.lock().collections.clone())
     }
 
-    #[doc(hidden)]
-    pub fn moment(&self) -> Snapshot {
-        self.snapshot()
-    }
-
     /// Restores the objects of `snapshot`. Watches from earlier revisions get a 410.
     pub fn restore(&self, snapshot: &Snapshot) {
         let mut state = self.inner.state.lock();

@@ -8,7 +8,6 @@ mod node;
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
@@ -16,12 +15,14 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
 use super::connections::{Connections, StreamSlot};
-use super::credentials::{CredentialRefresher, CredentialSource};
+use super::credentials::{
+    CredentialRefresher, CredentialSource, bearer_header, tls_config_with_roots,
+};
 use super::error::transport_error;
 use super::kubeconfig::Access;
 use super::node_feed::reader::Replicas;
@@ -32,16 +33,17 @@ use super::{
     WriteOptions,
 };
 use crate::object::status::{Result, Status};
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 use crate::stdx::tls::TrustedCertificates;
+
+pub use super::error::EMPTY_NAME_MESSAGE;
 
 /// Maximum size of a buffered response body.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Maximum size of a watch event. A larger event causes a watch error.
 const EVENT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// client-go's error message for a request on a single object without a name.
-pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
 
 /// An HTTPS client for the API servers of a cluster. Clones share the connection pool.
 #[derive(Clone)]
@@ -85,6 +87,7 @@ impl Http {
         } else if roots.is_empty() {
             anyhow::bail!("the kubeconfig's certificate-authority is not in PEM format");
         }
+
         let http = Self::with_roots(access, roots.clone(), user_agent, Tasks::new(), on_warning)?;
         let refresher = source.map(|source| Arc::new(CredentialRefresher::new(source, roots)));
         Ok(Self { refresher, ..http })
@@ -99,7 +102,9 @@ impl Http {
     ) -> anyhow::Result<Self> {
         let http = Self::new(access, user_agent, tasks.clone())?;
         http.inner.offer_http2();
-        let (servers, stop) = (http.servers().all(), tasks.stop_token());
+
+        let servers = http.servers().all();
+        let stop = tasks.stop_token();
         tasks.spawn_once("member connection", async move {
             stop.cancelled().await;
             servers.iter().for_each(|server| server.disconnect());
@@ -118,15 +123,18 @@ impl Http {
         for url in &access.others {
             servers.push(Server::parse(url, None)?);
         }
+
         let mut headers = HeaderMap::new();
         headers.insert(header::USER_AGENT, HeaderValue::from_str(user_agent)?);
         for (name, value) in &access.impersonate {
             headers.append(name.parse::<header::HeaderName>()?, HeaderValue::from_str(value)?);
         }
+
         let tls = tls_config_with_roots(roots, access.identity.as_ref())?;
         let tls = TlsConnector::from(Arc::new(tls));
         let inner = Connections::new(Servers::new(servers), headers, tls, tasks);
         inner.set_authorization(access.token.as_deref().map(bearer_header).transpose()?);
+
         Ok(Self {
             inner: Arc::new(inner),
             on_warning,
@@ -153,18 +161,15 @@ impl Http {
         Ok(())
     }
 
-    #[doc(hidden)]
-    pub fn identify_as(&self, access: &Access) -> anyhow::Result<()> {
-        self.set_credentials(access)
-    }
-
     /// Sends a request and returns the response without reading its body. The URI is a path and query.
     pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>> {
         if let Some(prefix) = &self.path_prefix {
             let uri = format!("{prefix}{}", request.uri());
             *request.uri_mut() = uri.parse().map_err(Status::internal)?;
         }
-        let (method, started) = (method_label(request.method().as_str()), Instant::now());
+
+        let method = method_label(request.method().as_str());
+        let started = Instant::now();
         let response = match &self.refresher {
             // Box the rarely used credential refresh, to keep every request's future small.
             Some(refresher) => Box::pin(self.send_with_refresh(refresher, request)).await?,
@@ -172,6 +177,7 @@ impl Http {
             None => self.inner.send(request).await?,
         };
         OVER_HTTPS.record(method, response.status().as_u16(), started.elapsed());
+
         if let Some(on_warning) = self.on_warning {
             parse_warning_headers(response.headers()).for_each(|text| on_warning(&text));
         }
@@ -185,14 +191,14 @@ impl Http {
         refresher: &CredentialRefresher,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>> {
-        let failed =
-            |error: anyhow::Error| transport_error(format!("getting credentials: {error:#}"));
-        let used = refresher.refresh(&self.inner, None).await.map_err(failed)?;
+        let used = refresher.refresh(&self.inner, None).await.map_err(credentials_error)?;
+
         let response = self.inner.send(request.clone()).await?;
         if response.status() != http::StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
-        let fresh = refresher.refresh(&self.inner, Some(&used)).await.map_err(failed)?;
+
+        let fresh = refresher.refresh(&self.inner, Some(&used)).await.map_err(credentials_error)?;
         if fresh.is_same_as(&used) { Ok(response) } else { self.inner.send(request).await }
     }
 
@@ -200,6 +206,7 @@ impl Http {
     pub async fn call(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
         let response = self.send(request).await?;
         let code = response.status();
+
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
         let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
         if code.is_success() { Ok(bytes) } else { Err(status_from_response(code.as_u16(), &bytes)) }
@@ -220,18 +227,15 @@ impl Http {
             }
             None => Bytes::new(),
         };
+
         let request = request.body(Full::new(bytes)).map_err(Status::internal)?;
         let bytes = self.call(request).await?;
         serde_json::from_slice(&bytes).map_err(Status::internal)
     }
 }
 
-/// Returns the value of the `Authorization` header for a token.
-pub(super) fn bearer_header(token: &str) -> anyhow::Result<HeaderValue> {
-    let header = HeaderValue::from_str(&format!("Bearer {token}"));
-    let mut header = header.context("the token has a line break or another control character")?;
-    header.set_sensitive(true);
-    Ok(header)
+fn credentials_error(error: anyhow::Error) -> Status {
+    transport_error(format!("getting credentials: {error:#}"))
 }
 
 fn trusted_roots(access: &Access) -> anyhow::Result<TrustedCertificates> {
@@ -240,27 +244,6 @@ fn trusted_roots(access: &Access) -> anyhow::Result<TrustedCertificates> {
     let roots = TrustedCertificates::new(listed.as_slice());
     anyhow::ensure!(roots.len() == listed.len(), "invalid CA certificate");
     Ok(roots)
-}
-
-/// `identity` is the client's certificate chain and key in PEM.
-pub(super) fn tls_config_with_roots(
-    roots: TrustedCertificates,
-    identity: Option<&(Vec<u8>, Vec<u8>)>,
-) -> anyhow::Result<rustls::ClientConfig> {
-    let builder = roots.client_builder()?;
-    let mut config = match identity {
-        Some((chain, key)) => {
-            let chain =
-                CertificateDer::pem_slice_iter(chain).collect::<std::result::Result<_, _>>();
-            // Discard the PEM parser's error, which could quote the private key.
-            let key = PrivateKeyDer::from_pem_slice(key).ok();
-            let key = key.context("the client key is not an unencrypted key in PEM format")?;
-            builder.with_client_auth_cert(chain?, key).context("invalid client certificate")?
-        }
-        None => builder.with_no_client_auth(),
-    };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
 }
 
 /// Extracts the text of each `Warning: 299 - "text"` header.
@@ -396,9 +379,11 @@ impl Client for Http {
         let list = self.request_json(Method::GET, &list_path(target, options, false), None).await?;
         let revision = meta::resource_version(&list).parse().unwrap_or(0);
         let token = meta::text(&list, &["metadata", "continue"]).to_owned();
+
         let items = list.get("items").and_then(Value::as_array);
         let items = items.into_iter().flatten().map(serde_json::to_vec);
         let items = items.map(|item| item.map(Bytes::from)).collect::<std::result::Result<_, _>>();
+
         Ok(List {
             resource_version: revision,
             continue_token: token,
@@ -412,6 +397,7 @@ impl Client for Http {
             .header(header::ACCEPT, JSON)
             .body(Full::default())
             .map_err(Status::internal)?;
+
         match self.feeds.as_ref().zip(node::feed_for_watch(target, options)) {
             Some((feeds, feed)) => self.watch_feed(feeds, feed, target, options, request).await,
             None => Ok(watch_events(self.open_stream(request).await?.1)),
@@ -424,6 +410,7 @@ impl Client for Http {
             true => request_path(&Target { name: String::new(), ..target.clone() }),
             false => object_path(target)?,
         };
+
         self.request_json(
             Method::POST,
             &path_with_write_options(path, options),
@@ -483,6 +470,7 @@ impl Http {
             let bytes = body.collect().await.map_err(transport_error)?.to_bytes();
             return Err(status_from_response(head.status.as_u16(), &bytes));
         }
+
         let slot = head.extensions.remove::<StreamSlot>();
         let chunks = body.into_data_stream().map(move |chunk| {
             let _owned_by_body = &slot;
@@ -502,11 +490,13 @@ fn split_lines(body: Chunks) -> impl futures::Stream<Item = Result<Bytes>> + Sen
                 buffer.advance(1);
                 return Some((Ok(line), (body, buffer)));
             }
+
             if buffer.len() > EVENT_BYTES_MAX {
                 let error = Err(Status::too_large("watch event exceeds the size limit"));
                 buffer.clear();
                 return Some((error, (body, buffer)));
             }
+
             match body.next().await? {
                 Ok(chunk) => buffer.extend_from_slice(&chunk),
                 Err(error) => return Some((Err(error), (body, buffer))),
@@ -523,12 +513,13 @@ pub(crate) fn parse_watch_event(line: &[u8]) -> Result<WatchEvent> {
     let mut event: Value = serde_json::from_slice(line).map_err(Status::internal)?;
     let object = event["object"].take();
     let bytes = || serde_json::to_vec(&object).map(Bytes::from).map_err(Status::internal);
+
     match meta::text(&event, &["type"]) {
         "ADDED" => Ok(WatchEvent::Added(bytes()?)),
         "MODIFIED" => Ok(WatchEvent::Modified(bytes()?)),
         "DELETED" => Ok(WatchEvent::Deleted(bytes()?)),
         "BOOKMARK" => {
-            let end = ["metadata", "annotations", "k8s.io/initial-events-end"];
+            let end = ["metadata", "annotations", annotation::INITIAL_EVENTS_END];
             Ok(WatchEvent::Bookmark {
                 resource_version: meta::resource_version(&object).parse().unwrap_or(0),
                 initial_events_end: meta::text(&object, &end) == "true",

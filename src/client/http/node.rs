@@ -47,9 +47,11 @@ impl Http {
             let Some(delay) = retry_delay(response.headers()).filter(|_| is_throttled) else {
                 return Ok(response);
             };
+
             drop(response);
             tokio::time::sleep(delay).await;
         }
+
         self.inner.send(request).await
     }
 
@@ -67,11 +69,13 @@ impl Http {
         if headers.get(header::CONTENT_TYPE).is_none_or(|format| format != CONTENT_TYPE) {
             return Ok(watch_events(body));
         }
+
         let resume = options.resource_version.parse().ok().filter(|_| !options.send_initial_events);
         let expired = match feeds.read(feed, resume, body) {
             Ok(watch) => return Ok(watch),
             Err(expired) => expired,
         };
+
         // A master without quorum resumes watches but cannot list. Report that instead of the 410, or the
         // caller would alternate between this request and the watch cache.
         self.list(target, &ListOptions { limit: 1, ..ListOptions::default() }).await?;

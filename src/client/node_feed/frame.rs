@@ -41,6 +41,7 @@ pub(crate) fn encode(kind: Kind, revision: u64, records: &[u8]) -> io::Result<By
         true => Vec::new(),
         false => zstd::bulk::compress(records, COMPRESSION_LEVEL)?,
     };
+
     let mut frame = Vec::with_capacity(HEADER_BYTES + payload.len());
     for length in [payload.len(), records.len()] {
         frame.put_u32(u32::try_from(length).map_err(io::Error::other)?);
@@ -54,7 +55,8 @@ pub(crate) fn encode(kind: Kind, revision: u64, records: &[u8]) -> io::Result<By
 /// Removes the first frame from `buffer`, if it is complete.
 pub(crate) fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some(mut header) = buffer.get(..HEADER_BYTES) else { return Ok(None) };
-    let (compressed, length) = (header.get_u32() as usize, header.get_u32() as usize);
+    let compressed = header.get_u32() as usize;
+    let length = header.get_u32() as usize;
     let revision = header.get_u64();
     let kind = match header.get_u8() {
         0 => Kind::Changes,
@@ -63,12 +65,14 @@ pub(crate) fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
         3 => Kind::Expired,
         _ => return Err(malformed("unknown kind of frame")),
     };
+
     if compressed.max(length) > FRAME_BYTES_MAX {
         return Err(malformed("a frame exceeds the size limit"));
     }
     let Some(payload) = buffer.get(HEADER_BYTES..HEADER_BYTES + compressed) else {
         return Ok(None);
     };
+
     let records = match payload.is_empty() {
         true => Vec::new(),
         false => zstd::bulk::decompress(payload, length)?,

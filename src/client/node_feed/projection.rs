@@ -4,9 +4,9 @@
 //! must add it here and change [`super::VERSION`]. The kubelet watches its own Node separately, in full.
 
 use crate::object::ingress::SERVING_LABEL;
+use crate::object::well_known::label;
 use crate::object::{Gvr, Value, meta};
 
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The annotation in which a node publishes its WireGuard key.
 pub(crate) const WIREGUARD_KEY_ANNOTATION: &str = "clusterd.io/wireguard-public-key";
 /// Stands for the revision, so that versions that differ only in dropped fields are equal. Labels,
@@ -64,10 +64,11 @@ fn keep(object: &mut Value, path: &[&str], fields: &[&str]) {
 
 fn project_node(node: &mut Value) {
     keep(node, &["metadata"], &["name", "labels", "annotations"]);
-    keep(node, &["metadata", "labels"], &[ZONE_LABEL, SERVING_LABEL]);
+    keep(node, &["metadata", "labels"], &[label::ZONE, SERVING_LABEL]);
     keep(node, &["metadata", "annotations"], &[WIREGUARD_KEY_ANNOTATION]);
     keep(node, &["spec"], &["podCIDR", "podCIDRs", "unschedulable"]);
     keep(node, &["status"], &["addresses", "conditions", "daemonEndpoints"]);
+
     if let Some(Value::Array(conditions)) = existing(node, &["status", "conditions"]) {
         conditions.retain(|condition| condition["type"] == "Ready");
         for condition in conditions.iter_mut().filter_map(Value::as_object_mut) {
@@ -101,7 +102,7 @@ mod tests {
     fn a_node_keeps_what_other_nodes_read() {
         let expected = json!({"apiVersion": "v1", "kind": "Node",
             "metadata": {"name": "n", "resourceVersion": "7",
-                "labels": {ZONE_LABEL: "a", SERVING_LABEL: "true"},
+                "labels": {label::ZONE: "a", SERVING_LABEL: "true"},
                 "annotations": {WIREGUARD_KEY_ANNOTATION: "key"}},
             "spec": {"podCIDR": "10.42.0.0/24", "unschedulable": true},
             "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}],

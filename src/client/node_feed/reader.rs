@@ -41,8 +41,15 @@ impl Replicas {
             None => Replica::default(),
             Some(revision) => kept.filter(|kept| kept.revision == revision).ok_or_else(expired)?,
         };
-        let (buffer, ready) = (BytesMut::new(), VecDeque::new());
-        let reader = Reader { replicas: self.clone(), projection, replica, body, buffer, ready };
+
+        let reader = Reader {
+            replicas: self.clone(),
+            projection,
+            replica,
+            body,
+            buffer: BytesMut::new(),
+            ready: VecDeque::new(),
+        };
         let step = |mut reader: Reader| async move {
             let event = reader.next().await?;
             Ok::<_, Status>(event.map(|event| (event, reader)))
@@ -76,6 +83,7 @@ impl Reader {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(Some(event));
             }
+
             let applied = match frame::decode(&mut self.buffer) {
                 Ok(Some(frame)) if frame.kind == Kind::Expired => return Err(expired()),
                 Ok(Some(frame)) => self.replica.apply(&frame, &mut self.ready),
@@ -86,6 +94,7 @@ impl Reader {
                 }
                 Err(error) => Err(error),
             };
+
             if let Err(error) = applied {
                 tracing::warn!(kind = ?self.projection, %error, "invalid node feed; listing again");
                 self.replica = Replica::default();
@@ -103,6 +112,7 @@ impl Replica {
             if frame.kind == Kind::Changes && record.revision <= self.revision {
                 continue;
             }
+
             let old = self.objects.remove(record.key);
             let new = record.apply(old.as_deref().unwrap_or_default())?;
             let bytes = |object: &str| Bytes::from(with_revision(object, record.revision));
@@ -112,10 +122,12 @@ impl Replica {
                 (Some(old), None) => WatchEvent::Deleted(bytes(old)),
                 (None, None) => return Err(frame::malformed("an unknown object was deleted")),
             });
+
             if let Some(new) = new {
                 self.objects.insert(record.key.into(), new.into_boxed_str());
             }
         }
+
         let initial_events_end = frame.kind == Kind::InitialEnd;
         if initial_events_end || (frame.kind == Kind::Changes && frame.revision > self.revision) {
             self.revision = frame.revision;

@@ -41,22 +41,26 @@ pub(crate) fn write(
 fn write_difference(out: &mut String, old: &str, new: &str) {
     let old = pieces(old);
     let positions: HashMap<&str, usize> = old.iter().copied().zip(0..).collect();
-    let write_run = |out: &mut String, run: Option<Range<usize>>| {
-        out.extend(run.map(|run| format!("\t={},{}", run.start, run.end)));
-    };
+
     let mut run = None::<Range<usize>>;
     for piece in pieces(new) {
         if let Some(run) = run.as_mut().filter(|run| old.get(run.end) == Some(&piece)) {
             run.end += 1;
             continue;
         }
+
         write_run(out, run.take());
         match positions.get(piece) {
             Some(&position) => run = Some(position..position + 1),
             None => out.extend(["\t+", piece]),
         }
     }
+
     write_run(out, run);
+}
+
+fn write_run(out: &mut String, run: Option<Range<usize>>) {
+    out.extend(run.map(|run| format!("\t={},{}", run.start, run.end)));
 }
 
 pub(super) struct Record<'a> {
@@ -79,8 +83,12 @@ impl<'a> Record<'a> {
     /// version that the master compared it with.
     pub(super) fn apply(&self, old: &str) -> io::Result<Option<String>> {
         let Some(content) = self.content else { return Ok(None) };
-        let (mut fields, old, mut new) = (content.split('\t'), pieces(old), String::new());
+
+        let mut fields = content.split('\t');
         let checksum = fields.next().and_then(|text| u32::from_str_radix(text, 16).ok());
+
+        let old = pieces(old);
+        let mut new = String::new();
         for part in fields {
             if let Some(text) = part.strip_prefix('+') {
                 new.push_str(text);
@@ -91,6 +99,7 @@ impl<'a> Record<'a> {
                 run.ok_or_else(|| malformed("a record has an invalid part"))?.iter().copied(),
             );
         }
+
         match checksum == Some(crc32fast::hash(new.as_bytes())) {
             true => Ok(Some(new)),
             false => Err(malformed("an object does not match its checksum")),

@@ -29,12 +29,15 @@ pub(super) struct Cipher(Secret);
 impl Cipher {
     /// Reads the key. A missing or damaged one is replaced, which makes older envelopes unreadable.
     pub(super) fn load_or_create(dir: &Path) -> io::Result<Self> {
-        let (path, _guard) = (dir.join(KEY_FILE), KEY_FILE_LOCK.lock());
+        let path = dir.join(KEY_FILE);
+        let _guard = KEY_FILE_LOCK.lock();
+
         match std::fs::read(&path).map(Secret::try_from) {
             Ok(Ok(secret)) => return Ok(Self(secret)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         let secret: Secret = aead::random();
         journal::write_atomic(&path, &secret)?;
         Ok(Self(secret))
@@ -43,10 +46,12 @@ impl Cipher {
     /// Returns the envelope of a serialized object.
     pub(super) fn encrypt(&self, object: &[u8]) -> Bytes {
         let parsed: Value = serde_json::from_slice(object).unwrap_or_default();
+
         // Each envelope has its own salt and thus its own key, so the nonce can be constant.
         let salt: Salt = aead::random();
         let mut encrypted = salt.to_vec();
         Key::derive(&self.0, &salt, KEY_PURPOSE).seal(0, &[], object, &mut encrypted);
+
         let metadata = json!({"namespace": meta::namespace(&parsed), "name": meta::name(&parsed),
             "resourceVersion": meta::resource_version(&parsed)});
         json!({"metadata": metadata, "encrypted": BASE64.encode(encrypted)}).to_string().into()
@@ -70,6 +75,7 @@ impl Cipher {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => tracing::debug!(%error, "discarding an unreadable watch cache file"),
         }
+
         std::fs::remove_file(clear_text)
     }
 }

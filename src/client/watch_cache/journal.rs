@@ -71,11 +71,13 @@ fn replace_file_atomically(
     if temp_path.exists() {
         std::fs::remove_file(&temp_path)?;
     }
+
     let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&temp_path)?;
     let mut buffer = BufWriter::new(&file);
     write(&mut buffer)?;
     buffer.flush()?;
     drop(buffer);
+
     file.sync_all()?;
     std::fs::rename(&temp_path, path)?;
     Ok(file)
@@ -90,18 +92,22 @@ fn write_object(out: &mut impl Write, key: &str, object: &[u8]) -> std::io::Resu
 /// Reads a cache file and returns its last committed revision and objects.
 pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
     let mut reader = BufReader::new(File::open(path)?);
-    let (mut objects, mut revision) = (Objects::new(), None);
+    let mut objects = Objects::new();
+    let mut revision = None;
     let mut batch: Vec<(String, Option<Bytes>)> = Vec::new();
     let mut line = Vec::new();
+
     loop {
         line.clear();
         if reader.read_until(b'\n', &mut line)? == 0 || line.pop() != Some(b'\n') {
             break;
         }
+
         let (kind, rest) =
             line.split_first().ok_or_else(|| corrupt_file_error("empty journal line"))?;
         let space = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
         let key = String::from_utf8_lossy(&rest[..space]).into_owned();
+
         match kind {
             b'+' => {
                 let object = rest
@@ -124,6 +130,7 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
             _ => return Err(corrupt_file_error("unknown journal line type")),
         }
     }
+
     let revision = revision.ok_or_else(|| corrupt_file_error("missing or invalid revision"))?;
     Ok((revision, objects))
 }
@@ -143,6 +150,7 @@ impl Journal {
             }
             writeln!(out, "={revision}")
         })?;
+
         let snapshot_bytes = file.metadata()?.len();
         Ok(Self {
             path: path.to_owned(),
@@ -217,9 +225,11 @@ impl Journal {
             }
         }
         writeln!(lines, "={}", self.revision)?;
+
         self.file.write_all(&lines)?;
         self.appended_bytes += lines.len() as u64;
         self.flushed_revision = self.revision;
+
         if self.appended_bytes > self.snapshot_bytes.max(COMPACTION_BYTES_MIN) {
             let (revision, objects) = load(&self.path)?;
             *self = Self::write_snapshot(&self.path, revision, &objects)?;

@@ -94,6 +94,7 @@ impl CachingClient {
     pub fn open(inner: SharedClient, dir: &Path, tasks: &Tasks) -> std::io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+
         let cache = Arc::new(CacheDir {
             dir: dir.to_owned(),
             opened: Instant::now(),
@@ -102,6 +103,7 @@ impl CachingClient {
             retries: WatchRetries::default(),
             job: BackgroundJob::new(JobKind::OFFLINE_CACHE),
         });
+
         let cleanup_cache = cache.clone();
         tasks.spawn("watch cache cleanup", RESTART, move |stop| {
             let cache = cleanup_cache.clone();
@@ -118,6 +120,7 @@ impl CachingClient {
                 }
             }
         });
+
         Ok(Self { inner, cache })
     }
 
@@ -139,6 +142,7 @@ impl CachingClient {
     ) -> Result<Watch> {
         tracing::debug!(resource = %target.gvr, error = %status, "waiting for an API server");
         let retries = &self.cache.retries;
+
         loop {
             let next_turn = async {
                 let turn = retries.turn.lock().await;
@@ -150,6 +154,7 @@ impl CachingClient {
                 turn = next_turn => Some(turn),
                 () = retries.watch_established.notified() => None,
             };
+
             match self.request_watch(target, options).await {
                 Err(status) if is_retryable(&status) => {}
                 other => return other,
@@ -163,6 +168,7 @@ impl CachingClient {
         let dir = self.cache.dir.clone();
         let [clear_text, encrypted] =
             [WATCH_PREFIX, SECRET_PREFIX].map(|prefix| dir.join(format!("{prefix}{digest}")));
+
         let prepare = move || -> std::io::Result<Cipher> {
             let cipher = Cipher::load_or_create(&dir)?;
             if has_lock {
@@ -204,6 +210,7 @@ impl CacheDir {
         let usage =
             files.entry(name.to_owned()).or_insert(FileUsage { locked: false, last_used: now });
         usage.last_used = now;
+
         if std::mem::replace(&mut usage.locked, true) {
             return None;
         }
@@ -215,6 +222,7 @@ impl CacheDir {
         if self.opened.elapsed() < UNUSED_AGE_MAX {
             return Ok(());
         }
+
         let is_online =
             self.last_event.lock().is_some_and(|last_event| last_event.elapsed() < UNUSED_AGE_MAX);
         for entry in std::fs::read_dir(&self.dir)? {
@@ -297,20 +305,24 @@ impl RecordingWatch {
 
     async fn record(&mut self, event: &WatchEvent) {
         *self.cache.last_event.lock() = Some(Instant::now());
+
         if self.lock.is_none() {
             return;
         }
+
         let stored = |object: &Bytes| match &self.cipher {
             Some(cipher) => cipher.encrypt(object),
             None => object.clone(),
         };
+
         if let Some(initial) = &mut self.initial {
             match event {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {
                     initial.push(stored(bytes));
                 }
                 WatchEvent::Bookmark { resource_version, initial_events_end: true } => {
-                    let (items, revision) = (self.initial.take(), *resource_version);
+                    let items = self.initial.take();
+                    let revision = *resource_version;
                     let path = self.path.clone();
                     let make =
                         move || Journal::replace(&path, revision, &items.unwrap_or_default());
@@ -320,6 +332,7 @@ impl RecordingWatch {
             }
             return;
         }
+
         let Some(journal) = &mut self.journal else { return };
         match event {
             WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => journal.put(&stored(bytes)),
@@ -351,6 +364,7 @@ impl Client for CachingClient {
         let is_secret = target.gvr.group.is_empty() && target.gvr.resource == "secrets";
         let name = format!("{}{digest}", if is_secret { SECRET_PREFIX } else { WATCH_PREFIX });
         let lock = self.cache.try_lock(&name);
+
         let cipher = match is_secret {
             true => self.secret_cipher(&digest, lock.is_some()).await,
             false => None,
@@ -358,6 +372,7 @@ impl Client for CachingClient {
         if is_secret && cipher.is_none() {
             return self.inner.watch(target, options).await;
         }
+
         let path = self.cache.dir.join(name);
         let is_new = options.send_initial_events;
         let request = self.request_watch(target, options);
@@ -368,6 +383,7 @@ impl Client for CachingClient {
             },
             false => request.await,
         };
+
         let inner = match response {
             Ok(watch) => watch,
             Err(status) if is_new && is_retryable(&status) => {
@@ -378,6 +394,7 @@ impl Client for CachingClient {
             }
             Err(status) => return Err(status),
         };
+
         let journal = match is_new || lock.is_none() {
             true => None,
             false => resume_journal(&path, &options.resource_version).await,
@@ -392,6 +409,7 @@ impl Client for CachingClient {
             journal,
             next_flush: tokio::time::Instant::now(),
         };
+
         let step = |mut recording: RecordingWatch| async move {
             recording.next().await.map(|event| (event, recording))
         };
@@ -402,6 +420,7 @@ impl Client for CachingClient {
         if target.subresource != "token" {
             return self.inner.create(target, body, options).await;
         }
+
         let file = self.token_file(target, &body);
         match self.inner.create(target, body, options).await {
             Ok(response) => {
@@ -409,10 +428,7 @@ impl Client for CachingClient {
                 self.cache.write(move || journal::write_atomic(&file, text.as_bytes())).await;
                 Ok(response)
             }
-            Err(status) if is_retryable(&status) => {
-                let cached = tokio::fs::read(&file).await.ok();
-                cached.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(status)
-            }
+            Err(status) if is_retryable(&status) => read_cached_token(&file).await.ok_or(status),
             Err(status) => Err(status),
         }
     }
@@ -445,13 +461,27 @@ impl Client for CachingClient {
     }
 }
 
+/// Returns the last token response, or `None` if the caller must report that the server is unavailable.
+async fn read_cached_token(file: &Path) -> Option<Value> {
+    match tokio::fs::read(file).await {
+        Ok(bytes) => serde_json::from_slice(&bytes).ok(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(file = %file.display(), %error, "failed to read a cached token");
+            None
+        }
+    }
+}
+
 /// Reopens the journal, if any, of a watch that resumes at `revision`. A journal whose last revision is
 /// older is removed, because the watch will never deliver the events in between.
 async fn resume_journal(path: &Path, revision: &str) -> Option<Journal> {
     if !path.exists() {
         return None;
     }
-    let (path, from) = (path.to_owned(), revision.parse().unwrap_or(u64::MAX));
+
+    let path = path.to_owned();
+    let from = revision.parse().unwrap_or(u64::MAX);
     let open = move || Journal::resume(&path, from);
 
     // Not a failure of the background job: an outdated journal is normal after a crash.
@@ -469,11 +499,13 @@ async fn replay_cached_objects(
     let load = move || journal::load(&path);
     let loaded = tokio::task::spawn_blocking(load).await.map_err(Status::internal)?;
     let Ok((revision, objects)) = loaded else { return Err(status) };
+
     let objects: Option<Vec<Bytes>> = match cipher {
         Some(cipher) => objects.values().map(|envelope| cipher.decrypt(envelope)).collect(),
         None => Some(objects.into_values().collect()),
     };
     let Some(objects) = objects else { return Err(status) };
+
     tracing::info!(objects = objects.len(), "no API server is reachable; using the watch cache");
     let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
     let events = objects.into_iter().map(WatchEvent::Added).chain([end]).map(Ok);

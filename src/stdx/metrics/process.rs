@@ -5,8 +5,12 @@ use super::write_value;
 /// Clock ticks per second in `/proc`.
 pub(crate) const TICKS_PER_SECOND: f64 = 100.0;
 
+/// A metric that cannot be read is left out, so that the others are still served.
 fn read_or_empty(path: &str) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+    std::fs::read_to_string(path).unwrap_or_else(|error| {
+        tracing::debug!(path, %error, "failed to read process metrics");
+        String::new()
+    })
 }
 
 /// Returns the boot time in seconds since the Unix epoch.
@@ -18,7 +22,9 @@ pub(crate) fn boot_seconds() -> i64 {
 
 /// Appends the `process_*` metrics.
 pub(crate) fn write(out: &mut String) {
-    let (stat, status) = (read_or_empty("/proc/self/stat"), read_or_empty("/proc/self/status"));
+    let stat = read_or_empty("/proc/self/stat");
+    let status = read_or_empty("/proc/self/status");
+
     // Fields of `/proc/PID/stat` are numbered as in proc(5). Field 2 is the command, which may contain
     // spaces.
     let field = |number: usize| -> Option<f64> {
@@ -26,11 +32,13 @@ pub(crate) fn write(out: &mut String) {
     };
     let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS_PER_SECOND);
     let start = field(22).map(|ticks| boot_seconds() as f64 + ticks / TICKS_PER_SECOND);
+
     let resident = status.lines().find_map(|line| {
         let kib: f64 = line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok()?;
         Some(kib * 1024.0)
     });
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+
     for (name, help, value) in [
         ("process_cpu_seconds_total", "User and system CPU time in seconds.", cpu),
         ("process_start_time_seconds", "Start time in seconds since the Unix epoch.", start),

@@ -35,6 +35,7 @@ fn translate_escape(rest: &mut &str, out: &mut String) -> bool {
         out.push('\\');
         return false;
     };
+
     match character {
         'd' => out.push_str("[0-9]"),
         'D' => out.push_str("[^0-9]"),
@@ -56,6 +57,7 @@ fn translate_escape(rest: &mut &str, out: &mut String) -> bool {
                 false => 1 + usize::from(character == 'x'),
             };
             let (name, after) = rest.split_at_checked(end).unwrap_or(("", rest));
+
             let negated = if character == 'p' { 'P' } else { 'p' };
             out.extend(['\\', if name.starts_with("{^") { negated } else { character }]);
             out.push_str(&name.replace('^', ""));
@@ -63,6 +65,7 @@ fn translate_escape(rest: &mut &str, out: &mut String) -> bool {
         }
         _ => out.extend(['\\', character]),
     }
+
     !"dDwWsSpP".contains(character)
 }
 
@@ -72,6 +75,7 @@ fn translate_character_class(rest: &mut &str, out: &mut String) {
     if rest.starts_with('^') {
         out.extend(take_next_char(rest));
     }
+
     loop {
         let name = rest
             .strip_prefix("[:")
@@ -86,6 +90,7 @@ fn translate_character_class(rest: &mut &str, out: &mut String) {
             out.extend(take_next_char(rest));
             translate_class_member(rest, out);
         }
+
         if rest.is_empty() || rest.starts_with(']') {
             return out.extend(take_next_char(rest));
         }

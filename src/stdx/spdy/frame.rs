@@ -83,6 +83,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if let Some((id, remaining, fin)) = self.data.take() {
                 return self.read_data_chunk(id, remaining, fin).await.map(Some);
             }
+
             let first = match self.reader.read_u32().await {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
                 other => other?,
@@ -90,15 +91,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let [flags, length @ ..] = self.reader.read_u32().await?.to_be_bytes();
             let [high, middle, low] = length.map(usize::from);
             let length = high << 16 | middle << 8 | low;
+
             if first & CONTROL == 0 {
                 self.data = Some((first, length, flags & FIN != 0));
                 continue;
             }
+
             if length > CONTROL_BYTES_MAX {
                 return Err(invalid_data_error("control frame too large"));
             }
             let mut body = vec![0; length];
             self.reader.read_exact(&mut body).await?;
+
             let kind = u16::try_from(first & 0xffff).unwrap_or_default();
             if let Some(frame) = self.decode_control_frame(kind, flags, &body)? {
                 return Ok(Some(frame));
@@ -116,6 +120,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+
         let remaining = remaining - bytes.len();
         if remaining > 0 {
             self.data = Some((id, remaining, fin));
@@ -137,6 +142,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 .map(u32::from_be_bytes)
                 .ok_or_else(|| invalid_data_error("control frame too short"))
         };
+
         let fin = flags & FIN != 0;
         Ok(match kind {
             SYN_STREAM => {

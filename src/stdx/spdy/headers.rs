@@ -119,6 +119,7 @@ impl HeaderDecoder {
     fn inflate(&mut self, compressed: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::with_capacity(4096);
         let begin = self.inflate.total_in();
+
         loop {
             let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(compressed.len());
             if plain.len() == plain.capacity() {
@@ -126,11 +127,14 @@ impl HeaderDecoder {
             } else if used == compressed.len() {
                 return Ok(plain);
             }
-            let (before, rest) = (plain.len(), &compressed[used..]);
+
+            let before = plain.len();
+            let rest = &compressed[used..];
             let status = self
                 .inflate
                 .decompress_vec(rest, &mut plain, FlushDecompress::Sync)
                 .map_err(|error| invalid_data_error(&error.to_string()))?;
+
             let read = usize::try_from(self.inflate.total_in() - begin).unwrap_or(0) - used;
             let stuck = read == 0 && plain.len() == before && !rest.is_empty();
             if status == Status::StreamEnd || stuck {
@@ -149,12 +153,14 @@ fn parse(mut plain: &[u8]) -> Option<Headers> {
         *plain = rest;
         usize::try_from(u32::from_be_bytes(*first)).ok()
     }
+
     fn read_string(plain: &mut &[u8]) -> Option<String> {
         let length = read_length(plain)?;
         let (text, rest) = plain.split_at_checked(length)?;
         *plain = rest;
         String::from_utf8(text.to_vec()).ok()
     }
+
     let count = read_length(&mut plain)?;
     let mut headers = Headers::new();
     for _ in 0..count {

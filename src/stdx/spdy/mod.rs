@@ -174,11 +174,6 @@ impl Sender {
         self.closed.clone().cancelled_owned()
     }
 
-    #[doc(hidden)]
-    pub fn cut_off(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.closed()
-    }
-
     fn send_reset(&mut self, status: Reset) {
         self.finished = true;
         self.queue.send((Frame::RstStream { id: self.id, status: status as u32 }, None)).ok();
@@ -255,6 +250,7 @@ impl Connection {
     pub async fn open(&mut self, headers: Headers) -> io::Result<Stream> {
         let permit =
             self.shared.send_permits.clone().acquire_owned().await.map_err(|_| closed_error())?;
+
         let id = self.next;
         self.next += 2;
         let stream = new_stream(&self.shared, &self.queue, id, headers);
@@ -274,6 +270,7 @@ fn new_stream(
     let closed = CancellationToken::new();
     let entry = StreamState { unread: Some(unread), finished: false, closed: closed.clone() };
     shared.streams.lock().insert(id, entry);
+
     let sender =
         Sender { id, queue: queue.clone(), shared: shared.clone(), closed, finished: false };
     Stream { id, headers, receiver, sender }
@@ -328,9 +325,11 @@ pub(crate) async fn run_connection<T, F: Future<Output = T>>(
     let weak = queue.downgrade();
     let connection =
         Connection { queue, incoming, shared: shared.clone(), next: side.first_stream_id() };
+
     let guard = ResetStreamsOnDrop(shared.clone());
     let mut read = pin!(read_loop(FrameReader::new(reader), weak, incoming_sender, &shared, side));
     let mut write = pin!(write_loop(FrameWriter::new(writer), outgoing, side));
+
     let result = {
         let mut work = pin!(work(connection));
         tokio::select! {
@@ -345,6 +344,7 @@ pub(crate) async fn run_connection<T, F: Future<Output = T>>(
             }
         }
     };
+
     // Keep reading, because a peer that is blocked on writing may not read our data.
     let sent = tokio::select! {
         _ = &mut read => false,
@@ -353,6 +353,7 @@ pub(crate) async fn run_connection<T, F: Future<Output = T>>(
     if sent {
         tokio::time::timeout(LINGER, read).await.ok();
     }
+
     drop(guard);
     Some(result)
 }
@@ -373,6 +374,7 @@ async fn read_loop<R: AsyncRead + Unpin>(
                 let full = shared.streams.lock().len() >= STREAMS_MAX;
                 // Ignore new streams once our side has closed.
                 let Some(queue) = queue.upgrade() else { continue };
+
                 if !from_peer || id <= last_id || full {
                     let status = if full { Reset::Refused } else { Reset::ProtocolError };
                     let Ok(permit) = shared.send_permits.clone().acquire_owned().await else {
@@ -381,6 +383,7 @@ async fn read_loop<R: AsyncRead + Unpin>(
                     queue.send((Frame::RstStream { id, status: status as u32 }, Some(permit))).ok();
                     continue;
                 }
+
                 last_id = id;
                 let stream = new_stream(shared, &queue, id, headers);
                 drop(queue);
@@ -431,6 +434,7 @@ async fn write_loop<W: AsyncWrite + Unpin>(
     let mut ping = side.first_stream_id();
     let start = tokio::time::Instant::now() + PING_INTERVAL;
     let mut interval = tokio::time::interval_at(start, PING_INTERVAL);
+
     loop {
         let next = tokio::select! {
             next = outgoing.recv() => next,
@@ -440,13 +444,16 @@ async fn write_loop<W: AsyncWrite + Unpin>(
             }
         };
         let Some((frame, permit)) = next else { break };
+
         frames.write(&frame).await?;
         drop(permit);
+        // Frames that are already queued share one flush.
         while let Ok((frame, _permit)) = outgoing.try_recv() {
             frames.write(&frame).await?;
         }
         frames.flush().await?;
     }
+
     frames.write(&Frame::GoAway).await?;
     frames.shutdown().await
 }

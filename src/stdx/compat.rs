@@ -1,0 +1,28 @@
+//! Released items that have a successor or no use.
+
+use std::io;
+use std::path::Path;
+
+use super::files::AtomicFile;
+
+impl AtomicFile {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `create`")]
+    pub fn begin(path: &Path) -> io::Result<Self> {
+        Self::create(path)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `commit`")]
+    pub fn keep(self) -> io::Result<()> {
+        self.commit()
+    }
+}
+
+impl super::spdy::Sender {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `closed`")]
+    pub fn cut_off(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.closed()
+    }
+}
