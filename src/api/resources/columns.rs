@@ -161,6 +161,7 @@ pub(super) fn selector_cell(object: &Value, path: &[&str]) -> Value {
             let labels = length_at(value, &["matchLabels"]);
             let mut requirements: Vec<_> = selector.requirements.iter().enumerate().collect();
             requirements.sort_by(|a, b| a.1.key.cmp(&b.1.key));
+
             let displayed = requirements.into_iter().map(|(at, requirement)| {
                 let key = &requirement.key;
                 let values = Vec::from_iter(requirement.values.iter().cloned()).join(",");

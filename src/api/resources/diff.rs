@@ -14,8 +14,10 @@ const CONTEXT_LINES: usize = 3;
 /// Returns the unified diff from `old` to `new`.
 pub(super) fn unified_diff(old: &Value, new: &Value) -> String {
     let text = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();
-    let (old, new) = (text(old), text(new));
-    let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
+    let old = text(old);
+    let new = text(new);
+    let old: Vec<&str> = old.lines().collect();
+    let new: Vec<&str> = new.lines().collect();
     let script = edit_script(&old, &new);
     format_hunks(&script)
 }
@@ -26,14 +28,17 @@ fn edit_script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let rest = old.len().min(new.len()) - prefix;
     let tail = old.iter().rev().zip(new.iter().rev()).take(rest);
     let suffix = tail.take_while(|(a, b)| a == b).count();
-    let (old_middle, new_middle) =
-        (&old[prefix..old.len() - suffix], &new[prefix..new.len() - suffix]);
+    let old_middle = &old[prefix..old.len() - suffix];
+    let new_middle = &new[prefix..new.len() - suffix];
+
     let mut out: Vec<(char, &str)> = old[..prefix].iter().map(|line| (' ', *line)).collect();
-    let (rows, columns) = (old_middle.len(), new_middle.len());
+    let rows = old_middle.len();
+    let columns = new_middle.len();
     if rows * columns > TABLE_CELLS_MAX {
         out.extend(old_middle.iter().map(|line| ('-', *line)));
         out.extend(new_middle.iter().map(|line| ('+', *line)));
     } else {
+        // Each cell holds the length of the LCS of the lines from its row and column onward.
         let width = columns + 1;
         let mut longest = vec![0_u32; (rows + 1) * width];
         for row in (0..rows).rev() {
@@ -45,11 +50,14 @@ fn edit_script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
                 };
             }
         }
-        let (mut row, mut column) = (0, 0);
+
+        let mut row = 0;
+        let mut column = 0;
         while row < rows || column < columns {
             if row < rows && column < columns && old_middle[row] == new_middle[column] {
                 out.push((' ', old_middle[row]));
-                (row, column) = (row + 1, column + 1);
+                row += 1;
+                column += 1;
             } else if column == columns
                 || (row < rows
                     && longest[(row + 1) * width + column] >= longest[row * width + column + 1])
@@ -62,6 +70,7 @@ fn edit_script<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
             }
         }
     }
+
     out.extend(old[old.len() - suffix..].iter().map(|line| (' ', *line)));
     out
 }
@@ -70,8 +79,10 @@ fn format_hunks(script: &[(char, &str)]) -> String {
     let mut out = String::new();
     let changed: Vec<usize> =
         script.iter().enumerate().filter(|(_, line)| line.0 != ' ').map(|(at, _)| at).collect();
+
     let mut at = 0;
     while let Some(&first) = changed.get(at) {
+        // Changes whose context would overlap share a hunk.
         let mut last = first;
         while let Some(&next) =
             changed.get(at + 1).filter(|next| **next <= last + 2 * CONTEXT_LINES)
@@ -80,12 +91,15 @@ fn format_hunks(script: &[(char, &str)]) -> String {
             at += 1;
         }
         at += 1;
+
         let start = first.saturating_sub(CONTEXT_LINES);
         let end = (last + CONTEXT_LINES + 1).min(script.len());
         let count = |range: &[(char, &str)], without: char| {
             range.iter().filter(|line| line.0 != without).count()
         };
-        let (before, hunk) = (&script[..start], &script[start..end]);
+        let before = &script[..start];
+        let hunk = &script[start..end];
+
         out.push_str(&format!(
             "@@ -{},{} +{},{} @@\n",
             count(before, '+') + 1,

@@ -136,6 +136,7 @@ impl BuiltInKindRow {
             text.split(',').filter(|word| !word.is_empty()).map(str::to_owned).collect::<Vec<_>>()
         };
         let verbs = VERBS.iter().filter(|verb| !self.no_collection || **verb != "deletecollection");
+
         Kind {
             gvk: Gvk::new(group, version, kind),
             resource: self.resource.to_owned(),

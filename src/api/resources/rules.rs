@@ -57,6 +57,7 @@ fn apply_rule_at_path(field: &Field, path: &str, rule: &FieldValidationRule, out
     if path.is_empty() {
         return apply_rule_to_field(field, rule, out);
     }
+
     let (step, rest) = path.split_once('.').unwrap_or((path, ""));
     match step.strip_suffix("[]") {
         Some(name) => {

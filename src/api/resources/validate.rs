@@ -190,6 +190,7 @@ pub(super) fn template_metadata(metadata: &Field, out: &mut Errors) {
 /// Validates a `metav1.LabelSelector`.
 pub(super) fn label_selector(field: &Field, out: &mut Errors) {
     labels(&field.get("matchLabels"), out);
+
     let expressions = field.get("matchExpressions");
     for expression in expressions.items() {
         let values = expression.get("values");
@@ -206,6 +207,7 @@ pub(super) fn label_selector(field: &Field, out: &mut Errors) {
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
             other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
+
         string_format(&expression.get("key"), names::validate_qualified_name, out);
         for value in values.items() {
             string_format(&value, names::validate_label_value, out);
@@ -296,8 +298,8 @@ pub(super) fn immutable(new: &Field, old: &Field, out: &mut Errors) {
 
 /// Reports a "field is immutable" error if the new and old objects differ at `path`.
 pub(super) fn immutable_at(new: &Value, old: &Value, path: &[&str], out: &mut Errors) {
-    let (new, old) =
-        (meta::at(new, path).unwrap_or(&Value::Null), meta::at(old, path).unwrap_or(&Value::Null));
+    let new = meta::at(new, path).unwrap_or(&Value::Null);
+    let old = meta::at(old, path).unwrap_or(&Value::Null);
     if !semantic_eq(new, old) {
         out.push(FieldError::invalid(path.join("."), new.clone(), IMMUTABLE));
     }
@@ -306,12 +308,6 @@ pub(super) fn immutable_at(new: &Value, old: &Value, path: &[&str], out: &mut Er
 /// Compares two values like apimachinery's `Semantic.DeepEqual`: a missing value equals null, an empty
 /// list and an empty map. Quantities compare as strings, because decoding has made them canonical.
 pub(super) fn semantic_eq(a: &Value, b: &Value) -> bool {
-    let is_empty = |value: &Value| match value {
-        Value::Null => true,
-        Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.is_empty(),
-        _ => false,
-    };
     match (a, b) {
         (Value::Object(left), Value::Object(right)) => {
             let keys = left.keys().chain(right.keys().filter(|key| !left.contains_key(*key)));
@@ -325,7 +321,16 @@ pub(super) fn semantic_eq(a: &Value, b: &Value) -> bool {
         (Value::Array(left), Value::Array(right)) => {
             left.len() == right.len() && left.iter().zip(right).all(|(a, b)| semantic_eq(a, b))
         }
-        _ => a == b || (is_empty(a) && is_empty(b)),
+        _ => a == b || (is_null_or_empty(a) && is_null_or_empty(b)),
+    }
+}
+
+fn is_null_or_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Array(list) => list.is_empty(),
+        Value::Object(map) => map.is_empty(),
+        _ => false,
     }
 }
 

@@ -32,10 +32,14 @@ fn validate_match_criteria(parent: &Field, out: &mut Errors) {
     validate::label_selector(&parent.get("objectSelector"), out);
 }
 
+fn has_wildcard(list: &Field) -> bool {
+    list.items().any(|item| item.str_or_empty() == "*")
+}
+
 /// Validates a rule's operations, groups, versions, resources and scope.
 fn check_rule(rule: &Field, out: &mut Errors) {
     const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-    let has_wildcard = |list: &Field| list.items().any(|item| item.str_or_empty() == "*");
+
     let operations = rule.get("operations");
     validate::require_non_empty(&operations, out);
     if operations.len() > 1 && has_wildcard(&operations) {
@@ -44,6 +48,7 @@ fn check_rule(rule: &Field, out: &mut Errors) {
     operations.items().for_each(|operation| {
         validate::optional_one_of(&operation, OPERATIONS, out);
     });
+
     for (name, what) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
         let list = rule.get(name);
         validate::require_non_empty(&list, out);
@@ -52,6 +57,7 @@ fn check_rule(rule: &Field, out: &mut Errors) {
         }
     }
     rule.get("apiVersions").items().for_each(|version| validate::require_non_empty(&version, out));
+
     check_resources(&rule.get("resources"), out);
     validate::optional_one_of(&rule.get("scope"), &["*", "Cluster", "Namespaced"], out);
 }
@@ -59,6 +65,7 @@ fn check_rule(rule: &Field, out: &mut Errors) {
 /// Validates a rule's resources, rejecting entries that a wildcard already covers.
 fn check_resources(resources: &Field, out: &mut Errors) {
     validate::require_non_empty(resources, out);
+
     let mut seen = HashSet::new();
     let mut has_named_resource = false;
     for item in resources.items() {
@@ -76,6 +83,7 @@ fn check_resources(resources: &Field, out: &mut Errors) {
         }
         seen.insert(text);
     }
+
     if resources.len() > 1 && seen.contains("*/*") {
         out.push(resources.invalid("if '*/*' is present, must not specify other resources"));
     }

@@ -79,7 +79,8 @@ fn set_defaults(object: &mut Value) {
 fn param_kind_cell(object: &Value) -> Value {
     match meta::at(object, &["spec", "paramKind"]) {
         Some(kind) => {
-            let (version, kind) = (meta::text(kind, &["apiVersion"]), meta::text(kind, &["kind"]));
+            let version = meta::text(kind, &["apiVersion"]);
+            let kind = meta::text(kind, &["kind"]);
             format!("{version}/{kind}").into()
         }
         None => "<unset>".into(),
@@ -90,7 +91,9 @@ fn validate_validating_policy(policy: &Field, out: &mut Errors) {
     let spec = policy.get("spec");
     validate_common_spec(&spec, out);
     let mut compiler = validate_conditions_and_vars(&spec, out);
-    let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
+
+    let validations = spec.get("validations");
+    let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         let detail = "validations or auditAnnotations must contain at least one item";
         out.extend([validations.required(detail), annotations.required(detail)]);
@@ -98,6 +101,7 @@ fn validate_validating_policy(policy: &Field, out: &mut Errors) {
     validations
         .items()
         .for_each(|validation| check_validation_rule(&validation, &mut compiler, out));
+
     if annotations.len() > AUDIT_ANNOTATIONS_MAX {
         out.push(
             annotations.invalid(format!(
@@ -106,7 +110,8 @@ fn validate_validating_policy(policy: &Field, out: &mut Errors) {
         );
     }
     for annotation in annotations.items() {
-        let (key, value) = (annotation.get("key"), annotation.get("valueExpression"));
+        let key = annotation.get("key");
+        let value = annotation.get("valueExpression");
         let full = format!("{}/{}", meta::name(policy.value()), key.str_or_empty());
         out.extend(
             names::validate_qualified_name(&full)
@@ -127,6 +132,7 @@ fn validate_validating_policy(policy: &Field, out: &mut Errors) {
             );
         }
     }
+
     validate_unique(&annotations, "key", out);
 }
 
@@ -134,10 +140,12 @@ fn validate_mutating_policy(spec: &Field, out: &mut Errors) {
     validate_common_spec(spec, out);
     check_mutable_operations(&spec.get("matchConstraints"), out);
     let mut compiler = validate_conditions_and_vars(spec, out);
+
     let mutations = spec.get("mutations");
     if mutations.is_empty() {
         out.push(mutations.required("mutations must contain at least one item"));
     }
+
     for mutation in mutations.items() {
         let patch_type = mutation.get("patchType");
         validate::require_one_of(&patch_type, &["ApplyConfiguration", "JSONPatch"], out);
@@ -148,13 +156,15 @@ fn validate_mutating_policy(spec: &Field, out: &mut Errors) {
             }
             _ => continue,
         };
-        let (own, when) =
-            (mutation.get(own), format!("when patchType is {}", patch_type.str_or_empty()));
+
+        let own = mutation.get(own);
+        let when = format!("when patchType is {}", patch_type.str_or_empty());
         if own.is_set() {
             check_expression(&own.get("expression"), &mut compiler, role, "", out);
         } else {
             out.push(own.required(&format!("must be specified {when}")));
         }
+
         if mutation.get(other).is_set() {
             out.push(mutation.get(other).invalid_with_value(
                 format!("{{{other}}}"),
@@ -169,9 +179,11 @@ fn validate_common_spec(spec: &Field, out: &mut Errors) {
     if !["Fail", "Ignore"].contains(&spec.get("failurePolicy").str_or_empty()) {
         out.push(spec.get("failurePolicy").not_supported(&["Fail", "Ignore"]));
     }
+
     if spec.get("paramKind").is_set() {
         check_param_kind(&spec.get("paramKind"), out);
     }
+
     let constraints = spec.get("matchConstraints");
     if constraints.is_set() {
         check_match_resources(&constraints, out);
@@ -182,7 +194,7 @@ fn validate_common_spec(spec: &Field, out: &mut Errors) {
 }
 
 fn check_param_kind(param_kind: &Field, out: &mut Errors) {
-    let (api_version, kind) = (param_kind.get("apiVersion"), param_kind.get("kind"));
+    let api_version = param_kind.get("apiVersion");
     let text = api_version.str_or_empty();
     let (group, version) = text.split_once('/').unwrap_or(("", text));
     if text.is_empty() {
@@ -202,6 +214,8 @@ fn check_param_kind(param_kind: &Field, out: &mut Errors) {
             out.push(api_version.invalid("version must be specified"));
         }
     }
+
+    let kind = param_kind.get("kind");
     let errors = names::dns_1035_label(&kind.str_or_empty().to_lowercase()).join(",");
     if kind.str_or_empty().is_empty() {
         out.push(kind.required(""));
@@ -217,6 +231,7 @@ pub(super) fn check_match_resources(resources: &Field, out: &mut Errors) {
     if !resources.is_set() {
         return;
     }
+
     validate_match_criteria(resources, out);
     for list in ["resourceRules", "excludeResourceRules"] {
         for rule in resources.get(list).items() {
@@ -252,6 +267,7 @@ pub(super) fn check_match_conditions(list: &Field, has_params: bool, out: &mut E
     if list.len() > MATCH_CONDITIONS_MAX {
         return out.push(list.too_many(MATCH_CONDITIONS_MAX));
     }
+
     let mut compiler = Compiler::new(has_params);
     for condition in list.items() {
         check_expression(
@@ -270,14 +286,17 @@ pub(super) fn check_match_conditions(list: &Field, has_params: bool, out: &mut E
 fn validate_conditions_and_vars(spec: &Field, out: &mut Errors) -> Compiler {
     let has_params = spec.get("paramKind").is_set();
     check_match_conditions(&spec.get("matchConditions"), has_params, out);
+
     let mut compiler = Compiler::new(has_params);
     for variable in spec.get("variables").items() {
-        let (name, expression) = (variable.get("name"), variable.get("expression"));
+        let name = variable.get("name");
+        let expression = variable.get("expression");
         if name.str_or_empty().trim().is_empty() {
             out.push(name.required("name is not specified"));
         } else if !cel::is_identifier(name.str_or_empty()) {
             out.push(name.invalid("must be a valid CEL identifier"));
         }
+
         if expression.str_or_empty().trim().is_empty() {
             out.push(expression.required("expression is not specified"));
         } else if let Some(detail) =
@@ -286,6 +305,7 @@ fn validate_conditions_and_vars(spec: &Field, out: &mut Errors) -> Compiler {
             out.push(expression.invalid(detail));
         }
     }
+
     compiler
 }
 
@@ -298,10 +318,13 @@ fn check_validation_rule(validation: &Field, compiler: &mut Compiler, out: &mut 
         "expression is not specified",
         out,
     );
-    let (computed, message) = (validation.get("messageExpression"), validation.get("message"));
+
+    let computed = validation.get("messageExpression");
+    let message = validation.get("message");
     if !computed.str_or_empty().trim().is_empty() {
         check_expression(&computed, compiler, ExpressionPurpose::Message, "", out);
     }
+
     for field in [&computed, &message] {
         if !field.str_or_empty().is_empty() && field.str_or_empty().trim().is_empty() {
             out.push(field.invalid("must be non-empty if specified"));
@@ -310,6 +333,7 @@ fn check_validation_rule(validation: &Field, compiler: &mut Compiler, out: &mut 
     if message.str_or_empty().trim().contains(['\n', '\r']) {
         out.push(message.invalid("must not contain line breaks"));
     }
+
     let reason = validation.get("reason");
     if reason.is_set() && !REASONS.contains(&reason.str_or_empty()) {
         out.push(reason.not_supported(REASONS));

@@ -57,7 +57,9 @@ fn validate_param_ref(reference: &Field, out: &mut Errors) {
     if !reference.is_set() {
         return;
     }
-    let (name, selector) = (reference.get("name"), reference.get("selector"));
+
+    let name = reference.get("name");
+    let selector = reference.get("selector");
     validate::optional_format(&name, names::validate_path_segment, out);
     if !name.str_or_empty().is_empty() && selector.is_set() {
         out.extend(
@@ -67,6 +69,7 @@ fn validate_param_ref(reference: &Field, out: &mut Errors) {
         out.push(reference.required("one of name or selector must be specified"));
     }
     validate::label_selector(&selector, out);
+
     let action = reference.get("parameterNotFoundAction");
     validate::require_one_of(&action, &["Deny", "Allow"], out);
 }
@@ -77,6 +80,7 @@ fn validate_actions(spec: &Field, out: &mut Errors) {
     if list.is_empty() {
         out.push(list.required("at least one validation action is required"));
     }
+
     let mut seen = std::collections::HashSet::new();
     for action in list.items() {
         if !ACTIONS.contains(&action.str_or_empty()) {
@@ -86,6 +90,7 @@ fn validate_actions(spec: &Field, out: &mut Errors) {
             out.push(action.duplicate());
         }
     }
+
     let has = |name: &str| list.items().any(|action| action.str_or_empty() == name);
     if has("Deny") && has("Warn") {
         out.push(list.invalid(

@@ -30,9 +30,11 @@ fn set_defaults(object: &mut Value, mutating: bool) {
         set_default(hook, "failurePolicy", "Fail");
         set_default(hook, "timeoutSeconds", 10);
         default_match_criteria(hook);
+
         if mutating {
             set_default(hook, "reinvocationPolicy", "Never");
         }
+
         let client = hook.get_mut("clientConfig").and_then(|client| client.get_mut("service"));
         if let Some(service) = client.and_then(Value::as_object_mut) {
             set_default(service, "port", 443);
@@ -45,23 +47,29 @@ fn validate_webhooks(list: &Field, out: &mut Errors) {
     for hook in list.items() {
         let name = hook.get("name");
         validate_webhook_name(&name, out);
+
         hook.get("rules").items().for_each(|rule| check_rule(&rule, out));
         validate::optional_one_of(&hook.get("failurePolicy"), &["Fail", "Ignore"], out);
         validate_match_criteria(&hook, out);
-        let (effects, seconds) = (hook.get("sideEffects"), hook.get("timeoutSeconds"));
+
+        let effects = hook.get("sideEffects");
         if effects.is_set() {
             validate::optional_one_of(&effects, &["None", "NoneOnDryRun"], out);
         } else {
             out.push(effects.required("must specify one of None, NoneOnDryRun"));
         }
+
+        let seconds = hook.get("timeoutSeconds");
         if seconds.as_integer().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
             out.push(seconds.invalid("the timeout value must be between 1 and 30 seconds"));
         }
+
         let policies = ["IfNeeded", "Never"];
         validate::optional_one_of(&hook.get("reinvocationPolicy"), &policies, out);
         validate_client_config(&hook.get("clientConfig"), out);
         super::policy::check_match_conditions(&hook.get("matchConditions"), false, out);
         validate_review_versions(&hook.get("admissionReviewVersions"), out);
+
         if !name.is_empty() && !seen.insert(name.str_or_empty()) {
             out.push(name.duplicate());
         }
@@ -81,7 +89,8 @@ fn validate_webhook_name(name: &Field, out: &mut Errors) {
 }
 
 pub(in crate::api::resources) fn validate_client_config(client: &Field, out: &mut Errors) {
-    let (url, service) = (client.get("url"), client.get("service"));
+    let url = client.get("url");
+    let service = client.get("service");
     if url.is_set() == service.is_set() {
         out.push(client.required("exactly one of url or service is required"));
     } else if url.is_set() {
@@ -105,11 +114,13 @@ fn check_url(url: &Field, out: &mut Errors) {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (scheme, rest) = rest.split_once(':').unwrap_or(("", rest));
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()).unwrap_or("");
+
     if !scheme.eq_ignore_ascii_case("https") {
         out.push(
             url.invalid_with_value(scheme, format!("'https' is the only allowed URL scheme{FORM}")),
         );
     }
+
     if authority.is_empty() {
         out.push(url.invalid_with_value("", format!("host must be specified{FORM}")));
     } else if let Err(error) = url::Url::parse(url.str_or_empty()) {
@@ -128,13 +139,16 @@ fn check_url(url: &Field, out: &mut Errors) {
 fn check_path(path: &Field, out: &mut Errors) {
     /// Maximum number of errors for one webhook service path, because each error quotes the whole path.
     const ERRORS_MAX: usize = 16;
+
     if matches!(path.str_or_empty(), "" | "/") {
         return;
     }
+
     let mut rest = path.str_or_empty().chars();
     if rest.next() != Some('/') {
         out.push(path.invalid("must start with a '/'"));
     }
+
     let rest = rest.as_str();
     let segments = rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate();
     let messages = segments.flat_map(|(at, segment)| match segment {
@@ -152,6 +166,7 @@ pub(in crate::api::resources) fn validate_review_versions(list: &Field, out: &mu
         out.push(list.required("must specify one of v1, v1beta1"));
         return;
     }
+
     let mut seen = HashSet::new();
     for version in list.items() {
         if seen.insert(version.str_or_empty()) {
@@ -160,6 +175,7 @@ pub(in crate::api::resources) fn validate_review_versions(list: &Field, out: &mu
             out.push(version.invalid("duplicate version"));
         }
     }
+
     if !list.items().any(|version| matches!(version.str_or_empty(), "v1" | "v1beta1")) {
         out.push(list.invalid("must include at least one of v1, v1beta1"));
     }

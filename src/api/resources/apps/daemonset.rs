@@ -41,8 +41,10 @@ impl Strategy for DaemonSet {
             meta::set(object, &["metadata", "annotations", ANNOTATION], "1");
         }
         workload::default_template(object, &["spec", "template", "spec"]);
+
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "revisionHistoryLimit", 10);
+
         let Some(strategy) = get_or_create_map(spec, "updateStrategy") else { return };
         set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
@@ -89,6 +91,7 @@ impl Strategy for DaemonSet {
             workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
+
         validate::immutable_at(new, old, &["spec", "selector"], &mut out);
         validate_spec(&root.get("spec"), &mut out);
         out
@@ -137,15 +140,18 @@ impl Strategy for DaemonSet {
 }
 
 fn validate_spec(spec: &Field, out: &mut Errors) {
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     validate::label_selector(&selector, out);
     validate::selector_matches(&selector, &template, out);
     if selector.is_set() && validate::selects_everything(&selector) {
         out.push(selector.invalid("empty selector is invalid for daemonset"));
     }
+
     podspec::validate_template(&template, out);
     workload::validate_long_running(&template, "DaemonSet", out);
     validate::all_non_negative(spec, &["minReadySeconds", "revisionHistoryLimit"], out);
+
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").str_or_empty() {
         "OnDelete" => {}
@@ -159,13 +165,16 @@ fn validate_rolling_update(rolling: &Field, out: &mut Errors) {
         out.push(rolling.required(""));
         return;
     }
-    let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+
+    let unavailable = rolling.get("maxUnavailable");
+    let surge = rolling.get("maxSurge");
     for field in [&unavailable, &surge] {
         validate::int_or_percent(field, out);
     }
     for field in [&unavailable, &surge] {
         validate::at_most_100_percent(field, out);
     }
+
     let set = |field: &Field| validate::int_or_percent_number(field) != 0;
     match (set(&unavailable), set(&surge)) {
         (true, true) => {

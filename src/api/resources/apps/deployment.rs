@@ -24,10 +24,12 @@ const OTHER_COUNTERS: &[&str] = &["unavailableReplicas", "terminatingReplicas", 
 impl Strategy for Deployment {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
+
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "replicas", 1);
         set_default(spec, "revisionHistoryLimit", 10);
         set_default(spec, "progressDeadlineSeconds", 600);
+
         let Some(strategy) = get_or_create_map(spec, "strategy") else { return };
         set_default(strategy, "type", "RollingUpdate");
         if strategy.get("type") == Some(&json!("RollingUpdate"))
@@ -58,6 +60,7 @@ impl Strategy for Deployment {
             workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
+
         validate_spec(&root.get("spec"), &mut out);
         validate::immutable_at(new, old, &["spec", "selector"], &mut out);
         out
@@ -84,8 +87,10 @@ impl Strategy for Deployment {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let count = |path: &[&str]| integer_at(object, path);
-        let (ready, desired) = (count(&["status", "readyReplicas"]), count(&["spec", "replicas"]));
+        let ready = count(&["status", "readyReplicas"]);
+        let desired = count(&["spec", "replicas"]);
         let [names, images] = container_and_image_cells(object, &["spec", "template", "spec"]);
+
         vec![
             format!("{ready}/{desired}").into(),
             count(&["status", "updatedReplicas"]).into(),
@@ -103,6 +108,7 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
     workload::validate_selector(spec, "deployment", out);
     workload::validate_template(spec, "ReplicaSet", out);
     validate_strategy(&spec.get("strategy"), out);
+
     let numbers = ["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"];
     validate::all_non_negative(spec, &numbers, out);
     let deadline = spec.get("progressDeadlineSeconds");
@@ -125,9 +131,11 @@ fn validate_strategy(strategy: &Field, out: &mut Errors) {
             out.push(rolling.required("this should be defaulted and never be nil"));
         }
         "RollingUpdate" => {
-            let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
+            let unavailable = rolling.get("maxUnavailable");
+            let surge = rolling.get("maxSurge");
             validate::int_or_percent(&unavailable, out);
             validate::int_or_percent(&surge, out);
+
             let zero = |field: &Field| validate::int_or_percent_number(field) == 0;
             if zero(&unavailable) && zero(&surge) {
                 out.push(unavailable.invalid("may not be 0 when `maxSurge` is 0"));

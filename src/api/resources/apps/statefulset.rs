@@ -40,15 +40,18 @@ const RETENTION: &[&str] = &["Delete", "Retain"];
 impl Strategy for StatefulSet {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
+
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "podManagementPolicy", "OrderedReady");
         set_default(spec, "replicas", 1);
         set_default(spec, "revisionHistoryLimit", 10);
         default_update_strategy(spec);
+
         if let Some(policy) = get_or_create_map(spec, "persistentVolumeClaimRetentionPolicy") {
             set_default(policy, "whenDeleted", "Retain");
             set_default(policy, "whenScaled", "Retain");
         }
+
         for claim in list_items_mut(spec, "volumeClaimTemplates") {
             if let Some(map) = claim.as_object_mut() {
                 map.insert("apiVersion".to_owned(), "v1".into());
@@ -90,14 +93,11 @@ impl Strategy for StatefulSet {
             workload::validate_collision_count(&status, old, &mut out);
             return out;
         }
+
         let spec = root.get("spec");
         validate_spec(&spec, &mut out);
-        let immutable_part = |object: &Value| {
-            let mut spec = object.get("spec").cloned().unwrap_or_default();
-            MUTABLE.iter().for_each(|name| drop(meta::remove(&mut spec, &[name])));
-            spec
-        };
-        if !validate::semantic_eq(&immutable_part(new), &immutable_part(old)) {
+
+        if !validate::semantic_eq(&immutable_spec(new), &immutable_spec(old)) {
             out.push(spec.forbidden(
                 "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
                  'template', 'updateStrategy', 'revisionHistoryLimit', \
@@ -135,6 +135,15 @@ impl Strategy for StatefulSet {
     }
 }
 
+/// Returns the spec without the fields that an update may change.
+fn immutable_spec(object: &Value) -> Value {
+    let mut spec = object.get("spec").cloned().unwrap_or_default();
+    for name in MUTABLE {
+        meta::remove(&mut spec, &[name]);
+    }
+    spec
+}
+
 fn default_update_strategy(spec: &mut Map) {
     let Some(strategy) = get_or_create_map(spec, "updateStrategy") else { return };
     if strategy.get("type").and_then(Value::as_str).unwrap_or("").is_empty() {
@@ -155,14 +164,17 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
         "OrderedReady" | "Parallel" => {}
         _ => out.push(policy.invalid("must be 'OrderedReady' or 'Parallel'")),
     }
+
     validate_update_strategy(&spec.get("updateStrategy"), out);
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for when in ["whenDeleted", "whenScaled"] {
         validate::optional_one_of(&retention.get(when), RETENTION, out);
     }
+
     validate::all_non_negative(spec, &["replicas", "minReadySeconds"], out);
     validate::non_negative(&spec.get("ordinals").get("start"), out);
     workload::validate_selector(spec, "statefulset", out);
+
     let with_claims = template_with_claims(spec.value());
     let template = spec.named_child("template", &with_claims);
     match validate::parse_selector(&spec.get("selector")) {
@@ -181,10 +193,12 @@ fn template_with_claims(spec: &Value) -> Value {
     let mut template = spec.get("template").cloned().unwrap_or_default();
     meta::remove(&mut template, &["spec", "subdomain"]);
     meta::remove(&mut template, &["spec", "hostname"]);
+
     let claims = list_at(spec, &["volumeClaimTemplates"]);
     if claims.is_empty() {
         return template;
     }
+
     let names: BTreeSet<&str> =
         claims.iter().map(|claim| meta::text(claim, &["metadata", "name"])).collect();
     let mut volumes: Vec<Value> = names
@@ -193,6 +207,7 @@ fn template_with_claims(spec: &Value) -> Value {
         .collect();
     let own = list_at(&template, &["spec", "volumes"]).iter();
     volumes.extend(own.filter(|own| !names.contains(&meta::text(own, &["name"]))).cloned());
+
     meta::set(&mut template, &["spec", "volumes"], volumes);
     template
 }
@@ -208,6 +223,7 @@ fn validate_update_strategy(strategy: &Field, out: &mut Errors) {
         }
         "RollingUpdate" => {
             validate::non_negative(&rolling.get("partition"), out);
+
             let unavailable = rolling.get("maxUnavailable");
             if unavailable.is_set() {
                 validate::int_or_percent(&unavailable, out);

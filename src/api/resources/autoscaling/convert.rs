@@ -104,6 +104,8 @@ fn metric_to_v2(metric: &Value, current: bool) -> Value {
                 meta::set(&mut out, &path, value.clone());
             }
         }
+
+        // A v1 target has no type, so the type follows from the fields that are set.
         if !current {
             let has = |name: &str| meta::at(&out, &[source, "target", name]).is_some();
             let kind = match (has("averageUtilization"), has("value") && !has("averageValue")) {
@@ -126,6 +128,7 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     object["apiVersion"] = "autoscaling/v1".into();
     let spec = object.get("spec").cloned().unwrap_or_default();
     let status = object.get("status").cloned().unwrap_or_default();
+
     let mut annotations = Map::new();
     let (cpu, others): (Vec<&Value>, Vec<&Value>) =
         list_at(&spec, &["metrics"]).iter().partition(|metric| is_cpu_utilization(metric));
@@ -148,16 +151,19 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     if !list_at(&status, &["conditions"]).is_empty() {
         annotate(CONDITIONS, status["conditions"].clone());
     }
+
     let used = current.iter().find_map(|metric| {
         (meta::text(metric, &["resource", "name"]) == "cpu")
             .then(|| meta::at(metric, &["resource", "current", "averageUtilization"]).cloned())?
     });
+
     for path in [["spec", "metrics"], ["spec", "behavior"]] {
         meta::remove(&mut object, &path);
     }
     for path in [["status", "currentMetrics"], ["status", "conditions"]] {
         meta::remove(&mut object, &path);
     }
+
     if status.is_object() && status.get("currentReplicas").is_none() {
         meta::set(&mut object, &["status", "currentReplicas"], 0);
     }
@@ -167,6 +173,7 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     if let Some(used) = used {
         meta::set(&mut object, &["status", "currentCPUUtilizationPercentage"], used);
     }
+
     remove_conversion_annotations(&mut object);
     for (key, value) in annotations {
         meta::set(&mut object, &["metadata", "annotations", &key], value);
@@ -176,16 +183,12 @@ pub(super) fn to_v1(mut object: Value) -> Value {
 
 pub(super) fn to_v2(mut object: Value) -> Value {
     object["apiVersion"] = "autoscaling/v2".into();
-    let annotation = |object: &Value, key: &str| -> Option<Value> {
-        serde_json::from_str(meta::text(object, &["metadata", "annotations", key])).ok()
-    };
-    let read = |key: &str, current: bool| -> Vec<Value> {
-        let metrics = annotation(&object, key).unwrap_or_default();
-        list_at(&metrics, &[]).iter().map(|metric| metric_to_v2(metric, current)).collect()
-    };
-    let mut metrics = read(METRICS, false);
-    let mut current = read(CURRENT, true);
-    let (behavior, conditions) = (annotation(&object, BEHAVIOR), annotation(&object, CONDITIONS));
+
+    let mut metrics = annotated_metrics(&object, METRICS, false);
+    let mut current = annotated_metrics(&object, CURRENT, true);
+    let behavior = parse_annotation(&object, BEHAVIOR);
+    let conditions = parse_annotation(&object, CONDITIONS);
+
     let percent = meta::remove(&mut object, &["spec", "targetCPUUtilizationPercentage"]);
     let used = meta::remove(&mut object, &["status", "currentCPUUtilizationPercentage"]);
     if percent.is_some() || metrics.is_empty() {
@@ -196,6 +199,7 @@ pub(super) fn to_v2(mut object: Value) -> Value {
         current.push(json!({"type": "Resource", "resource": {
             "name": "cpu", "current": {"averageUtilization": used}}}));
     }
+
     meta::set(&mut object, &["spec", "metrics"], metrics);
     if object["status"]["currentReplicas"] == 0 {
         meta::remove(&mut object, &["status", "currentReplicas"]);
@@ -209,8 +213,20 @@ pub(super) fn to_v2(mut object: Value) -> Value {
     if let Some(conditions) = conditions.filter(Value::is_array) {
         meta::set(&mut object, &["status", "conditions"], conditions);
     }
+
     remove_conversion_annotations(&mut object);
     object
+}
+
+/// Parses a conversion annotation. A malformed one counts as missing.
+fn parse_annotation(object: &Value, key: &str) -> Option<Value> {
+    serde_json::from_str(meta::text(object, &["metadata", "annotations", key])).ok()
+}
+
+/// Returns the metrics in the annotation `key`, converted to v2.
+fn annotated_metrics(object: &Value, key: &str, current: bool) -> Vec<Value> {
+    let metrics = parse_annotation(object, key).unwrap_or_default();
+    list_at(&metrics, &[]).iter().map(|metric| metric_to_v2(metric, current)).collect()
 }
 
 /// Builds a v2 metric that targets a CPU utilization percentage.

@@ -49,10 +49,12 @@ impl Strategy for HorizontalPodAutoscaler {
         if v1 {
             return;
         }
+
         if spec.get("metrics").and_then(Value::as_array).is_none_or(Vec::is_empty) {
             let metric = cpu_metric(DEFAULT_UTILIZATION.into());
             spec.insert("metrics".to_owned(), json!([metric]));
         }
+
         let Some(behavior) = spec.get_mut("behavior").and_then(Value::as_object_mut) else {
             return;
         };
@@ -87,6 +89,7 @@ impl Strategy for HorizontalPodAutoscaler {
         if write.subresource != "status" {
             return self.validate_create(write, new);
         }
+
         let mut out = Errors::new();
         let root = Field::root(new);
         let counters = ["currentReplicas", "desiredReplicas"];
@@ -138,7 +141,8 @@ fn default_scaling_rules(behavior: &mut Map, direction: &str, policies: Value) {
 }
 
 fn validate_hpa_spec(spec: &Field, out: &mut Errors) {
-    let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    let min = spec.get("minReplicas");
+    let max = spec.get("maxReplicas");
     if min.as_integer().is_some_and(|min| min < 1) {
         out.push(min.invalid("must be greater than or equal to 1"));
     }
@@ -151,6 +155,7 @@ fn validate_hpa_spec(spec: &Field, out: &mut Errors) {
         let detail = "must be greater than or equal to `minReplicas`";
         out.push(max.invalid_with_value(max.as_integer().unwrap_or(0), detail));
     }
+
     let target = spec.get("scaleTargetRef");
     validate_object_reference(&target, out);
     let version = target.get("apiVersion");
@@ -161,6 +166,7 @@ fn validate_hpa_spec(spec: &Field, out: &mut Errors) {
             version.invalid_with_value(version.str_or_empty(), "apiVersion must specify API group"),
         );
     }
+
     let from_zero = spec
         .get("metrics")
         .items()
@@ -171,6 +177,7 @@ fn validate_hpa_spec(spec: &Field, out: &mut Errors) {
              replicas",
         ));
     }
+
     spec.get("metrics").items().for_each(|item| validate_metric(&item, out));
     for direction in ["scaleUp", "scaleDown"] {
         let rules = spec.get("behavior");
@@ -194,17 +201,14 @@ fn validate_object_reference(target: &Field, out: &mut Errors) {
 }
 
 fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
-    let (window, policies) = (rules.get("stabilizationWindowSeconds"), rules.get("policies"));
+    let window = rules.get("stabilizationWindowSeconds");
     if window.as_integer().is_some_and(|seconds| seconds < 0) {
         out.push(window.invalid("must be greater than or equal to zero"));
     }
-    let bounded = |field: &Field, max: i64, out: &mut Errors| {
-        if field.as_integer().is_some_and(|seconds| seconds > max) {
-            out.push(field.invalid(format!("must be less than or equal to {max}")));
-        }
-    };
-    bounded(&window, STABILIZATION_SECONDS_MAX, out);
+    validate_at_most(&window, STABILIZATION_SECONDS_MAX, out);
     validate::optional_one_of(&rules.get("selectPolicy"), &["Disabled", "Max", "Min"], out);
+
+    let policies = rules.get("policies");
     if policies.is_empty() {
         out.push(policies.required("must specify at least one Policy"));
     }
@@ -221,9 +225,16 @@ fn validate_scaling_rules(rules: &Field, out: &mut Errors) {
                 );
             }
         }
-        bounded(&policy.get("periodSeconds"), PERIOD_SECONDS_MAX, out);
+        validate_at_most(&policy.get("periodSeconds"), PERIOD_SECONDS_MAX, out);
     }
+
     validate::quantity_non_negative(&rules.get("tolerance"), out);
+}
+
+fn validate_at_most(field: &Field, max: i64, out: &mut Errors) {
+    if field.as_integer().is_some_and(|seconds| seconds > max) {
+        out.push(field.invalid(format!("must be less than or equal to {max}")));
+    }
 }
 
 fn validate_metric(metric: &Field, out: &mut Errors) {
@@ -231,6 +242,7 @@ fn validate_metric(metric: &Field, out: &mut Errors) {
     if kind.str_or_empty().is_empty() {
         out.push(kind.required("must specify a metric source type"));
     }
+
     let expected =
         SOURCES.iter().find(|(name, _)| *name == kind.str_or_empty()).map(|(_, field)| *field);
     let Some(expected) = expected else {
@@ -238,12 +250,14 @@ fn validate_metric(metric: &Field, out: &mut Errors) {
         out.push(FieldError::not_supported(kind.path(), kind.str_or_empty(), &allowed));
         return;
     };
+
     let source = metric.get(expected);
     if source.is_set() {
         validate_metric_source(expected, &source, out);
     } else {
         out.push(source.required("must populate information for the given metric source"));
     }
+
     for (_, other) in SOURCES.iter().filter(|(_, other)| *other != expected) {
         let other = metric.get(other);
         if other.is_set() {
@@ -257,7 +271,8 @@ fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
     if name == "object" {
         validate_object_reference(&source.get("describedObject"), out);
     }
-    if name.ends_with("esource") {
+
+    if matches!(name, "resource" | "containerResource") {
         let resource = source.get("name");
         if resource.str_or_empty().is_empty() {
             out.push(resource.required("must specify a resource name"));
@@ -271,6 +286,7 @@ fn validate_metric_source(name: &str, source: &Field, out: &mut Errors) {
         let metric = source.get("metric");
         validate::required_format(&metric.get("name"), names::validate_path_segment, out);
     }
+
     validate_metric_target(&target, out);
     let has = |member: &str| target.get(member).is_set();
     match name {
@@ -313,12 +329,14 @@ fn validate_metric_target(target: &Field, out: &mut Errors) {
         let detail = "must be either Utilization, Value, or AverageValue";
         out.push(kind.invalid_with_value(kind.str_or_empty(), detail));
     }
+
     for name in ["value", "averageValue"] {
         let field = target.get(name);
         if validate::parse_quantity(field.value()).is_some_and(|amount| amount <= Quantity::ZERO) {
             out.push(field.invalid("must be positive"));
         }
     }
+
     let utilization = target.get("averageUtilization");
     if utilization.as_integer().is_some_and(|percent| percent < 1) {
         out.push(utilization.invalid("must be greater than 0"));
@@ -344,6 +362,7 @@ fn format_metric(spec: &Value, current: Option<&Value>) -> String {
     let Some((_, source)) = SOURCES.iter().find(|(name, _)| *name == kind) else {
         return "<unknown type>".to_owned();
     };
+
     let target = |name: &str| meta::at(spec, &[source, "target", name]);
     let amount = |value: Option<&Value>| {
         value.and_then(validate::parse_quantity).map(|amount| amount.to_string())
@@ -351,16 +370,19 @@ fn format_metric(spec: &Value, current: Option<&Value>) -> String {
     let now =
         |name: &str| current.and_then(|current| meta::at(current, &[source, "current", name]));
     let unknown = || "<unknown>".to_owned();
-    let resource = source.ends_with("esource");
+
+    let resource = matches!(*source, "resource" | "containerResource");
     let prefix = match resource {
         true => format!("{}: ", meta::text(spec, &[source, "name"])),
         false => String::new(),
     };
+
     if let Some(average) = amount(target("averageValue")) {
         let now = amount(now("averageValue")).unwrap_or_else(unknown);
         let suffix = if matches!(*source, "object" | "external") { " (avg)" } else { "" };
         return format!("{prefix}{now}/{average}{suffix}");
     }
+
     if resource {
         let percent =
             |value: Option<&Value>| value.and_then(Value::as_i64).map(|n| format!("{n}%"));
@@ -368,6 +390,7 @@ fn format_metric(spec: &Value, current: Option<&Value>) -> String {
         let desired = percent(target("averageUtilization")).unwrap_or_else(|| "<auto>".to_owned());
         return format!("{prefix}{now}/{desired}");
     }
+
     let now = amount(now("value")).unwrap_or_else(unknown);
     format!("{now}/{}", amount(target("value")).unwrap_or_default())
 }

@@ -30,6 +30,7 @@ impl Strategy for CronJob {
         if let Some(spec) = existing_map_mut(object, &["spec", "jobTemplate", "spec"]) {
             default_failure_policy(spec);
         }
+
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "concurrencyPolicy", "Allow");
         set_default(spec, "suspend", false);
@@ -89,6 +90,7 @@ impl Strategy for CronJob {
         };
         let [names, images] =
             container_and_image_cells(object, &["spec", "jobTemplate", "spec", "template", "spec"]);
+
         vec![
             meta::text(object, &["spec", "schedule"]).into(),
             zone.unwrap_or("<none>").into(),
@@ -115,6 +117,8 @@ fn validate_cron_job(object: &Value, old: Option<&Value>, out: &mut Errors) {
     {
         out.push(expression.invalid(detail));
     }
+
+    // A stored schedule that names a time zone stays valid, but an update may not add one.
     let has_zone = expression.str_or_empty().contains("TZ");
     let had_zone = old.is_some_and(|old| meta::text(old, &["spec", "schedule"]).contains("TZ"));
     let zone = spec.get("timeZone");
@@ -125,17 +129,21 @@ fn validate_cron_job(object: &Value, old: Option<&Value>, out: &mut Errors) {
         let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
         out.push(expression.invalid(detail));
     }
+
     let numbers =
         ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"];
     validate::all_non_negative(&spec, &numbers, out);
+
     let before = old.map_or("", |old| meta::text(old, &["spec", "timeZone"]));
     if zone.is_set() && (old.is_none() || zone.str_or_empty() != before) {
         validate_time_zone(&zone, out);
     }
+
     validate::require_one_of(&spec.get("concurrencyPolicy"), &["Allow", "Forbid", "Replace"], out);
     let template = spec.get("jobTemplate");
     let job = template.get("spec");
     check_template_spec(&job, out);
+
     let selector = job.get("selector");
     if selector.is_set() {
         out.push(selector.invalid("`selector` will be auto-generated"));

@@ -56,6 +56,7 @@ impl Strategy for CertificateSigningRequest {
         for name in ["username", "uid", "groups", "extra"] {
             spec.remove(name);
         }
+
         let user = write.user;
         spec.insert("username".to_owned(), user.name.as_str().into());
         spec.insert("groups".to_owned(), user.groups.clone().into());
@@ -108,8 +109,10 @@ impl Strategy for CertificateSigningRequest {
         let root = Field::root(new);
         let status = root.get("status");
         let conditions = status.get("conditions");
+
         for condition in conditions.items() {
-            let (kind, state) = (condition.get("type"), condition.get("status"));
+            let kind = condition.get("type");
+            let state = condition.get("status");
             validate::require_non_empty(&kind, &mut out);
             if matches!(kind.str_or_empty(), "Approved" | "Denied" | "Failed") {
                 validate::require_one_of(&state, &["True"], &mut out);
@@ -117,15 +120,17 @@ impl Strategy for CertificateSigningRequest {
                 validate::require_one_of(&state, &["False", "True", "Unknown"], &mut out);
             }
         }
+
         let has =
             |kind: &str| conditions.items().any(|item| item.get("type").str_or_empty() == kind);
         if has("Approved") && has("Denied") {
             out.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
         }
         validate::unique_by_field(&conditions, "type", &mut out);
+
         for kind in DECISIONS.into_iter().chain(["Failed"]) {
-            let (now, before) =
-                (conditions_of_type(new, kind).count(), conditions_of_type(old, kind).count());
+            let now = conditions_of_type(new, kind).count();
+            let before = conditions_of_type(old, kind).count();
             let may_add = kind == "Failed" || write.subresource == "approval";
             if now < before || (now > before && !may_add) {
                 let verb = if now < before { "remove" } else { "add" };
@@ -135,6 +140,7 @@ impl Strategy for CertificateSigningRequest {
                 );
             }
         }
+
         let certificate = status.get("certificate");
         match meta::text(old, &["status", "certificate"]) {
             stored if stored == certificate.str_or_empty() => {}
@@ -146,6 +152,7 @@ impl Strategy for CertificateSigningRequest {
             _ => out
                 .push(certificate.forbidden("updates may not modify existing certificate content")),
         }
+
         out
     }
 
@@ -211,6 +218,7 @@ fn set_condition_times(new: &mut Value, old: &Value, now: Timestamp) {
     let key = |item: &Value| ["type", "status"].map(|name| meta::text(item, &[name]).to_owned());
     let stored: HashMap<_, _> =
         list_at(old, &["status", "conditions"]).iter().map(|item| (key(item), item)).collect();
+
     let Some(status) = existing_map_mut(new, &["status"]) else { return };
     for condition in list_items_mut(status, "conditions") {
         if meta::text(condition, &["lastUpdateTime"]).is_empty() {
@@ -227,10 +235,13 @@ fn set_condition_times(new: &mut Value, old: &Value, now: Timestamp) {
 fn validate_csr(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let spec = root.get("spec");
-    let (request, usages) = (spec.get("request"), spec.get("usages"));
+    let request = spec.get("request");
+    let usages = spec.get("usages");
+
     if let Err(detail) = check_request(request.str_or_empty()) {
         out.push(request.invalid_omitting_value(detail));
     }
+
     validate::require_non_empty(&usages, out);
     let mut seen = HashSet::new();
     for usage in usages.items() {
@@ -239,6 +250,7 @@ fn validate_csr(object: &Value, out: &mut Errors) {
             out.push(usage.duplicate());
         }
     }
+
     let signer = spec.get("signerName");
     if signer.str_or_empty() == "kubernetes.io/legacy-unknown" {
         let detail = "the legacy signerName is not allowed via this API version";
@@ -252,6 +264,7 @@ fn validate_csr(object: &Value, out: &mut Errors) {
     } else {
         validate_signer_name(&signer, out);
     }
+
     let seconds = spec.get("expirationSeconds");
     if seconds.as_integer().is_some_and(|seconds| seconds < SECONDS_MIN) {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
@@ -263,12 +276,14 @@ fn validate_csr(object: &Value, out: &mut Errors) {
 fn validate_signer_name(signer: &Field, out: &mut Errors) {
     const DOMAIN_MAX: usize = 253;
     const NAME_MAX: usize = 571;
+
     let (domain, path) = signer.str_or_empty().split_once('/').unwrap_or_default();
     for (text, max) in [(domain, DOMAIN_MAX), (signer.str_or_empty(), NAME_MAX)] {
         if text.len() > max {
             out.push(signer.too_long(max));
         }
     }
+
     for (text, format) in [
         (domain, names::validate_dns_label as names::Format),
         (path, names::validate_dns_subdomain),
@@ -282,6 +297,7 @@ fn validate_signer_name(signer: &Field, out: &mut Errors) {
             );
         }
     }
+
     if !domain.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
         out.push(signer.invalid_with_value(domain, detail));

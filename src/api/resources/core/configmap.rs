@@ -49,7 +49,8 @@ impl Strategy for ConfigMap {
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let (name, known) = (dns_config::NAME, dns_config::KEYS);
+        let name = dns_config::NAME;
+        let known = dns_config::KEYS;
         match (meta::namespace(new), meta::name(new)) {
             (dns_config::NAMESPACE, dns_config::NAME) => {
                 let keys =
@@ -82,7 +83,9 @@ impl Strategy for ConfigMap {
 }
 
 fn validate_config_map(root: &Field, out: &mut Errors) {
-    let (data, binary) = (root.get("data"), root.get("binaryData"));
+    let data = root.get("data");
+    let binary = root.get("binaryData");
+
     let mut bytes = 0;
     for (key, value) in data.entries() {
         names::validate_config_map_key(key).into_iter().for_each(|message| {
@@ -93,12 +96,14 @@ fn validate_config_map(root: &Field, out: &mut Errors) {
         }
         bytes += value.str_or_empty().len();
     }
+
     for (key, value) in binary.entries() {
         names::validate_config_map_key(key).into_iter().for_each(|message| {
             out.push(value.invalid_with_value(key, message));
         });
         bytes += decoded_len(value.str_or_empty());
     }
+
     if bytes > DATA_BYTES_MAX {
         // The size error has no field path, which upstream prints as "[]".
         out.push(FieldError::too_long("[]", DATA_BYTES_MAX));
@@ -125,6 +130,7 @@ pub(super) fn validate_immutable_data(new: &Field, old: &Field, data: &[&str], o
     if !old.get("immutable").is_true() {
         return;
     }
+
     if !new.get("immutable").is_true() {
         out.push(new.get("immutable").forbidden(DETAIL));
     }

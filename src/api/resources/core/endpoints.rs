@@ -42,10 +42,12 @@ fn set_defaults(object: &mut Value) {
 }
 
 fn validate_subset(subset: &Field, out: &mut Errors) {
-    let (ready, unready) = (subset.get("addresses"), subset.get("notReadyAddresses"));
+    let ready = subset.get("addresses");
+    let unready = subset.get("notReadyAddresses");
     if ready.is_empty() && unready.is_empty() {
         out.push(subset.required("must specify `addresses` or `notReadyAddresses`"));
     }
+
     ready.items().chain(unready.items()).for_each(|address| {
         let ip = address.get("ip");
         validate::string_format(&ip, names::validate_ip_address, out);
@@ -53,6 +55,7 @@ fn validate_subset(subset: &Field, out: &mut Errors) {
         validate::format_if_set(&address.get("nodeName"), names::validate_dns_subdomain, out);
         validate_endpoint_ip(&ip, out);
     });
+
     let ports = subset.get("ports");
     for port in ports.items() {
         let name = port.get("name");
@@ -77,6 +80,7 @@ pub(in crate::api::resources) fn validate_endpoint_ip(ip: &Field, out: &mut Erro
     if address.is_loopback() {
         out.push(ip.invalid("may not be in the loopback range (127.0.0.0/8, ::1/128)"));
     }
+
     let (local, multicast) = match address {
         IpAddr::V4(v4) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(v6) => (v6.is_unicast_link_local(), v6.segments()[0] & 0xff0f == 0xff02),
@@ -91,8 +95,13 @@ pub(in crate::api::resources) fn validate_endpoint_ip(ip: &Field, out: &mut Erro
     }
 }
 
+fn join_host_port(ip: &str, port: &Value) -> String {
+    if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
+}
+
 fn format_endpoints(object: &Value) -> String {
-    let (mut texts, mut total) = (Vec::new(), 0);
+    let mut texts = Vec::new();
+    let mut total = 0;
     for subset in list_at(object, &["subsets"]) {
         let addresses = list_at(subset, &["addresses"]);
         let ports = list_at(subset, &["ports"]);
@@ -100,18 +109,16 @@ fn format_endpoints(object: &Value) -> String {
         let pairs: Vec<String> = if ports.is_empty() {
             hosts.map(str::to_owned).collect()
         } else {
-            let host = |ip: &str| if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
-            let number = |port: &Value| port.get("port").cloned().unwrap_or_default();
             ports
                 .iter()
-                .flat_map(|port| {
-                    hosts.clone().map(move |ip| format!("{}:{}", host(ip), number(port)))
-                })
+                .flat_map(|port| hosts.clone().map(move |ip| join_host_port(ip, &port["port"])))
                 .collect()
         };
+
         total += pairs.len();
         texts.extend(pairs.into_iter().take(DISPLAYED_MAX - texts.len().min(DISPLAYED_MAX)));
     }
+
     match total {
         0 => "<none>".to_owned(),
         total if total > DISPLAYED_MAX => {

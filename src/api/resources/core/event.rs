@@ -143,13 +143,16 @@ impl Strategy for Event {
     }
 
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
-        let (new, old) = (to_core_event(new), to_core_event(old));
+        let new = to_core_event(new);
+        let old = to_core_event(old);
         let mut out = validate_common(&new, self.events_api);
+
         if self.events_api {
             let series = |event: &Value| event.get("series").cloned().unwrap_or_default();
             if !validate::semantic_eq(&series(&new), &series(&old)) {
                 check_series(&new, &mut out);
             }
+
             for name in IMMUTABLE {
                 let displayed =
                     if *name == "reportingComponent" { "reportingController" } else { name };
@@ -215,6 +218,7 @@ impl Strategy for Event {
         let text = |path: &[&str]| meta::text(&event, path);
         let ago = |path: &[&str]| format_time_since(&event, path, now);
         let unknown = || "<unknown>".to_owned();
+
         let first = ago(&["firstTimestamp"]).or_else(|| ago(&["eventTime"]));
         let first = first.unwrap_or_else(unknown);
         let series = event.get("series").is_some_and(|series| !series.is_null());
@@ -225,17 +229,20 @@ impl Strategy for Event {
             let seen = ago(&["lastTimestamp"]).unwrap_or_else(|| first.clone());
             (seen, integer_at(&event, &["count"]).max(1))
         };
+
         let kind = text(&["involvedObject", "kind"]).to_lowercase();
         let target = match text(&["involvedObject", "name"]) {
             "" => kind,
             name => format!("{kind}/{name}"),
         };
+
         let component =
             or_placeholder(text(&["source", "component"]), text(&["reportingComponent"]));
         let source = match or_placeholder(text(&["source", "host"]), text(&["reportingInstance"])) {
             "" => component.to_owned(),
             host => format!("{component}, {host}"),
         };
+
         vec![
             last.into(),
             text(&["type"]).into(),
@@ -263,6 +270,7 @@ fn validate_common(event: &Value, events_api: bool) -> Errors {
     let namespace = involved.get("namespace");
     let event_namespace = meta::namespace(event);
     let differs = "does not match event.namespace";
+
     if !root.get("eventTime").is_set() {
         let fits = match namespace.str_or_empty() {
             "" => event_namespace.is_empty() || event_namespace == "default",
@@ -273,14 +281,17 @@ fn validate_common(event: &Value, events_api: bool) -> Errors {
         }
         return out;
     }
+
     if namespace.str_or_empty().is_empty() && !matches!(event_namespace, "default" | "kube-system")
     {
         out.push(namespace.invalid_with_value("", differs));
     }
+
     let name = if events_api { "reportingController" } else { "reportingComponent" };
     let controller = root.named_child(name, root.get("reportingComponent").value());
     validate::require_non_empty(&controller, &mut out);
     validate::string_format(&controller, names::validate_qualified_name, &mut out);
+
     for (name, max, needed) in [
         ("reportingInstance", TEXT_BYTES_MAX, true),
         ("action", TEXT_BYTES_MAX, true),
@@ -303,12 +314,14 @@ fn validate_events_api_rules(event: &Value, out: &mut Errors) {
     let root = Field::root(event);
     check_series(event, out);
     validate::require_non_empty(&root.get("eventTime"), out);
+
     let kind = root.get("type");
     if !matches!(kind.str_or_empty(), "Normal" | "Warning") {
         out.push(
             kind.invalid_with_value("", format!("has invalid value: {}", kind.str_or_empty())),
         );
     }
+
     for name in ["firstTimestamp", "lastTimestamp", "count", "source"] {
         let field = root.get(name);
         if !field.is_empty() && field.as_integer() != Some(0) {

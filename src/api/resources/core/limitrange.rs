@@ -106,14 +106,18 @@ fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
             }
         }
     }
+
     let has = |side: &str| limit.get(side).map_entry("storage").is_set();
     if kind == "PersistentVolumeClaim" && !has("min") && !has("max") {
         out.push(limit.get("limits").required(
             "either minimum or maximum storage value is required, but neither was provided",
         ));
     }
+
     for (lower, upper, displayed, text) in ORDERING_RULES {
-        let (lower, upper, displayed) = (limit.get(lower), limit.get(upper), limit.get(displayed));
+        let lower = limit.get(lower);
+        let upper = limit.get(upper);
+        let displayed = limit.get(displayed);
         for (name, low) in lower.entries() {
             let pair = (
                 validate::parse_quantity(low.value()),
@@ -134,6 +138,7 @@ fn validate_limit_item(limit: &Field, kind: &str, out: &mut Errors) {
 fn validate_ratios(limit: &Field, out: &mut Errors) {
     let amount =
         |side: &str, name: &str| validate::parse_quantity(limit.get(side).map_entry(name).value());
+
     for (name, field) in limit.get("maxLimitRequestRatio").entries() {
         let Some(ratio) = validate::parse_quantity(field.value()) else { continue };
         if ratio < Quantity::from_units(1) {
@@ -149,6 +154,7 @@ fn validate_ratios(limit: &Field, out: &mut Errors) {
             }
         }
     }
+
     for (name, field) in limit.get("defaultRequest").entries() {
         if let (Some(default), Some(request)) =
             (amount("default", name), validate::parse_quantity(field.value()))

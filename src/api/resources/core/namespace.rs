@@ -12,13 +12,14 @@ use crate::api::resources::columns::{AGE, string_column};
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::names;
 use crate::object::status::FieldError;
+use crate::object::well_known::label;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) struct Namespace;
 
 /// The finalizer of the namespace controller.
 const KUBERNETES_FINALIZER: &str = "kubernetes";
-const NAME_LABEL: &str = "kubernetes.io/metadata.name";
+const NAME_LABEL: &str = label::NAMESPACE_NAME;
 
 impl Strategy for Namespace {
     fn default(&self, object: &mut Value) {

@@ -28,6 +28,7 @@ impl Strategy for Node {
         {
             meta::set(object, &status, capacity);
         }
+
         // `podCIDR` mirrors the first entry of `podCIDRs`, and takes precedence if they differ.
         let first = list_at(object, &["spec", "podCIDRs"]).first().cloned();
         let pod_cidr = meta::text(object, &["spec", "podCIDR"]).to_owned();
@@ -57,6 +58,7 @@ impl Strategy for Node {
     fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         validate_node(new, &mut out);
+
         let root = Field::root(new);
         let status = root.get("status");
         let addresses = status.get("addresses");
@@ -68,11 +70,13 @@ impl Strategy for Node {
                 out.push(address.duplicate());
             }
         }
+
         if root.get("spec").get("externalID").str_or_empty()
             != meta::text(old, &["spec", "externalID"])
         {
             out.push(FieldError::forbidden("spec.externalID", "may not be updated"));
         }
+
         for (name, path) in [("podCIDR", "podCIDRs"), ("providerID", "providerID")] {
             let at = ["spec", path];
             let before = meta::at(old, &at).unwrap_or(&Value::Null);
@@ -133,6 +137,7 @@ impl Strategy for Node {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let info = |name: &str| meta::text(object, &["status", "nodeInfo", name]);
+
         let mut status = match condition_status(object, "Ready") {
             "" => "Unknown".to_owned(),
             "True" => "Ready".to_owned(),
@@ -141,10 +146,12 @@ impl Strategy for Node {
         if is_cordoned(object) {
             status.push_str(",SchedulingDisabled");
         }
+
         let mut kernel = or_placeholder(info("kernelVersion"), "<unknown>").to_owned();
         if !info("architecture").is_empty() {
             kernel = format!("{kernel} ({})", info("architecture"));
         }
+
         vec![
             status.into(),
             or_placeholder(&roles_cell(object), "<none>").into(),
@@ -165,14 +172,18 @@ fn is_cordoned(object: &Value) -> bool {
 
 fn roles_cell(object: &Value) -> String {
     let labels = meta::labels(object).into_iter().flatten();
-    let role = |(key, value): (&String, &Value)| match key.strip_prefix("node-role.kubernetes.io/")
-    {
-        Some(role) => Some(role.to_owned()),
-        None if key == "kubernetes.io/role" => value.as_str().map(str::to_owned),
-        None => None,
-    };
-    let roles: BTreeSet<String> = labels.filter_map(role).filter(|role| !role.is_empty()).collect();
+    let roles: BTreeSet<&str> = labels
+        .filter_map(|(key, value)| role_of_label(key, value))
+        .filter(|role| !role.is_empty())
+        .collect();
     roles.into_iter().collect::<Vec<_>>().join(",")
+}
+
+fn role_of_label<'a>(key: &'a str, value: &'a Value) -> Option<&'a str> {
+    match key.strip_prefix("node-role.kubernetes.io/") {
+        None if key == "kubernetes.io/role" => value.as_str(),
+        role => role,
+    }
 }
 
 fn address_of_type<'a>(object: &'a Value, kind: &str) -> &'a str {
@@ -184,10 +195,13 @@ fn address_of_type<'a>(object: &'a Value, kind: &str) -> &'a str {
 
 fn validate_node(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
-    let (spec, status) = (root.get("spec"), root.get("status"));
+    let spec = root.get("spec");
+    let status = root.get("status");
+
     // Upstream reports taint errors under `metadata.taints`, not `spec.taints`.
     let metadata = root.get("metadata");
     scheduling::validate_taints(&metadata.named_child("taints", spec.get("taints").value()), out);
+
     for list in ["capacity", "allocatable"] {
         let list = status.get(list);
         for (name, amount) in list.entries() {
@@ -195,6 +209,7 @@ fn validate_node(object: &Value, out: &mut Errors) {
             validate::resource_amount(name, &amount, out);
         }
     }
+
     let cidrs = spec.get("podCIDRs");
     cidrs.items().for_each(|cidr| validate::string_format(&cidr, names::validate_cidr, out));
     let families: BTreeSet<bool> = cidrs

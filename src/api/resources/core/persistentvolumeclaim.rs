@@ -15,6 +15,7 @@ use crate::api::resources::podspec::warnings;
 use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
 use crate::object::status::FieldError;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) struct PersistentVolumeClaim;
@@ -25,7 +26,7 @@ pub(super) const ACCESS_MODES: &[&str] =
 /// The supported volume modes.
 pub(super) const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 /// The deprecated annotation that `spec.storageClassName` replaced.
-pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+pub(super) const CLASS_ANNOTATION: &str = annotation::BETA_STORAGE_CLASS;
 
 /// Applies the defaults of a claim or a StatefulSet's claim template.
 pub(in crate::api::resources) fn default_claim(claim: &mut Value) {
@@ -68,6 +69,7 @@ impl Strategy for PersistentVolumeClaim {
             validate_status(&root.get("status"), &mut out);
             return out;
         }
+
         validate_spec(&root.get("spec"), &mut out);
         let mut old = old.clone();
         mirror_data_sources(&mut old);
@@ -109,6 +111,7 @@ impl Strategy for PersistentVolumeClaim {
                 abbreviate_access_modes(&strings_at(object, &["status", "accessModes"])),
             ),
         };
+
         vec![
             displayed_phase(object).into(),
             volume.into(),
@@ -171,18 +174,21 @@ fn validate_status(status: &Field, out: &mut Errors) {
         "NodeResizeInfeasible",
         "NodeResizePending",
     ];
-    let (states, allocated) =
-        (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+
+    let states = status.get("allocatedResourceStatuses");
+    let allocated = status.get("allocatedResources");
     status
         .get("capacity")
         .entries()
         .chain(allocated.entries())
         .for_each(|(_, amount)| validate_non_negative_quantity(&amount, out));
+
     for (name, _) in
         states.entries().filter(|(_, state)| !RESIZE_STATES.contains(&state.str_or_empty()))
     {
         out.push(FieldError::not_supported(states.path(), name, RESIZE_STATES));
     }
+
     for map in [states, allocated] {
         for (name, _) in map.entries() {
             let messages = names::validate_qualified_name(name);
@@ -198,13 +204,15 @@ fn validate_status(status: &Field, out: &mut Errors) {
 /// `spec.storageClassName`. Also rejects unsetting a VolumeAttributesClass that has been applied.
 fn validate_class_update(new: &Value, old: &Value, out: &mut Errors) {
     let path = ["metadata", "annotations", CLASS_ANNOTATION];
-    let (now, before) = (meta::text(new, &path), meta::text(old, &path));
+    let now = meta::text(new, &path);
+    let before = meta::text(old, &path);
     let moved = now.is_empty()
         && old["spec"]["storageClassName"].is_null()
         && new["spec"]["storageClassName"] == before;
     if now != before && !moved {
         out.push(FieldError::invalid(path.join("."), now, validate::IMMUTABLE));
     }
+
     let path = ["spec", "volumeAttributesClassName"];
     let applied = old["status"]["currentVolumeAttributesClassName"].is_string();
     if applied && meta::text(new, &path).is_empty() && meta::at(new, &path) != meta::at(old, &path)
@@ -269,6 +277,7 @@ pub(super) fn validate_access_modes(modes: &Field, out: &mut Errors) {
             out.push(FieldError::not_supported(path, mode.str_or_empty(), ACCESS_MODES));
         }
     }
+
     let single_pod = modes.items().any(|mode| mode.str_or_empty() == "ReadWriteOncePod");
     let others = modes.items().any(|mode| {
         mode.str_or_empty() != "ReadWriteOncePod" && ACCESS_MODES.contains(&mode.str_or_empty())
@@ -286,6 +295,7 @@ pub(in crate::api::resources) fn validate_spec(spec: &Field, out: &mut Errors) {
     }
     validate::label_selector(&spec.get("selector"), out);
     validate_access_modes(&modes, out);
+
     let resources = spec.get("resources");
     let requests = resources.get("requests");
     // Upstream's field path for `resources.requests[storage]` errors omits "requests".
@@ -297,6 +307,7 @@ pub(in crate::api::resources) fn validate_spec(spec: &Field, out: &mut Errors) {
         }
         Some(_) => {}
     }
+
     validate::optional_format(&spec.get("storageClassName"), names::validate_dns_subdomain, out);
     validate::optional_format(
         &spec.get("volumeAttributesClassName"),
@@ -304,9 +315,11 @@ pub(in crate::api::resources) fn validate_spec(spec: &Field, out: &mut Errors) {
         out,
     );
     validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
+
     validate_data_source(&spec.get("dataSource"), out);
     validate_data_source(&spec.get("dataSourceRef"), out);
-    let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
+    let source = spec.get("dataSource");
+    let reference = spec.get("dataSourceRef");
     validate::optional_format(&reference.get("namespace"), names::validate_dns_label, out);
     if source.is_set() && reference.is_set() {
         let displayed = "dataSource";
@@ -328,7 +341,8 @@ fn validate_data_source(source: &Field, out: &mut Errors) {
     }
     validate::require_non_empty(&source.get("name"), out);
     validate::require_non_empty(&source.get("kind"), out);
-    let (group, kind) = (source.get("apiGroup"), source.get("kind").str_or_empty());
+    let group = source.get("apiGroup");
+    let kind = source.get("kind").str_or_empty();
     if group.str_or_empty().is_empty() && kind != "PersistentVolumeClaim" {
         let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
         out.push(source.invalid_with_value(kind, detail));
@@ -340,6 +354,8 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
     let root = Field::root(new);
     let spec = root.get("spec");
     let size = ["spec", "resources", "requests", "storage"];
+
+    // Undo the allowed changes in a copy, so that any remaining difference is forbidden.
     let mut comparable = new.clone();
     let mut restore = |path: &[&str]| match meta::at(old, path) {
         Some(value) => meta::set(&mut comparable, path, value.clone()),
@@ -358,8 +374,9 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
         restore(&size);
         restore(&["spec", "volumeAttributesClassName"]);
     }
-    let (comparable, before) =
-        (comparable.get("spec").unwrap_or(&Value::Null), old.get("spec").unwrap_or(&Value::Null));
+
+    let comparable = comparable.get("spec").unwrap_or(&Value::Null);
+    let before = old.get("spec").unwrap_or(&Value::Null);
     if !validate::semantic_eq(comparable, before) {
         let diff = unified_diff(before, comparable);
         out.push(spec.forbidden(format!(
@@ -367,6 +384,7 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
              volumeAttributesClassName for bound claims\n{diff}"
         )));
     }
+
     let amount = |object: &Value, path: &[&str]| {
         meta::at(object, path).and_then(validate::parse_quantity).unwrap_or(Quantity::ZERO)
     };
@@ -375,6 +393,7 @@ fn validate_spec_update(new: &Value, old: &Value, out: &mut Errors) {
         let detail = "field can not be less than status.capacity";
         out.push(FieldError::forbidden(size.join("."), detail));
     }
+
     let mode = |object: &Value| meta::text(object, &["spec", "volumeMode"]).to_owned();
     if mode(new) != mode(old) {
         out.push(FieldError::invalid("volumeMode", mode(new), validate::IMMUTABLE));

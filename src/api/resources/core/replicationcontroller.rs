@@ -94,7 +94,8 @@ fn validate_spec(object: &Value) -> Errors {
     let root = Field::root(object);
     let spec = root.get("spec");
     validate::all_non_negative(&spec, &["minReadySeconds", "replicas"], &mut out);
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     validate::require_non_empty(&selector, &mut out);
     if !template.is_set() {
         out.push(template.required(""));

@@ -85,19 +85,15 @@ fn validate_amounts(list: &Field, out: &mut Errors) {
 
 /// Rejects conflicting scopes, and scopes that do not apply to one of the quota's standard resources.
 fn validate_scopes(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mut Errors) {
-    let applies = |scope: &str, resource: &str| match scope {
-        "BestEffort" => resource == "pods",
-        "VolumeAttributesClass" => {
-            matches!(resource, "persistentvolumeclaims" | "requests.storage")
-        }
-        _ => matches!(resource.rsplit('.').next(), Some("pods" | "cpu" | "memory")),
-    };
     for scope in SCOPES.iter().filter(|scope| scopes.contains(**scope)) {
-        if hard.entries().any(|(name, _)| is_standard_resource_name(name) && !applies(scope, name))
+        if hard
+            .entries()
+            .any(|(name, _)| is_standard_resource_name(name) && !scope_applies(scope, name))
         {
             out.push(field.invalid("unsupported scope applied to resource"));
         }
     }
+
     for (item, other) in [("BestEffort", "NotBestEffort"), ("Terminating", "NotTerminating")] {
         if scopes.contains(item) && scopes.contains(other) {
             out.push(field.invalid("conflicting scopes"));
@@ -105,9 +101,21 @@ fn validate_scopes(field: &Field, scopes: &HashSet<&str>, hard: &Field, out: &mu
     }
 }
 
+fn scope_applies(scope: &str, resource: &str) -> bool {
+    match scope {
+        "BestEffort" => resource == "pods",
+        "VolumeAttributesClass" => {
+            matches!(resource, "persistentvolumeclaims" | "requests.storage")
+        }
+        _ => matches!(resource.rsplit('.').next(), Some("pods" | "cpu" | "memory")),
+    }
+}
+
 fn validate_quota_spec(spec: &Field, out: &mut Errors) {
-    let (hard, scopes) = (spec.get("hard"), spec.get("scopes"));
+    let hard = spec.get("hard");
+    let scopes = spec.get("scopes");
     validate_amounts(&hard, out);
+
     if scopes.items().any(|scope| !SCOPES.contains(&scope.str_or_empty())) {
         out.push(scopes.invalid("unsupported scope"));
     }
@@ -117,6 +125,7 @@ fn validate_quota_spec(spec: &Field, out: &mut Errors) {
         &hard,
         out,
     );
+
     let selector = spec.get("scopeSelector");
     let expressions = selector.get("matchExpressions");
     validate_scopes(
@@ -125,11 +134,13 @@ fn validate_quota_spec(spec: &Field, out: &mut Errors) {
         &hard,
         out,
     );
+
     for requirement in expressions.items() {
         // Upstream omits the `matchExpressions` index from the field paths of scope selector errors.
         let scope = expressions.named_child("scopeName", requirement.get("scopeName").value());
         let operator = expressions.named_child("operator", requirement.get("operator").value());
         let values = expressions.named_child("values", requirement.get("values").value());
+
         if !SCOPES.contains(&scope.str_or_empty()) {
             out.push(scope.invalid_with_value(scope.str_or_empty(), "unsupported scope"));
         } else if !scope.str_or_empty().ends_with("Class") && operator.str_or_empty() != "Exists" {
@@ -138,6 +149,7 @@ fn validate_quota_spec(spec: &Field, out: &mut Errors) {
                     .invalid(format!("must be 'Exists' when scope is {}", scope.str_or_empty())),
             );
         }
+
         match operator.str_or_empty() {
             "In" | "NotIn" if values.is_empty() => out.push(values.required(
                 "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector",

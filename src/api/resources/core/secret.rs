@@ -13,6 +13,7 @@ use crate::api::resources::defaulting::{get_or_create_map, set_default};
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
+use crate::object::well_known::{annotation, secret_type};
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) struct Secret;
@@ -57,9 +58,10 @@ impl Strategy for Secret {
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        if meta::text(new, &["type"]) != "kubernetes.io/tls" {
+        if meta::text(new, &["type"]) != secret_type::TLS {
             return Vec::new();
         }
+
         let has_pem = |key: &str| {
             let bytes = STANDARD.decode(meta::text(new, &["data", key])).unwrap_or_default();
             String::from_utf8_lossy(&bytes).contains("-----BEGIN ")
@@ -94,6 +96,7 @@ impl Strategy for Secret {
 fn validate_secret(object: &Value, out: &mut Errors) {
     let root = Field::root(object);
     let data = root.get("data");
+
     let mut bytes = 0;
     for (key, value) in data.entries() {
         names::validate_config_map_key(key).into_iter().for_each(|message| {
@@ -104,6 +107,7 @@ fn validate_secret(object: &Value, out: &mut Errors) {
     if bytes > DATA_BYTES_MAX {
         out.push(data.too_long(DATA_BYTES_MAX));
     }
+
     let require = |key: &str, out: &mut Errors| {
         let field = data.map_entry(key);
         if !field.is_set() {
@@ -112,10 +116,10 @@ fn validate_secret(object: &Value, out: &mut Errors) {
         field.is_set()
     };
     match root.get("type").str_or_empty() {
-        "kubernetes.io/service-account-token" => {
+        secret_type::SERVICE_ACCOUNT_TOKEN => {
             let metadata = root.get("metadata");
             let annotations = metadata.get("annotations");
-            let name = annotations.map_entry("kubernetes.io/service-account.name");
+            let name = annotations.map_entry(annotation::SERVICE_ACCOUNT_NAME);
             validate::require_non_empty(&name, out);
         }
         "kubernetes.io/dockercfg" if require(".dockercfg", out) => {
@@ -133,7 +137,7 @@ fn validate_secret(object: &Value, out: &mut Errors) {
         "kubernetes.io/ssh-auth" => {
             validate::require_non_empty(&data.map_entry("ssh-privatekey"), out)
         }
-        "kubernetes.io/tls" => {
+        secret_type::TLS => {
             require("tls.crt", out);
             require("tls.key", out);
         }

@@ -2,6 +2,7 @@
 
 use crate::api::resources::declarative::DeclarativeStrategy;
 use crate::api::resources::defaulting::list_items_mut;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) const SERVICE_ACCOUNT: DeclarativeStrategy = DeclarativeStrategy {
@@ -19,7 +20,7 @@ fn keep_only_secret_names(object: &mut Value) {
 }
 
 fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
-    const KEY: &str = "kubernetes.io/enforce-mountable-secrets";
+    const KEY: &str = annotation::ENFORCE_MOUNTABLE_SECRETS;
     let has = |object: &Value| meta::at(object, &["metadata", "annotations", KEY]).is_some();
     if !has(new) || old.is_some_and(has) {
         return Vec::new();

@@ -113,12 +113,14 @@ fn validate_endpoints(root: &Field, out: &mut Errors) {
             out.push(addresses.too_many(ADDRESSES_MAX));
         }
         addresses.items().for_each(|address| check_address(&addresses, &address, family, out));
+
         validate::format_if_set(&endpoint.get("nodeName"), names::validate_dns_subdomain, out);
         validate::labels(&endpoint.get("deprecatedTopology"), out);
         let host = endpoint.get("hostname");
         if host.is_set() {
             validate::string_format(&host, names::validate_dns_label, out);
         }
+
         let hints = endpoint.get("hints");
         for (list, format) in [
             ("forZones", names::validate_label_value as names::Format),
@@ -144,14 +146,17 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
         }
         return;
     }
+
     if !matches!(family, "IPv4" | "IPv6") {
         return;
     }
+
     let before = out.len();
     validate::string_format(address, names::validate_ip_address, out);
     if out.len() > before {
         return;
     }
+
     let is_v4 = address.str_or_empty().parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv4());
     if is_v4 != (family == "IPv4") {
         let detail = format!("must be an {family} address");

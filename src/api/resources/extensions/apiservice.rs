@@ -52,6 +52,7 @@ impl Strategy for ApiService {
         if write.subresource != "status" {
             return self.validate_create(write, new);
         }
+
         let mut out = Errors::new();
         for condition in Field::root(new).get("status").get("conditions").items() {
             validate::require_one_of(
@@ -97,8 +98,8 @@ impl Strategy for ApiService {
 fn service_cell(object: &Value) -> Value {
     match meta::at(object, &["spec", "service"]).filter(|service| service.is_object()) {
         Some(service) => {
-            let (namespace, name) =
-                (meta::text(service, &["namespace"]), meta::text(service, &["name"]));
+            let namespace = meta::text(service, &["namespace"]);
+            let name = meta::text(service, &["name"]);
             format!("{namespace}/{name}").into()
         }
         None => "Local".into(),
@@ -124,18 +125,21 @@ fn available_cell(object: &Value) -> Value {
 
 fn validate_api_service(root: &Field, out: &mut Errors) {
     let spec = root.get("spec");
-    let (group, version) = (spec.get("group"), spec.get("version"));
+    let group = spec.get("group");
+    let version = spec.get("version");
     let name = meta::name(root.value());
     let expected = format!("{}.{}", version.str_or_empty(), group.str_or_empty());
     if name != expected {
         let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         out.push(FieldError::invalid("metadata.name", name, detail));
     }
+
     if group.is_empty() && version.str_or_empty() != "v1" {
         out.push(group.required("only v1 may have an empty group and it better be legacy kube"));
     }
     validate::optional_format(&group, names::validate_dns_subdomain, out);
     validate::string_format(&version, names::dns_1035_label, out);
+
     for (priority, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
         let field = spec.get(priority);
         let number = field.as_integer().unwrap_or(0);
@@ -145,7 +149,9 @@ fn validate_api_service(root: &Field, out: &mut Errors) {
             );
         }
     }
-    let (service, insecure) = (spec.get("service"), spec.get("insecureSkipTLSVerify").is_true());
+
+    let service = spec.get("service");
+    let insecure = spec.get("insecureSkipTLSVerify").is_true();
     let bundle = spec.get("caBundle");
     if !service.is_set() {
         if !bundle.is_empty() {
@@ -157,6 +163,7 @@ fn validate_api_service(root: &Field, out: &mut Errors) {
         }
         return;
     }
+
     validate::require_non_empty(&service.get("namespace"), out);
     validate::require_non_empty(&service.get("name"), out);
     validate::port_number(&service.get("port"), out);

@@ -57,12 +57,15 @@ const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
 fn validate_rule(rule: &Field, out: &mut Errors) {
-    let (subjects, resources) = (rule.get("subjects"), rule.get("resourceRules"));
+    let subjects = rule.get("subjects");
+    let resources = rule.get("resourceRules");
     let others = rule.get("nonResourceRules");
+
     if subjects.is_empty() {
         out.push(subjects.required("subjects must contain at least one value"));
     }
     subjects.items().for_each(|item| validate_subject(&item, out));
+
     if resources.is_empty() && others.is_empty() {
         out.push(
             rule.required("at least one of resourceRules and nonResourceRules has to be non-empty"),
@@ -76,6 +79,7 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
             out.push(verbs.not_supported(VERBS));
         }
     }
+
     for item in resources.items() {
         validate_wildcard_list(&item.get("apiGroups"), "api groups", out);
         validate_wildcard_list(&item.get("resources"), "resources", out);
@@ -92,6 +96,7 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
                 .for_each(|name| validate::string_format(&name, names::validate_dns_label, out));
         }
     }
+
     for item in others.items() {
         let urls = item.get("nonResourceURLs");
         if validate_wildcard_list(&urls, "non-resource URLs", out) {
@@ -144,6 +149,7 @@ fn validate_subject(subject: &Field, out: &mut Errors) {
     if !KINDS.contains(&given.str_or_empty()) {
         return out.push(given.not_supported(&KINDS));
     }
+
     for (kind, member) in KINDS.into_iter().zip(["group", "serviceAccount", "user"]) {
         let field = subject.get(member);
         let name = field.get("name");

@@ -74,7 +74,8 @@ fn set_defaults(object: &mut Value) {
 }
 
 fn validate_priority_level(spec: &Field, out: &mut Errors) {
-    let (limited, exempt) = (spec.get("limited"), spec.get("exempt"));
+    let limited = spec.get("limited");
+    let exempt = spec.get("exempt");
     match spec.get("type").str_or_empty() {
         "Exempt" if limited.is_set() => {
             out.push(limited.forbidden("must be nil if the type is not Limited"));
@@ -99,8 +100,10 @@ fn validate_limits(limited: &Field, out: &mut Errors) {
         out.push(shares.invalid("must be a non-negative integer"));
     }
     validate::in_range(&limited.get("lendablePercent"), 0, 100, out);
+
     let response = limited.get("limitResponse");
-    let (kind, queuing) = (response.get("type"), response.get("queuing"));
+    let kind = response.get("type");
+    let queuing = response.get("queuing");
     validate::supported_value(&kind, &["Queue", "Reject"], out);
     match kind.str_or_empty() {
         "Reject" if queuing.is_set() => {
@@ -118,7 +121,9 @@ fn validate_limits(limited: &Field, out: &mut Errors) {
                     out.push(field.invalid("must be positive"));
                 }
             }
-            let (queues, hand) = (queuing.get("queues"), queuing.get("handSize"));
+
+            let queues = queuing.get("queues");
+            let hand = queuing.get("handSize");
             if queues.as_integer().unwrap_or(0) > QUEUES_MAX {
                 out.push(queues.invalid(format!("must not be greater than {QUEUES_MAX}")));
             }

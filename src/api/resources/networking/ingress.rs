@@ -14,6 +14,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) const INGRESS: DeclarativeStrategy = DeclarativeStrategy {
@@ -66,7 +67,7 @@ pub(in crate::api::resources) const INGRESS: DeclarativeStrategy = DeclarativeSt
     ..DeclarativeStrategy::DEFAULT
 };
 
-const CLASS: &str = "kubernetes.io/ingress.class";
+const CLASS: &str = annotation::INGRESS_CLASS;
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 const DISPLAYED_MAX: usize = 3;
 
@@ -92,7 +93,8 @@ fn validate_class_annotation(root: &Field, out: &mut Errors) {
 }
 
 fn validate_backend_or_rules(spec: &Field, out: &mut Errors) {
-    let (default, rules) = (spec.get("defaultBackend"), spec.get("rules"));
+    let default = spec.get("defaultBackend");
+    let rules = spec.get("rules");
     if default.is_set() {
         validate_backend(&default, out);
     } else if rules.is_empty() {
@@ -117,6 +119,7 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
     if !name.str_or_empty().is_empty() {
         validate_host(&name, out);
     }
+
     let http = rule.get("http");
     if !http.is_set() {
         return;
@@ -127,7 +130,8 @@ fn validate_rule(rule: &Field, out: &mut Errors) {
 }
 
 fn validate_path(item: &Field, out: &mut Errors) {
-    let (path, kind) = (item.get("path"), item.get("pathType"));
+    let path = item.get("path");
+    let kind = item.get("pathType");
     let text = path.str_or_empty();
     match kind.str_or_empty() {
         _ if !kind.is_set() => {
@@ -156,11 +160,13 @@ fn validate_path(item: &Field, out: &mut Errors) {
         }
         _ => out.push(kind.not_supported(PATH_TYPES)),
     }
+
     validate_backend(&item.get("backend"), out);
 }
 
 fn validate_backend(backend: &Field, out: &mut Errors) {
-    let (resource, service) = (backend.get("resource"), backend.get("service"));
+    let resource = backend.get("resource");
+    let service = backend.get("service");
     match (resource.is_set(), service.is_set()) {
         (true, true) => {
             out.push(
@@ -175,8 +181,10 @@ fn validate_backend(backend: &Field, out: &mut Errors) {
         }
         (false, true) => {
             validate::required_format(&service.get("name"), names::validate_dns_label, out);
+
             let port = service.get("port");
-            let (name, number) = (port.get("name"), port.get("number"));
+            let name = port.get("name");
+            let number = port.get("number");
             match (name.str_or_empty(), number.as_integer().unwrap_or(0)) {
                 ("", 0) => out.push(backend.required("port name or number is required")),
                 ("", _) => validate::port_number(&number, out),
@@ -203,6 +211,7 @@ fn hosts_cell(object: &Value) -> Value {
             displayed.push(host);
         }
     }
+
     if displayed.is_empty() {
         return "*".into();
     }

@@ -7,6 +7,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) const INGRESS_CLASS: DeclarativeStrategy = DeclarativeStrategy {
@@ -28,12 +29,13 @@ pub(in crate::api::resources) const INGRESS_CLASS: DeclarativeStrategy = Declara
     ..DeclarativeStrategy::DEFAULT
 };
 
-const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 const CONTROLLER_BYTES_MAX: usize = 250;
 
 fn name_cell(object: &Value) -> Value {
     let name = meta::name(object);
-    if meta::text(object, &["metadata", "annotations", DEFAULT]) == "true" {
+    if meta::text(object, &["metadata", "annotations", annotation::IS_DEFAULT_INGRESS_CLASS])
+        == "true"
+    {
         return format!("{name} (default)").into();
     }
     name.into()
@@ -57,6 +59,7 @@ fn validate_ingress_class(spec: &Field, out: &mut Errors) {
         out.push(controller.too_long(CONTROLLER_BYTES_MAX));
     }
     validate::domain_prefixed_path(&controller, out);
+
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
@@ -65,7 +68,9 @@ fn validate_ingress_class(spec: &Field, out: &mut Errors) {
     for name in ["kind", "name"] {
         validate::required_format(&parameters.get(name), names::validate_path_segment, out);
     }
-    let (scope, namespace) = (parameters.get("scope"), parameters.get("namespace"));
+
+    let scope = parameters.get("scope");
+    let namespace = parameters.get("namespace");
     match scope.str_or_empty() {
         "Namespace" if !namespace.is_set() => {
             out.push(namespace.required("`parameters.scope` is set to 'Namespace'"));

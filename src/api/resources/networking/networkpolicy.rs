@@ -10,8 +10,8 @@ use crate::api::resources::defaulting::{existing_map_mut, list_items_mut, set_de
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
+use crate::object::Value;
 use crate::object::status::FieldError;
-use crate::object::{Map, Value};
 
 /// Each distinct peer with selectors becomes EndpointSlices outside the policy's namespace.
 const SELECTING_PEERS_MAX: usize = 256;
@@ -35,12 +35,11 @@ pub(in crate::api::resources) const NETWORK_POLICY: DeclarativeStrategy = Declar
 fn set_defaults(object: &mut Value) {
     let egress = !list_at(object, &["spec", "egress"]).is_empty();
     let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
-    let none =
-        |spec: &Map| spec.get("policyTypes").and_then(Value::as_array).is_none_or(Vec::is_empty);
-    if none(spec) {
+    if spec.get("policyTypes").and_then(Value::as_array).is_none_or(Vec::is_empty) {
         let types = if egress { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
         spec.insert("policyTypes".to_owned(), types);
     }
+
     for direction in ["ingress", "egress"] {
         for rule in list_items_mut(spec, direction).filter_map(Value::as_object_mut) {
             for port in list_items_mut(rule, "ports").filter_map(Value::as_object_mut) {
@@ -81,18 +80,22 @@ fn validate_ingress_and_egress(spec: &Field, out: &mut Errors) {
 }
 
 fn validate_port(item: &Field, out: &mut Errors) {
-    let (port, end) = (item.get("port"), item.get("endPort"));
+    let port = item.get("port");
+    let end = item.get("endPort");
     validate::optional_one_of(&item.get("protocol"), validate::PROTOCOLS, out);
+
     if !port.is_set() {
         if end.is_set() {
             out.push(end.invalid("may not be specified when `port` is not specified"));
         }
         return;
     }
+
     validate::port_number_or_name(&port, out);
     if !end.is_set() {
         return;
     }
+
     match port.as_integer() {
         None => out.push(end.invalid("may not be specified when `port` is non-numeric")),
         Some(start) => {
@@ -123,6 +126,7 @@ fn validate_ip_block(block: &Field, out: &mut Errors) {
     let cidr = block.get("cidr");
     validate::required_format(&cidr, names::validate_cidr, out);
     let Some((network, length)) = names::parse_cidr(cidr.str_or_empty()) else { return };
+
     for except in block.get("except").items() {
         validate::string_format(&except, names::validate_cidr, out);
         let Some((inner, inner_length)) = names::parse_cidr(except.str_or_empty()) else {

@@ -39,16 +39,19 @@ impl Strategy for ServiceCidr {
         if write.subresource == "status" {
             return out;
         }
+
         let root = Field::root(new);
         let spec = root.get("spec");
         let cidrs = spec.get("cidrs");
-        let (now, before) =
-            (strings_at(new, &["spec", "cidrs"]), strings_at(old, &["spec", "cidrs"]));
+        let now = strings_at(new, &["spec", "cidrs"]);
+        let before = strings_at(old, &["spec", "cidrs"]);
+
         let grows = before.len() == 1 && now.len() == 2;
         if now.len() != before.len() && !grows {
             out.push(cidrs.invalid(validate::IMMUTABLE));
             return out;
         }
+
         for (at, _) in before.iter().enumerate().filter(|(at, item)| now[*at] != **item) {
             out.push(cidrs.list_item(at).invalid(validate::IMMUTABLE));
         }
@@ -83,6 +86,7 @@ fn validate_cidrs(cidrs: &Field, out: &mut Errors) {
         out.push(cidrs.invalid("may only hold up to 2 values"));
         return;
     }
+
     cidrs.items().for_each(|cidr| validate::string_format(&cidr, names::validate_cidr, out));
     let families: BTreeSet<bool> = cidrs
         .items()

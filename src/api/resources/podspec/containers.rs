@@ -32,11 +32,13 @@ pub(super) fn validate_containers(spec: &Field, context: &PodValidationContext, 
 }
 
 fn validate_regular_containers(spec: &Field, context: &PodValidationContext, out: &mut Errors) {
-    let (list, os) = (spec.get("containers"), spec.get("os"));
+    let list = spec.get("containers");
+    let os = spec.get("os");
     if list.is_empty() {
         out.push(list.required(""));
         return;
     }
+
     let mut seen = HashSet::new();
     for container in list.items() {
         validate_container(&container, context, out);
@@ -47,27 +49,34 @@ fn validate_regular_containers(spec: &Field, context: &PodValidationContext, out
         probes::validate_probes_and_hooks(&container, context.grace, &os, out);
         validate_restart_policy(&container, out);
     }
+
     validate_host_ports(&list, 0..list.len(), out);
 }
 
 fn validate_init_containers(spec: &Field, context: &PodValidationContext, out: &mut Errors) {
-    let (list, os) = (spec.get("initContainers"), spec.get("os"));
+    let list = spec.get("initContainers");
+    let os = spec.get("os");
     let regular = spec.get("containers");
     let mut seen = validate::distinct_field_values(&regular, "name");
+
     for (at, container) in list.items().enumerate() {
         validate_container(&container, context, out);
         validate_restart_policy(&container, out);
+
         let name = container.get("name");
         if seen.contains(name.str_or_empty()) {
             out.push(name.duplicate());
         } else if !name.str_or_empty().is_empty() {
             seen.insert(name.str_or_empty());
         }
+
+        // Init containers run one at a time, so their host ports cannot conflict with each other.
         validate_host_ports(&list, at..at + 1, out);
         if container.get("restartPolicy").str_or_empty() == "Always" {
             probes::validate_probes_and_hooks(&container, context.grace, &os, out);
             continue;
         }
+
         probes::validate_no_probes(&container, out);
         for policy in container.get("resizePolicy").items() {
             let policy = policy.get("restartPolicy");
@@ -98,10 +107,13 @@ fn validate_ephemeral_containers(spec: &Field, context: &PodValidationContext, o
     let mut others = validate::distinct_field_values(&spec.get("containers"), "name");
     others.extend(validate::distinct_field_values(&spec.get("initContainers"), "name"));
     let mut seen = others.clone();
+
     for container in spec.get("ephemeralContainers").items() {
         validate_container(&container, context, out);
         validate_image_whitespace(&container, out);
-        let (name, target) = (container.get("name"), container.get("targetContainerName"));
+
+        let name = container.get("name");
+        let target = container.get("targetContainerName");
         if seen.contains(name.str_or_empty()) {
             out.push(name.duplicate());
         } else {
@@ -110,12 +122,14 @@ fn validate_ephemeral_containers(spec: &Field, context: &PodValidationContext, o
         if !target.str_or_empty().is_empty() && !others.contains(target.str_or_empty()) {
             out.push(FieldError::not_found(target.path(), target.str_or_empty()));
         }
+
         for name in FORBIDDEN_IN_EPHEMERAL {
             let field = container.get(name);
             if !field.is_empty() {
                 out.push(field.forbidden("cannot be set for an Ephemeral Container"));
             }
         }
+
         for mount in container.get("volumeMounts").items() {
             for path in ["subPath", "subPathExpr"] {
                 let path = mount.get(path);
@@ -144,12 +158,14 @@ fn validate_container(container: &Field, context: &PodValidationContext, out: &m
         &["FallbackToLogsOnError", "File"],
         out,
     );
+
     validate_ports(&container.get("ports"), out);
     env::validate_variables(&container.get("env"), out);
     env::validate_env_from(&container.get("envFrom"), out);
     validate_mounts(container, context.volumes, out);
     validate_devices(container, context.volumes, out);
     validate_pull_policy(&container.get("imagePullPolicy"), out);
+
     resources::validate_container(&container.get("resources"), context.claims, out);
     validate_resize_policy(&container.get("resizePolicy"), context.restart_policy, out);
     security::validate_container(&container.get("securityContext"), context.host_users, out);
@@ -163,7 +179,8 @@ pub(super) fn validate_pull_policy(field: &Field, out: &mut Errors) {
 fn validate_ports(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for port in list.items() {
-        let (name, number) = (port.get("name"), port.get("containerPort"));
+        let name = port.get("name");
+        let number = port.get("containerPort");
         if !name.str_or_empty().is_empty() {
             let before = out.len();
             validate::string_format(&name, names::validate_port_name, out);
@@ -172,10 +189,12 @@ fn validate_ports(list: &Field, out: &mut Errors) {
             }
             seen.insert(name.str_or_empty());
         }
+
         match number.as_integer() {
             None | Some(0) => out.push(number.required("")),
             Some(_) => validate::port_number(&number, out),
         }
+
         let host = port.get("hostPort");
         if host.as_integer().unwrap_or(0) != 0 {
             validate::port_number(&host, out);
@@ -191,8 +210,8 @@ fn validate_host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Er
         for port in container.get("ports").items() {
             let host = port.get("hostPort");
             let Some(number) = host.as_integer().filter(|number| *number != 0) else { continue };
-            let (protocol, ip) =
-                (port.get("protocol").str_or_empty(), port.get("hostIP").str_or_empty());
+            let protocol = port.get("protocol").str_or_empty();
+            let ip = port.get("hostIP").str_or_empty();
             let key = format!("{protocol}/{ip}/{number}");
             if !seen.insert(key.clone()) {
                 out.push(FieldError::duplicate(host.path(), key));
@@ -202,29 +221,35 @@ fn validate_host_ports(list: &Field, range: std::ops::Range<usize>, out: &mut Er
 }
 
 fn validate_mounts(container: &Field, volumes: &Volumes, out: &mut Errors) {
-    let (list, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
+    let list = container.get("volumeMounts");
+    let devices = container.get("volumeDevices");
     let [device_names, device_paths] =
         ["name", "devicePath"].map(|member| validate::distinct_field_values(&devices, member));
     let privileged = container.get("securityContext").get("privileged").is_true();
+
     let mut seen = HashSet::new();
     for mount in list.items() {
-        let (name, path) = (mount.get("name"), mount.get("mountPath"));
+        let name = mount.get("name");
+        let path = mount.get("mountPath");
         if name.str_or_empty().is_empty() {
             out.push(name.required(""));
         }
         if !volumes.contains_key(name.str_or_empty()) {
             out.push(FieldError::not_found(name.path(), name.str_or_empty()));
         }
+
         validate::require_non_empty(&path, out);
         if !seen.insert(path.str_or_empty()) {
             out.push(path.invalid("must be unique"));
         }
+
         if device_names.contains(name.str_or_empty()) {
             out.push(name.invalid("must not already exist in volumeDevices"));
         }
         if device_paths.contains(path.str_or_empty()) {
             out.push(path.invalid("must not already exist as a path in volumeDevices"));
         }
+
         // Upstream omits the mount's index from the field paths of `subPath`, `subPathExpr`,
         // `mountPropagation` and `recursiveReadOnly`.
         let sub = list.named_child("subPath", mount.get("subPath").value());
@@ -250,6 +275,7 @@ fn validate_mount_propagation(list: &Field, mount: &Field, privileged: bool, out
         let detail = "Bidirectional mount propagation is available only to privileged containers";
         out.push(field.forbidden(detail));
     }
+
     let recursive = list.named_child("recursiveReadOnly", mount.get("recursiveReadOnly").value());
     let allowed = ["Disabled", "Enabled", "IfPossible"];
     validate::optional_one_of(&recursive, &allowed, out);
@@ -268,9 +294,12 @@ fn validate_devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
     let mounts = container.get("volumeMounts");
     let [mount_names, mount_paths] =
         ["name", "mountPath"].map(|member| validate::distinct_field_values(&mounts, member));
-    let (mut names, mut paths) = (HashSet::new(), HashSet::new());
+
+    let mut names = HashSet::new();
+    let mut paths = HashSet::new();
     for device in container.get("volumeDevices").items() {
-        let (name, path) = (device.get("name"), device.get("devicePath"));
+        let name = device.get("name");
+        let path = device.get("devicePath");
         validate::require_non_empty(&name, out);
         if names.contains(&name.str_or_empty()) {
             out.push(name.invalid("must be unique"));
@@ -283,6 +312,7 @@ fn validate_devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
             )),
             Some(_) => {}
         }
+
         validate::require_non_empty(&path, out);
         if paths.contains(&path.str_or_empty()) {
             out.push(path.invalid("must be unique"));
@@ -290,12 +320,14 @@ fn validate_devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
         if path.str_or_empty().split('/').any(|part| part == "..") {
             out.push(path.invalid("can not contain backsteps ('..')"));
         }
+
         if mount_names.contains(name.str_or_empty()) {
             out.push(name.invalid("must not already exist in volumeMounts"));
         }
         if mount_paths.contains(path.str_or_empty()) {
             out.push(path.invalid("must not already exist as a path in volumeMounts"));
         }
+
         names.insert(name.str_or_empty());
         paths.insert(path.str_or_empty());
     }
@@ -304,10 +336,12 @@ fn validate_devices(container: &Field, volumes: &Volumes, out: &mut Errors) {
 fn validate_resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Errors) {
     let mut seen = HashSet::new();
     for item in list.items() {
-        let (resource, policy) = (item.get("resourceName"), item.get("restartPolicy"));
+        let resource = item.get("resourceName");
+        let policy = item.get("restartPolicy");
         if !seen.insert(resource.str_or_empty()) {
             out.push(FieldError::duplicate(item.path(), resource.str_or_empty()));
         }
+
         // Upstream reports invalid `resizePolicy` values at the list's field path, without an index.
         let displayed = list.named_child("", resource.value());
         validate::require_one_of(&displayed, &["cpu", "memory"], out);
@@ -321,7 +355,8 @@ fn validate_resize_policy(list: &Field, pod_restart_policy: &str, out: &mut Erro
 }
 
 fn validate_restart_policy(container: &Field, out: &mut Errors) {
-    let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
+    let policy = container.get("restartPolicy");
+    let rules = container.get("restartPolicyRules");
     if !policy.is_set() {
         if !rules.is_empty() {
             out.push(policy.required("must specify restartPolicy when restart rules are used"));
@@ -329,11 +364,13 @@ fn validate_restart_policy(container: &Field, out: &mut Errors) {
     } else if !RESTART_POLICIES.contains(&policy.str_or_empty()) {
         out.push(policy.not_supported(RESTART_POLICIES));
     }
+
     if rules.len() > RESTART_RULES_MAX {
         out.push(rules.too_many(RESTART_RULES_MAX));
     }
     for rule in rules.items() {
-        let (action, codes) = (rule.get("action"), rule.get("exitCodes"));
+        let action = rule.get("action");
+        let codes = rule.get("exitCodes");
         if !RESTART_ACTIONS.contains(&action.str_or_empty()) {
             out.push(FieldError::not_supported(
                 action.path(),
@@ -341,11 +378,14 @@ fn validate_restart_policy(container: &Field, out: &mut Errors) {
                 RESTART_ACTIONS,
             ));
         }
+
         if !codes.is_set() {
             out.push(codes.required("must be specified"));
             continue;
         }
-        let (operator, values) = (codes.get("operator"), codes.get("values"));
+
+        let operator = codes.get("operator");
+        let values = codes.get("values");
         if !matches!(operator.str_or_empty(), "In" | "NotIn") {
             let allowed = ["In", "NotIn"];
             out.push(FieldError::not_supported(operator.path(), operator.str_or_empty(), &allowed));

@@ -21,6 +21,7 @@ pub(in crate::api::resources) fn set_pod_spec_defaults(spec: &mut Value) {
     set_default(map, "terminationGracePeriodSeconds", 30);
     set_default(map, "schedulerName", "default-scheduler");
     sync_service_account_alias(map);
+
     for volume in list_items_mut(map, "volumes") {
         default_volume(volume);
     }
@@ -57,6 +58,7 @@ pub(in crate::api::resources) fn set_pod_only_defaults(spec: &mut Value) {
             requests_from_limits(container);
         }
     }
+
     super::resources::default_pod_level(map);
     set_default(map, "enableServiceLinks", true);
     if map.get("hostNetwork") == Some(&Value::Bool(true)) {
@@ -100,6 +102,7 @@ fn default_container(container: &mut Map) {
     set_default(container, "terminationMessagePath", "/dev/termination-log");
     set_default(container, "terminationMessagePolicy", "File");
     set_default(container, "resources", json!({}));
+
     for port in list_items_mut(container, "ports") {
         if let Some(port) = port.as_object_mut() {
             set_default(port, "protocol", "TCP");
@@ -108,6 +111,7 @@ fn default_container(container: &mut Map) {
     for variable in list_items_mut(container, "env") {
         default_field_ref(variable.get_mut("valueFrom"));
     }
+
     for probe in PROBES {
         if let Some(probe) = container.get_mut(probe).and_then(Value::as_object_mut) {
             default_handler(probe);
@@ -145,6 +149,7 @@ fn default_volume(volume: &mut Value) {
     if !volume.iter().any(|(name, value)| name != "name" && !value.is_null()) {
         volume.insert("emptyDir".to_owned(), json!({}));
     }
+
     for (source, value) in volume.iter_mut() {
         let Some(value) = value.as_object_mut() else { continue };
         match source.as_str() {
@@ -200,19 +205,20 @@ fn has_latest_tag(image: &str) -> bool {
     tag.map_or(digest.is_none(), |tag| tag == "latest") && is_valid_image_name(name)
 }
 
+fn is_image_path_component(part: &str) -> bool {
+    let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    part.starts_with(alnum)
+        && part.ends_with(alnum)
+        && part.chars().all(|c| alnum(c) || "._-".contains(c))
+}
+
 /// Returns whether an image name is well formed. Upstream treats a malformed one as having no tag.
 fn is_valid_image_name(name: &str) -> bool {
     const NAME_MAX: usize = 255;
     let (host, path) = name.split_once('/').unwrap_or(("", name));
-    let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_component = |part: &str| {
-        part.starts_with(alnum)
-            && part.ends_with(alnum)
-            && part.chars().all(|c| alnum(c) || "._-".contains(c))
-    };
     path.len() <= NAME_MAX
         && host.chars().all(|c| c.is_ascii_alphanumeric() || "._-:[]".contains(c))
-        && path.split('/').all(is_component)
+        && path.split('/').all(is_image_path_component)
 }
 
 #[cfg(test)]

@@ -88,6 +88,7 @@ fn validate_value_from(source: &Field, value: &str, out: &mut Errors) {
             _ => sources -= 1,
         }
     }
+
     let message = if sources == 0 {
         "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or \
          `fileKeyRef`"
@@ -107,7 +108,8 @@ pub(super) fn validate_field_reference(
     used_in: DownwardApiLocation,
     out: &mut Errors,
 ) {
-    let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
+    let version = field.get("apiVersion");
+    let path = field.get("fieldPath");
     if version.str_or_empty().is_empty() {
         out.push(version.required(""));
         return;
@@ -116,6 +118,7 @@ pub(super) fn validate_field_reference(
         out.push(path.required(""));
         return;
     }
+
     let text = path.str_or_empty();
     let subscript = text.strip_suffix("']").and_then(|text| text.split_once("['"));
     let name = subscript.map_or(text, |(name, _)| name);
@@ -130,6 +133,7 @@ pub(super) fn validate_field_reference(
         out.push(path.invalid(detail));
         return;
     }
+
     let allowed = if used_in == DownwardApiLocation::Variable { ENV_FIELDS } else { VOLUME_FIELDS };
     match subscript {
         Some(("metadata.annotations", key)) => {
@@ -154,7 +158,8 @@ pub(super) fn validate_resource_reference(
     used_in: DownwardApiLocation,
     out: &mut Errors,
 ) {
-    let (container, resource) = (field.get("containerName"), field.get("resource"));
+    let container = field.get("containerName");
+    let resource = field.get("resource");
     let name = resource.str_or_empty();
     let huge = name.starts_with("limits.hugepages-") || name.starts_with("requests.hugepages-");
     if used_in == DownwardApiLocation::Volume && container.str_or_empty().is_empty() {
@@ -164,11 +169,13 @@ pub(super) fn validate_resource_reference(
     } else if !RESOURCES.contains(&name) && !huge {
         out.push(resource.not_supported(RESOURCES));
     }
+
     let divisor = field.get("divisor");
     let Some(amount) = validate::parse_quantity(divisor.value()).filter(|amount| !amount.is_zero())
     else {
         return;
     };
+
     let (kind, allowed): (&str, &[&str]) = match name.split_once('.').map(|(_, kind)| kind) {
         Some("cpu") => ("cpu", &["1m", "1"]),
         Some("memory") => ("memory", BYTE_DIVISORS),
@@ -202,6 +209,7 @@ fn validate_file_reference(field: &Field, out: &mut Errors) {
 pub(super) fn validate_env_from(list: &Field, out: &mut Errors) {
     for source in list.items() {
         validate::optional_format(&source.get("prefix"), names::validate_env_var_name, out);
+
         let mut count = 0;
         for name in ["configMapRef", "secretRef"] {
             let reference = source.get(name);
@@ -214,6 +222,7 @@ pub(super) fn validate_env_from(list: &Field, out: &mut Errors) {
                 );
             }
         }
+
         if count == 0 {
             let detail = "must specify one of: `configMapRef` or `secretRef`";
             out.push(list.invalid_with_value("", detail));

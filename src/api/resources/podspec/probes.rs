@@ -21,16 +21,19 @@ pub(super) fn validate_probes_and_hooks(
             validate_handler(&hook, HOOK_HANDLERS, grace, out);
         }
     }
+
     let signal = lifecycle.get("stopSignal");
     if signal.is_set() {
         validate_stop_signal(&signal, os, out);
     }
+
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let field = container.get(name);
         if !field.is_set() {
             continue;
         }
         validate_probe(&field, out);
+
         let successes = field.get("successThreshold");
         if name != "readinessProbe" {
             // Pod templates stored by earlier releases may have `successThreshold: 0`, which defaults to
@@ -87,6 +90,7 @@ fn validate_handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut
             out.push(item.forbidden("may not specify more than 1 handler type"));
             continue;
         }
+
         found = true;
         match *name {
             "exec" => validate::require_non_empty(&item.get("command"), out),
@@ -96,6 +100,7 @@ fn validate_handler(field: &Field, known: &[&str], grace: Option<i64>, out: &mut
             _ => validate::port_number_or_name(&item.get("port"), out),
         }
     }
+
     if !found {
         out.push(field.required("must specify a handler type"));
     }

@@ -11,11 +11,12 @@ use super::{PodSpecOwner, each_container, security};
 use crate::api::resources::defaulting::{existing_map_mut, list_items_mut};
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::validate;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
-const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
+const POD_SECCOMP: &str = annotation::POD_SECCOMP_PROFILE;
 
 /// Converts an AppArmor or seccomp annotation value to the equivalent `securityContext` profile.
 fn profile_from_annotation(annotation: &str) -> Option<Value> {
@@ -45,6 +46,7 @@ pub(in crate::api::resources) fn copy_apparmor_annotations(pod: &mut Value) {
     if meta::text(pod, &["spec", "os", "name"]) == "windows" {
         return;
     }
+
     let inherited = meta::at(&pod["spec"], FIELD).cloned();
     let Some(spec) = existing_map_mut(pod, &["spec"]) else { return };
     for list in ["initContainers", "containers"] {
@@ -55,6 +57,7 @@ pub(in crate::api::resources) fn copy_apparmor_annotations(pod: &mut Value) {
             else {
                 continue;
             };
+
             let mut errors = Errors::new();
             security::validate_apparmor(&Field::root(&annotated), &mut errors);
             if errors.is_empty()
@@ -72,10 +75,12 @@ pub(super) fn check_annotations(annotations: &Field, spec: &Field, out: &mut Err
     if annotations.is_empty() {
         return;
     }
+
     let mut containers = HashSet::new();
     each_container(spec, |container| {
         containers.insert(container.get("name").str_or_empty());
     });
+
     for (key, value) in annotations.entries() {
         if let Some(container) = key.strip_prefix(APPARMOR) {
             if !containers.contains(container) {
@@ -111,6 +116,7 @@ pub(in crate::api::resources) fn check_fields_match(
     if annotations.is_empty() {
         return;
     }
+
     let mut compare = |what: &str, key: &str, field: &Field| {
         let annotation = annotations.map_entry(key);
         if !annotation.is_set()
@@ -121,6 +127,7 @@ pub(in crate::api::resources) fn check_fields_match(
         {
             return;
         }
+
         let annotated = seccomp_profile(annotation.str_or_empty()).unwrap_or_default();
         let parts = [("type", "type"), ("localhostProfile", "profile")];
         if let Some((name, part)) =
@@ -133,12 +140,14 @@ pub(in crate::api::resources) fn check_fields_match(
             );
         }
     };
+
     let pod = spec.get("securityContext");
     compare("seccomp", POD_SECCOMP, &pod.get("seccompProfile"));
     each_container(spec, |container| {
-        let (name, context) =
-            (container.get("name").str_or_empty(), container.get("securityContext"));
+        let name = container.get("name").str_or_empty();
+        let context = container.get("securityContext");
         compare("seccomp", &format!("{SECCOMP}{name}"), &context.get("seccompProfile"));
+
         let container_profile = context.get("appArmorProfile");
         let effective = if container_profile.is_set() {
             container_profile.value()
@@ -162,25 +171,29 @@ pub(super) fn warn_deprecated_annotations(
 ) {
     const NO_EFFECT: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     const DEPRECATED: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
+
     if annotations.is_empty() {
         return;
     }
+
     let mut warn = |key: &str, text: &str| {
         let annotation = annotations.map_entry(key);
         if annotation.is_set() {
             out.push(format!("{}: {text}", annotation.path()));
         }
     };
+
     let pod = spec.get("securityContext");
     if !pod.get("seccompProfile").is_set() {
         warn(POD_SECCOMP, NO_EFFECT);
     }
     each_container(spec, |container| {
-        let (name, context) =
-            (container.get("name").str_or_empty(), container.get("securityContext"));
+        let name = container.get("name").str_or_empty();
+        let context = container.get("securityContext");
         if !context.get("seccompProfile").is_set() {
             warn(&format!("{SECCOMP}{name}"), NO_EFFECT);
         }
+
         let key = format!("{APPARMOR}{name}");
         let inherited = profile_from_annotation(annotations.map_entry(&key).str_or_empty())
             .as_ref()

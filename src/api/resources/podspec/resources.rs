@@ -28,20 +28,25 @@ pub(in crate::api::resources) fn may_overcommit(name: &str) -> bool {
 /// Validates a container's `resources`.
 pub(super) fn validate_container(field: &Field, claims: &HashSet<&str>, out: &mut Errors) {
     validate_requirements(field, validate_container_resource_name, out);
-    let (mut used, mut requests) = (HashSet::new(), HashSet::new());
+
+    let mut used = HashSet::new();
+    let mut requests = HashSet::new();
     for claim in field.get("claims").items() {
-        let (name, request) = (claim.get("name").str_or_empty(), claim.get("request"));
+        let name = claim.get("name").str_or_empty();
+        let request = claim.get("request");
         if name.is_empty() {
             out.push(claim.required(""));
             continue;
         }
         validate::optional_format(&request, names::validate_dns_label, out);
+
         // A container may list a resource claim either once without `request`, or once per distinct
         // `request`.
         let overlaps = !used.insert(name) && (request.is_empty() || requests.contains(&(name, "")));
         if !requests.insert((name, request.str_or_empty())) || overlaps {
             out.push(FieldError::duplicate(claim.path(), name));
         }
+
         if !claims.contains(name) {
             let detail = "must be one of the names in pod.spec.resourceClaims".to_owned();
             out.push(FieldError { detail, ..FieldError::not_found(claim.path(), name) });
@@ -59,7 +64,9 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
         out.push(field.get("claims").forbidden("claims may not be set for Resources at pod-level"));
     }
     validate_requirements(&field, validate_pod_resource_name, out);
-    let (requests, limits) = (field.get("requests"), field.get("limits"));
+
+    let requests = field.get("requests");
+    let limits = field.get("limits");
     let sums = aggregate_containers(spec.value(), ResourceField::Requests);
     for (name, amount) in requests.entries() {
         let value = validate::parse_quantity(amount.value());
@@ -72,6 +79,7 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
             ));
         }
     }
+
     for container in field.named_child("containers", spec.get("containers").value()).items() {
         for (name, amount) in container.get("resources").get("limits").entries() {
             let limit = validate::parse_quantity(limits.map_entry(name).value());
@@ -104,18 +112,21 @@ fn validate_requirements(
     check_name: fn(&str, &Field, &mut Errors),
     out: &mut Errors,
 ) {
-    let (limits, requests) = (field.get("limits"), field.get("requests"));
+    let limits = field.get("limits");
+    let requests = field.get("requests");
     for (name, amount) in limits.entries() {
         check_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
         validate_huge_page_amount(name, &amount, out);
     }
+
     for (name, amount) in requests.entries() {
         check_name(name, &amount, out);
         validate::resource_amount(name, &amount, out);
         validate_request_within_limit(name, &amount, &requests, &limits, out);
         validate_huge_page_amount(name, &amount, out);
     }
+
     let names = || limits.entries().chain(requests.entries()).map(|(name, _)| name);
     let huge = names().any(|name| name.starts_with(HUGE_PAGES));
     if huge && !names().any(|name| matches!(name, "cpu" | "memory")) {
@@ -137,6 +148,7 @@ fn validate_request_within_limit(
         }
         return;
     }
+
     let pair = (validate::parse_quantity(amount.value()), validate::parse_quantity(limit.value()));
     let (Some(amount), Some(limit)) = pair else { return };
     let relation = if amount != limit && !may_overcommit(name) {
@@ -154,7 +166,8 @@ fn validate_huge_page_amount(name: &str, field: &Field, out: &mut Errors) {
     let Some(size) = name.strip_prefix(HUGE_PAGES) else { return };
     let pair = (Quantity::parse(size).ok(), validate::parse_quantity(field.value()));
     let (Some(size), Some(amount)) = pair else { return };
-    let (size, units) = (size.units(), amount.units());
+    let size = size.units();
+    let units = amount.units();
     if size <= 0 || units < 0 || units % size != 0 {
         let detail = format!("{amount} is not positive integer multiple of {name}");
         out.push(field.invalid_with_value(amount.to_string(), detail));
@@ -241,6 +254,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
     if !spec.get("resources").is_some_and(Value::is_object) {
         return;
     }
+
     let snapshot = Value::Object(spec.clone());
     let [container_requests, container_limits] = [ResourceField::Requests, ResourceField::Limits]
         .map(|field| aggregate_containers(&snapshot, field));
@@ -249,6 +263,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
     if empty(resources.get("limits")) && empty(resources.get("requests")) {
         return;
     }
+
     let requests = resources.get("requests").cloned().unwrap_or_default();
     for (name, amount) in &container_limits {
         if name.starts_with(HUGE_PAGES)
@@ -258,6 +273,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
             limits.entry(name.clone()).or_insert_with(|| amount.to_string().into());
         }
     }
+
     let Some(limits) = resources.get("limits").and_then(Value::as_object).cloned() else {
         return;
     };
@@ -270,6 +286,7 @@ pub(super) fn default_pod_level(spec: &mut Map) {
             requests.entry(name).or_insert_with(|| amount.to_string().into());
         }
     }
+
     for (name, amount) in limits {
         if is_pod_level(&name) {
             requests.entry(name).or_insert(amount);
@@ -287,13 +304,16 @@ pub(in crate::api::resources) fn quality_of_service(spec: &Value) -> &'static st
             .flatten()
             .collect(),
     };
-    let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
+
+    let mut requests = Amounts::new();
+    let mut limits = Amounts::new();
     let mut guaranteed = true;
     for owner in owners {
         add_cpu_and_memory(owner, "requests", &mut requests);
         let found = add_cpu_and_memory(owner, "limits", &mut limits);
         guaranteed &= found == 2;
     }
+
     if requests.is_empty() && limits.is_empty() {
         return "BestEffort";
     }

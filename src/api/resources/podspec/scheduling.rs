@@ -54,7 +54,8 @@ pub(in crate::api::resources) fn validate_node_selector(field: &Field, out: &mut
 
 fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
-        let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
         match operator.str_or_empty() {
             "In" | "NotIn" if values.is_empty() => {
                 let detail = "must be specified when `operator` is 'In' or 'NotIn'";
@@ -71,6 +72,7 @@ fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Error
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
+
         validate::string_format(&requirement.get("key"), names::validate_qualified_name, out);
         if check_values {
             values.items().for_each(|value| {
@@ -78,9 +80,11 @@ fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Error
             });
         }
     }
+
     for requirement in term.get("matchFields").items() {
-        let (operator, values, key) =
-            (requirement.get("operator"), requirement.get("values"), requirement.get("key"));
+        let operator = requirement.get("operator");
+        let values = requirement.get("values");
+        let key = requirement.get("key");
         match operator.str_or_empty() {
             "In" | "NotIn" if values.len() == 1 => {}
             "In" | "NotIn" => out.push(values.required(
@@ -88,6 +92,7 @@ fn validate_node_selector_term(term: &Field, check_values: bool, out: &mut Error
             )),
             other => out.push(operator.invalid_with_value(other, "not a valid selector operator")),
         }
+
         if key.str_or_empty() == "metadata.name" {
             values.items().for_each(|value| {
                 validate::string_format(&value, names::validate_dns_subdomain, out)
@@ -129,6 +134,7 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
         keys.items()
             .for_each(|key| validate::string_format(&key, names::validate_qualified_name, out));
     }
+
     let matched: HashMap<&str, usize> =
         parent.get("matchLabelKeys").items().map(|key| key.str_or_empty()).zip(0..).collect();
     // A Pod's `matchLabelKeys` are already merged into its `labelSelector`, so only a second occurrence
@@ -147,6 +153,7 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
             );
         }
     }
+
     let mismatched: HashSet<&str> =
         parent.get("mismatchLabelKeys").items().map(|key| key.str_or_empty()).collect();
     for key in parent.get("matchLabelKeys").items() {
@@ -159,8 +166,11 @@ fn validate_label_keys(parent: &Field, out: &mut Errors) {
 /// Validates a pod's `tolerations`.
 pub(in crate::api::resources) fn validate_tolerations(list: &Field, out: &mut Errors) {
     for toleration in list.items() {
-        let (key, operator) = (toleration.get("key"), toleration.get("operator"));
-        let (value, effect) = (toleration.get("value"), toleration.get("effect"));
+        let key = toleration.get("key");
+        let operator = toleration.get("operator");
+        let value = toleration.get("value");
+        let effect = toleration.get("effect");
+
         validate::optional_format(&key, names::validate_qualified_name, out);
         if key.str_or_empty().is_empty() && operator.str_or_empty() != "Exists" {
             out.push(operator.invalid_with_value(
@@ -173,6 +183,7 @@ pub(in crate::api::resources) fn validate_tolerations(list: &Field, out: &mut Er
             let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
             out.push(effect.invalid_with_value(effect.str_or_empty(), detail));
         }
+
         match operator.str_or_empty() {
             "Equal" | "" => {
                 let messages = names::validate_label_value(value.str_or_empty());
@@ -188,6 +199,7 @@ pub(in crate::api::resources) fn validate_tolerations(list: &Field, out: &mut Er
             "Lt" | "Gt" => out.push(operator.not_supported(&["Equal", "Exists", "Lt", "Gt"])),
             _ => out.push(operator.not_supported(&["Equal", "Exists"])),
         }
+
         if !effect.str_or_empty().is_empty() && !EFFECTS.contains(&effect.str_or_empty()) {
             out.push(effect.not_supported(EFFECTS));
         }
@@ -198,13 +210,16 @@ pub(in crate::api::resources) fn validate_tolerations(list: &Field, out: &mut Er
 pub(in crate::api::resources) fn validate_taints(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for taint in list.items() {
-        let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
+        let key = taint.get("key");
+        let value = taint.get("value");
+        let effect = taint.get("effect");
         validate::string_format(&key, names::validate_qualified_name, out);
         let messages = names::validate_label_value(value.str_or_empty());
         if !messages.is_empty() {
             out.push(value.invalid_with_value(value.str_or_empty(), messages.join(";")));
         }
         validate::require_one_of(&effect, EFFECTS, out);
+
         let pair = (effect.str_or_empty(), key.str_or_empty());
         if !seen.insert(pair) {
             let mut error: FieldError = taint.duplicate();
@@ -222,8 +237,10 @@ pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
     };
     let last: HashMap<_, usize> = list.items().map(|item| pair(&item)).zip(0..).collect();
     for (at, constraint) in list.items().enumerate() {
-        let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
+        let skew = constraint.get("maxSkew");
+        let key = constraint.get("topologyKey");
         let action = constraint.get("whenUnsatisfiable");
+
         if skew.as_integer().unwrap_or(0) <= 0 {
             out.push(
                 skew.invalid_with_value(skew.as_integer().unwrap_or(0), validate::NOT_POSITIVE),
@@ -240,11 +257,13 @@ pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
             );
             out.push(error);
         }
+
         let identity = pair(&constraint);
         if last.get(&identity) != Some(&at) {
             let path = constraint.get("{topologyKey, whenUnsatisfiable}").path();
             out.push(FieldError::duplicate(path, format!("{{{}, {}}}", identity.0, identity.1)));
         }
+
         let domains = constraint.get("minDomains");
         if let Some(count) = domains.as_integer() {
             if count <= 0 {
@@ -257,6 +276,7 @@ pub(super) fn validate_topology_spread(list: &Field, out: &mut Errors) {
                 )));
             }
         }
+
         for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
             validate::optional_one_of(&constraint.get(policy), &["Honor", "Ignore"], out);
         }

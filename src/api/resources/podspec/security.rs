@@ -21,11 +21,13 @@ pub(super) fn validate_pod(spec: &Field, out: &mut Errors) {
     }
     let groups = field.get("supplementalGroups");
     groups.items().for_each(|group| validate::in_range(&group, 0, ID_MAX, out));
+
     let shared = spec.get("shareProcessNamespace");
     if shared.is_true() && spec.get("hostPID").is_true() {
         let displayed = field.named_child("shareProcessNamespace", shared.value());
         out.push(displayed.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
     }
+
     validate_sysctls(spec, &field.get("sysctls"), out);
     for (name, allowed) in [
         ("fsGroupChangePolicy", ["Always", "OnRootMismatch"]),
@@ -34,6 +36,7 @@ pub(super) fn validate_pod(spec: &Field, out: &mut Errors) {
     ] {
         validate::optional_one_of(&field.get(name), &allowed, out);
     }
+
     validate_seccomp(&field.get("seccompProfile"), out);
     validate_apparmor(&field.get("appArmorProfile"), out);
     super::windows::validate_options(&field.get("windowsOptions"), out);
@@ -41,19 +44,12 @@ pub(super) fn validate_pod(spec: &Field, out: &mut Errors) {
 
 fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
-    let segment = |part: &str| {
-        let bytes = part.as_bytes();
-        let alnum = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        bytes.first().is_some_and(alnum)
-            && bytes.last().is_some_and(alnum)
-            && bytes.iter().all(|byte| alnum(byte) || b"-_".contains(byte))
-    };
     for sysctl in list.items() {
         let name = sysctl.get("name");
         let text = name.str_or_empty();
         if text.is_empty() {
             out.push(name.required(""));
-        } else if text.len() > SYSCTL_NAME_MAX || !text.split(['.', '/']).all(segment) {
+        } else if text.len() > SYSCTL_NAME_MAX || !text.split(['.', '/']).all(is_sysctl_segment) {
             out.push(name.invalid(format!(
                 "must have at most {SYSCTL_NAME_MAX} characters and match regex \
                  ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$"
@@ -61,6 +57,7 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
         } else if seen.contains(&text) {
             out.push(name.duplicate());
         }
+
         // The segments of a sysctl name may be separated by dots or slashes.
         let dotted = text.replace('/', ".");
         if spec.get("hostNetwork").is_true() && dotted.starts_with("net.") {
@@ -75,17 +72,27 @@ fn validate_sysctls(spec: &Field, list: &Field, out: &mut Errors) {
     }
 }
 
+fn is_sysctl_segment(part: &str) -> bool {
+    let bytes = part.as_bytes();
+    let alnum = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    bytes.first().is_some_and(alnum)
+        && bytes.last().is_some_and(alnum)
+        && bytes.iter().all(|byte| alnum(byte) || b"-_".contains(byte))
+}
+
 /// Validates a container's `securityContext`.
 pub(super) fn validate_container(field: &Field, host_users: bool, out: &mut Errors) {
     for id in ["runAsUser", "runAsGroup"] {
         validate::in_range(&field.get(id), 0, ID_MAX, out);
     }
+
     let proc_mount = field.get("procMount");
     validate::optional_one_of(&proc_mount, &["Default", "Unmasked"], out);
     if host_users && proc_mount.str_or_empty() == "Unmasked" {
         out.push(proc_mount.invalid("`hostUsers` must be false to use `Unmasked`"));
     }
     validate_seccomp(&field.get("seccompProfile"), out);
+
     let escalation = field.get("allowPrivilegeEscalation");
     if escalation.is_set() && !escalation.is_true() {
         if field.get("privileged").is_true() {
@@ -102,6 +109,7 @@ pub(super) fn validate_container(field: &Field, host_users: bool, out: &mut Erro
             ));
         }
     }
+
     validate_apparmor(&field.get("appArmorProfile"), out);
     super::windows::validate_options(&field.get("windowsOptions"), out);
 }
@@ -138,6 +146,7 @@ pub(super) fn validate_apparmor(field: &Field, out: &mut Errors) {
     if !field.is_set() {
         return;
     }
+
     validate_profile_type(field, "type is required when appArmorProfile is set", out);
     let profile = field.get("localhostProfile");
     if field.get("type").str_or_empty() != "Localhost" {
@@ -146,6 +155,7 @@ pub(super) fn validate_apparmor(field: &Field, out: &mut Errors) {
         }
         return;
     }
+
     let text = profile.str_or_empty();
     if text.trim() != text {
         out.push(profile.invalid("must not be padded with whitespace"));

@@ -58,6 +58,7 @@ pub(in crate::api::resources) fn validate_volume_source(
     let required =
         SOURCES.iter().filter(|(known, _)| *known == name).flat_map(|(_, fields)| *fields);
     required.for_each(|field| validate::require_non_empty(&source.get(field), out));
+
     let path = source.get("path");
     match name {
         "hostPath" if !path.is_empty() => {
@@ -154,13 +155,16 @@ fn is_iscsi_qualified_name(text: &str) -> bool {
 }
 
 fn validate_fibre_channel(source: &Field, out: &mut Errors) {
-    let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
+    let targets = source.get("targetWWNs");
+    let ids = source.get("wwids");
+    let lun = source.get("lun");
     if targets.is_empty() {
         if ids.is_empty() {
             out.push(targets.required("must specify either targetWWNs or wwids, but not both"));
         }
         return;
     }
+
     if !ids.is_empty() {
         out.push(targets.invalid("targetWWNs and wwids can not be specified simultaneously"));
     }
@@ -186,7 +190,8 @@ fn validate_flocker(source: &Field, out: &mut Errors) {
 }
 
 fn validate_quobyte(source: &Field, out: &mut Errors) {
-    let (registry, tenant) = (source.get("registry"), source.get("tenant"));
+    let registry = source.get("registry");
+    let tenant = source.get("tenant");
     if tenant.str_or_empty().len() > 64 {
         out.push(tenant.required("must be a UUID and may not exceed a length of 64 characters"));
     } else if !registry.is_empty()
@@ -215,9 +220,12 @@ fn validate_azure_disk(source: &Field, out: &mut Errors) {
                            microsoft.compute/disks/{disk-id}";
     const BLOB: &str =
         "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd";
-    let (kind, uri) = (source.get("kind"), source.get("diskURI"));
+
+    let kind = source.get("kind");
+    let uri = source.get("diskURI");
     validate::optional_one_of(&source.get("cachingMode"), &["None", "ReadOnly", "ReadWrite"], out);
     validate::optional_one_of(&kind, &["Dedicated", "Managed", "Shared"], out);
+
     let (start, form) = if kind.str_or_empty() == "Managed" {
         ("/subscriptions/", MANAGED)
     } else {

@@ -11,6 +11,7 @@ use super::{
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
+use crate::object::well_known::annotation;
 
 const NAMESERVERS_MAX: usize = 3;
 const SEARCH_PATHS_MAX: usize = 32;
@@ -23,6 +24,7 @@ pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: 
     if !grace.is_set() {
         out.push(grace.required(""));
     }
+
     let claims = validate_claims(spec, out);
     let host_users = spec.get("hostUsers");
     let volumes = volumes::validate_volumes(&spec.get("volumes"), pod, owner, out);
@@ -35,6 +37,7 @@ pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: 
     };
     containers::validate_containers(spec, &context, out);
     resources::validate_pod_level(spec, out);
+
     validate_host_network(spec, owner, out);
     validate::require_one_of(&spec.get("restartPolicy"), &["Always", "OnFailure", "Never"], out);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
@@ -43,6 +46,7 @@ pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: 
     security::validate_pod(spec, out);
     scheduling::validate_affinity(&spec.get("affinity"), out);
     validate_dns_config(spec, out);
+
     for gate in spec.get("readinessGates").items() {
         validate::string_format(&gate.get("conditionType"), names::validate_qualified_name, out);
     }
@@ -51,11 +55,13 @@ pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: 
     validate_host_users(spec, out);
     validate_hostname_override(spec, out);
     validate_object_references(spec, out);
+
     let deadline = spec.get("activeDeadlineSeconds");
     validate::in_range(&deadline, 1, i64::from(i32::MAX), out);
     validate::optional_format(&spec.get("hostname"), names::validate_dns_label, out);
     validate::optional_format(&spec.get("subdomain"), names::validate_dns_label, out);
     scheduling::validate_tolerations(&spec.get("tolerations"), out);
+
     for alias in spec.get("hostAliases").items() {
         validate::string_format(&alias.get("ip"), names::validate_ip_address, out);
         let hosts = alias.get("hostnames");
@@ -63,6 +69,7 @@ pub(in crate::api::resources) fn validate(spec: &Field, pod: Option<&str>, out: 
             .items()
             .for_each(|host| validate::string_format(&host, names::validate_dns_subdomain, out));
     }
+
     validate::optional_one_of(
         &spec.get("preemptionPolicy"),
         &["PreemptLowerPriority", "Never"],
@@ -91,8 +98,9 @@ fn validate_claims<'v>(spec: &Field<'_, 'v>, out: &mut Errors) -> HashSet<&'v st
         } else {
             out.push(name.duplicate());
         }
-        let (direct, template) =
-            (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
+
+        let direct = claim.get("resourceClaimName");
+        let template = claim.get("resourceClaimTemplateName");
         match (direct.is_set(), template.is_set()) {
             (true, true) => out.push(claim.invalid(
                 "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be \
@@ -131,7 +139,8 @@ fn validate_host_network(spec: &Field, owner: PodSpecOwner, out: &mut Errors) {
 
 fn validate_dns_config(spec: &Field, out: &mut Errors) {
     let config = spec.get("dnsConfig");
-    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    let servers = config.get("nameservers");
+    let searches = config.get("searches");
     if spec.get("dnsPolicy").str_or_empty() == "None" {
         if !config.is_set() {
             out.push(config.required("must provide `dnsConfig` when `dnsPolicy` is None"));
@@ -143,12 +152,14 @@ fn validate_dns_config(spec: &Field, out: &mut Errors) {
             return;
         }
     }
+
     if servers.len() > NAMESERVERS_MAX {
         out.push(servers.invalid(format!("must not have more than {NAMESERVERS_MAX} nameservers")));
     }
     servers
         .items()
         .for_each(|server| validate::string_format(&server, names::validate_ip_address, out));
+
     if searches.len() > SEARCH_PATHS_MAX {
         let detail = format!("must not have more than {SEARCH_PATHS_MAX} search paths");
         out.push(searches.invalid(detail));
@@ -167,6 +178,7 @@ fn validate_dns_config(spec: &Field, out: &mut Errors) {
             out.push(search.invalid_with_value(text, message));
         }
     }
+
     for option in config.get("options").items() {
         if option.get("name").str_or_empty().is_empty() {
             out.push(option.required("must not be empty"));
@@ -180,6 +192,7 @@ fn validate_host_users(spec: &Field, out: &mut Errors) {
     if !users.is_set() || users.is_true() {
         return;
     }
+
     for (name, displayed) in
         [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
     {
@@ -187,6 +200,7 @@ fn validate_host_users(spec: &Field, out: &mut Errors) {
             out.push(spec.get(displayed).forbidden("when `hostUsers` is false"));
         }
     }
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             let devices = container.get("volumeDevices");
@@ -238,6 +252,7 @@ fn validate_env_files(spec: &Field, out: &mut Errors) {
         .items()
         .map(|item| (item.get("name").str_or_empty(), item.get("emptyDir").is_set()))
         .collect();
+
     each_container(spec, |container| {
         for variable in container.get("env").items() {
             let source = variable.get("valueFrom");
@@ -269,6 +284,7 @@ pub(in crate::api::resources) fn validate_pod_only(spec: &Field, out: &mut Error
             }
         }
     }
+
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
             containers::validate_image_whitespace(&container, out);
@@ -282,37 +298,41 @@ pub(in crate::api::resources) fn validate_pod_annotations(
     spec: &Field,
     out: &mut Errors,
 ) {
-    const MIRROR: &str = "kubernetes.io/config.mirror";
-    const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-    let mirror = annotations.map_entry(MIRROR);
+    let mirror = annotations.map_entry(annotation::MIRROR_POD);
     if mirror.is_set() && spec.get("nodeName").str_or_empty().is_empty() {
         out.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
     }
-    let cost = annotations.map_entry(DELETION_COST);
-    // Upstream rejects a plus sign and leading zeros in the pod deletion cost.
-    let plain = |text: &str| {
-        let digits = text.strip_prefix('-').unwrap_or(text);
-        !text.starts_with('+') && (digits == "0" || !digits.starts_with('0'))
-    };
-    if cost.is_set() && !(plain(cost.str_or_empty()) && cost.str_or_empty().parse::<i32>().is_ok())
-    {
+
+    let cost = annotations.map_entry(annotation::POD_DELETION_COST);
+    if cost.is_set() && !is_deletion_cost(cost.str_or_empty()) {
         out.push(cost.invalid("must be a 32bit integer"));
     }
+
     profiles::check_annotations(annotations, spec, out);
+}
+
+fn is_deletion_cost(text: &str) -> bool {
+    // Upstream rejects a plus sign and leading zeros.
+    let digits = text.strip_prefix('-').unwrap_or(text);
+    let is_plain = !text.starts_with('+') && (digits == "0" || !digits.starts_with('0'));
+    is_plain && text.parse::<i32>().is_ok()
 }
 
 /// Validates a PodTemplateSpec.
 pub(in crate::api::resources) fn validate_template(template: &Field, out: &mut Errors) {
     let metadata = template.get("metadata");
-    let (labels, annotations) = (metadata.get("labels"), metadata.get("annotations"));
+    let labels = metadata.get("labels");
+    let annotations = metadata.get("annotations");
     // Upstream omits "metadata" from the field paths of a template's labels and annotations.
     validate::labels(&template.named_child("labels", labels.value()), out);
     let annotations = template.named_child("annotations", annotations.value());
     validate::annotations(&annotations, out);
+
     let spec = template.get("spec");
     validate_pod_annotations(&annotations, &spec, out);
     validate(&spec, None, out);
     profiles::check_fields_match(&annotations, &spec, out);
+
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
         out.push(ephemeral.forbidden("ephemeral containers not allowed in pod template"));

@@ -31,6 +31,7 @@ pub(super) fn validate_volumes<'v>(
     let ephemeral = list.items().filter(|volume| volume.get("ephemeral").is_set());
     let ephemeral: HashSet<&str> =
         ephemeral.map(|volume| volume.get("name").str_or_empty()).collect();
+
     for volume in list.items() {
         let before = out.len();
         validate_source(&volume, pod, owner, out);
@@ -39,6 +40,7 @@ pub(super) fn validate_volumes<'v>(
         if valid.contains_key(name.str_or_empty()) {
             out.push(name.duplicate());
         }
+
         if out.len() == before {
             let claim =
                 volume.get("persistentVolumeClaim").is_set() || volume.get("ephemeral").is_set();
@@ -76,6 +78,7 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: 
             out.push(source.forbidden("may not specify more than 1 volume type"));
             continue;
         }
+
         found = true;
         sources::validate_volume_source(name, &source, out);
         match *name {
@@ -106,7 +109,8 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: 
             "projected" => validate_projected(&source, out),
             "ephemeral" => {
                 validate_claim_template(&source.get("volumeClaimTemplate"), out);
-                let (pod, name) = (pod.unwrap_or(""), volume.get("name"));
+                let pod = pod.unwrap_or("");
+                let name = volume.get("name");
                 // A longer name is invalid anyway, and each volume's error would quote it.
                 if (1..=253).contains(&pod.len()) && !name.str_or_empty().is_empty() {
                     let claim = format!("{pod}-{}", name.str_or_empty());
@@ -124,6 +128,7 @@ fn validate_source(volume: &Field, pod: Option<&str>, owner: PodSpecOwner, out: 
             _ => {}
         }
     }
+
     if !found {
         out.push(volume.required("must specify a volume type"));
     }
@@ -154,7 +159,9 @@ fn validate_key_to_path(item: &Field, out: &mut Errors) {
 fn validate_downward_file(file: &Field, out: &mut Errors) {
     validate::require_non_empty(&file.get("path"), out);
     validate::non_reserved_volume_path(&file.get("path"), out);
-    let (field, resource) = (file.get("fieldRef"), file.get("resourceFieldRef"));
+
+    let field = file.get("fieldRef");
+    let resource = file.get("resourceFieldRef");
     if field.is_set() {
         validate_field_reference(&field, DownwardApiLocation::Volume, out);
         if resource.is_set() {
@@ -171,6 +178,7 @@ fn validate_downward_file(file: &Field, out: &mut Errors) {
 
 fn validate_projected(projected: &Field, out: &mut Errors) {
     validate::file_mode(&projected.get("defaultMode"), out);
+
     let mut paths = HashSet::new();
     for source in projected.get("sources").items() {
         let mut count = 0;
@@ -179,6 +187,7 @@ fn validate_projected(projected: &Field, out: &mut Errors) {
             if !field.is_set() {
                 continue;
             }
+
             count += 1;
             match name {
                 "secret" | "configMap" => {
@@ -207,6 +216,7 @@ fn validate_projected(projected: &Field, out: &mut Errors) {
                 _ => {}
             }
         }
+
         if count > 1 {
             out.push(source.forbidden("may not specify more than 1 volume type per source"));
         }
@@ -243,7 +253,8 @@ fn validate_token_projection(projected: &Field, token: &Field, out: &mut Errors)
 }
 
 fn validate_trust_bundle(field: &Field, out: &mut Errors) {
-    let (name, signer) = (field.get("name"), field.get("signerName"));
+    let name = field.get("name");
+    let signer = field.get("signerName");
     match (name.is_set(), signer.is_set()) {
         (true, true) => {
             let detail = "only one of name and signerName may be used";

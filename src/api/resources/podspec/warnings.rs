@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::{PodSpecOwner, each_container, profiles};
 use crate::api::resources::field::Field;
 use crate::api::resources::{names, validate};
+use crate::object::well_known::label;
 use crate::object::{Value, meta, pod_support};
 
 /// Maximum number of warnings per object. They are sent as response headers, whose number and size
@@ -49,6 +50,7 @@ pub(in crate::api::resources) fn workload_warnings(
         }
         _ => {}
     }
+
     let root = Field::root(new);
     warn_pod_template(
         &root.named_child(&path.join("."), meta::at(new, path).unwrap_or(&Value::Null)),
@@ -85,16 +87,20 @@ fn name_warning(object: &Value, used_in: &str) -> Option<String> {
 }
 
 fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String>) {
-    let (metadata, spec) = (template.get("metadata"), template.get("spec"));
+    let metadata = template.get("metadata");
+    let spec = template.get("spec");
     let annotations = metadata.get("annotations");
+
     let unsupported = pod_support::unsupported_fields(spec.value());
     out.extend(unsupported.iter().take(WARNINGS_MAX).map(|field| field.warning(&spec.path())));
     warn_scheduling(&spec, out);
+
     for (key, annotation) in annotations.entries() {
         if let Some(text) = crate::object::annotations::pod_warning(key, annotation.str_or_empty())
         {
             add_field_warning(&annotation, text, out);
         }
+
         let (version, field) = match key {
             "scheduler.alpha.kubernetes.io/critical-pod" => (16, "priorityClassName"),
             "security.alpha.kubernetes.io/sysctls"
@@ -104,6 +110,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
         let text = format!("non-functional in v1.{version}+; use the {field:?} field instead");
         add_field_warning(&annotation, &text, out);
     }
+
     for volume in spec.get("volumes").items() {
         warn_removed_plugins(&volume, out);
         warn_fractional_storage(
@@ -112,6 +119,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
         );
         warn_overlapping_paths(&volume, out);
     }
+
     for (list, member) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut seen = HashSet::new();
         for item in spec.get(list).items() {
@@ -128,6 +136,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
             }
         }
     }
+
     warn_fractional_bytes(&spec.get("overhead"), out);
     profiles::warn_deprecated_annotations(&annotations, &spec, owner, out);
     each_container(&spec, |container| {
@@ -135,6 +144,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
         warn_duplicate_env(container, out);
     });
     warn_port_conflicts(&spec, out);
+
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.as_integer().is_some_and(|seconds| seconds < 0) {
         add_field_warning(
@@ -148,11 +158,11 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
 /// Returns the deprecation notice for a node label, if it is deprecated.
 pub(in crate::api::resources) fn label_deprecation_notice(key: &str) -> Option<String> {
     let (version, instead) = match key {
-        "beta.kubernetes.io/arch" => (14, "\"kubernetes.io/arch\""),
-        "beta.kubernetes.io/os" => (14, "\"kubernetes.io/os\""),
-        "beta.kubernetes.io/instance-type" => (17, "\"node.kubernetes.io/instance-type\""),
-        "failure-domain.beta.kubernetes.io/region" => (17, "\"topology.kubernetes.io/region\""),
-        "failure-domain.beta.kubernetes.io/zone" => (17, "\"topology.kubernetes.io/zone\""),
+        label::BETA_ARCH => (14, "\"kubernetes.io/arch\""),
+        label::BETA_OS => (14, "\"kubernetes.io/os\""),
+        label::BETA_INSTANCE_TYPE => (17, "\"node.kubernetes.io/instance-type\""),
+        label::BETA_REGION => (17, "\"topology.kubernetes.io/region\""),
+        label::BETA_ZONE => (17, "\"topology.kubernetes.io/zone\""),
         "scheduler.alpha.kubernetes.io/preferAvoidPods" => (22, "Taints and Tolerations"),
         "app.kubernetes.io/created-by" => return Some("deprecated since v1.9".to_owned()),
         "node-role.kubernetes.io/master" => {
@@ -186,17 +196,12 @@ pub(in crate::api::resources) fn node_selector_term(term: &Field, out: &mut Vec<
 }
 
 fn warn_scheduling(spec: &Field, out: &mut Vec<String>) {
-    let null_selector = |term: &Field, out: &mut Vec<String>| {
-        let selector = term.get("labelSelector");
-        if !selector.is_set() {
-            add_field_warning(&selector, "a null labelSelector results in matching no pod", out);
-        }
-    };
     for (key, label) in spec.get("nodeSelector").entries() {
         if let Some(text) = label_deprecation_notice(key) {
             add_field_warning(&label, &text, out);
         }
     }
+
     let affinity = spec.get("affinity");
     let node = affinity.get("nodeAffinity");
     node.get(REQUIRED)
@@ -204,15 +209,24 @@ fn warn_scheduling(spec: &Field, out: &mut Vec<String>) {
         .items()
         .for_each(|term| node_selector_term(&term, out));
     node.get(PREFERRED).items().for_each(|term| node_selector_term(&term.get("preference"), out));
+
     for constraint in spec.get("topologySpreadConstraints").items() {
         warn_deprecated_label(&constraint.get("topologyKey"), out);
-        null_selector(&constraint, out);
+        warn_null_selector(&constraint, out);
     }
+
     for kind in [affinity.get("podAffinity"), affinity.get("podAntiAffinity")] {
-        kind.get(REQUIRED).items().for_each(|term| null_selector(&term, out));
+        kind.get(REQUIRED).items().for_each(|term| warn_null_selector(&term, out));
         kind.get(PREFERRED)
             .items()
-            .for_each(|term| null_selector(&term.get("podAffinityTerm"), out));
+            .for_each(|term| warn_null_selector(&term.get("podAffinityTerm"), out));
+    }
+}
+
+fn warn_null_selector(term: &Field, out: &mut Vec<String>) {
+    let selector = term.get("labelSelector");
+    if !selector.is_set() {
+        add_field_warning(&selector, "a null labelSelector results in matching no pod", out);
     }
 }
 
@@ -257,8 +271,8 @@ fn warn_fractional_bytes(amounts: &Field, out: &mut Vec<String>) {
 fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
     let mut seen = HashSet::new();
     for variable in container.get("env").items() {
-        let (name, value) =
-            (variable.get("name").str_or_empty(), variable.get("value").str_or_empty());
+        let name = variable.get("name").str_or_empty();
+        let value = variable.get("value").str_or_empty();
         if seen.insert(name) {
             continue;
         }
@@ -276,12 +290,14 @@ fn warn_duplicate_env(container: &Field, out: &mut Vec<String>) {
 fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
     let mut by_number: HashMap<_, Vec<(String, &str, i64)>> = HashMap::new();
     let mut by_name = HashMap::new();
+
     each_container(spec, |container| {
         for port in container.get("ports").items() {
             let [name, protocol, ip] =
                 ["name", "protocol", "hostIP"].map(|member| port.get(member).str_or_empty());
             let [number, host] = ["containerPort", "hostPort"]
                 .map(|member| port.get(member).as_integer().unwrap_or(0));
+
             if !ip.is_empty() && host == 0 {
                 let text = format!(
                     "hostIP set without hostPort: {{Name:{name} HostPort:0 ContainerPort:{number} \
@@ -289,6 +305,7 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
                 );
                 add_field_warning(&port, &text, out);
             }
+
             let earlier = by_number.entry((number, protocol)).or_default();
             for (path, other_ip, other_host) in
                 earlier.iter().take(WARNINGS_MAX.saturating_sub(out.len()))
@@ -302,6 +319,7 @@ fn warn_port_conflicts(spec: &Field, out: &mut Vec<String>) {
                 add_field_warning(&port, &format!("{how} port definition with {path}"), out);
             }
             earlier.push((port.path(), ip, host));
+
             if let Some(first) = by_name.get(name) {
                 let text = format!(
                     "duplicate port name {name:?} with {first}, services and probes that select \
@@ -351,6 +369,7 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
                 );
             }
         }
+
         let show = |at: usize| {
             let (path, origin) = files[at];
             let origin = origin.map(|(kind, part)| {
@@ -358,6 +377,7 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
             });
             format!("{:?}{}", path.trim_end_matches('/'), origin.unwrap_or_default())
         };
+
         // Append a slash to each path, so that a directory sorts directly before its contents.
         let mut seen: BTreeMap<String, usize> = BTreeMap::new();
         for (at, (path, _)) in files.iter().enumerate().filter(|(_, file)| !file.0.is_empty()) {
@@ -369,8 +389,9 @@ fn warn_overlapping_paths(volume: &Field, out: &mut Vec<String>) {
             for (_, other) in
                 ancestor.into_iter().chain(descendants).take(WARNINGS_MAX.saturating_sub(out.len()))
             {
-                let (what, this, other) =
-                    (describe_volume_source(kind, &source), show(at), show(*other));
+                let what = describe_volume_source(kind, &source);
+                let this = show(at);
+                let other = show(*other);
                 out.push(format!(
                     "volume {name:?} ({what}): overlapping paths: {this} with {other}"
                 ));

@@ -80,7 +80,9 @@ fn user_name_errors(text: &str) -> Vec<String> {
 pub(super) fn validate_host_process(spec: &Field, out: &mut Errors) {
     let pod_setting =
         spec.get("securityContext").get("windowsOptions").get("hostProcess").value().as_bool();
-    let (mut any, mut all) = (false, true);
+
+    let mut any = false;
+    let mut all = true;
     each_container(spec, |container| {
         let context = container.get("securityContext");
         let options = context.get("windowsOptions");
@@ -90,8 +92,10 @@ pub(super) fn validate_host_process(spec: &Field, out: &mut Errors) {
             let detail = "pod hostProcess value must be identical if both are specified";
             out.push(field.invalid(format!("{detail}, was {}", !effective)));
         }
-        (any, all) = (any || effective, all && effective);
+        any |= effective;
+        all &= effective;
     });
+
     if any && !all {
         let detail = "If pod contains any hostProcess containers then all containers must be \
                    HostProcess containers";

@@ -28,7 +28,8 @@ pub(in crate::api::resources) fn validate_selector(spec: &Field, kind: &str, out
 
 /// Validates the pod template of a long-running workload, and that the selector matches it.
 pub(in crate::api::resources) fn validate_template(spec: &Field, kind: &str, out: &mut Errors) {
-    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let selector = spec.get("selector");
+    let template = spec.get("template");
     match validate::parse_selector(&selector) {
         Some(selector) => validate::template_matches_selector(&selector, &template, out),
         None => {
@@ -47,7 +48,8 @@ pub(in crate::api::resources) fn validate_long_running(
     out: &mut Errors,
 ) {
     let spec = template.get("spec");
-    let (policy, deadline) = (spec.get("restartPolicy"), spec.get("activeDeadlineSeconds"));
+    let policy = spec.get("restartPolicy");
+    let deadline = spec.get("activeDeadlineSeconds");
     if policy.str_or_empty() != "Always" {
         out.push(policy.not_supported(&["Always"]));
     }
@@ -69,6 +71,7 @@ pub(in crate::api::resources) fn validate_status_counters(
     validate::all_non_negative(status, &["replicas", "observedGeneration"], out);
     validate::all_non_negative(status, parts, out);
     validate::all_non_negative(status, others, out);
+
     let replicas = status.get("replicas").as_integer().unwrap_or(0);
     for name in parts {
         let part = status.get(name);
@@ -76,7 +79,9 @@ pub(in crate::api::resources) fn validate_status_counters(
             out.push(part.invalid("cannot be greater than status.replicas"));
         }
     }
-    let (available, ready) = (status.get("availableReplicas"), status.get("readyReplicas"));
+
+    let available = status.get("availableReplicas");
+    let ready = status.get("readyReplicas");
     if available.as_integer().unwrap_or(0) > ready.as_integer().unwrap_or(0) {
         out.push(available.invalid(available_text));
     }

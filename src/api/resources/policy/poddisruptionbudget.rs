@@ -48,7 +48,8 @@ pub(in crate::api::resources) const POD_DISRUPTION_BUDGET: DeclarativeStrategy =
     };
 
 fn validate_budget_spec(spec: &Field, out: &mut Errors) {
-    let (min, max) = (spec.get("minAvailable"), spec.get("maxUnavailable"));
+    let min = spec.get("minAvailable");
+    let max = spec.get("maxUnavailable");
     if min.is_set() && max.is_set() {
         out.push(spec.invalid("minAvailable and maxUnavailable cannot be both set"));
     }

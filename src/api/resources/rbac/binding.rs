@@ -80,42 +80,46 @@ impl Strategy for RoleBindingStrategy {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let (kind, name) =
-            (meta::text(object, &["roleRef", "kind"]), meta::text(object, &["roleRef", "name"]));
-        let subjects = |kind: &str| -> Value {
-            let own = list_at(object, &["subjects"]).iter();
-            let displayed: Vec<String> = own
-                .filter(|subject| meta::text(subject, &["kind"]) == kind)
-                .map(|subject| match kind {
-                    "ServiceAccount" => format!(
-                        "{}/{}",
-                        meta::text(subject, &["namespace"]),
-                        meta::text(subject, &["name"])
-                    ),
-                    _ => meta::text(subject, &["name"]).to_owned(),
-                })
-                .collect();
-            displayed.join(", ").into()
-        };
+        let kind = meta::text(object, &["roleRef", "kind"]);
+        let name = meta::text(object, &["roleRef", "name"]);
         vec![
             format!("{kind}/{name}").into(),
             age(object, now).into(),
-            subjects("User"),
-            subjects("Group"),
-            subjects("ServiceAccount"),
+            subjects_cell(object, "User"),
+            subjects_cell(object, "Group"),
+            subjects_cell(object, "ServiceAccount"),
         ]
     }
 }
 
+/// Lists a binding's subjects of one kind.
+fn subjects_cell(binding: &Value, kind: &str) -> Value {
+    let displayed: Vec<String> = list_at(binding, &["subjects"])
+        .iter()
+        .filter(|subject| meta::text(subject, &["kind"]) == kind)
+        .map(|subject| {
+            let name = meta::text(subject, &["name"]);
+            match kind {
+                "ServiceAccount" => format!("{}/{name}", meta::text(subject, &["namespace"])),
+                _ => name.to_owned(),
+            }
+        })
+        .collect();
+    displayed.join(", ").into()
+}
+
 fn validate_role_binding(root: &Field, namespaced: bool, out: &mut Errors) {
     let reference = root.get("roleRef");
-    let (group, kind) = (reference.get("apiGroup"), reference.get("kind"));
+    let group = reference.get("apiGroup");
+    let kind = reference.get("kind");
     let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
     supported_value(&group, &[GROUP], out);
     supported_value(&kind, kinds, out);
     validate::required_format(&reference.get("name"), names::validate_path_segment, out);
+
     for subject in root.get("subjects").items() {
-        let (name, group) = (subject.get("name"), subject.get("apiGroup"));
+        let name = subject.get("name");
+        let group = subject.get("apiGroup");
         validate::require_non_empty(&name, out);
         match subject.get("kind").str_or_empty() {
             "ServiceAccount" => {

@@ -28,11 +28,15 @@ pub(in crate::api::resources) const CLUSTER_ROLE: DeclarativeStrategy = Declarat
 };
 
 fn validate_policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
-    let (verbs, urls) = (rule.get("verbs"), rule.get("nonResourceURLs"));
-    let (groups, resources) = (rule.get("apiGroups"), rule.get("resources"));
+    let verbs = rule.get("verbs");
+    let urls = rule.get("nonResourceURLs");
+    let groups = rule.get("apiGroups");
+    let resources = rule.get("resources");
+
     if verbs.is_empty() {
         out.push(verbs.required("verbs must contain at least one value"));
     }
+
     if !urls.is_empty() {
         if namespaced {
             out.push(urls.invalid("namespaced rules cannot apply to non-resource URLs"));
@@ -43,6 +47,7 @@ fn validate_policy_rule(rule: &Field, namespaced: bool, out: &mut Errors) {
         }
         return;
     }
+
     if groups.is_empty() {
         out.push(groups.required("resource rules must supply at least one api group"));
     }

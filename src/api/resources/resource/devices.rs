@@ -48,6 +48,7 @@ pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
     let devices = spec.get("devices");
     let requests = devices.get("requests");
     validate_each_distinct(&requests, ITEMS_MAX, &validate_request, out);
+
     let mut known = HashSet::new();
     for request in requests.items() {
         let name = request.get("name").str_or_empty();
@@ -72,6 +73,7 @@ pub(super) fn validate_claim(spec: &Field, out: &mut Errors) {
             ));
         }
     };
+
     for (list, check) in
         [("constraints", &validate_constraint as Check), ("config", &validate_configuration)]
     {
@@ -100,7 +102,8 @@ pub(super) fn validate_slice_devices(devices: &Field, out: &mut Errors) {
 
 fn validate_request(request: &Field, out: &mut Errors) {
     const ONE: &str = "exactly one of `exactly` or `firstAvailable` is required";
-    let (exactly, first) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly = request.get("exactly");
+    let first = request.get("firstAvailable");
     match (exactly.is_set(), !first.is_empty()) {
         (true, true) => {
             out.push(request.invalid_omitting_value(format!("{ONE}, but multiple fields are set")))
@@ -114,7 +117,8 @@ fn validate_request(request: &Field, out: &mut Errors) {
 }
 
 fn validate_exact_request(request: &Field, out: &mut Errors) {
-    let (mode, count) = (request.get("allocationMode"), request.get("count"));
+    let mode = request.get("allocationMode");
+    let count = request.get("count");
     validate::required_format(&request.get("deviceClassName"), names::validate_dns_subdomain, out);
     validate_bounded_list(&request.get("selectors"), ITEMS_MAX, &validate_selector, out);
     match (mode.str_or_empty(), count.as_integer().unwrap_or(0)) {
@@ -185,6 +189,7 @@ fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
         }
         None => name,
     };
+
     if identifier.len() > IDENTIFIER_BYTES_MAX {
         out.push(field.too_long(IDENTIFIER_BYTES_MAX));
     }
@@ -198,16 +203,19 @@ fn validate_attribute_name(field: &Field, name: &str, out: &mut Errors) {
 }
 
 fn validate_device(device: &Field, out: &mut Errors) {
-    let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
+    let attributes = device.get("attributes");
+    let capacity = device.get("capacity");
     let count = attributes.len() + capacity.len();
     if count > ITEMS_MAX {
         let detail =
             format!("the total number of attributes and capacities must not exceed {ITEMS_MAX}");
         out.push(device.invalid_with_value(count, detail));
     }
+
     for map in [&attributes, &capacity] {
         map.entries().for_each(|(name, _)| validate_attribute_name(map, name, out));
     }
+
     for (_, attribute) in attributes.entries() {
         if attribute.len() != 1 {
             out.push(attribute.invalid("exactly one value must be specified"));

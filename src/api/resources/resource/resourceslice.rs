@@ -30,6 +30,7 @@ pub(in crate::api::resources) const RESOURCE_SLICE: DeclarativeStrategy = Declar
 fn validate_node_selection(spec: &Field, out: &mut Errors) {
     const TEXT: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, \
                         `perDeviceNodeSelection` is required";
+
     validate::format_if_set(&spec.get("nodeName"), names::validate_dns_subdomain, out);
     let selector = spec.get("nodeSelector");
     if selector.is_set() {
@@ -39,11 +40,13 @@ fn validate_node_selection(spec: &Field, out: &mut Errors) {
             out.push(terms.invalid("must have exactly one node selector term"));
         }
     }
+
     for flag in [spec.get("allNodes"), spec.get("perDeviceNodeSelection")] {
         if flag.is_set() && !flag.is_true() {
             out.push(flag.invalid("must be either unset or set to true"));
         }
     }
+
     let node_fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
     let set = |name: &&str| {
         let field = spec.get(name);
@@ -58,7 +61,8 @@ fn validate_node_selection(spec: &Field, out: &mut Errors) {
 
 fn validate_pool(pool: &Field, out: &mut Errors) {
     const NAME_MAX: usize = 253;
-    let (name, count) = (pool.get("name"), pool.get("resourceSliceCount"));
+    let name = pool.get("name");
+    let count = pool.get("resourceSliceCount");
     if name.str_or_empty().len() > NAME_MAX {
         out.push(name.too_long(NAME_MAX));
     }

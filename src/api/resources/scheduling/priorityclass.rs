@@ -40,6 +40,7 @@ impl Strategy for PriorityClass {
         let mut out = Errors::new();
         let root = Field::root(object);
         let value = root.get("value").as_integer().unwrap_or(0);
+
         if meta::name(object).starts_with(SYSTEM_PREFIX) {
             if let Some(detail) = system_class_error(object, value) {
                 out.push(FieldError::forbidden(
@@ -55,6 +56,7 @@ impl Strategy for PriorityClass {
                 "maximum allowed value of a user defined priority is {USER_MAX}"
             )));
         }
+
         let policies = ["PreemptLowerPriority", "Never"];
         if root.get("preemptionPolicy").is_set() {
             validate::require_one_of(&root.get("preemptionPolicy"), &policies, &mut out);

@@ -84,7 +84,8 @@ fn set_defaults(object: &mut Value) {
 fn validate_token_requests(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for request in list.items() {
-        let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
+        let audience = request.get("audience");
+        let seconds = request.get("expirationSeconds");
         if !seen.insert(audience.str_or_empty()) {
             out.push(audience.duplicate());
             continue;
@@ -116,7 +117,8 @@ fn validate_spec(spec: &Field, out: &mut Errors) {
 }
 
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
-    let (new, old) = (new.get("spec"), old.get("spec"));
+    let new = new.get("spec");
+    let old = old.get("spec");
     // Upstream misspells `attachRequired` in this error's field path.
     let attach = new.named_child("attachedRequired", new.get("attachRequired").value());
     if old.get("attachRequired").is_set() {

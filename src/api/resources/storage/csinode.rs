@@ -25,16 +25,19 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
 fn validate_drivers(list: &Field, out: &mut Errors) {
     let mut seen = HashSet::new();
     for driver in list.items() {
-        let (name, id) = (driver.get("name"), driver.get("nodeID"));
+        let name = driver.get("name");
+        let id = driver.get("nodeID");
         super::validate_driver_name(&name, out);
         if !seen.insert(name.str_or_empty()) {
             out.push(name.duplicate());
         }
+
         validate::require_non_empty(&id, out);
         if id.str_or_empty().len() > NODE_ID_BYTES_MAX {
             out.push(id.invalid(format!("must be {NODE_ID_BYTES_MAX} characters or less")));
         }
         validate::non_negative(&driver.get("allocatable").get("count"), out);
+
         let keys = driver.get("topologyKeys");
         let mut seen = HashSet::new();
         // Upstream reports `topologyKeys` errors at the driver's field path, not the key's.
@@ -50,8 +53,11 @@ fn validate_drivers(list: &Field, out: &mut Errors) {
 
 /// Validates a CSINode update: only `allocatable` may change in a registered driver's entry.
 fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
-    let (new, old) = (new.get("spec"), old.get("spec"));
-    let (new, old) = (new.get("drivers"), old.get("drivers"));
+    let new = new.get("spec");
+    let old = old.get("spec");
+    let new = new.get("drivers");
+    let old = old.get("drivers");
+
     let known: HashMap<_, _> =
         old.items().map(|it| (it.get("name").str_or_empty(), it.value())).collect();
     for driver in new.items() {

@@ -81,10 +81,13 @@ fn validate_topologies(terms: &Field, out: &mut Errors) {
     // Upstream reports an empty `allowedTopologies` term as a duplicate.
     let mut seen = HashSet::from([BTreeMap::new()]);
     for term in terms.items() {
-        let (expressions, mut labels) = (term.get("matchLabelExpressions"), BTreeMap::new());
+        let expressions = term.get("matchLabelExpressions");
+        let mut labels = BTreeMap::new();
         for expression in expressions.items() {
-            let (key, values, mut distinct) =
-                (expression.get("key"), expression.get("values"), BTreeSet::new());
+            let key = expression.get("key");
+            let values = expression.get("values");
+
+            let mut distinct = BTreeSet::new();
             validate::require_non_empty(&values, out);
             out.extend(
                 values
@@ -92,11 +95,13 @@ fn validate_topologies(terms: &Field, out: &mut Errors) {
                     .filter(|it| !distinct.insert(it.str_or_empty()))
                     .map(|it| it.duplicate()),
             );
+
             validate::string_format(&key, names::validate_qualified_name, out);
             if labels.insert(key.str_or_empty(), distinct).is_some() {
                 out.push(key.duplicate());
             }
         }
+
         if !seen.insert(labels) {
             out.push(expressions.duplicate());
         }
@@ -108,6 +113,7 @@ fn validate_local_path_options(class: &Field, out: &mut Errors) {
     if class.get("provisioner").str_or_empty() != PROVISIONER {
         return;
     }
+
     let parameters = class.get("parameters");
     for (name, value) in parameters.entries() {
         match name {
@@ -115,6 +121,7 @@ fn validate_local_path_options(class: &Field, out: &mut Errors) {
             _ => out.push(value.forbidden(format!("{PROVISIONER} only takes {ENFORCE_SIZE}"))),
         }
     }
+
     let options = class.get("mountOptions");
     if !options.is_empty() && parameters.map_entry(ENFORCE_SIZE).str_or_empty() != "true" {
         out.push(options.forbidden(format!("requires the parameter {ENFORCE_SIZE}: \"true\"")));

@@ -46,7 +46,8 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
 
 fn validate_source(source: &Field, out: &mut Errors) {
     const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
-    let (inline, name) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let inline = source.get("inlineVolumeSpec");
+    let name = source.get("persistentVolumeName");
     match (inline.is_set(), name.is_set()) {
         (false, false) => out.push(source.required(ONE)),
         (true, true) => out.push(source.forbidden(ONE)),

@@ -20,6 +20,7 @@ use crate::api::resources::field::Errors;
 use crate::api::resources::podspec::{warnings, workload};
 use crate::client::Propagation;
 use crate::object::status::FieldError;
+use crate::object::well_known::label;
 use crate::object::{Map, Value, meta};
 
 pub(super) use spec::check_template_spec;
@@ -27,8 +28,8 @@ pub(super) use spec::check_template_spec;
 pub(in crate::api::resources) struct Job;
 
 /// The generated pod labels for the Job's UID and name, each in its legacy and prefixed form.
-const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
-const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
+const UID_LABELS: [&str; 2] = [label::LEGACY_JOB_CONTROLLER_UID, label::JOB_CONTROLLER_UID];
+const NAME_LABELS: [&str; 2] = [label::LEGACY_JOB_NAME, label::JOB_NAME];
 /// The default `backoffLimit` of a Job.
 const BACKOFF_LIMIT: i64 = 6;
 
@@ -38,10 +39,13 @@ pub(super) fn default_spec(spec: &mut Map) {
         set_default(spec, "completions", 1);
     }
     set_default(spec, "parallelism", 1);
+
     let per_index = spec.get("backoffLimitPerIndex").is_some_and(|limit| !limit.is_null());
     set_default(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { BACKOFF_LIMIT });
+
     set_default(spec, "completionMode", "NonIndexed");
     set_default(spec, "suspend", false);
+
     let policy = spec.get("podFailurePolicy").is_some_and(|policy| !policy.is_null());
     set_default(
         spec,
@@ -66,11 +70,13 @@ pub(super) fn default_failure_policy(spec: &mut Map) {
 impl Strategy for Job {
     fn default(&self, object: &mut Value) {
         workload::default_template(object, &["spec", "template", "spec"]);
+
         let labels = meta::at(object, &["spec", "template", "metadata", "labels"]).cloned();
         let unlabelled = meta::labels(object).is_none_or(Map::is_empty);
         if let Some(labels) = labels.filter(|labels| unlabelled && labels.is_object()) {
             meta::set(object, &["metadata", "labels"], labels);
         }
+
         if let Some(spec) = existing_map_mut(object, &["spec"]) {
             default_spec(spec);
             set_default(spec, "manualSelector", false);
@@ -82,7 +88,9 @@ impl Strategy for Job {
         if meta::at(object, &["spec", "manualSelector"]) == Some(&Value::Bool(true)) {
             return;
         }
-        let (name, uid) = (meta::name(object).to_owned(), meta::uid(object).to_owned());
+
+        let name = meta::name(object).to_owned();
+        let uid = meta::uid(object).to_owned();
         let labels = ["spec", "template", "metadata", "labels"];
         // A Job without labels inherits its template's labels, including the generated ones.
         let inherits = meta::labels(object).is_none();

@@ -31,6 +31,7 @@ pub(super) fn validate_job(job: &Value, prefixed: bool, out: &mut Errors) {
     let spec = root.get("spec");
     validate_generated_selector(&root, prefixed, out);
     check_template_spec(&spec, out);
+
     let selector = spec.get("selector");
     if selector.is_set() {
         validate::label_selector(&selector, out);
@@ -38,6 +39,8 @@ pub(super) fn validate_job(job: &Value, prefixed: bool, out: &mut Errors) {
         out.push(selector.required(""));
     }
     validate::selector_matches(&selector, &spec.get("template"), out);
+
+    // The hostname of an indexed pod ends in its index, so the highest index must fit.
     let completions = spec.get("completions").as_integer().unwrap_or(0);
     if spec.get("completionMode").str_or_empty() == "Indexed" && completions > 0 {
         let host = format!("{}-{}", meta::name(job), completions - 1);
@@ -51,15 +54,19 @@ pub(super) fn validate_job(job: &Value, prefixed: bool, out: &mut Errors) {
 }
 
 fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     let selector = spec.get("selector");
     if spec.get("manualSelector").is_true() || !selector.is_set() {
         return;
     }
-    let (uid, name) = (metadata.get("uid").str_or_empty(), metadata.get("name").str_or_empty());
+
+    let uid = metadata.get("uid").str_or_empty();
+    let name = metadata.get("name").str_or_empty();
     if uid.is_empty() {
         out.push(metadata.get("uid").required(""));
     }
+
     let template = spec.get("template");
     let template = template.get("metadata");
     let labels = template.get("labels");
@@ -77,6 +84,7 @@ fn validate_generated_selector(root: &Field, prefixed: bool, out: &mut Errors) {
             );
         }
     }
+
     let found = |key: &str| expected.iter().find(|(name, _)| *name == key).map(|(_, value)| *value);
     if Selector::from_label_selector(selector.value()).is_ok_and(|it| !it.matches_by(found)) {
         out.push(selector.invalid("`selector` not auto-generated"));
@@ -95,11 +103,14 @@ pub(in crate::api::resources::batch) fn check_template_spec(spec: &Field, out: &
         "maxFailedIndexes",
     ];
     validate::all_non_negative(spec, &numbers, out);
-    let (per_index, failed) = (spec.get("backoffLimitPerIndex"), spec.get("maxFailedIndexes"));
+
+    let per_index = spec.get("backoffLimitPerIndex");
+    let failed = spec.get("maxFailedIndexes");
     if failed.is_set() && !per_index.is_set() {
         out.push(per_index.required("when maxFailedIndexes is specified"));
     }
     validate_managed_by(&spec.get("managedBy"), out);
+
     let mode = spec.get("completionMode");
     validate::optional_one_of(&mode, &["NonIndexed", "Indexed"], out);
     if mode.str_or_empty() == "Indexed" {
@@ -109,16 +120,20 @@ pub(in crate::api::resources::batch) fn check_template_spec(spec: &Field, out: &
             out.push(field.invalid("requires indexed completion mode"));
         }
     }
+
     validate_failure_policy(spec, out);
     validate_success_policy(spec, out);
+
     let replacement = spec.get("podReplacementPolicy");
     if spec.get("podFailurePolicy").is_set() {
         validate::optional_one_of(&replacement, &["Failed"], out);
     } else {
         validate::optional_one_of(&replacement, &["Failed", "TerminatingOrFailed"], out);
     }
+
     let template = spec.get("template");
     podspec::validate_template(&template, out);
+
     let pod = template.get("spec");
     let policy = pod.get("restartPolicy");
     match policy.str_or_empty() {
@@ -144,23 +159,22 @@ fn validate_managed_by(field: &Field, out: &mut Errors) {
 }
 
 fn validate_indexed_job(spec: &Field, out: &mut Errors) {
-    let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
     let failed = spec.get("maxFailedIndexes");
-    let at_most = |field: &Field, max: i64, tail: &str, out: &mut Errors| {
-        if field.as_integer().is_some_and(|number| number > max) {
-            out.push(field.invalid(format!("must be less than or equal to {max}{tail}")));
-        }
-    };
+
     if !completions.is_set() {
         out.push(completions.required("when completion mode is Indexed"));
     }
     let tail = " when completion mode is Indexed";
-    at_most(&parallelism, INDEXED_PARALLELISM_MAX, tail, out);
+    validate_at_most(&parallelism, INDEXED_PARALLELISM_MAX, tail, out);
+
     let total = completions.as_integer().unwrap_or(i64::MAX);
     if failed.as_integer().is_some_and(|failed| failed > total) {
         out.push(failed.invalid("must be less than or equal to completions"));
     }
-    at_most(&failed, FAILED_INDEXES_MAX, "", out);
+    validate_at_most(&failed, FAILED_INDEXES_MAX, "", out);
+
     let many = completions.as_integer().is_some_and(|total| total > COMPLETIONS_SOFT_MAX);
     if many && spec.get("backoffLimitPerIndex").is_set() {
         if !failed.is_set() {
@@ -172,8 +186,15 @@ fn validate_indexed_job(spec: &Field, out: &mut Errors) {
             " when completions are above {COMPLETIONS_SOFT_MAX} and used with backoff limit per \
              index"
         );
-        at_most(&parallelism, HIGH_PARALLELISM_MAX, &tail, out);
-        at_most(&failed, HIGH_FAILED_INDEXES_MAX, &tail, out);
+        validate_at_most(&parallelism, HIGH_PARALLELISM_MAX, &tail, out);
+        validate_at_most(&failed, HIGH_FAILED_INDEXES_MAX, &tail, out);
+    }
+}
+
+/// Rejects an integer above `max`. `tail` ends the message.
+fn validate_at_most(field: &Field, max: i64, tail: &str, out: &mut Errors) {
+    if field.as_integer().is_some_and(|number| number > max) {
+        out.push(field.invalid(format!("must be less than or equal to {max}{tail}")));
     }
 }
 
@@ -183,8 +204,10 @@ fn validate_failure_policy(spec: &Field, out: &mut Errors) {
     if rules.len() > FAILURE_RULES_MAX {
         out.push(rules.too_many(FAILURE_RULES_MAX));
     }
+
     for rule in rules.items().take(FAILURE_RULES_MAX) {
-        let (action, codes) = (rule.get("action"), rule.get("onExitCodes"));
+        let action = rule.get("action");
+        let codes = rule.get("onExitCodes");
         let conditions = rule.get("onPodConditions");
         if action.str_or_empty().is_empty() {
             out.push(action.required(&format!("valid values: {ACTIONS:?}").replace(',', "")));
@@ -194,6 +217,7 @@ fn validate_failure_policy(spec: &Field, out: &mut Errors) {
         } else {
             validate::optional_one_of(&action, ACTIONS, out);
         }
+
         match (codes.is_set(), !conditions.is_empty()) {
             (true, true) => out.push(invalid_without_value(
                 &rule,
@@ -208,6 +232,7 @@ fn validate_failure_policy(spec: &Field, out: &mut Errors) {
         if codes.is_set() {
             validate_exit_codes(spec, &codes, out);
         }
+
         if conditions.len() > CONDITION_PATTERNS_MAX {
             out.push(conditions.too_many(CONDITION_PATTERNS_MAX));
         }
@@ -227,8 +252,10 @@ pub(super) fn invalid_without_value(
 }
 
 fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
-    let (operator, values) = (codes.get("operator"), codes.get("values"));
+    let operator = codes.get("operator");
+    let values = codes.get("values");
     validate::require_one_of(&operator, &["In", "NotIn"], out);
+
     let container = codes.get("containerName");
     let template = spec.get("template");
     let pod = template.get("spec");
@@ -241,11 +268,13 @@ fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
         let detail = "must be one of the container or initContainer names in the pod template";
         out.push(container.invalid(detail));
     }
+
     if values.is_empty() {
         out.push(values.invalid("at least one value is required"));
     } else if values.len() > EXIT_CODES_MAX {
         out.push(values.too_many(EXIT_CODES_MAX));
     }
+
     let numbers: Vec<i64> = values.items().filter_map(|value| value.as_integer()).collect();
     let mut seen = HashSet::new();
     for (at, number) in numbers.iter().enumerate() {
@@ -263,6 +292,7 @@ fn validate_exit_codes(spec: &Field, codes: &Field, out: &mut Errors) {
 
 fn validate_success_policy(spec: &Field, out: &mut Errors) {
     const RULES_MAX: usize = 20;
+
     let policy = spec.get("successPolicy");
     if !policy.is_set() {
         return;
@@ -271,6 +301,7 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
         out.push(policy.invalid("requires indexed completion mode"));
         return;
     }
+
     let rules = policy.get("rules");
     let total = spec.get("completions").as_integer().unwrap_or(0);
     if rules.is_empty() {
@@ -280,12 +311,15 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
     if rules.len() > RULES_MAX {
         out.push(rules.too_many(RULES_MAX));
     }
+
     for rule in rules.items() {
-        let (count, indexes) = (rule.get("succeededCount"), rule.get("succeededIndexes"));
+        let count = rule.get("succeededCount");
+        let indexes = rule.get("succeededIndexes");
         if !count.is_set() && !indexes.is_set() {
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             out.push(rule.required(detail));
         }
+
         let mut listed = i64::MAX;
         if indexes.is_set() {
             match count_completion_indexes(indexes.str_or_empty(), total) {
@@ -296,6 +330,7 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
                 }
             }
         }
+
         validate::non_negative(&count, out);
         if count.as_integer().is_some_and(|count| count > total) {
             out.push(count.invalid(format!(
@@ -314,24 +349,28 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
 /// Counts the completion indexes in a list such as "1,3-5". They must be increasing and less than
 /// `total`.
 pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, String> {
-    let (mut count, mut last) = (0, -1);
+    let mut count = 0;
+    let mut last = -1;
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (from, to) = part.split_once('-').unwrap_or((part, part));
-        let number = |text: &str| {
-            text.parse::<i64>()
-                .map_err(|_| format!("cannot convert string to integer for index: {text:?}"))
-        };
-        let (from, to) = (number(from)?, number(to)?);
+        let from = parse_index(from)?;
+        let to = parse_index(to)?;
+
         if from >= total || to >= total {
             return Err(format!("too large index: {part:?}"));
         }
         if from <= last || to < from {
             return Err(format!("non-increasing order, previous: {last}, current: {from}"));
         }
+
         count += to - from + 1;
         last = to;
     }
     Ok(count)
+}
+
+fn parse_index(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))
 }
 
 /// Rejects changes to a Job's immutable fields.
@@ -349,6 +388,7 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
             out.push(completions.invalid("can only be modified in tandem with spec.parallelism"));
         }
     }
+
     validate::immutable_at(new, old, &["spec", "selector"], out);
     validate_template_update(new, old, out);
     for name in
@@ -364,6 +404,7 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
     let path = ["spec", "template"];
     let template = meta::at(new, &path).cloned().unwrap_or_default();
     let mut allowed = meta::at(old, &path).cloned().unwrap_or_default();
+
     let suspended = meta::at(old, &["spec", "suspend"]) == Some(&Value::Bool(true));
     let started = !meta::text(old, &["status", "startTime"]).is_empty();
     let has_suspended_condition =
@@ -380,6 +421,7 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
         allow_change(&["spec", "schedulingGates"]);
         allow_change(&["metadata", "annotations"]);
         allow_change(&["metadata", "labels"]);
+
         for list in ["containers", "initContainers"] {
             let requested = meta::at(&template, &["spec", list]).and_then(Value::as_array);
             let stored = meta::at_mut(&mut allowed, &["spec", list]).and_then(Value::as_array_mut);
@@ -391,6 +433,7 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
             }
         }
     }
+
     if !validate::semantic_eq(&template, &allowed) {
         out.push(crate::object::status::FieldError::invalid(
             "spec.template",

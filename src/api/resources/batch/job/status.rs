@@ -24,6 +24,7 @@ pub(super) fn validate_status_transition(new: &Value, old: &Value, out: &mut Err
     let status = root.get("status");
     let counters = ["active", "succeeded", "failed", "ready", "terminating"];
     validate::all_non_negative(&status, &counters, out);
+
     let conditions = status.get("conditions");
     let differs = |name: &str| {
         let at = |job: &Value| meta::at(job, &["status", name]).cloned().unwrap_or_default();
@@ -70,21 +71,25 @@ pub(super) fn validate_status_transition(new: &Value, old: &Value, out: &mut Err
             out.push(invalid_without_value(&conditions, detail));
         }
     }
+
     for kind in ["Failed", "Complete", "FailureTarget"] {
         if has_condition(old, kind) && !has_condition(new, kind) {
             let detail = format!("cannot disable the terminal {kind}=True condition");
             out.push(invalid_without_value(&conditions, &detail));
         }
     }
+
     validate_timestamps(new, old, &status, out);
     validate_counters(new, old, &status, out);
     validate_indexes(new, &status, &differs, out);
 }
 
 fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Errors) {
-    let (start, end) = (status.get("startTime"), status.get("completionTime"));
+    let start = status.get("startTime");
+    let end = status.get("completionTime");
     let before = |name: &str| meta::text(old, &["status", name]).to_owned();
     let changed = end.str_or_empty() != before("completionTime");
+
     if changed && !end.str_or_empty().is_empty() && !has_condition(new, "Complete") {
         let detail = "cannot set completionTime when there is no Complete=True condition";
         out.push(end.invalid(detail));
@@ -98,9 +103,11 @@ fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Error
     if changed && !end.str_or_empty().is_empty() && !before("completionTime").is_empty() {
         out.push(end.invalid(validate::IMMUTABLE));
     }
+    // Times in UTC and RFC 3339 format sort as strings.
     if changed && !end.str_or_empty().is_empty() && end.str_or_empty() < start.str_or_empty() {
         out.push(end.invalid("must be equal to or after `startTime`"));
     }
+
     let waits_in_queue = meta::at(new, &["metadata", "labels", QUEUE_LABEL]).is_some()
         && has_condition(new, "Suspended");
     let suspended =
@@ -113,6 +120,7 @@ fn validate_timestamps(new: &Value, old: &Value, status: &Field, out: &mut Error
             "field is immutable for unsuspended job once set",
         ));
     }
+
     let nothing_to_do = suspended && integer_at(new, &["spec", "completions"]) == 0;
     let just_finished = is_finished(new) && !is_finished(old);
     if start.str_or_empty().is_empty() && just_finished && !nothing_to_do {
@@ -126,14 +134,18 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
     let report = |name: &str, detail: &str, out: &mut Errors| {
         out.push(status.get(name).invalid_with_value(current(name), detail));
     };
+
     if current("failed") < before("failed") {
         report("failed", "cannot decrease the failed counter", out);
     }
+
+    // Scaling an indexed Job down removes indexes that have succeeded.
     let scaled = meta::text(new, &["spec", "completionMode"]) == "Indexed"
         && integer_at(new, &["spec", "completions"]) == integer_at(new, &["spec", "parallelism"]);
     if current("succeeded") < before("succeeded") && !scaled {
         report("succeeded", "cannot decrease the succeeded counter", out);
     }
+
     if is_finished(new) {
         let just_finished = !is_finished(old);
         if current("active") > 0 && (just_finished || current("active") != before("active")) {
@@ -144,6 +156,7 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
         {
             report("terminating", "terminating>0 is invalid for finished job", out);
         }
+
         let uncounted = status.get("uncountedTerminatedPods");
         let pods = length_at(uncounted.value(), &["failed"])
             + length_at(uncounted.value(), &["succeeded"]);
@@ -151,6 +164,7 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
             out.push(uncounted.invalid("must be empty for finished job"));
         }
     }
+
     if current("ready") > current("active") && current("ready") != before("ready") {
         report("ready", "cannot set more ready pods than active", out);
     }
@@ -159,7 +173,9 @@ fn validate_counters(new: &Value, old: &Value, status: &Field, out: &mut Errors)
 fn validate_indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool, out: &mut Errors) {
     let indexed = meta::text(new, &["spec", "completionMode"]) == "Indexed";
     let total = integer_at(new, &["spec", "completions"]);
-    let (done, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
+    let done = status.get("completedIndexes");
+    let failed = status.get("failedIndexes");
+
     if differs("completedIndexes") && !done.str_or_empty().is_empty() {
         if !indexed {
             let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
@@ -168,6 +184,7 @@ fn validate_indexes(new: &Value, status: &Field, differs: &dyn Fn(&str) -> bool,
             out.push(done.invalid(format!("error parsing completedIndexes: {detail}")));
         }
     }
+
     if differs("failedIndexes") && failed.is_set() {
         if meta::at(new, &["spec", "backoffLimitPerIndex"]).is_none() {
             let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";

@@ -19,6 +19,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::warnings;
 use crate::api::resources::validate;
 use crate::object::status::FieldError;
+use crate::object::well_known::label;
 use crate::object::{Value, meta, time};
 use spec::SOURCES;
 
@@ -28,11 +29,11 @@ pub(in crate::api::resources) struct PersistentVolume;
 const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
 /// Deprecated beta node labels and their GA replacements.
 const BETA_LABELS: [(&str, &str); 5] = [
-    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
-    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
-    ("beta.kubernetes.io/os", "kubernetes.io/os"),
-    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
-    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+    (label::BETA_ARCH, label::ARCH),
+    (label::BETA_INSTANCE_TYPE, label::INSTANCE_TYPE),
+    (label::BETA_OS, label::OS),
+    (label::BETA_REGION, label::REGION),
+    (label::BETA_ZONE, label::ZONE),
 ];
 const TRANSITION: &str = "lastPhaseTransitionTime";
 
@@ -55,10 +56,12 @@ impl Strategy for PersistentVolume {
     }
 
     fn prepare_status(&self, write: &Write<'_>, new: &mut Value, old: &Value) {
-        let (given, before) = (&new["status"][TRANSITION], &old["status"][TRANSITION]);
+        let given = &new["status"][TRANSITION];
+        let before = &old["status"][TRANSITION];
         if !given.is_null() && given != before {
             return;
         }
+
         if new["status"]["phase"] != old["status"]["phase"] {
             meta::set(new, &["status", TRANSITION], time::seconds(write.now));
         } else if !before.is_null() {
@@ -91,6 +94,7 @@ impl Strategy for PersistentVolume {
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
         const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+
         let mut out = Vec::from_iter(class_annotation_warning(new));
         if new["metadata"]["annotations"][OPTIONS].is_string() {
             out.push(format!(
@@ -98,17 +102,20 @@ impl Strategy for PersistentVolume {
                  attribute instead"
             ));
         }
+
         if new["spec"]["persistentVolumeReclaimPolicy"] == "Recycle" {
             let text = "spec.persistentVolumeReclaimPolicy: Recycle is deprecated and has no \
                         effect: a released volume becomes Failed and keeps its data";
             out.push(text.to_owned());
         }
-        let (root, terms) =
-            (Field::root(new), &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]);
+
+        let root = Field::root(new);
+        let terms = &new["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
         for term in root.named_child("spec.nodeAffinity.required.nodeSelectorTerms", terms).items()
         {
             warnings::node_selector_term(&term, &mut out);
         }
+
         for name in
             SOURCES.iter().filter(|it| !MOUNTED.contains(it) && new["spec"][**it].is_object())
         {
@@ -141,6 +148,7 @@ impl Strategy for PersistentVolume {
             }
             None => String::new(),
         };
+
         vec![
             canonical_quantity_at(object, &["spec", "capacity", "storage"]).into(),
             abbreviate_access_modes(&strings_at(object, &["spec", "accessModes"])).into(),
@@ -157,10 +165,9 @@ impl Strategy for PersistentVolume {
 }
 
 fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
-    let source = |spec: &Value| -> Value {
-        SOURCES.iter().filter_map(|name| Some((*name, spec.get(name)?.clone()))).collect()
-    };
-    let (mut now, before) = (source(new), source(old));
+    let mut now = volume_source(new);
+    let before = volume_source(old);
+    // The secret for expansion may be added later, but not changed.
     let secret = ["csi", "controllerExpandSecretRef"];
     if meta::at(old, &secret).is_none() {
         meta::remove(&mut now, &secret);
@@ -172,16 +179,23 @@ fn check_immutable(new: &Value, old: &Value, out: &mut Errors) {
             format!("spec.persistentvolumesource is immutable after creation\n{diff}"),
         ));
     }
+
     validate::immutable_at(new, old, &["volumeMode"], out);
     if !old["nodeAffinity"].is_null() && !same_affinity(&new["nodeAffinity"], &old["nodeAffinity"])
     {
         let detail = "field is immutable, except for updating from beta label to GA";
         out.push(FieldError::invalid("nodeAffinity", new["nodeAffinity"].clone(), detail));
     }
+
     if new["volumeAttributesClassName"].is_null() && !old["volumeAttributesClassName"].is_null() {
         let detail = "update from non-nil value to nil is forbidden";
         out.push(FieldError::forbidden("spec.volumeAttributesClassName", detail));
     }
+}
+
+/// Returns the source fields of a PersistentVolumeSpec.
+fn volume_source(spec: &Value) -> Value {
+    SOURCES.iter().filter_map(|name| Some((*name, spec.get(name)?.clone()))).collect()
 }
 
 /// Compares node affinities, allowing a beta label to be replaced by its GA name.
@@ -189,7 +203,8 @@ fn same_affinity(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(now), Value::Object(before)) => {
             now.keys().chain(before.keys()).all(|name| {
-                let (new, old) = (&new[name], &old[name]);
+                let new = &new[name];
+                let old = &old[name];
                 let promoted =
                     name == "key" && BETA_LABELS.iter().any(|(beta, ga)| old == beta && new == ga);
                 promoted || same_affinity(new, old)

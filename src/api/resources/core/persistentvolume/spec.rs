@@ -43,9 +43,11 @@ const CSI_SECRETS: [&str; 4] = [
 
 /// Validates the spec of the PersistentVolume `name`.
 pub(super) fn validate_volume_spec(name: &str, spec: &Field, out: &mut Errors) {
-    let (modes, capacity) = (spec.get("accessModes"), spec.get("capacity"));
+    let modes = spec.get("accessModes");
     validate::require_non_empty(&modes, out);
     validate_access_modes(&modes, out);
+
+    let capacity = spec.get("capacity");
     validate::require_non_empty(&capacity, out);
     if capacity.len() > 1 || !capacity.map_entry("storage").is_set() {
         out.push(capacity.not_supported(&["storage"]));
@@ -58,21 +60,27 @@ pub(super) fn validate_volume_spec(name: &str, spec: &Field, out: &mut Errors) {
             out.push(size.invalid_with_value(amount.to_string(), validate::NOT_POSITIVE));
         }
     }
-    let (policy, affinity) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("nodeAffinity"));
+
+    let policy = spec.get("persistentVolumeReclaimPolicy");
     validate::optional_one_of(&policy, RECLAIM, out);
+
+    let affinity = spec.get("nodeAffinity");
     let required = affinity.get("required");
     if required.is_set() {
         scheduling::validate_node_selector(&required, out);
     } else if affinity.is_set() {
         out.push(required.required("must specify required node constraints"));
     }
+
     validate_single_source(name, spec, out);
     let path = std::path::Path::new(spec.get("hostPath").get("path").str_or_empty());
     if path.has_root() && path.parent().is_none() && policy.str_or_empty() == "Recycle" {
         out.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
     }
+
     validate::optional_format(&spec.get("storageClassName"), names::validate_dns_subdomain, out);
     validate::optional_one_of(&spec.get("volumeMode"), VOLUME_MODES, out);
+
     let class = spec.get("volumeAttributesClassName");
     validate::optional_format(&class, names::validate_dns_subdomain, out);
     if class.is_set() && class.is_empty() {
@@ -94,15 +102,19 @@ pub(in crate::api::resources) fn validate_inline_volume_spec(spec: &Field, out: 
     for name in given.chain(filled) {
         out.push(spec.get(name).forbidden(format!("may not be specified {CONTEXT}")));
     }
+
     if !spec.get("csi").is_set() {
         out.push(spec.get("csi").required(&format!("has to be specified {CONTEXT}")));
     }
     validate::require_non_empty(&spec.get("accessModes"), out);
     validate_access_modes(&spec.get("accessModes"), out);
-    let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
+
+    let policy = spec.get("persistentVolumeReclaimPolicy");
+    let mode = spec.get("volumeMode");
     if !matches!(policy.str_or_empty(), "" | "Retain") {
         out.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
     }
+
     validate_single_source("", spec, out);
     if mode.is_set() && mode.str_or_empty() != "Filesystem" {
         out.push(

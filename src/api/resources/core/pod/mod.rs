@@ -32,6 +32,7 @@ impl Strategy for Pod {
 
     fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
         podspec::profiles::copy_apparmor_annotations(object);
+
         let mut status = json!({ "phase": "Pending" });
         if let Some(spec) = object.get("spec") {
             status["qosClass"] = podspec::resources::quality_of_service(spec).into();
@@ -47,6 +48,7 @@ impl Strategy for Pod {
             }]);
         }
         meta::set(object, &["status"], status);
+
         apply_label_keys(object);
     }
 
@@ -66,15 +68,18 @@ impl Strategy for Pod {
         let mut out = validate(object);
         let root = Field::root(object);
         let spec = root.get("spec");
+
         let ephemeral = spec.get("ephemeralContainers");
         if !ephemeral.is_empty() {
             out.push(ephemeral.forbidden("cannot be set on create"));
         }
+
         podspec::profiles::check_fields_match(
             &root.get("metadata").get("annotations"),
             &spec,
             &mut out,
         );
+
         let node = spec.get("nodeName");
         if !node.str_or_empty().is_empty() && !spec.get("schedulingGates").is_empty() {
             let detail = "cannot be set until all schedulingGates have been cleared";
@@ -104,6 +109,7 @@ impl Strategy for Pod {
         let period = requested.or_else(|| from_spec.and_then(Value::as_i64)).unwrap_or(0);
         let unbound = meta::text(object, &["spec", "nodeName"]).is_empty();
         let terminal = matches!(meta::text(object, &["status", "phase"]), "Failed" | "Succeeded");
+
         Some(match period {
             _ if unbound || terminal => 0,
             ..0 => 1,
@@ -138,6 +144,7 @@ impl Strategy for Pod {
             .iter()
             .map(|ip| meta::text(ip, &["ip"]))
             .collect();
+
         let value = |name: &'static str| match name {
             "spec.hostNetwork" => {
                 let host = meta::at(object, &["spec", "hostNetwork"]) == Some(&Value::Bool(true));
@@ -166,7 +173,8 @@ impl Strategy for Pod {
 fn validate(object: &Value) -> Errors {
     let mut out = Errors::new();
     let root = Field::root(object);
-    let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+    let metadata = root.get("metadata");
+    let spec = root.get("spec");
     podspec::validate_pod_annotations(&metadata.get("annotations"), &spec, &mut out);
     podspec::validate(&spec, Some(meta::name(object)), &mut out);
     podspec::validate_pod_only(&spec, &mut out);
@@ -178,9 +186,11 @@ fn validate(object: &Value) -> Errors {
 fn apply_label_keys(object: &mut Value) {
     let labels = meta::labels(object).cloned().unwrap_or_default();
     let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
+
     for constraint in list_items_mut(spec, "topologySpreadConstraints") {
         merge_label_keys(constraint, "matchLabelKeys", "In", &labels);
     }
+
     let Some(affinity) = spec.get_mut("affinity") else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(kind) = affinity.get_mut(kind).and_then(Value::as_object_mut) else { continue };

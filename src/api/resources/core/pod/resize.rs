@@ -1,10 +1,11 @@
 //! The `pods/resize` subresource: only CPU and memory may change, and the QoS class must not.
 
-use super::update::{CONTAINER_LISTS, MIRROR};
+use super::update::CONTAINER_LISTS;
 use crate::api::resources::columns::list_at;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::resources::quality_of_service;
 use crate::object::quota::{Amounts, amounts};
+use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::{Value, meta};
 
 const RESOURCE_LISTS: [&str; 2] = ["requests", "limits"];
@@ -26,6 +27,7 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
     if CONTAINER_LISTS.iter().any(|member| names(new, member) != names(old, member)) {
         return;
     }
+
     let mut spec = old["spec"].clone();
     copy_field(&new["spec"], &mut spec, "resources");
     for member in CONTAINER_LISTS {
@@ -42,36 +44,43 @@ pub(super) fn prepare(new: &mut Value, old: &Value) {
 /// Validates an in-place resize.
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
+
     // An unchanged spec must pass, or validation ratcheting would ignore the resize errors below.
     if new["spec"] == old["spec"] {
         return out;
     }
+
     let root = Field::root(new);
     let spec = root.get("spec");
-    if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR)) {
+    if meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR_POD)) {
         return vec![root.forbidden("static pods cannot be resized")];
     }
     if meta::text(old, &["spec", "os", "name"]) == "windows" {
         return vec![root.forbidden("windows pods cannot be resized")];
     }
+
     if quality_of_service(&old["spec"]) != quality_of_service(&new["spec"]) {
         let class = meta::text(new, &["status", "qosClass"]);
         let detail = "Pod QOS Class may not change as a result of resizing";
         out.push(spec.invalid_with_value(class, detail));
     }
+
     // A node that supports resizing reports the resources of each running container.
     if list_at(old, &["status", "containerStatuses"]).iter().any(|status| {
         meta::at(status, &["state", "running"]).is_some() && status.get("resources").is_none()
     }) {
         out.push(spec.forbidden("Pod running on node without support for resize"));
     }
+
     validate_pod_level(&spec, &old["spec"], &mut out);
     for member in CONTAINER_LISTS {
-        let (current, before) = (spec.get(member), list_at(old, &["spec", member]));
+        let current = spec.get(member);
+        let before = list_at(old, &["spec", member]);
         if current.len() != before.len() {
             out.push(current.forbidden(format!("{member} may not be added or removed on resize")));
             continue;
         }
+
         for (container, before) in current.items().zip(before) {
             let name = container.get("name");
             if name.str_or_empty() != meta::text(before, &["name"]) {
@@ -79,6 +88,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
                 out.push(name.forbidden(detail));
                 continue;
             }
+
             validate_none_removed(&container, before, "resource", &mut out);
             if member == "initContainers" {
                 validate_init_container(&container, before, &mut out);

@@ -69,6 +69,7 @@ impl PodStatusSummary {
             reason: or_placeholder(meta::text(pod, &["status", "reason"]), phase).to_owned(),
             restarts: RestartStats::default(),
         };
+
         let gated = list_at(pod, &["status", "conditions"]).iter().any(|condition| {
             meta::text(condition, &["type"]) == "PodScheduled"
                 && meta::text(condition, &["reason"]) == "SchedulingGated"
@@ -76,12 +77,14 @@ impl PodStatusSummary {
         if gated {
             "SchedulingGated".clone_into(&mut summary.reason);
         }
+
         let mut sidecars = RestartStats::default();
         let initializing = summary.add_init_containers(pod, &mut sidecars);
         if !initializing || condition_status(pod, "Initialized") == "True" {
             summary.restarts = sidecars;
             summary.add_containers(pod);
         }
+
         if meta::is_deleting(pod) {
             if meta::text(pod, &["status", "reason"]) == "NodeLost" {
                 "Unknown".clone_into(&mut summary.reason);
@@ -89,6 +92,7 @@ impl PodStatusSummary {
                 "Terminating".clone_into(&mut summary.reason);
             }
         }
+
         summary
     }
 
@@ -98,6 +102,7 @@ impl PodStatusSummary {
         let specs = list_at(pod, &["spec", "initContainers"]);
         let restarts = |spec: &Value| meta::text(spec, &["restartPolicy"]) == "Always";
         self.containers += specs.iter().filter(|spec| restarts(spec)).count();
+
         let statuses = list_at(pod, &["status", "initContainerStatuses"]);
         for (at, status) in statuses.iter().enumerate() {
             self.restarts.add(status);
@@ -107,6 +112,7 @@ impl PodStatusSummary {
             if sidecar {
                 sidecars.add(status);
             }
+
             let terminated = meta::at(status, &["state", "terminated"]);
             if terminated.is_some_and(|terminated| integer_at(terminated, &["exitCode"]) == 0) {
                 continue;
@@ -115,6 +121,7 @@ impl PodStatusSummary {
                 self.ready += usize::from(is_status_field_true(status, "ready"));
                 continue;
             }
+
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
             self.reason = match terminated {
                 Some(terminated) => format!("Init:{}", termination_reason(terminated)),
@@ -127,7 +134,8 @@ impl PodStatusSummary {
     }
 
     fn add_containers(&mut self, pod: &Value) {
-        let (mut running, mut error) = (false, None);
+        let mut running = false;
+        let mut error = None;
         for status in list_at(pod, &["status", "containerStatuses"]).iter().rev() {
             self.restarts.add(status);
             let waiting = meta::text(status, &["state", "waiting", "reason"]);
@@ -146,6 +154,7 @@ impl PodStatusSummary {
                 self.ready += 1;
             }
         }
+
         if self.reason == "Completed" {
             if running && condition_status(pod, "Ready") == "True" {
                 "Running".clone_into(&mut self.reason);
@@ -175,8 +184,8 @@ fn is_status_field_true(status: &Value, member: &str) -> bool {
 
 /// Returns a terminated container's reason, or else its signal or exit code.
 fn termination_reason(terminated: &Value) -> String {
-    let (reason, signal) =
-        (meta::text(terminated, &["reason"]), integer_at(terminated, &["signal"]));
+    let reason = meta::text(terminated, &["reason"]);
+    let signal = integer_at(terminated, &["signal"]);
     match (reason, signal) {
         ("", 0) => format!("ExitCode:{}", integer_at(terminated, &["exitCode"])),
         ("", signal) => format!("Signal:{signal}"),

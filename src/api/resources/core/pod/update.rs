@@ -9,9 +9,9 @@ use crate::api::resources::columns::list_at;
 use crate::api::resources::diff::unified_diff;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate as checks};
+use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::{Value, meta};
 
-pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 const APPARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,\
                          `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to \
@@ -23,8 +23,11 @@ pub(super) const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
 pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut out = super::validate(new);
     validate_annotations(new, old, &mut out);
-    let (new_root, old_root) = (Field::root(new), Field::root(old));
-    let (spec, old_spec) = (new_root.get("spec"), old_root.get("spec"));
+
+    let new_root = Field::root(new);
+    let old_root = Field::root(old);
+    let spec = new_root.get("spec");
+    let old_spec = old_root.get("spec");
     for name in CONTAINER_LISTS {
         if spec.get(name).len() != old_spec.get(name).len() {
             let detail = "pod updates may not add or remove containers";
@@ -32,6 +35,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
             return out;
         }
     }
+
     if !validate_deadline_update(&spec, &old_spec, &mut out) {
         return out;
     }
@@ -40,6 +44,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     if checks::semantic_eq(spec.value(), old_spec.value()) {
         return out;
     }
+
     let mut comparable = spec.value().clone();
     revert_mutable_fields(&mut comparable, &spec, &old_spec, &mut out);
     if !checks::semantic_eq(&comparable, old_spec.value()) {
@@ -54,7 +59,8 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
 /// Validates a change of `activeDeadlineSeconds`. Returns `false` if the remaining Pod update checks
 /// should be skipped.
 fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
-    let (new, old) = (spec.get("activeDeadlineSeconds"), old_spec.get("activeDeadlineSeconds"));
+    let new = spec.get("activeDeadlineSeconds");
+    let old = old_spec.get("activeDeadlineSeconds");
     match (new.as_integer(), old.as_integer()) {
         (Some(seconds), _) if !(0..=i64::from(i32::MAX)).contains(&seconds) => {
             let max = i32::MAX;
@@ -74,13 +80,6 @@ fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) ->
 }
 
 fn validate_tolerations(new: &Field, old: &Field, out: &mut Errors) {
-    let without_seconds = |toleration: Field| {
-        let mut value = toleration.value().clone();
-        if let Some(map) = value.as_object_mut() {
-            map.retain(|name, value| name != "tolerationSeconds" && value != "");
-        }
-        value.to_string()
-    };
     let retained: HashSet<String> = new.items().map(without_seconds).collect();
     if old.items().map(without_seconds).any(|old| !retained.contains(&old)) {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
@@ -88,8 +87,18 @@ fn validate_tolerations(new: &Field, old: &Field, out: &mut Errors) {
     }
 }
 
+/// Serializes a toleration without `tolerationSeconds` and without empty fields.
+fn without_seconds(toleration: Field) -> String {
+    let mut value = toleration.value().clone();
+    if let Some(map) = value.as_object_mut() {
+        map.retain(|name, value| name != "tolerationSeconds" && value != "");
+    }
+    value.to_string()
+}
+
 fn validate_scheduling_gates(spec: &Field, old_spec: &Field, out: &mut Errors) {
-    let (new, old) = (spec.get("schedulingGates"), old_spec.get("schedulingGates"));
+    let new = spec.get("schedulingGates");
+    let old = old_spec.get("schedulingGates");
     let old = checks::distinct_field_values(&old, "name");
     for gate in new.items() {
         let name = gate.get("name");
@@ -116,6 +125,7 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
             meta::set(container, &["image"], image);
         }
     }
+
     let mut restore = |name: &str| match old.get(name) {
         Some(value) => meta::set(comparable, &[name], value.clone()),
         None => drop(meta::remove(comparable, &[name])),
@@ -123,17 +133,20 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
     restore("activeDeadlineSeconds");
     restore("schedulingGates");
     restore("tolerations");
+
     let grace = "terminationGracePeriodSeconds";
     if old_spec.get(grace).as_integer().is_some_and(|old| old < 0)
         && spec.get(grace).as_integer() == Some(1)
     {
         restore(grace);
     }
+
     if old_spec.get("schedulingGates").is_empty() {
         return;
     }
     // While a pod has scheduling gates, its node selector and affinity may be narrowed.
-    let (selector, old_selector) = (spec.get("nodeSelector"), old_spec.get("nodeSelector"));
+    let selector = spec.get("nodeSelector");
+    let old_selector = old_spec.get("nodeSelector");
     if old_selector
         .entries()
         .any(|(key, value)| selector.map_entry(key).str_or_empty() != value.str_or_empty())
@@ -142,6 +155,7 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
         out.push(selector.invalid(detail));
     }
     restore("nodeSelector");
+
     validate_node_affinity(spec, old_spec, out);
     match meta::at(old, &["affinity", "nodeAffinity"]) {
         Some(affinity) => meta::set(comparable, &["affinity", "nodeAffinity"], affinity.clone()),
@@ -152,11 +166,13 @@ fn revert_mutable_fields(comparable: &mut Value, spec: &Field, old_spec: &Field,
 fn validate_node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let path = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
-    let (new, old) = (list_at(spec.value(), &path), list_at(old_spec.value(), &path));
-    let (affinity, node) = (spec.get("affinity"), "nodeAffinity");
-    let node = affinity.get(node);
+    let new = list_at(spec.value(), &path);
+    let old = list_at(old_spec.value(), &path);
+    let affinity = spec.get("affinity");
+    let node = affinity.get("nodeAffinity");
     let required = node.get(REQUIRED);
     let terms = required.get("nodeSelectorTerms");
+
     if old.is_empty() {
         return;
     }
@@ -165,20 +181,26 @@ fn validate_node_affinity(spec: &Field, old_spec: &Field, out: &mut Errors) {
         out.push(terms.invalid(detail));
         return;
     }
-    let only_added = |new: &Value, old: &Value| {
-        let members = ["matchExpressions", "matchFields"];
-        let was_empty = members.iter().all(|member| list_at(old, &[member]).is_empty());
-        members.iter().all(|member| {
-            let (new, old) = (list_at(new, &[member]), list_at(old, &[member]));
-            new.starts_with(old) && (!was_empty || new.is_empty())
-        })
-    };
+
     for (at, (new, old)) in new.iter().zip(old).enumerate() {
-        if !only_added(new, old) {
+        if !has_only_additions(new, old) {
             let detail = "only additions are allowed (no mutations or deletions)";
             out.push(terms.list_item(at).invalid(detail));
         }
     }
+}
+
+/// Returns whether the node selector term `new` only appends requirements to `old`.
+fn has_only_additions(new: &Value, old: &Value) -> bool {
+    let members = ["matchExpressions", "matchFields"];
+    // An empty term matches no node, so a requirement added to it would widen the selection.
+    let was_empty = members.iter().all(|member| list_at(old, &[member]).is_empty());
+
+    members.iter().all(|member| {
+        let new = list_at(new, &[member]);
+        let old = list_at(old, &[member]);
+        new.starts_with(old) && (!was_empty || new.is_empty())
+    })
 }
 
 /// Rejects changes to the AppArmor and mirror pod annotations.
@@ -197,18 +219,19 @@ fn validate_annotations(new: &Value, old: &Value, out: &mut Errors) {
             out.push(
                 field.map_entry(key).forbidden("may not remove or update AppArmor annotations"),
             );
-        } else if key == MIRROR {
+        } else if key == MIRROR_POD {
             let detail = "may not remove or update mirror pod annotation";
             out.push(field.map_entry(key).forbidden(detail));
         }
     }
+
     for (key, added) in field.entries() {
         if before.is_some_and(|before| before.contains_key(key)) {
             continue;
         }
         if key.starts_with(APPARMOR) {
             out.push(added.forbidden("may not add AppArmor annotations"));
-        } else if key == MIRROR {
+        } else if key == MIRROR_POD {
             out.push(added.forbidden("may not add mirror pod annotation"));
         }
     }
@@ -230,10 +253,11 @@ pub(super) fn validate_ephemeral_update(new: &Value, old: &Value) -> Errors {
     let spec = root.get("spec");
     let field = spec.get("ephemeralContainers");
     let is_mirror =
-        meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR));
+        meta::annotations(old).is_some_and(|annotations| annotations.contains_key(MIRROR_POD));
     if is_mirror && !field.is_empty() {
         return vec![root.forbidden("static pods do not support ephemeral containers")];
     }
+
     let by_name: HashMap<_, _> =
         field.items().map(|item| (item.get("name").str_or_empty(), item)).collect();
     for before in list_at(old, &["spec", "ephemeralContainers"]) {
@@ -266,6 +290,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
         Some(owners) => meta::set(new, &["metadata", "ownerReferences"], owners.clone()),
         None => drop(meta::remove(new, &["metadata", "ownerReferences"])),
     }
+
     if meta::text(new, &["status", "qosClass"]).is_empty()
         && let Some(class) = meta::at(old, &["status", "qosClass"])
     {
@@ -277,13 +302,17 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     {
         meta::set(new, &observed, generation.clone());
     }
+
     sync_pod_ips(new);
+
+    // Reversed, so that `pop` pairs conditions of the same type in their original order.
     let mut before: HashMap<&str, Vec<&Value>> = HashMap::new();
     for condition in list_at(old, &["status", "conditions"]).iter().rev() {
         if let Some(generation) = condition.get("observedGeneration") {
             before.entry(meta::text(condition, &["type"])).or_default().push(generation);
         }
     }
+
     let conditions = meta::at_mut(new, &["status", "conditions"]).and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten() {
         let generation = before.get_mut(meta::text(condition, &["type"])).and_then(Vec::pop);
@@ -292,6 +321,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
             meta::set(condition, &["observedGeneration"], generation.clone());
         }
     }
+
     if list_at(new, &["status", "conditions"]).is_empty() {
         meta::remove(new, &["status", "conditions"]);
     }
@@ -315,10 +345,13 @@ fn sync_pod_ips(new: &mut Value) {
 pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     let mut out = Errors::new();
     validate_annotations(new, old, &mut out);
-    let (new_root, old_root) = (Field::root(new), Field::root(old));
-    let (status, old_status) = (new_root.get("status"), old_root.get("status"));
-    let (nominated, old_nominated) =
-        (status.get("nominatedNodeName"), old_status.get("nominatedNodeName"));
+    let new_root = Field::root(new);
+    let old_root = Field::root(old);
+    let status = new_root.get("status");
+    let old_status = old_root.get("status");
+
+    let nominated = status.get("nominatedNodeName");
+    let old_nominated = old_status.get("nominatedNodeName");
     if nominated.str_or_empty() != old_nominated.str_or_empty()
         && !nominated.str_or_empty().is_empty()
     {
@@ -328,20 +361,24 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
             out.push(nominated.forbidden(detail));
         }
     }
+
     let observed = status.get("observedGeneration");
     if observed.as_integer().is_some_and(|generation| generation < 0) {
         out.push(observed.invalid("must be a non-negative integer"));
     }
+
     validate_conditions(&status.get("conditions"), &mut out);
     checks::immutable(&status.get("qosClass"), &old_status.get("qosClass"), &mut out);
     validate_container_state_transitions(&status, &old_status, old, &mut out);
+
     let ip = status.get("podIP");
     if ip.str_or_empty() != old_status.get("podIP").str_or_empty() {
         checks::optional_format(&ip, names::validate_ip_address, &mut out);
     }
-    for ips in ["podIPs", "hostIPs"] {
-        let (ips, old_ips) = (status.get(ips), old_status.get(ips));
-        let old_ips = checks::distinct_field_values(&old_ips, "ip");
+
+    for list in ["podIPs", "hostIPs"] {
+        let ips = status.get(list);
+        let old_ips = checks::distinct_field_values(&old_status.get(list), "ip");
         for ip in ips.items() {
             let text = ip.get("ip").str_or_empty().to_owned();
             if !old_ips.contains(text.as_str()) {
@@ -351,6 +388,7 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
             }
         }
     }
+
     out
 }
 
@@ -384,6 +422,7 @@ fn validate_container_state_transitions(
     if policy == "Always" || has_container_policy {
         return;
     }
+
     let statuses = status.get("containerStatuses");
     let by_name: HashMap<_, _> =
         statuses.items().map(|item| (item.get("name").str_or_empty(), item)).collect();
@@ -394,6 +433,7 @@ fn validate_container_state_transitions(
         if !terminated.is_set() || (failed && policy == "OnFailure") {
             continue;
         }
+
         let name = old.get("name").str_or_empty();
         let current = by_name.get(name);
         if current.is_some_and(|current| !current.get("state").get("terminated").is_set()) {

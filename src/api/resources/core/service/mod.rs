@@ -59,6 +59,7 @@ impl Strategy for Service {
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "sessionAffinity", "None");
         set_default(spec, "type", "ClusterIP");
+
         let affinity = spec.get("sessionAffinity").and_then(Value::as_str).unwrap_or("");
         if affinity == "None" {
             spec.remove("sessionAffinityConfig");
@@ -68,11 +69,13 @@ impl Strategy for Service {
         {
             set_default(client, "timeoutSeconds", AFFINITY_SECONDS);
         }
+
         for port in list_items_mut(spec, "ports") {
             if let Some(port) = port.as_object_mut() {
                 default_port(port);
             }
         }
+
         let kind = spec.get("type").and_then(Value::as_str).unwrap_or("").to_owned();
         if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
             set_default(spec, "internalTrafficPolicy", "Cluster");
@@ -85,6 +88,7 @@ impl Strategy for Service {
         {
             set_default(spec, "externalTrafficPolicy", "Cluster");
         }
+
         let Some(status) = existing_map_mut(object, &["status", "loadBalancer"]) else { return };
         for ingress in list_items_mut(status, "ingress").filter_map(Value::as_object_mut) {
             if kind == "LoadBalancer" && ingress.contains_key("ip") {
@@ -199,6 +203,7 @@ fn service_warnings(service: &Value) -> Vec<String> {
     let headless =
         spec_string(service, "type") == "ClusterIP" && spec_string(service, "clusterIP") == "None";
     let is_external_name = spec_string(service, "type") == "ExternalName";
+
     let rules = [
         (
             meta::at(service, &["metadata", "annotations", spec::HINTS]).is_some(),
@@ -228,6 +233,7 @@ fn service_warnings(service: &Value) -> Vec<String> {
             "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
         ),
     ];
+
     rules.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
 }
 
@@ -251,15 +257,19 @@ fn validate_load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
         out.push(ingress.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
         return;
     }
+
     let before: HashSet<&str> = list_at(old, &["status", "loadBalancer", "ingress"])
         .iter()
         .map(|item| meta::text(item, &["ip"]))
         .collect();
     for item in ingress.items() {
-        let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
+        let ip = item.get("ip");
+        let mode = item.get("ipMode");
+        let host = item.get("hostname");
         if !ip.str_or_empty().is_empty() && !before.contains(&ip.str_or_empty()) {
             validate::string_format(&ip, names::validate_ip_address, out);
         }
+
         if !mode.is_set() {
             if !ip.str_or_empty().is_empty() {
                 out.push(mode.required("must be specified when `ip` is set"));
@@ -269,6 +279,7 @@ fn validate_load_balancer_status(new: &Value, old: &Value, out: &mut Errors) {
         } else {
             validate::optional_one_of(&mode, &["Proxy", "VIP"], out);
         }
+
         validate::optional_format(&host, names::validate_dns_subdomain, out);
         if host.str_or_empty().parse::<std::net::IpAddr>().is_ok() {
             out.push(host.invalid("must be a DNS name, not an IP address"));
@@ -290,6 +301,7 @@ fn external_address(service: &Value) -> String {
                 .collect();
             given.sort_unstable();
             given.dedup();
+
             given.extend(external_ips);
             or_placeholder(&given.join(","), "<pending>").to_owned()
         }
@@ -298,16 +310,17 @@ fn external_address(service: &Value) -> String {
     }
 }
 
+fn format_port(port: &Value) -> String {
+    let protocol = meta::text(port, &["protocol"]);
+    let number = port["port"].as_i64().unwrap_or(0);
+    match port["nodePort"].as_i64() {
+        Some(node @ 1..) => format!("{number}:{node}/{protocol}"),
+        _ => format!("{number}/{protocol}"),
+    }
+}
+
 fn ports_cell(service: &Value) -> String {
-    let number = |port: &Value, name: &str| port.get(name).and_then(Value::as_i64).unwrap_or(0);
-    let show = |port: &Value| {
-        let protocol = meta::text(port, &["protocol"]);
-        match (number(port, "port"), number(port, "nodePort")) {
-            (number, node @ 1..) => format!("{number}:{node}/{protocol}"),
-            (number, _) => format!("{number}/{protocol}"),
-        }
-    };
-    list_at(service, &["spec", "ports"]).iter().map(show).collect::<Vec<_>>().join(",")
+    list_at(service, &["spec", "ports"]).iter().map(format_port).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ pub(super) fn validate_service(service: &Value, old: Option<&Value>, out: &mut E
     let spec = root.get("spec");
     let metadata = root.get("metadata");
     validate_topology_annotations(&metadata.get("annotations"), out);
+
     let ports = spec.get("ports");
     let kind = spec.get("type");
     if ports.is_empty() && !is_headless(service) && kind.str_or_empty() != "ExternalName" {
@@ -40,12 +41,14 @@ pub(super) fn validate_service(service: &Value, old: Option<&Value>, out: &mut E
     }
     validate_type_specific_fields(&spec, service, out);
     validate_ports(&ports, out);
+
     validate::labels(&spec.get("selector"), out);
     validate_session_affinity(&spec, out);
     if kind.str_or_empty() != "ExternalName" {
         validate_cluster_ips(&spec, service, old, out);
     }
     validate_external_ips(&spec.get("externalIPs"), old, out);
+
     validate::require_one_of(&kind, TYPES, out);
     validate_port_conflicts(&spec, out);
     validate_load_balancer(&spec, &metadata.get("annotations"), out);
@@ -53,7 +56,8 @@ pub(super) fn validate_service(service: &Value, old: Option<&Value>, out: &mut E
 }
 
 fn validate_topology_annotations(annotations: &Field, out: &mut Errors) {
-    let (hints, mode) = (annotations.map_entry(HINTS), annotations.map_entry(MODE));
+    let hints = annotations.map_entry(HINTS);
+    let mode = annotations.map_entry(MODE);
     if hints.is_set() && mode.is_set() && hints.str_or_empty() != mode.str_or_empty() {
         out.push(mode.invalid(format!("must match annotations[{HINTS}] when both are specified")));
     }
@@ -73,6 +77,7 @@ fn validate_type_specific_fields(spec: &Field, service: &Value, out: &mut Errors
                     out.push(spec.get(name).forbidden(detail));
                 }
             }
+
             let name = spec.get("externalName");
             let text = name.str_or_empty().strip_suffix('.').unwrap_or(name.str_or_empty());
             if text.is_empty() {
@@ -101,6 +106,7 @@ fn validate_ports(ports: &Field, out: &mut Errors) {
             out.push(name.duplicate());
         }
         seen.insert(name.str_or_empty());
+
         validate::port_number(&port.get("port"), out);
         validate::protocol(&port.get("protocol"), out);
         validate::port_number_or_name(&port.get("targetPort"), out);
@@ -112,11 +118,13 @@ fn validate_ports(ports: &Field, out: &mut Errors) {
 }
 
 fn validate_session_affinity(spec: &Field, out: &mut Errors) {
-    let (affinity, config) = (spec.get("sessionAffinity"), spec.get("sessionAffinityConfig"));
+    let affinity = spec.get("sessionAffinity");
+    let config = spec.get("sessionAffinityConfig");
     validate::require_one_of(&affinity, &["ClientIP", "None"], out);
     if affinity.str_or_empty() == "None" && config.is_set() {
         out.push(config.forbidden("must not be set when session affinity is None"));
     }
+
     if affinity.str_or_empty() != "ClientIP" {
         return;
     }
@@ -132,7 +140,8 @@ fn validate_session_affinity(spec: &Field, out: &mut Errors) {
 }
 
 fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out: &mut Errors) {
-    let (ip, ips) = (spec.get("clusterIP"), spec.get("clusterIPs"));
+    let ip = spec.get("clusterIP");
+    let ips = spec.get("clusterIPs");
     match (ip.str_or_empty(), ips.items().next()) {
         ("", Some(_)) => {
             out.push(ips.invalid("must be empty when `clusterIP` is not specified"));
@@ -144,6 +153,7 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
         }
         _ => {}
     }
+
     let families = spec.get("ipFamilies");
     for (at, family) in families.items().enumerate() {
         if !FAMILIES.contains(&family.str_or_empty()) {
@@ -158,6 +168,8 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
         }
     }
     validate::optional_one_of(&spec.get("ipFamilyPolicy"), FAMILY_POLICIES, out);
+
+    // Stored addresses are not validated again, so that the Service can still be updated.
     let before = out.len();
     let known = old.map_or(&Value::Null, |old| spec_field(old, "clusterIPs"));
     for (at, item) in ips.items().enumerate() {
@@ -173,9 +185,11 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
     if ips.len() > 2 {
         out.push(ips.invalid("may only hold up to 2 values"));
     }
+
     if !valid || is_headless(service) {
         return;
     }
+
     let is_v6 = |ip: &Field| ip.str_or_empty().contains(':');
     if ips.len() > 1 && is_v6(&ips.list_item(0)) == is_v6(&ips.list_item(1)) {
         out.push(ips.invalid("may specify no more than one IP for each IP family"));
@@ -208,9 +222,11 @@ fn validate_external_ips(list: &Field, old: Option<&Value>, out: &mut Errors) {
 
 fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
     let ports = spec.get("ports");
-    let (mut nodes, mut seen) = (HashSet::new(), HashSet::new());
+
+    let mut nodes = HashSet::new();
     for port in ports.items() {
-        let (protocol, node) = (port.get("protocol").str_or_empty(), port.get("nodePort"));
+        let protocol = port.get("protocol").str_or_empty();
+        let node = port.get("nodePort");
         let Some(number) = node.as_integer().filter(|number| *number != 0) else { continue };
         if spec.get("type").str_or_empty() == "ClusterIP" {
             out.push(node.forbidden("may not be used when `type` is 'ClusterIP'"));
@@ -219,9 +235,11 @@ fn validate_port_conflicts(spec: &Field, out: &mut Errors) {
             out.push(node.duplicate());
         }
     }
+
+    let mut seen = HashSet::new();
     for port in ports.items() {
-        let (protocol, number) =
-            (port.get("protocol").str_or_empty(), port.get("port").as_integer().unwrap_or(0));
+        let protocol = port.get("protocol").str_or_empty();
+        let number = port.get("port").as_integer().unwrap_or(0);
         if !seen.insert((protocol, number)) {
             let displayed = serde_json::json!({ "protocol": protocol, "port": number });
             out.push(FieldError::duplicate(port.path(), displayed));
@@ -255,14 +273,16 @@ fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
             }
         }
     }
-    let (allocate, class) =
-        (spec.get("allocateLoadBalancerNodePorts"), spec.get("loadBalancerClass"));
+
+    let allocate = spec.get("allocateLoadBalancerNodePorts");
     if allocate.is_set() && !is_load_balancer {
         out.push(allocate.forbidden(BALANCER_ONLY));
     }
     if !allocate.is_set() && is_load_balancer {
         out.push(FieldError::required("allocateLoadBalancerNodePorts", ""));
     }
+
+    let class = spec.get("loadBalancerClass");
     if class.is_set() {
         if is_load_balancer {
             validate::string_format(&class, names::validate_qualified_name, out);
@@ -273,13 +293,14 @@ fn validate_load_balancer(spec: &Field, annotations: &Field, out: &mut Errors) {
 }
 
 fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
-    let (external, internal) =
-        (spec.get("externalTrafficPolicy"), spec.get("internalTrafficPolicy"));
+    let external = spec.get("externalTrafficPolicy");
+    let internal = spec.get("internalTrafficPolicy");
     if is_externally_accessible(service) {
         validate::require_one_of(&external, POLICIES, out);
     } else if !external.str_or_empty().is_empty() {
         out.push(external.invalid("may only be set for externally-accessible services"));
     }
+
     let health = spec.get("healthCheckNodePort");
     let number = health.as_integer().unwrap_or(0);
     if needs_health_port(service) {
@@ -293,6 +314,7 @@ fn validate_traffic_policies(spec: &Field, service: &Value, out: &mut Errors) {
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
         out.push(health.invalid(detail));
     }
+
     if !internal.is_set()
         && matches!(spec.get("type").str_or_empty(), "ClusterIP" | "NodePort" | "LoadBalancer")
     {
@@ -308,7 +330,8 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
     let spec = root.get("spec");
     let is_external_name = |service: &Value| spec_string(service, "type") == "ExternalName";
     if !is_external_name(new) && !is_external_name(old) {
-        let (was_headless, now_headless) = (is_headless(old), is_headless(new));
+        let was_headless = is_headless(old);
+        let now_headless = is_headless(new);
         if !(was_headless && now_headless) {
             validate_cluster_ips_update(&spec, new, old, out);
         }
@@ -316,6 +339,7 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
             validate_ip_families_update(&spec, new, old, out);
         }
     }
+
     let is_load_balancer = |service: &Value| spec_string(service, "type") == "LoadBalancer";
     if is_load_balancer(new) && is_load_balancer(old) {
         let class = spec.get("loadBalancerClass");
@@ -323,6 +347,7 @@ pub(super) fn check_update(new: &Value, old: &Value, out: &mut Errors) {
             out.push(class.invalid("may not change once set"));
         }
     }
+
     let health = spec.get("healthCheckNodePort");
     if needs_health_port(new)
         && needs_health_port(old)
@@ -346,18 +371,18 @@ fn validate_single_stack(spec: &Field, what: &str, out: &mut Errors) {
 
 fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("clusterIPs");
-    let (current, before) = (
-        array_or_empty(spec_field(new, "clusterIPs")),
-        array_or_empty(spec_field(old, "clusterIPs")),
-    );
+    let current = array_or_empty(spec_field(new, "clusterIPs"));
+    let before = array_or_empty(spec_field(old, "clusterIPs"));
     let changed = |at: usize, out: &mut Errors| {
         let displayed = field.value().clone();
         out.push(field.list_item(at).invalid_with_value(displayed, "may not change once set"));
     };
+
     if current.len() == before.len() {
         (0..current.len()).filter(|at| current[*at] != before[*at]).for_each(|at| changed(at, out));
         return;
     }
+
     if current.is_empty() {
         let displayed = field.value().clone();
         out.push(
@@ -366,6 +391,7 @@ fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut
     } else if !before.is_empty() && current[0] != before[0] {
         changed(0, out);
     }
+
     if current.len() == 1 && before.len() > 1 {
         validate_single_stack(spec, "clusterIP", out);
     }
@@ -373,10 +399,8 @@ fn validate_cluster_ips_update(spec: &Field, new: &Value, old: &Value, out: &mut
 
 fn validate_ip_families_update(spec: &Field, new: &Value, old: &Value, out: &mut Errors) {
     let field = spec.get("ipFamilies");
-    let (current, before) = (
-        array_or_empty(spec_field(new, "ipFamilies")),
-        array_or_empty(spec_field(old, "ipFamilies")),
-    );
+    let current = array_or_empty(spec_field(new, "ipFamilies"));
+    let before = array_or_empty(spec_field(old, "ipFamilies"));
     let differs = if current.len() == before.len() {
         current != before
     } else {
@@ -386,6 +410,7 @@ fn validate_ip_families_update(spec: &Field, new: &Value, old: &Value, out: &mut
         let displayed = field.value().clone();
         out.push(field.list_item(0).invalid_with_value(displayed, "may not change once set"));
     }
+
     if current.len() < before.len() {
         if meta::at(new, &["spec", "clusterIPs"]).is_none_or(|ips| array_or_empty(ips).is_empty()) {
             let displayed = field.value().clone();

@@ -37,12 +37,14 @@ pub(super) fn validate_schema_keywords(root: &Field, has_status: bool, out: &mut
     if root.get("nullable").is_true() {
         out.push(root.get("nullable").forbidden("nullable cannot be true at the root"));
     }
+
     for name in RESOURCE_FIELDS {
         for_each_schema_node(&root.get("properties").map_entry(name), &mut |node| {
             let detail = format!("must not be set in top-level {name}");
             out.extend(node.get("default").is_set().then(|| node.get("default").forbidden(detail)));
         });
     }
+
     // Cache the checked `pattern` regexes, because generated schemas repeat a few of them hundreds of
     // times.
     let mut patterns = HashMap::new();
@@ -119,6 +121,7 @@ fn check_keyword(node: &Field, keyword: &str, out: &mut Errors) {
     let one_of = |allowed: &[&str]| {
         (!allowed.contains(&field.str_or_empty())).then(|| field.not_supported(allowed))
     };
+
     match keyword {
         "type" if !field.is_empty() => out.extend(one_of(&TYPES)),
         "id" | "$ref" | "$schema" | "additionalItems" | "patternProperties" | "definitions"
@@ -154,6 +157,7 @@ fn check_keyword(node: &Field, keyword: &str, out: &mut Errors) {
                 "map" => check_map_list(node, out),
                 _ => return,
             }
+
             if node.get("items").get("nullable").is_true() {
                 let detail =
                     format!("cannot be nullable when {keyword} is {}", field.str_or_empty());
@@ -180,7 +184,8 @@ fn check_set_items_atomic(items: &Field, out: &mut Errors) {
 }
 
 fn check_map_list(node: &Field, out: &mut Errors) {
-    let (keys, items) = (node.get(MAP_KEYS), node.get("items"));
+    let keys = node.get(MAP_KEYS);
+    let items = node.get("items");
     let because = |what: &str| format!("{what} if {LIST_TYPE} is map");
     if keys.is_empty() {
         out.push(keys.required(&because("must not be empty")));
@@ -191,8 +196,10 @@ fn check_map_list(node: &Field, out: &mut Errors) {
     if items.get("type").str_or_empty() != "object" {
         return out.push(items.get("type").invalid(because("must be object")));
     }
+
     let required: HashSet<&str> = strings_at(items.value(), &["required"]).into_iter().collect();
-    let (properties, mut seen) = (items.get("properties"), HashSet::new());
+    let properties = items.get("properties");
+    let mut seen = HashSet::new();
     for name in keys.items().map(|key| key.str_or_empty()) {
         let key = properties.map_entry(name);
         if !seen.insert(name) {
@@ -202,6 +209,7 @@ fn check_map_list(node: &Field, out: &mut Errors) {
             out.push(keys.invalid_with_value(name, "entries must all be names of item properties"));
             continue;
         }
+
         let as_key = |what: &str| format!("this property is in {MAP_KEYS}, so it {what}");
         if matches!(key.get("type").str_or_empty(), "array" | "object") {
             out.push(key.get("type").invalid(as_key("must be a scalar type")));

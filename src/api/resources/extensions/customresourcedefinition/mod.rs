@@ -46,6 +46,7 @@ impl Strategy for CustomResourceDefinition {
                 set_default(service, "port", 443);
             }
         }
+
         if let Some(names) = spec.get_mut("names").and_then(Value::as_object_mut)
             && !kind.is_empty()
         {
@@ -80,11 +81,13 @@ impl Strategy for CustomResourceDefinition {
         if !condition_status(object, "Terminating").is_empty() {
             return;
         }
+
         let mut finalizers = list_at(object, &["metadata", "finalizers"]).to_vec();
         if !finalizers.iter().any(|name| name == CLEANUP_FINALIZER) {
             finalizers.push(CLEANUP_FINALIZER.into());
         }
         meta::set(object, &["metadata", "finalizers"], finalizers);
+
         let mut conditions = list_at(object, &["status", "conditions"]).to_vec();
         conditions.push(json!({
             "type": "Terminating",
@@ -121,6 +124,7 @@ impl Strategy for CustomResourceDefinition {
             spec::check_names(&Field::root(new).get("status").get("acceptedNames"), &mut out);
             return out;
         }
+
         // Validate the spec only if it changed: a stored CRD may be invalid, and its finalizers must
         // still be removable.
         if new["spec"] != old["spec"] {
@@ -129,6 +133,7 @@ impl Strategy for CustomResourceDefinition {
         if approval_error(old).is_none() {
             out.extend(approval_error(new));
         }
+
         if condition_status(old, "Established") == "True" {
             validate::immutable_at(new, old, &["spec", "scope"], &mut out);
             validate::immutable_at(new, old, &["spec", "names", "kind"], &mut out);
@@ -164,6 +169,7 @@ fn approval_error(object: &Value) -> Option<FieldError> {
     {
         return None;
     }
+
     let field = format!("metadata.annotations[{APPROVAL_ANNOTATION}]");
     let detail = format!(
         "protected groups must have approval annotation {APPROVAL_ANNOTATION:?} with either a URL \

@@ -14,9 +14,11 @@ const REASONS: [&str; 4] =
 
 /// Validates the fields of an `x-kubernetes-validations` rule without compiling its CEL.
 pub(super) fn check_rule_fields(rule: &Field, node: &Value, out: &mut Errors) {
-    let (expression, message) = (rule.get("rule"), rule.get("message"));
+    let expression = rule.get("rule");
+    let message = rule.get("message");
     let is_blank = |field: &Field| field.str_or_empty().trim().is_empty();
     let has_lines = |field: &Field| field.str_or_empty().trim().contains(['\n', '\r']);
+
     if is_blank(&expression) {
         out.push(expression.required("rule is not specified"));
     } else if !message.is_empty() && is_blank(&message) {
@@ -26,10 +28,12 @@ pub(super) fn check_rule_fields(rule: &Field, node: &Value, out: &mut Errors) {
     } else if has_lines(&expression) && message.is_empty() {
         out.push(message.required("message must be specified if rule contains line breaks"));
     }
+
     let reason = rule.get("reason");
     if reason.is_set() && !REASONS.contains(&reason.str_or_empty()) {
         out.push(reason.not_supported(&REASONS));
     }
+
     if let Err(detail) = path::resolve_in_schema(rule.get("fieldPath").str_or_empty(), node) {
         out.push(rule.get("fieldPath").invalid(format!("must be a valid path: {detail}")));
     }
@@ -67,12 +71,14 @@ fn check_nested_defaults(
             out.push(error);
         }
     }
+
     if !schema.has_defaults() {
         return;
     }
     if let Some(items) = schema.item_schema() {
         check_nested_defaults(&node.get("items"), items, prunes, budget, out);
     }
+
     for (name, property) in node.get("properties").entries() {
         let is_metadata =
             name == "metadata" && node.get("x-kubernetes-embedded-resource").is_true();
@@ -120,6 +126,7 @@ impl CelRuleCompiler<'_> {
         if !node.value().is_object() {
             return;
         }
+
         for rule in node.get("x-kubernetes-validations").items() {
             self_type = self_type.or_else(|| cel::Type::from_schema(node.value(), at.is_root));
             match &self_type {
@@ -127,6 +134,7 @@ impl CelRuleCompiler<'_> {
                 None => self.out.push(rule.forbidden("a schema without a type cannot have rules")),
             }
         }
+
         let at = SchemaNodeContext { is_root: false, ..at };
         for (name, property) in node.get("properties").entries() {
             self.compile_schema_rules(
@@ -135,6 +143,7 @@ impl CelRuleCompiler<'_> {
                 at,
             );
         }
+
         let is_keyed = node.get("x-kubernetes-list-type").str_or_empty() == "map";
         for (child, bound, is_keyed) in
             [("items", "maxItems", is_keyed), ("additionalProperties", "maxProperties", true)]
@@ -153,6 +162,7 @@ impl CelRuleCompiler<'_> {
     fn compile(&mut self, rule: &Field, self_type: &cel::Type, at: SchemaNodeContext) {
         let optional = rule.get("optionalOldSelf");
         let count = at.count.unwrap_or_else(|| self_type.max_cardinality());
+
         for (name, expected, count) in [
             ("rule", ValidationRuleField::Bool, count),
             ("messageExpression", ValidationRuleField::String, 1),
@@ -161,6 +171,7 @@ impl CelRuleCompiler<'_> {
             if field.is_empty() {
                 continue;
             }
+
             let program = match cel::compile_rule(
                 field.str_or_empty(),
                 self_type,
@@ -170,9 +181,11 @@ impl CelRuleCompiler<'_> {
                 Ok(program) => program,
                 Err(detail) => return self.out.push(field.invalid(detail)),
             };
+
             let cost = program.estimated_cost().saturating_mul(count);
             self.total_cost = self.total_cost.saturating_add(cost);
             self.check_cost(&field, &format!("estimated {name} cost"), cost, RULE_COST_MAX);
+
             if name == "rule" && program.uses_old_self() && !at.has_old_value {
                 let detail = "oldSelf cannot be used on the uncorrelatable portion of the schema";
                 self.out.push(field.invalid(detail));

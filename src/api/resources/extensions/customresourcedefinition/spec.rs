@@ -24,11 +24,13 @@ pub(super) fn validate_crd_spec(object: &Value, out: &mut Errors) {
     } else if !group.str_or_empty().contains('.') {
         out.push(group.invalid("should be a domain with at least one dot"));
     }
+
     validate::require_one_of(&spec.get("scope"), &["Cluster", "Namespaced"], out);
     for name in ["plural", "singular", "kind", "listKind"] {
         validate::require_non_empty(&spec.get("names").get(name), out);
     }
     check_names(&spec.get("names"), out);
+
     check_versions(&spec, out);
     check_stored_versions(&root.get("status").get("storedVersions"), &spec.get("versions"), out);
     check_conversion(&spec.get("conversion"), out);
@@ -38,6 +40,7 @@ pub(super) fn validate_crd_spec(object: &Value, out: &mut Errors) {
              spec.versions[*].schema instead",
         ));
     }
+
     check_per_version(&spec, "schema", "validation", |schema, version| {
         let has_status = version["subresources"]["status"].is_object();
         check_schema(&schema.get("openAPIV3Schema"), has_status, out);
@@ -82,6 +85,8 @@ fn check_schema(schema: &Field, has_status: bool, out: &mut Errors) {
     let before = out.len();
     structure::validate_structural_schema(schema, out);
     keywords::validate_schema_keywords(schema, has_status, out);
+
+    // Defaults and rules can only be evaluated against a valid schema.
     if out.len() == before {
         rules::check_defaults(schema, out);
     }
@@ -101,7 +106,9 @@ pub(super) fn check_names(of: &Field, out: &mut Errors) {
     for field in [of.get("plural"), of.get("singular")].iter().filter(|item| !item.is_empty()) {
         check_dns_label(field, out);
     }
-    let (kind, list_kind) = (of.get("kind"), of.get("listKind"));
+
+    let kind = of.get("kind");
+    let list_kind = of.get("listKind");
     for field in [kind, list_kind].iter().filter(|item| !item.is_empty()) {
         if let Some(detail) = names::first_validation_error(
             names::dns_1035_label,
@@ -114,6 +121,7 @@ pub(super) fn check_names(of: &Field, out: &mut Errors) {
     if !kind.is_empty() && kind.str_or_empty() == list_kind.str_or_empty() {
         out.push(list_kind.invalid("kind and listKind may not be the same"));
     }
+
     for list in ["shortNames", "categories"] {
         of.get(list).items().for_each(|name| check_dns_label(&name, out));
     }
@@ -126,6 +134,7 @@ fn check_versions(spec: &Field, out: &mut Errors) {
         if !version.get("schema").get("openAPIV3Schema").is_set() {
             out.push(version.get("schema").get("openAPIV3Schema").required(""));
         }
+
         let warning = version.get("deprecationWarning");
         let is_valid =
             |text: &str| (1..=256).contains(&text.len()) && !text.contains(char::is_control);
@@ -135,6 +144,7 @@ fn check_versions(spec: &Field, out: &mut Errors) {
             out.push(warning.invalid("must be 1 to 256 printable characters"));
         }
     }
+
     let all: Vec<&str> =
         versions.items().map(|version| version.get("name").str_or_empty()).collect();
     if all.iter().collect::<HashSet<_>>().len() < all.len() {
@@ -144,6 +154,7 @@ fn check_versions(spec: &Field, out: &mut Errors) {
         let detail = "must have exactly one version marked as storage version";
         out.push(versions.invalid_with_value(all, detail));
     }
+
     let first = spec.named_child("version", &versions.value()[0]["name"]);
     if !first.is_empty() {
         check_dns_label(&first, out);
@@ -154,6 +165,7 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
     if stored.is_empty() {
         return out.push(stored.invalid("must have at least one stored version"));
     }
+
     let names: HashSet<&str> = stored.items().map(|item| item.str_or_empty()).collect();
     let storage = versions.items().filter(|item| item.get("storage").is_true());
     if let Some(name) =
@@ -161,6 +173,7 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
     {
         out.push(stored.invalid(format!("must have the storage version {name}")));
     }
+
     let defined: HashSet<&str> =
         versions.items().map(|item| item.get("name").str_or_empty()).collect();
     for version in stored.items().filter(|item| !defined.contains(item.str_or_empty())) {
@@ -174,16 +187,19 @@ fn check_stored_versions(stored: &Field, versions: &Field, out: &mut Errors) {
 fn check_conversion(conversion: &Field, out: &mut Errors) {
     let strategy = conversion.get("strategy");
     validate::require_one_of(&strategy, &["None", "Webhook"], out);
+
     let hook = &conversion.value()["webhook"];
     let client = conversion.named_child("webhookClientConfig", &hook["clientConfig"]);
     let versions =
         conversion.named_child("conversionReviewVersions", &hook["conversionReviewVersions"]);
+
     if strategy.str_or_empty() != "Webhook" {
         let detail = "should not be set when strategy is not set to Webhook";
         out.extend(client.is_set().then(|| client.forbidden(detail)));
         out.extend((!versions.is_empty()).then(|| versions.forbidden(detail)));
         return;
     }
+
     if client.is_set() {
         webhook::validate_client_config(&client, out);
     } else {
@@ -253,6 +269,7 @@ fn check_selectable_fields(fields: &Field, schema: &Value, out: &mut Errors) {
             Ok(_) => continue,
         });
     }
+
     if seen.len() > SELECTABLE_FIELDS_MAX {
         out.push(fields.too_many(SELECTABLE_FIELDS_MAX));
     }

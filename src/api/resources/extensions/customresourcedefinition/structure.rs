@@ -16,6 +16,7 @@ pub(super) fn validate_structural_schema(root: &Field, out: &mut Errors) {
         out.push(root.get("type").invalid("must be object at the root"));
     }
     check_resource_schema(root, "at the root", out);
+
     let properties = root.get("properties");
     let metadata = properties.map_entry("metadata");
     let restricts = metadata.entries().any(|(keyword, value)| match keyword {
@@ -29,26 +30,32 @@ pub(super) fn validate_structural_schema(root: &Field, out: &mut Errors) {
              implicitly specified",
         ));
     }
+
     for_each_logical_subschema(root, &mut |operand| check_fields_declared(operand, root, out));
 }
 
 fn check_schema_node(node: &Field, position: &str, out: &mut Errors) {
-    let (kind, items) = (node.get("type"), node.get("items"));
+    let kind = node.get("type");
+    let items = node.get("items");
     if items.value().is_object() {
         check_schema_node(&items, "for specified array items", out);
     } else if kind.str_or_empty() == "array" && !items.is_set() {
         out.push(items.required("must be specified"));
     }
-    let (properties, additional) = (node.get("properties"), node.get("additionalProperties"));
+
+    let properties = node.get("properties");
+    let additional = node.get("additionalProperties");
     let members = properties.entries().map(|(_, member)| member);
     for member in members.chain(additional.value().is_object().then_some(additional)) {
         check_schema_node(&member, "for specified object fields", out);
     }
+
     if node.get(INT_OR_STRING).is_true() {
         for flag in [node.get(PRESERVE), node.get(EMBEDDED)].iter().filter(|item| item.is_true()) {
             out.push(flag.invalid(format!("must be false if {INT_OR_STRING} is true")));
         }
     }
+
     if node.get(EMBEDDED).is_true() {
         let condition = format!("if {EMBEDDED} is true");
         require_value(&kind, "object", &condition, out);
@@ -61,11 +68,13 @@ fn check_schema_node(node: &Field, position: &str, out: &mut Errors) {
     {
         out.push(kind.required(&format!("must not be empty {position}")));
     }
+
     check_logical_subschemas(node, out);
 }
 
 fn check_resource_schema(node: &Field, condition: &str, out: &mut Errors) {
-    let (properties, additional) = (node.get("properties"), node.get("additionalProperties"));
+    let properties = node.get("properties");
+    let additional = node.get("additionalProperties");
     if additional.is_set() {
         out.push(additional.forbidden(format!("must not be used {condition}")));
     }
@@ -101,6 +110,7 @@ fn check_only_constraints(node: &Field, out: &mut Errors) {
             out.push(node.get(keyword).forbidden("must be empty to be structural"));
         }
     }
+
     for (name, property) in node.get("properties").entries() {
         if name == "metadata" {
             out.push(property.forbidden("must not be specified in a nested context"));
@@ -110,6 +120,7 @@ fn check_only_constraints(node: &Field, out: &mut Errors) {
     if node.get("items").is_set() {
         check_only_constraints(&node.get("items"), out);
     }
+
     check_logical_subschemas(node, out);
 }
 
