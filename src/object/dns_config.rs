@@ -90,7 +90,8 @@ fn parse_servers(value: &Value) -> Result<Vec<SocketAddr>, String> {
 
 /// Parses the format of /etc/hosts.
 fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, String> {
-    let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut hosts = Vec::new();
+    let mut seen = BTreeSet::new();
     for (index, line) in text.lines().enumerate() {
         let invalid = |reason: String| format!("line {}: {reason}", index + 1);
         let mut words = line.split('#').next().unwrap_or("").split_whitespace().peekable();

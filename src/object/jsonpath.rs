@@ -109,7 +109,8 @@ impl Template {
 
     /// Returns all values that the template's paths select.
     pub fn find<'v>(&'v self, root: &'v Value) -> Result<Vec<&'v Value>, String> {
-        let (mut found, budget) = (Vec::new(), VisitBudget::new(root));
+        let mut found = Vec::new();
+        let budget = VisitBudget::new(root);
         for part in &self.parts {
             if let TemplatePart::Path(steps) | TemplatePart::Range(steps, _) = part {
                 found.extend(evaluate_path_steps(steps, vec![root], &budget)?);
@@ -465,7 +466,9 @@ impl<'t> Parser<'t> {
     /// Parses the rest of a filter, such as `@.a=="b")]`. Quoted strings may contain brackets.
     fn parse_filter(&mut self) -> Result<PathStep, String> {
         let rest = self.rest();
-        let (mut quote, mut escaped, mut end) = (None, false, None);
+        let mut quote = None;
+        let mut escaped = false;
+        let mut end = None;
         for (at, character) in rest.char_indices() {
             match (quote, character) {
                 _ if escaped => escaped = false,

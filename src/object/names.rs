@@ -155,7 +155,9 @@ fn is_name_part(text: &str) -> bool {
 pub(crate) fn validate_qualified_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
     let mut parts = text.split('/');
-    let (first, second, third) = (parts.next().unwrap_or(""), parts.next(), parts.next());
+    let first = parts.next().unwrap_or("");
+    let second = parts.next();
+    let third = parts.next();
     if third.is_some() {
         errors.push(format!(
             "a valid label key {NAME_PART} with an optional DNS subdomain prefix and '/' (e.g. \

@@ -43,7 +43,8 @@ fn merge_max(into: &mut Amounts, other: Amounts) {
 
 /// Returns the peak concurrent requests or limits of a pod's containers, which are given in start order.
 pub(crate) fn peak_of_containers(containers: impl Iterator<Item = ContainerAmounts>) -> Amounts {
-    let (mut running, mut init_peak) = (Amounts::new(), Amounts::new());
+    let mut running = Amounts::new();
+    let mut init_peak = Amounts::new();
     for ContainerAmounts { runs_to_completion, mut amounts } in containers {
         if runs_to_completion {
             add_amounts(&mut amounts, running.clone());
@@ -110,7 +111,8 @@ pub(crate) fn effective_without_overhead(spec: &Value, field: ResourceField) -> 
 /// Returns the requests or limits reserved for a Pod, including overhead. An in-place resize that lowers
 /// a value releases it only once the kubelet has applied the change.
 pub(crate) fn reserved_amounts(pod: &Value, field: ResourceField) -> Amounts {
-    let (spec, status) = (&pod["spec"], &pod["status"]);
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     let is_infeasible = items(status, "conditions")
         .any(|one| one["type"] == "PodResizePending" && one["reason"] == "Infeasible");
     let mut total = peak_in_spec(spec, |container| {

@@ -86,7 +86,8 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
             ));
         }
         "services" => {
-            let (ports, kind) = (array_at_path(spec, &["ports"]), meta::text(spec, &["type"]));
+            let ports = array_at_path(spec, &["ports"]);
+            let kind = meta::text(spec, &["type"]);
             let given = ports.iter().filter(|port| port["nodePort"].as_i64().unwrap_or(0) != 0);
             let node_ports = match kind {
                 "LoadBalancer" if spec["allocateLoadBalancerNodePorts"] == false => given.count(),

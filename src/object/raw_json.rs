@@ -54,7 +54,8 @@ impl<'a> Values<'a> {
 
     /// Returns the length of the object or array that starts `text`.
     fn container_length(&mut self, text: &[u8]) -> Option<usize> {
-        let (mut at, mut depth) = (0, 0_usize);
+        let mut at = 0;
+        let mut depth = 0_usize;
         loop {
             match *text.get(at)? {
                 b'"' => at += string_length(&text[at..])? - 1,

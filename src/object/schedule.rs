@@ -61,7 +61,8 @@ pub struct Schedule {
 impl Schedule {
     /// Parses a cron expression. Errors use upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (mut expression, mut zone) = (text, None);
+        let mut expression = text;
+        let mut zone = None;
         if let Some(rest) = text.strip_prefix("TZ=").or(text.strip_prefix("CRON_TZ=")) {
             let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
             let found = TimeZone::get(name);
@@ -86,7 +87,8 @@ impl Schedule {
         }
         let fields: Vec<&str> = expression.split_whitespace().collect();
         if fields.len() != FIELDS.len() {
-            let (count, list) = (fields.len(), fields.join(" "));
+            let count = fields.len();
+            let list = fields.join(" ");
             return Err(format!("expected exactly 5 fields, found {count}: [{list}]"));
         }
         let mut parsed = [CronField::default(); 5];

@@ -200,7 +200,8 @@ impl std::fmt::Display for Selector {
 
 fn split_outside_parentheses(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut depth, mut start) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut start = 0;
     for (at, character) in text.char_indices() {
         match character {
             '(' => depth += 1,
@@ -235,7 +236,8 @@ fn parse_requirement(part: &str) -> Result<Requirement, String> {
             .ok_or_else(|| format!("unable to parse requirement: found {part:?}, expected: ')'"))?;
         let values = list.split(',').map(|value| value.trim().to_owned()).collect();
         let mut words = head.split_whitespace();
-        let (key, operator) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+        let key = words.next().unwrap_or("");
+        let operator = words.next().unwrap_or("");
         if let Some(extra) = words.next() {
             return Err(format!("unable to parse requirement: found '{extra}' expected: '('"));
         }
@@ -373,7 +375,8 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
 
 fn split_on_unescaped_commas(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut start, mut escaped) = (0, false);
+    let mut start = 0;
+    let mut escaped = false;
     for (at, character) in text.char_indices() {
         match character {
             _ if escaped => escaped = false,

@@ -198,7 +198,8 @@ impl<'a> TypeChecker<'a> {
         let (function, receiver) = self.resolve_function(call);
         let outer = self.in_format;
         self.in_format |= call.func_name == "format";
-        let (mut args, mut ids) = (Vec::new(), Vec::new());
+        let mut args = Vec::new();
+        let mut ids = Vec::new();
         for arg in receiver.into_iter().chain(&call.args) {
             args.push(self.check_expression(arg));
             ids.push(arg.id);
@@ -244,7 +245,8 @@ impl<'a> TypeChecker<'a> {
         }
         let mut types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
         let receiver = if member { types.remove(0) + "." } else { String::new() };
-        let (name, types) = (function.name, types.join(", "));
+        let name = function.name;
+        let types = types.join(", ");
         self.report_error(
             id,
             format!("found no matching overload for '{name}' applied to '{receiver}({types})'"),
@@ -315,7 +317,8 @@ impl<'a> TypeChecker<'a> {
     }
 
     fn check_list_literal(&mut self, list: &'a ListExpr) -> Node {
-        let (mut item, mut entries) = (Type::Free, Vec::new());
+        let mut item = Type::Free;
+        let mut entries = Vec::new();
         for (at, ast) in list.elements.iter().enumerate() {
             entries.push(self.check_literal_element(
                 ast,
@@ -333,7 +336,9 @@ impl<'a> TypeChecker<'a> {
     }
 
     fn check_map_literal(&mut self, written: &'a [IdedEntryExpr]) -> Node {
-        let (mut keys, mut values, mut entries) = (Type::Free, Type::Free, Vec::new());
+        let mut keys = Type::Free;
+        let mut values = Type::Free;
+        let mut entries = Vec::new();
         for entry in written {
             let EntryExpr::MapEntry(entry) = &entry.expr else { continue };
             let key = self.check_literal_element(&entry.key, false, &mut keys).value;
@@ -350,7 +355,8 @@ impl<'a> TypeChecker<'a> {
         let mut entries = Vec::new();
         for entry in written {
             let EntryExpr::StructField(field) = &entry.expr else { continue };
-            let (name, mut found) = (field.field.as_str(), Type::Free);
+            let name = field.field.as_str();
+            let mut found = Type::Free;
             let value = self.check_literal_element(&field.value, field.optional, &mut found);
             let expected = self.field_type(entry.id, &ty, name);
             if expected.common_supertype(&found).is_none() {

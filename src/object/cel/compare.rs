@@ -95,7 +95,8 @@ pub(super) fn equal<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut CostMeter) -> Resu
 /// order.
 fn equal_maps<'a>(a: &Val<'a>, b: &Val<'a>, meter: &mut CostMeter) -> Result<bool> {
     for (a, b) in a.entries()?.zip(b.entries()?) {
-        let (a, b) = (a?, b?);
+        let a = a?;
+        let b = b?;
         if !equal(&a.0, &b.0, meter)? || !equal(&a.1, &b.1, meter)? {
             return Ok(false);
         }

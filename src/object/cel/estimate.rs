@@ -276,7 +276,8 @@ impl<'a> CostEstimator<'a> {
         args: &[CostEstimate<'a>],
         result: Option<u64>,
     ) -> u64 {
-        let (first, second) = (args[0].size(), args.get(1).map_or(0, CostEstimate::size));
+        let first = args[0].size();
+        let second = args.get(1).map_or(0, CostEstimate::size);
         let all_text = nodes.iter().all(|node| may_be_text(&node.ty));
         match (cost, &nodes[0].ty) {
             (FunctionCostModel::Equal, Type::Opaque(name)) if *name != "type" => 1,
@@ -304,7 +305,8 @@ impl<'a> CostEstimator<'a> {
         nodes: &[Node],
         args: &[CostEstimate<'a>],
     ) -> Option<u64> {
-        let (first, second) = (args[0].size(), args.get(1).map_or(0, CostEstimate::size));
+        let first = args[0].size();
+        let second = args.get(1).map_or(0, CostEstimate::size);
         let number = |at: usize| nodes.get(at)?.as_constant()?.as_u64();
         Some(match (function, &nodes[0].ty) {
             ("_+_", _) if !nodes.iter().any(|node| is_scalar(&node.ty)) => {

@@ -49,7 +49,8 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates one expression and subtracts its cost from the budget.
     pub(crate) fn run(&mut self, expression: &'a Expression) -> Result<Val<'a>> {
-        let (outer, work) = (std::mem::take(&mut self.meter.cost), self.meter.work);
+        let outer = std::mem::take(&mut self.meter.cost);
+        let work = self.meter.work;
         let result = self.eval(&expression.root);
         let work = ((self.meter.work - work) / WORK_PER_COST).min(super::CALL_COST_LIMIT);
         let cost = std::mem::replace(&mut self.meter.cost, outer).max(work);

@@ -61,7 +61,8 @@ impl<'a> TypeChecker<'a> {
         filter: Option<&'a IdedExpr>,
         body: &'a IdedExpr,
     ) -> Node {
-        let (range_id, range) = (range.id, self.check_expression(range));
+        let range_id = range.id;
+        let range = self.check_expression(range);
         let outer = self.locals.len();
         let key = self.declare_loop_variables(kind, range_id, &range.ty, variables);
         let filter = filter.map(|ast| {
@@ -69,7 +70,8 @@ impl<'a> TypeChecker<'a> {
             self.require_compatible_type(ast.id, &Type::Bool, &node.ty);
             node
         });
-        let (body_id, body) = (body.id, self.check_expression(body));
+        let body_id = body.id;
+        let body = self.check_expression(body);
         self.locals.truncate(outer);
         let it = Box::new(Comprehension {
             kind,

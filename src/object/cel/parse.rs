@@ -56,8 +56,9 @@ struct BracketDepth {
 /// dropping the tree recurses and could overflow the stack.
 fn check_tokens(source: &str) -> Result<(), String> {
     use TokenKind::*;
-    let (mut lexer, mut outer, mut level) =
-        (Lexer::new(source), Vec::new(), BracketDepth::default());
+    let mut lexer = Lexer::new(source);
+    let mut outer = Vec::new();
+    let mut level = BracketDepth::default();
     let mut previous = TokComma;
     loop {
         let token = lexer.lex();

@@ -95,7 +95,8 @@ fn unescape(identifier: &str) -> Option<String> {
     if let Some(word) = RESERVED.split(' ').find(|reserved| Some(*reserved) == word) {
         return Some(word.to_owned());
     }
-    let (mut name, mut rest) = (String::new(), identifier);
+    let mut name = String::new();
+    let mut rest = identifier;
     while !rest.is_empty() {
         let plain = rest.get(..1)?;
         let escape = ESCAPES.into_iter().find(|(from, _)| rest.starts_with(from));

@@ -150,7 +150,8 @@ fn apply_operation(
             })?;
             let value = value.unwrap_or(&Value::Null);
             count_against_limit(&mut cost.copied_values, value, COPIED_VALUES_MAX, kind)?;
-            let (value, copied) = (value.clone(), &mut cost.copied_bytes);
+            let value = value.clone();
+            let copied = &mut cost.copied_bytes;
             *copied += value.to_string().len();
             if *copied > JSON_PATCH_COPY_BYTES_MAX {
                 return Err(Error::Operation(format!(

@@ -17,7 +17,8 @@ pub(crate) fn enforce(namespace_labels: Option<&Map>, pod: &Value) -> Result<(),
     if violations.is_empty() {
         return Ok(());
     }
-    let (standard, details) = (standard.to_string(), policy::format_violations(&violations));
+    let standard = standard.to_string();
+    let details = policy::format_violations(&violations);
     Err(format!("violates PodSecurity {standard:?}: {details}"))
 }
 

@@ -45,7 +45,8 @@ pub(crate) fn encode_builtin_list(
 
 /// Encodes a protobuf watch frame: a length prefix and a `WatchEvent`. `object` includes its envelope.
 pub(crate) fn encode_watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
-    let (mut frame, mut extension) = (vec![0; 4], Vec::new());
+    let mut frame = vec![0; 4];
+    let mut extension = Vec::new();
     put_bytes(&mut extension, 1, object);
     put_bytes(&mut frame, 1, event_type.as_bytes());
     put_bytes(&mut frame, 2, &extension);

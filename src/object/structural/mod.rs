@@ -81,7 +81,8 @@ impl Schema {
         };
         let properties: Box<[(Box<str>, Self)]> =
             source["properties"].as_object().into_iter().flatten().map(property).collect();
-        let (additional, items) = (element("additionalProperties"), element("items"));
+        let additional = element("additionalProperties");
+        let items = element("items");
         let children = || {
             let named = properties.iter().map(|(_, schema)| schema);
             named.chain(additional.as_deref()).chain(items.as_deref())

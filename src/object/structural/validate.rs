@@ -97,7 +97,8 @@ fn find_duplicate_items(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
         ListType::Set => None,
         ListType::Map(keys) => Some(keys),
     };
-    let (mut counts, mut found) = (HashMap::new(), Vec::new());
+    let mut counts = HashMap::new();
+    let mut found = Vec::new();
     for (index, item) in list.as_array().into_iter().flatten().enumerate() {
         let key = keys.map_or_else(|| vec![item], |keys| list_map_key(keys, item));
         let count: &mut usize = counts.entry(key).or_default();
@@ -163,7 +164,8 @@ fn check_embedded_resource(object: &Value, path: &Path<'_>, errors: &mut Vec<Fie
             errors.push(FieldError::invalid(field(name), text, detail));
         }
     };
-    let (name, namespace) = (meta::name(object), meta::namespace(object));
+    let name = meta::name(object);
+    let namespace = meta::namespace(object);
     let valid = !name.contains(['/', '%']) && name != "." && name != "..";
     require(valid, "metadata.name", name, "may not be '.' or '..', or contain '/' or '%'");
     let valid = namespace.is_empty() || is_dns_label(namespace);

@@ -104,7 +104,8 @@ fn any_item_membership_is<'a>(
 
 fn min_or_max<'a>(list: &Val<'a>, name: &str, better: Ordering) -> Result<Val<'a>> {
     let best = list.items()?.reduce(|best, item| {
-        let (best, item) = (best?, item?);
+        let best = best?;
+        let item = item?;
         Ok(if compare_values(&item, &best)? == better { item } else { best })
     });
     best.unwrap_or_else(|| Err(evaluation_error(format!("{name} called on empty list"))))
@@ -124,8 +125,9 @@ fn list_index_of<'a>(args: &[Val<'a>], last: bool, meter: &mut CostMeter) -> Res
 }
 
 fn slice_list<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
-    let (length, start, end) =
-        (args[0].items()?.len() as i64, args[1].try_as_int()?, args[2].try_as_int()?);
+    let length = args[0].items()?.len() as i64;
+    let start = args[1].try_as_int()?;
+    let end = args[2].try_as_int()?;
     let cause = if start < 0 || end < 0 {
         "negative indexes not supported".to_owned()
     } else if start > end {

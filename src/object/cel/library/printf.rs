@@ -5,7 +5,8 @@ use super::{CostMeter, Result, Val, compare, convert, evaluation_error};
 const PRECISION_MAX: usize = 100;
 
 pub(super) fn format<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
-    let (mut rest, mut values) = (args[0].try_as_str()?, args[1].items()?);
+    let mut rest = args[0].try_as_str()?;
+    let mut values = args[1].items()?;
     let mut out = String::new();
     while let Some((plain, clause)) = rest.split_once('%') {
         out.push_str(plain);

@@ -44,12 +44,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
         substring,
     ),
     define_strict_function("replace", REPLACE, FunctionCostModel::Rewrite, |a, meter| {
-        let (text, old, new, limit) = (
-            a[0].try_as_str()?,
-            a[1].try_as_str()?,
-            a[2].try_as_str()?,
-            parse_limit_argument(a.get(3))?,
-        );
+        let text = a[0].try_as_str()?;
+        let old = a[1].try_as_str()?;
+        let new = a[2].try_as_str()?;
+        let limit = parse_limit_argument(a.get(3))?;
         meter.charge_bytes(
             old.len() + text.matches(old).take(limit).count().saturating_mul(new.len()),
         )?;
@@ -94,7 +92,8 @@ fn char_index_to_byte_offset(text: &str, position: i64) -> Result<usize> {
 }
 
 fn substring<'a>(args: &[Val<'a>], _: &mut CostMeter) -> Result<Val<'a>> {
-    let (text, start) = (args[0].try_as_str()?, args[1].try_as_int()?);
+    let text = args[0].try_as_str()?;
+    let start = args[1].try_as_int()?;
     let end = match args.get(2).map(Val::try_as_int).transpose()? {
         Some(end) if start > end => {
             return Err(evaluation_error(format!(
@@ -109,7 +108,8 @@ fn substring<'a>(args: &[Val<'a>], _: &mut CostMeter) -> Result<Val<'a>> {
 
 /// Implements CEL's `indexOf` and `lastIndexOf` for strings.
 pub(super) fn string_index_of(args: &[Val], last: bool) -> Result<Option<usize>> {
-    let (text, wanted) = (args[0].try_as_str()?, args[1].try_as_str()?);
+    let text = args[0].try_as_str()?;
+    let wanted = args[1].try_as_str()?;
     let from = match args.get(2).map(Val::try_as_int).transpose()? {
         Some(from) if from > text.chars().count() as i64 => return Ok(None),
         Some(from) => char_index_to_byte_offset(text, from)?,
@@ -128,8 +128,9 @@ pub(super) fn string_index_of(args: &[Val], last: bool) -> Result<Option<usize>>
 }
 
 fn split<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
-    let (text, separator, limit) =
-        (args[0].try_as_str()?, args[1].try_as_str()?, parse_limit_argument(args.get(2))?);
+    let text = args[0].try_as_str()?;
+    let separator = args[1].try_as_str()?;
+    let limit = parse_limit_argument(args.get(2))?;
     meter.charge_bytes(separator.len())?;
     if separator.is_empty() {
         // Unlike Go, Rust yields an empty first and last part when the separator is empty, so drop them.

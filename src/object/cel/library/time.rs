@@ -140,7 +140,8 @@ pub(in crate::object::cel) fn parse_openapi_duration(text: &str) -> Option<i64> 
         return Some(nanos);
     }
     let text = text.to_lowercase();
-    let (mut rest, mut total) = (text.as_str(), None);
+    let mut rest = text.as_str();
+    let mut total = None;
     while let Some(start) = rest.find(|character: char| character.is_ascii_digit()) {
         let (number, after) = split_while(&rest[start..], |character| character.is_ascii_digit());
         let (name, after) = split_while(after.trim_start(), char::is_alphabetic);

@@ -233,8 +233,8 @@ impl<'s> StrategicMerger<'s> {
         for item in &merged {
             merge_key_value(item, key)?;
         }
-        let (order, live) =
-            (MergeKeyIndex::of_keys(&order, key), MergeKeyIndex::of_keys(&live, key));
+        let order = MergeKeyIndex::of_keys(&order, key);
+        let live = MergeKeyIndex::of_keys(&live, key);
         Ok(interleave(merged, &order, &live))
     }
 }
@@ -422,7 +422,8 @@ fn interleave(merged: Vec<Value>, order: &MergeKeyIndex, live: &MergeKeyIndex) -
     named.sort_by_cached_key(|item| order.position(item));
     rest.sort_by_cached_key(|item| live.position(item));
     let mut out = Vec::with_capacity(named.len() + rest.len());
-    let (mut named, mut rest) = (named.into_iter().peekable(), rest.into_iter().peekable());
+    let mut named = named.into_iter().peekable();
+    let mut rest = rest.into_iter().peekable();
     loop {
         let rest_first = match (rest.peek(), named.peek()) {
             (None, None) => return out,

@@ -247,7 +247,8 @@ impl<'s> SchemaWalker<'s> {
                 for name in old.keys().chain(added_keys) {
                     let (child_kind, _) = self.merge_kind_of_child(kind, name);
                     let absent = || if both { implicit_go_zero_value(kind, name) } else { None };
-                    let (old, new) = (old.get(name).or_else(absent), new.get(name).or_else(absent));
+                    let old = old.get(name).or_else(absent);
+                    let new = new.get(name).or_else(absent);
                     out.add_child_changes(|| field(name), self.diff(old, new, child_kind));
                 }
             }
@@ -267,7 +268,8 @@ impl<'s> SchemaWalker<'s> {
         list: &'s List,
         out: &mut NodeChanges,
     ) {
-        let (old, mut new) = (self.group_by_step(list, old), self.group_by_step(list, new));
+        let old = self.group_by_step(list, old);
+        let mut new = self.group_by_step(list, new);
         let child_kind = self.merge_kind_of_type(&list.item, None);
         let pairs: Vec<_> = old
             .into_iter()
@@ -347,10 +349,8 @@ impl<'s> SchemaWalker<'s> {
         config: Option<&Value>,
         list: &'s List,
     ) -> Vec<Value> {
-        let (live, config) = (
-            self.items_with_path_elements(list, live),
-            self.items_with_path_elements(list, config),
-        );
+        let live = self.items_with_path_elements(list, live);
+        let config = self.items_with_path_elements(list, config);
         let child_kind = self.merge_kind_of_type(&list.item, None);
         let mut live_by_step: HashMap<&str, Vec<&Value>> = HashMap::new();
         for (step, value) in &live {
@@ -369,8 +369,11 @@ impl<'s> SchemaWalker<'s> {
             .map(|(step, _)| step.as_str())
             .filter(|step| live_by_step.contains_key(step))
             .collect();
-        let (mut out, mut merged) = (Vec::new(), HashSet::<&str>::new());
-        let (mut live_index, mut config_index, mut shared_index) = (0, 0, 0);
+        let mut out = Vec::new();
+        let mut merged = HashSet::<&str>::new();
+        let mut live_index = 0;
+        let mut config_index = 0;
+        let mut shared_index = 0;
         while live_index < live.len() || config_index < config.len() {
             if let (Some((step, _)), Some((expected, value))) =
                 (live.get(live_index), config.get(config_index))

@@ -203,7 +203,8 @@ fn check_baseline_capabilities(pod: &Pod<'_>) -> Outcome {
     if names.is_empty() {
         return None;
     }
-    let (subject, banned) = (container_list(&names), join_quoted(banned));
+    let subject = container_list(&names);
+    let banned = join_quoted(banned);
     let detail = format!("{subject} must not include {banned} in securityContext.capabilities.add");
     violation("non-default capabilities", detail)
 }
@@ -220,7 +221,8 @@ fn capabilities_1_22(pod: &Pod<'_>) -> Outcome {
         details.push(format!("{subject} must set securityContext.capabilities.drop=[\"ALL\"]"));
     }
     if !names.is_empty() {
-        let (subject, banned) = (container_list(&names), join_quoted(banned));
+        let subject = container_list(&names);
+        let banned = join_quoted(banned);
         details.push(format!(
             "{subject} must not include {banned} in securityContext.capabilities.add"
         ));
@@ -345,7 +347,9 @@ fn proc_mount_1_35(pod: &Pod<'_>) -> Outcome {
 }
 
 fn check_se_linux_options(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
-    let (mut kinds, mut user, mut role) = (BTreeSet::new(), false, false);
+    let mut kinds = BTreeSet::new();
+    let mut user = false;
+    let mut role = false;
     let mut violates = |value: &Value| {
         let Some(options) = meta::at(value, &["securityContext", "seLinuxOptions"]) else {
             return false;
@@ -499,7 +503,8 @@ fn check_volume_types(pod: &Pod<'_>) -> Outcome {
         "projected",
         "secret",
     ];
-    let (mut names, mut kinds) = (Vec::new(), BTreeSet::new());
+    let mut names = Vec::new();
+    let mut kinds = BTreeSet::new();
     for volume in list_at_path(pod.spec, &["volumes"]) {
         let sources: Vec<&str> = volume
             .as_object()

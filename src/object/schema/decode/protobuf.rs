@@ -58,7 +58,9 @@ fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
         "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
             .to_owned()
     })?;
-    let (mut api_version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
+    let mut api_version = String::new();
+    let mut kind = String::new();
+    let mut raw = &[][..];
     for field in FieldReader(body) {
         match field? {
             (1, payload) => {
@@ -270,7 +272,9 @@ impl ProtobufDecoder<'_> {
         depth: usize,
         bytes: &[u8],
     ) -> Result<Value, String> {
-        let (mut allows, mut schema, mut items) = (false, None, Vec::new());
+        let mut allows = false;
+        let mut schema = None;
+        let mut items = Vec::new();
         for field in FieldReader(bytes) {
             match (or, field?) {
                 (Or::Bool, (1, payload)) => allows = payload.varint()? != 0,
@@ -307,7 +311,8 @@ fn first_field_string(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
-    let (mut seconds, mut nanos) = (0i64, 0i32);
+    let mut seconds = 0i64;
+    let mut nanos = 0i32;
     for field in FieldReader(bytes) {
         match field? {
             (1, payload) => seconds = payload.varint()? as i64,
@@ -326,7 +331,9 @@ fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
 }
 
 fn int_or_string(bytes: &[u8]) -> Result<Value, String> {
-    let (mut is_text, mut number, mut text) = (false, 0, String::new());
+    let mut is_text = false;
+    let mut number = 0;
+    let mut text = String::new();
     for field in FieldReader(bytes) {
         match field? {
             (1, payload) => is_text = payload.varint()? == 1,

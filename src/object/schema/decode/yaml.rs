@@ -140,7 +140,8 @@ struct NodeDeserializeSeed<'c> {
 
 impl NodeDeserializeSeed<'_> {
     fn add_size_within_limits<E: de::Error>(self, nodes: usize, bytes: usize) -> Result<(), E> {
-        let (nodes, bytes) = (self.usage.nodes.get() + nodes, self.usage.bytes.get() + bytes);
+        let nodes = self.usage.nodes.get() + nodes;
+        let bytes = self.usage.bytes.get() + bytes;
         self.usage.nodes.set(nodes);
         self.usage.bytes.set(bytes);
         if nodes > self.usage.budget.nodes || bytes > self.usage.budget.bytes {

@@ -17,7 +17,8 @@ pub(crate) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Re
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut tokens = 0;
     while let Some(first) = scanner.skip_to_token() {
-        let (line, column) = (scanner.line + 1, scanner.column + 1);
+        let line = scanner.line + 1;
+        let column = scanner.column + 1;
         scanner.scan_token(first);
         tokens += 1;
         let problem = if scanner.flow_depth + scanner.indents.len() > BODY_DEPTH_MAX {
@@ -43,7 +44,8 @@ pub(crate) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut numbers: HashMap<&[u8], usize> = HashMap::new();
     let mut renamed: Vec<u8> = Vec::new();
-    let (mut copied, mut anchors) = (0, 0);
+    let mut copied = 0;
+    let mut anchors = 0;
     while let Some(first) = scanner.skip_to_token() {
         let start = text.len() - scanner.rest.len() + 1;
         scanner.scan_token(first);
