@@ -12,9 +12,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::table::{HostMatch, PathMatch, REGEX_OPERATORS, RouteSet, creation_seconds};
 use crate::model::network_policy::hash_name;
+use crate::object::well_known::annotation;
 
 /// The annotation with a JSON object that maps each [`ClaimKey`] to milliseconds since the epoch.
-pub(crate) const STAMPS_ANNOTATION: &str = "clusterd.io/claimed-at";
+pub(crate) const STAMPS_ANNOTATION: &str = annotation::CLAIMED_AT;
 const KEY_CHARACTERS: usize = 16;
 /// The endings with which a prefix is usually written as a regular expression.
 const PREFIX_ENDINGS: [&str; 4] = ["(/|$)(.*)", "/?(.*)", "(.*)", ".*"];

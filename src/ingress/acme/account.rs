@@ -40,21 +40,25 @@ pub(super) async fn load_or_register(
     let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
     let contacts: Vec<&str> = contact.as_deref().into_iter().collect();
     let builder = Account::builder_with_http(Box::new(transport.clone()));
+
     let damaged = || {
         let name = &target.name;
         Failure::Transient(format!(
             "the Secret {NAMESPACE}/{name} holds no ACME account: delete it"
         ))
     };
+
     let mut secret = match pass.client().get(&target).await {
         Ok(stored) => Secret::from_value(stored).map_err(|_| damaged())?,
         Err(status) if status.is_not_found() => Secret::default(),
         Err(status) => return Err(status.into()),
     };
+
     if secret.metadata.name.is_some() {
         let credentials: AccountCredentials =
             serde_json::from_slice(field(&secret, CREDENTIALS_KEY)).map_err(|_| damaged())?;
         let account = builder.from_credentials(credentials).await?;
+
         if field(&secret, EMAIL_KEY) != email {
             account.update_contacts(&contacts).await?;
             set_field(&mut secret, EMAIL_KEY, email);
@@ -62,6 +66,7 @@ pub(super) async fn load_or_register(
         }
         return Ok(account);
     }
+
     let request = NewAccount {
         contact: &contacts,
         terms_of_service_agreed: true,
@@ -69,6 +74,7 @@ pub(super) async fn load_or_register(
     };
     let (account, credentials) =
         builder.create(&request, config.server.clone(), config.external_account.as_ref()).await?;
+
     secret.metadata.name = Some(target.name.clone());
     secret.metadata.namespace = Some(NAMESPACE.to_owned());
     set_field(&mut secret, EMAIL_KEY, email);
@@ -77,6 +83,7 @@ pub(super) async fn load_or_register(
         CREDENTIALS_KEY,
         serde_json::to_vec(&credentials).map_err(|_| damaged())?,
     );
+
     // Servers limit registrations, so a failure here gets the long backoff.
     let stored = pass.apply(Change::create(&secret)).await;
     stored.map_err(|status| Failure::Rejected(format!("failed to store the account: {status}")))?;

@@ -98,6 +98,7 @@ pub(crate) fn warnings(ingress: &Ingress) -> Vec<String> {
     if entries.is_empty() && is_requested(ingress) {
         return vec![format!("{OPT_IN} needs an entry in spec.tls, with hosts and a secretName")];
     }
+
     let mut warnings = Vec::new();
     for (index, tls) in entries.iter().enumerate() {
         let hosts = tls.hosts.as_deref().unwrap_or_default();
@@ -110,6 +111,7 @@ pub(crate) fn warnings(ingress: &Ingress) -> Vec<String> {
             )
         }));
     }
+
     warnings.truncate(WARNINGS_MAX);
     warnings
 }
@@ -126,7 +128,8 @@ pub(crate) fn challenge_routes(
     ingress: &Ingress,
     charge: &mut Charge,
 ) -> Result<Vec<Arc<Route>>, Exceeded> {
-    let (requested, mut routes) = (requested_hosts(ingress), Vec::new());
+    let requested = requested_hosts(ingress);
+    let mut routes = Vec::new();
     for state in order_states(ingress) {
         let Some(hosts) = requested.get(state.secret.as_str()) else { continue };
         for (host, response) in state.challenges {

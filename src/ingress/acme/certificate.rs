@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 use x509_parser::extensions::GeneralName;
 
 use super::sha256_hex;
+use crate::object::well_known::secret_type;
 use crate::reconcile::{Object, ObjectKey};
 
 /// The annotation with the SHA-256 digest of the `tls.crt` that we wrote.
@@ -28,12 +29,14 @@ impl Certificate {
     pub(crate) fn parse(chain_pem: &[u8]) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(chain_pem).ok()?;
         let certificate = pem.parse_x509().ok()?;
+
         let extension = certificate.subject_alternative_name().ok()?;
         let names = extension.iter().flat_map(|extension| &extension.value.general_names);
         let hosts = names.filter_map(|name| match name {
             GeneralName::DNSName(host) => Some(host.to_lowercase()),
             _ => None,
         });
+
         Some(Self {
             hosts: hosts.collect(),
             not_before: Timestamp::from_second(certificate.validity().not_before.timestamp())
@@ -88,7 +91,8 @@ pub(super) fn updated_secret(
     let mut secret = old.cloned().unwrap_or_default();
     secret.metadata.name = Some(key.name.clone());
     secret.metadata.namespace = Some(key.namespace.clone());
-    secret.type_.get_or_insert_with(|| "kubernetes.io/tls".to_owned());
+    secret.type_.get_or_insert_with(|| secret_type::TLS.to_owned());
+
     secret.metadata.annotations.get_or_insert_default().extend([
         (DIGEST.to_owned(), sha256_hex(&issued.chain)),
         (SERVER.to_owned(), server.to_owned()),

@@ -72,7 +72,8 @@ impl CertificateRequest {
         let states = self.ingresses.iter().flat_map(|ingress| order_states(ingress));
         let own = states.filter(|it| it.secret == self.key.name && it.request == self.digest);
         let mut state = own.max_by_key(|state| state.retry_at.clone()).unwrap_or_default();
-        (state.secret, state.request) = (self.key.name.clone(), self.digest.clone());
+        state.secret = self.key.name.clone();
+        state.request = self.digest.clone();
         state.challenges.clear();
         state
     }
@@ -105,7 +106,8 @@ pub(crate) struct AcmeController {
 
 /// Checks that the Secret can be written, so that no certificate is issued in vain.
 async fn check_writable(secret: &Secret, pass: &Pass) -> Result<()> {
-    let (client, body) = (pass.client(), secret.to_value());
+    let client = pass.client();
+    let body = secret.to_value();
     let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
     let collection = Target::all(&Secret::gvr(), secret.namespace());
     match secret.metadata.resource_version {
@@ -119,6 +121,7 @@ impl AcmeController {
         caches.ingresses.add_index(&BY_SECRET);
         caches.ingresses.add_index(&BY_HOST);
         caches.ingresses.add_index(&BY_REQUESTED_HOST);
+
         Self {
             caches: caches.clone(),
             config,
@@ -132,7 +135,8 @@ impl AcmeController {
 
     fn collect_request(&self, key: &ObjectKey, all: &[Arc<Ingress>]) -> CertificateRequest {
         let classes = self.caches.served_classes();
-        let (mut ingresses, mut hosts) = (Vec::new(), BTreeSet::new());
+        let mut ingresses = Vec::new();
+        let mut hosts = BTreeSet::new();
         for ingress in all.iter().filter(|ingress| classes.serves(ingress)) {
             if let Some(own) = requested_hosts(ingress).remove(key.name.as_str()) {
                 hosts.extend(own.into_iter().map(str::to_owned));
@@ -154,6 +158,18 @@ impl AcmeController {
 
         let digest = sha256_hex(json!([self.config.server, hosts]).to_string())[..16].to_owned();
         CertificateRequest { key: key.clone(), ingresses, hosts, refusal, digest }
+    }
+
+    /// Returns a callback that enqueues the Secrets of all Ingresses.
+    fn enqueue_all(&self, queue: &Queue<ObjectKey>) -> impl Fn() + Send + Sync + use<> {
+        let ingresses = self.caches.ingresses.clone();
+        let queue = queue.clone();
+
+        move || {
+            for ingress in ingresses.list("") {
+                secret_keys(&ingress).into_iter().for_each(|key| queue.add(key));
+            }
+        }
     }
 
     /// Enqueues the Secrets that wait for a host when another namespace's Ingress gives it up.
@@ -180,11 +196,14 @@ impl AcmeController {
 
     /// Returns how long a new order must wait.
     fn required_pause(&self, key: &ObjectKey, state: &OrderState) -> Option<Duration> {
-        let (now, mut recent) = (self.clock.now(), self.recent_orders.lock());
+        let now = self.clock.now();
+        let mut recent = self.recent_orders.lock();
         recent.retain(|(_, at)| now.duration_since(*at) < HOUR);
+
         let own = recent.iter().rev().filter(|(other, _)| other == key);
         let hourly_limit = own.map(|(_, at)| *at + HOUR).nth(HOURLY_ORDERS_MAX - 1);
         let earliest = time::parse(&state.retry_at).max(hourly_limit);
+
         earliest.and_then(|at| self.time_until(at)).or_else(|| {
             let has_node = self.caches.serving_nodes().iter().any(|node| node.is_ready);
             (!has_node || !self.has_room_for_order(&key.namespace)).then_some(WAITING_RETRY)
@@ -203,15 +222,19 @@ impl AcmeController {
             true => None,
             false => get_secret(&self.caches.secrets, pass.client(), key).await?,
         };
+
         let pending = self.pending.lock().remove(key);
         if request.hosts.is_empty() || secret.as_ref().is_some_and(|secret| !is_managed(secret)) {
             return Ok((None, Action::Await));
         }
-        let (secret, server) = (secret.as_ref(), self.config.server.as_str());
+
+        let secret = secret.as_ref();
+        let server = self.config.server.as_str();
         let renewal = secret.and_then(|secret| renewal_time(secret, server, &request.hosts));
         if let Some(delay) = renewal.and_then(|at| self.time_until(at)) {
             return Ok((None, Action::After(delay)));
         }
+
         match pending.filter(|(_, state)| state.request == request.digest) {
             Some((order, state)) => self.continue_order(request, secret, order, state, pass).await,
             None => self.begin_order(request, secret, pass).await,
@@ -228,19 +251,24 @@ impl AcmeController {
         if let Some(delay) = self.required_pause(&request.key, &state) {
             return Ok(((!state.retry_at.is_empty()).then_some(state), Action::After(delay)));
         }
+
         let placed = self.place_order(request, secret, pass).await;
         if !matches!(placed, Err(Failure::Transient(_) | Failure::UnknownAccount)) {
-            (state.attempts, state.transient_failures) = (state.attempts.saturating_add(1), 0);
+            state.attempts = state.attempts.saturating_add(1);
+            state.transient_failures = 0;
             self.recent_orders.lock().push((request.key.clone(), self.clock.now()));
         }
+
         let order = match placed {
             Ok(order) => order,
             Err(failure) => return self.record_failure(request, state, failure, pass).await,
         };
+
         // The backoff is stored before the outcome is known, in case this process keeps being restarted.
         state.retry_at = time::seconds(self.clock.now() + ORDER_RETRY.exact(state.attempts));
         state.error.clear();
         state.challenges = order.challenges.clone();
+
         let message = format!("Ordered a certificate for {}", request.host_list());
         request.event(pass, EventType::Normal, "CertificateOrdered", &message);
         Ok(self.keep_pending(&request.key, order, state))
@@ -255,6 +283,7 @@ impl AcmeController {
         let empty = IssuedCertificate::default();
         let probe = updated_secret(&request.key, secret, &self.config.server, empty);
         check_writable(&probe, pass).await?;
+
         let transport = Transport::new(&self.config).await?;
         let guard = self.account_lock.lock().await;
         let account = account::load_or_register(&self.config, &transport, pass).await?;
@@ -281,12 +310,14 @@ impl AcmeController {
             Ok(None) => return Ok(self.keep_pending(&request.key, order, state)),
             Err(failure) => return self.record_failure(request, state, failure, pass).await,
         };
+
         let new = updated_secret(&request.key, secret, &self.config.server, issued);
         let change = if secret.is_some() { Change::update(&new) } else { Change::create(&new) };
         if let Err(status) = pass.apply(change).await {
             self.keep_pending(&request.key, order, state);
             return Err(status);
         }
+
         let hosts = request.host_list();
         tracing::info!(secret = %request.key, hosts, "stored a new ACME certificate");
         let message = format!("Stored a certificate for {hosts} in Secret {}", request.key.name);
@@ -305,6 +336,7 @@ impl AcmeController {
         if matches!(failure, Failure::UnknownAccount) {
             pass.apply(account::deletion(&self.config)).await?;
         }
+
         let delay = match &failure {
             Failure::Transient(_) | Failure::UnknownAccount => {
                 state.transient_failures = state.transient_failures.saturating_add(1);
@@ -315,10 +347,13 @@ impl AcmeController {
                 ORDER_RETRY.delay(state.attempts).max(retry_after.unsigned_abs())
             }
         };
+
         state.retry_at = time::seconds(self.clock.now() + delay);
         state.error = failure.to_string();
         state.challenges.clear();
-        let (name, retry_at) = (&request.key.name, &state.retry_at);
+
+        let name = &request.key.name;
+        let retry_at = &state.retry_at;
         let message =
             format!("no certificate for Secret {name}: {failure}; next attempt at {retry_at}");
         tracing::warn!("{message}");
@@ -342,18 +377,12 @@ impl Controller for AcmeController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let [for_class, for_relist] = [(); 2].map(|()| {
-            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
-            move || {
-                ingresses
-                    .list("")
-                    .iter()
-                    .flat_map(|it| secret_keys(it))
-                    .for_each(|it| queue.add(it));
-            }
-        });
-        let (for_ingress, for_secret) = (queue.clone(), queue.clone());
+        let for_class = self.enqueue_all(queue);
+        let for_relist = self.enqueue_all(queue);
+        let for_ingress = queue.clone();
+        let for_secret = queue.clone();
         let ingresses = self.caches.ingresses.clone();
+
         vec![
             self.caches.ingresses.subscribe(move |event| {
                 event
@@ -385,7 +414,9 @@ impl Controller for AcmeController {
             Some(order) if order.error.is_empty() => {}
             _ => self.jobs.record(&key.namespace, &key.name, state.is_none()),
         }
-        let (annotation, text) = (state_key(&key.name), state.map(|it| json!(it).to_string()));
+
+        let annotation = state_key(&key.name);
+        let text = state.map(|it| json!(it).to_string());
         for ingress in &ingresses {
             let is_requester = request.ingresses.iter().any(|it| Arc::ptr_eq(it, ingress));
             let wanted = text.as_deref().filter(|_| is_requester);

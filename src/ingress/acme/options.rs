@@ -1,5 +1,6 @@
 //! The flags of automatic certificates.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -76,26 +77,45 @@ fn parse_email(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn read_roots(path: &Path) -> Result<TrustedCertificates, String> {
-    let invalid = |what: &str| format!("--acme-ca-file {}: {what}", path.display());
-    let pem = text::read(path).map_err(|error| invalid(&error.to_string()))?;
-    let listed = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
-    let roots = TrustedCertificates::new(listed.collect::<Vec<_>>());
-    if roots.is_empty() { Err(invalid("holds no PEM certificate")) } else { Ok(roots) }
+/// Why a file that a flag names cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum FileError {
+    #[error("{flag} {}: {error}", path.display())]
+    Unreadable { flag: &'static str, path: PathBuf, error: io::Error },
+    #[error("--acme-ca-file {}: holds no PEM certificate", .0.display())]
+    NoCertificate(PathBuf),
+    #[error("--acme-eab-key-file {}: must hold only the key, in base64url", .0.display())]
+    InvalidKey(PathBuf),
 }
 
-fn read_external_account(id: &str, path: &Path) -> Result<ExternalAccountKey, String> {
-    let invalid = |what: &str| format!("--acme-eab-key-file {}: {what}", path.display());
-    let text = text::read(path).map_err(|error| invalid(&error.to_string()))?;
+fn read_file(flag: &'static str, path: &Path) -> Result<String, FileError> {
+    text::read(path).map_err(|error| FileError::Unreadable { flag, path: path.to_owned(), error })
+}
+
+fn read_roots(path: &Path) -> Result<TrustedCertificates, FileError> {
+    let pem = read_file("--acme-ca-file", path)?;
+
+    let listed = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
+    let roots = TrustedCertificates::new(listed.collect::<Vec<_>>());
+    if roots.is_empty() { Err(FileError::NoCertificate(path.to_owned())) } else { Ok(roots) }
+}
+
+fn read_external_account(id: &str, path: &Path) -> Result<ExternalAccountKey, FileError> {
+    let text = read_file("--acme-eab-key-file", path)?;
     let text = text.trim().trim_end_matches('=').replace('+', "-").replace('/', "_");
+
     let key = URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty());
-    let key = key.ok_or_else(|| invalid("must hold only the key, in base64url"))?;
+    let key = key.ok_or_else(|| FileError::InvalidKey(path.to_owned()))?;
     Ok(ExternalAccountKey::new(id.to_owned(), &key))
 }
 
 impl AcmeOptions {
     /// Reads the files that the flags name. Returns `None` if automatic certificates are off.
     pub(crate) fn load(&self) -> Result<Option<AcmeConfig>, String> {
+        self.read_files().map_err(|error| error.to_string())
+    }
+
+    fn read_files(&self) -> Result<Option<AcmeConfig>, FileError> {
         let Some(server) = self.acme_server.clone() else { return Ok(None) };
         let binding = self.acme_eab_key_id.as_ref().zip(self.acme_eab_key_file.as_ref());
         Ok(Some(AcmeConfig {

@@ -47,6 +47,7 @@ impl PendingOrder {
     ) -> Result<Self, Failure> {
         let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
         let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+
         let mut challenges = BTreeMap::new();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
@@ -54,12 +55,14 @@ impl PendingOrder {
             if authorization.status != AuthorizationStatus::Pending {
                 continue;
             }
+
             let host = authorization.identifier().to_string();
             let Some(challenge) = authorization.challenge(ChallengeType::Http01) else {
                 return Err(Failure::Rejected(format!("the server offers no HTTP-01 for {host}")));
             };
             challenges.insert(host, challenge.key_authorization().as_str().to_owned());
         }
+
         Ok(Self { order, transport, phase: Phase::Publishing, started: Instant::now(), challenges })
     }
 

@@ -18,6 +18,7 @@ use super::AcmeConfig;
 use super::annotations::challenge_path;
 use super::failure::{Failure, describe_problem, printable};
 use crate::ingress::control::ServingNode;
+use crate::stdx::connector::http_client;
 use crate::stdx::tls::TrustedCertificates;
 
 const SERVER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,18 +55,16 @@ impl Transport {
                 "this master has no root CAs: install ca-certificates, or set acme-ca-file";
             return Err(Failure::Transient(message.to_owned()));
         }
+
         let tls = roots.client_builder().map_err(transient)?.with_no_client_auth();
-        let build = |timeout: Duration, is_direct: bool| {
-            let builder = reqwest::Client::builder()
-                .tls_backend_preconfigured(tls.clone())
-                .http1_only()
-                .redirect(reqwest::redirect::Policy::none())
-                .timeout(timeout);
-            if is_direct { builder.no_proxy() } else { builder }.build().map_err(transient)
-        };
-        let is_local = url::Url::parse(&config.server)
-            .is_ok_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")));
-        Ok(Self { server: build(SERVER_TIMEOUT, is_local)?, nodes: build(NODE_TIMEOUT, true)? })
+        let server = http_client(&config.server, tls.clone()).timeout(SERVER_TIMEOUT);
+        // The nodes are in the cluster, so they are never reached through a proxy.
+        let nodes = http_client(&config.server, tls).no_proxy().timeout(NODE_TIMEOUT);
+
+        Ok(Self {
+            server: server.build().map_err(transient)?,
+            nodes: nodes.build().map_err(transient)?,
+        })
     }
 
     /// Whether every ready node gives the right response to every challenge.
@@ -77,10 +76,11 @@ impl Transport {
         let mut checks: Vec<BoxFuture<'static, bool>> = Vec::new();
         for node in nodes.iter().filter(|node| node.is_ready) {
             for (host, expected) in challenges {
-                let (address, port) = (node.internal_address, node.ports.http);
+                let address = node.internal_address;
+                let port = node.ports.http;
                 let url = format!("http://{address}:{port}{}", challenge_path(expected));
-                let (request, expected) =
-                    (self.nodes.get(url).header(HOST, host), expected.clone());
+                let request = self.nodes.get(url).header(HOST, host);
+                let expected = expected.clone();
                 let check = async move {
                     let Ok(response) = request.send().await else { return false };
                     read_body(response).await.is_ok_and(|body| body == expected)
@@ -88,6 +88,7 @@ impl Transport {
                 checks.push(check.boxed());
             }
         }
+
         let mut results = stream::iter(checks).buffer_unordered(CONCURRENT_CHECKS_MAX).boxed();
         let all = async {
             while let Some(is_right) = results.next().await {
@@ -143,11 +144,15 @@ async fn send(
     let Ok(body) = body.collect().await;
     let request = client.request(parts.method, parts.uri.to_string()).headers(parts.headers);
     let response = request.body(body.to_bytes()).send().await.map_err(transient)?;
-    let (status, headers) = (response.status(), response.headers().clone());
+
+    let status = response.status();
+    let headers = response.headers().clone();
     let body = read_body(response).await?;
     check_status(status, &headers, &body)?;
+
     let mut response = Response::new(Full::new(body));
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     Ok(response.into())
 }
 

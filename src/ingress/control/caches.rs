@@ -28,7 +28,8 @@ pub(crate) struct Caches {
 
 impl Caches {
     pub(super) fn new(informers: &Informers, tasks: &Tasks) -> Self {
-        let (services, pods) = (informers.of::<Service>(), informers.of::<CachedPod>());
+        let services = informers.of::<Service>();
+        let pods = informers.of::<CachedPod>();
         services.add_index(&SERVICES_BY_EXTERNAL_PORT);
         pods.add_index(&PODS_BY_HOST_PORT);
         Self {
@@ -57,7 +58,8 @@ impl Caches {
 
     /// Lists the Ingresses of our classes in a namespace, or in all for "".
     pub(super) fn served_ingresses(&self, namespace: &str) -> Vec<Arc<Ingress>> {
-        let (classes, mut ingresses) = (self.served_classes(), self.ingresses.list(namespace));
+        let classes = self.served_classes();
+        let mut ingresses = self.ingresses.list(namespace);
         ingresses.retain(|ingress| classes.serves(ingress));
         ingresses
     }

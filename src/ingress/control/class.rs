@@ -21,11 +21,10 @@ use crate::object::ingress::{
     PORTS_IN_USE_ANNOTATION, ports_in_use,
 };
 use crate::object::status::Result;
+use crate::object::well_known::annotation::IS_DEFAULT_INGRESS_CLASS as IS_DEFAULT;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Action, Change, Controller, Object, ObjectKey, Queue};
-
-const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// Which Ingresses the class serves besides those that name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +90,7 @@ pub(crate) async fn create_class_if_missing(client: &SharedClient) -> Result<()>
     if classes.iter().any(|class| class.name() == CLASS_NAME) {
         return Ok(());
     }
+
     let settings = ClassSettings::for_cluster(&classes, &list_all(client).await?);
     settings.log_restrictions();
     let target = Target::all(&IngressClass::gvr(), "");
@@ -121,6 +121,7 @@ impl ClassController {
             Some(last) => ClassSettings { is_default: last.is_default && !has_default, ..last },
             None => ClassSettings::for_cluster(&classes, &self.caches.ingresses.list("")),
         };
+
         settings.log_restrictions();
         Change::Create {
             target: Target::all(&IngressClass::gvr(), ""),
@@ -139,11 +140,13 @@ impl ClassController {
         if ports == current {
             return None;
         }
+
         let nodes = self.caches.serving_nodes();
         ports.retain(|port| {
             current.contains(port)
                 || !(nodes.is_empty() || is_requested_by_load_balancer(&self.caches, &nodes, *port))
         });
+
         let text: Vec<String> = ports.iter().map(u16::to_string).collect();
         let text = (!text.is_empty()).then(|| text.join(","));
         let patch = json!({"metadata": {"annotations": {PORTS_IN_USE_ANNOTATION: text}}});
@@ -174,6 +177,7 @@ impl Controller for ClassController {
             let queue = queue.clone();
             move || queue.add(class_key())
         });
+
         vec![
             self.caches.classes.subscribe(move |_| for_class()),
             self.caches.ingresses.subscribe(move |event| {
@@ -195,6 +199,7 @@ impl Controller for ClassController {
         let is_ours = |class: &IngressClass| {
             class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER_NAME)
         };
+
         let change = match self.caches.classes.get_by_key(key) {
             None => self.is_enabled.then(|| self.plan_creation()),
             Some(class) if !is_ours(&class) || class.is_deleting() => None,
@@ -204,6 +209,7 @@ impl Controller for ClassController {
             }
             Some(class) => Some(Change::delete(&*class)),
         };
+
         pass.apply_all(change).await?;
         if !self.is_enabled {
             gateway::remove_class(pass.client()).await?;

@@ -67,6 +67,7 @@ impl GrantController {
         if nodes.iter().all(|node| serving_label(node).is_none()) {
             return vec![all_nodes_subject()];
         }
+
         let serving = ServingNodes::new(&nodes);
         let nodes = nodes.iter().filter(|node| serving.contains(node));
         nodes.map(|node| node_subject(node.name())).collect()
@@ -101,11 +102,13 @@ impl Controller for GrantController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let [for_class, for_gateway] = [(); 2].map(|()| {
-            let (controller, queue) = (self.clone(), queue.clone());
+            let controller = self.clone();
+            let queue = queue.clone();
             move || controller.keys().into_iter().for_each(|key| queue.add(key))
         });
         let [for_ingress, for_role, for_binding, for_node] = [(); 4].map(|()| queue.clone());
         let roles = self.roles.clone();
+
         vec![
             self.caches.classes.subscribe(move |_| for_class()),
             self.demand.subscribe(move |_| for_gateway()),
@@ -113,7 +116,8 @@ impl Controller for GrantController {
                 let names = |ingress: Option<&Arc<Ingress>>| {
                     ingress.map(|ingress| secret_names(ingress)).unwrap_or_default()
                 };
-                let (old, new) = (names(event.old), names(event.new));
+                let old = names(event.old);
+                let new = names(event.new);
                 let is_same_class =
                     event.old.map(|it| class_name(it)) == event.new.map(|it| class_name(it));
                 if let Some(ingress) = event.newest()
@@ -137,9 +141,11 @@ impl Controller for GrantController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let (role, binding) = (self.roles.get_by_key(key), self.bindings.get_by_key(key));
+        let role = self.roles.get_by_key(key);
+        let binding = self.bindings.get_by_key(key);
         let secrets = self.needed_secrets(&key.namespace, role.as_deref());
         let subjects = if secrets.is_empty() { Vec::new() } else { self.serving_subjects() };
+
         let changes = [
             plan_role(
                 key,
@@ -149,6 +155,7 @@ impl Controller for GrantController {
             ),
             plan_binding(key, binding.as_deref(), subjects),
         ];
+
         match pass.apply_all(changes.into_iter().flatten().collect::<Vec<_>>()).await {
             // A Gateway may name a Secret in a namespace that does not exist.
             Err(status) if is_namespace_terminating(&status) || status.is_not_found() => {

@@ -59,6 +59,7 @@ pub(crate) fn start(context: &ControlContext, tasks: &Tasks) {
     let caches = Caches::new(&context.informers, tasks);
     let (demand_sender, demand) = watch::channel((!context.is_enabled).then(Demand::default));
     let demand = GatewayDemand { receiver: demand, tasks: tasks.clone() };
+
     let executor = |client: &SharedClient, component: &str| {
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         Executor::new(client.clone(), context.informers.clone(), recorder)
@@ -68,19 +69,23 @@ pub(crate) fn start(context: &ControlContext, tasks: &Tasks) {
         Arc::new(grants::GrantController::new(&caches, &context.informers, demand)),
         Arc::new(status::StatusController::new(&caches, context)),
     ];
+
     let shared_executor = executor(&context.client, COMPONENT);
     for controller in controllers {
         driver::start(tasks, controller, shared_executor.clone());
     }
+
     if !context.is_enabled {
         return;
     }
+
     if let Some((config, client)) = &context.acme {
         let controller = AcmeController::new(&caches, config.clone(), context.clock.clone());
         driver::start(tasks, Arc::new(controller), executor(client, "clusterd-acme"));
     }
-    let (run, stop) =
-        (run_gateway(context.clone(), caches, demand_sender, tasks.clone()), tasks.stop_token());
+
+    let run = run_gateway(context.clone(), caches, demand_sender, tasks.clone());
+    let stop = tasks.stop_token();
     tasks.spawn_once("gateway addresses", async move {
         stop.run_until_cancelled(run).await;
     });
@@ -94,17 +99,20 @@ async fn run_gateway(
     tasks: Tasks,
 ) {
     caches.nodes.synced().await;
+
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     let _subscription = caches.on_serving_node_change(move || notify.notify_one());
     let current = || nodes::published_addresses(&caches.serving_nodes());
     let (sender, addresses) = watch::channel(current());
+
     let ControlContext { client, informers, clock, .. } = context;
     let demand = Arc::new(demand);
     gateway::start_leader(
         &tasks,
         gateway::LeaderContext { client, informers, clock, addresses, demand },
     );
+
     loop {
         changed.notified().await;
         let new = current();
@@ -130,7 +138,8 @@ impl GatewayDemand {
 
     /// Calls `handler` now and after each change.
     fn subscribe(&self, handler: impl Fn(Option<Demand>) + Send + Sync + 'static) -> Subscription {
-        let (mut receiver, group) = (self.receiver.clone(), self.tasks.child());
+        let mut receiver = self.receiver.clone();
+        let group = self.tasks.child();
         let stop = group.stop_token();
         let follow = async move {
             loop {
@@ -141,6 +150,7 @@ impl GatewayDemand {
                 }
             }
         };
+
         let cancel = stop.clone();
         group.spawn_once("gateway demand", async move {
             stop.run_until_cancelled(follow).await;

@@ -30,8 +30,10 @@ impl ServingNode {
             addresses.find_map(|it| it.address.parse::<Ipv4Addr>().ok())
         };
         let address = find("ExternalIP").or_else(|| find("InternalIP"))?;
+
         let mut conditions = status.conditions.iter().flatten();
         let is_ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True");
+
         Some(Self {
             name: node.name().to_owned(),
             address,

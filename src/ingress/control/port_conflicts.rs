@@ -50,11 +50,13 @@ fn has_external_address(service: &Service, address: &str) -> bool {
 
 /// Describes what receives the traffic for a listener's port on a node, if the ingress does not.
 pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<String> {
-    let (port, address) = (node.ports.host_port(listener), node.address.to_string());
+    let port = node.ports.host_port(listener);
+    let address = node.address.to_string();
     let services = caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
     if let Some(service) = services.iter().find(|it| has_external_address(it, &address)) {
         return Some(format!("port {port} is taken by the Service {}", service.key()));
     }
+
     let wanted = HostPort { ip: address, protocol: "TCP".to_owned(), port: port.into() };
     let pods = caches.pods.by_index(&PODS_BY_HOST_PORT, &port.to_string());
     let pod = pods.iter().find(|pod| {

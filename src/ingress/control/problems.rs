@@ -32,6 +32,7 @@ pub(super) fn reachable_nodes(
         let message = format!("no node serves Ingresses: check the node label {SERVING_LABEL}");
         return (nodes, Some(("NoServingNode", message)));
     }
+
     let has_tls = ingress.spec.iter().any(|spec| spec.tls.iter().flatten().next().is_some());
     let ports: &[u16] = if has_tls { &[HTTP_PORT, HTTPS_PORT] } else { &[HTTP_PORT] };
     let mut conflicts = Vec::new();
@@ -40,6 +41,7 @@ pub(super) fn reachable_nodes(
         conflicts.extend(owner.iter().map(|owner| format!("on node {}, {owner}", node.name)));
         owner.is_none()
     });
+
     let problem = conflicts.first().map(|first| {
         let message = format!(
             "not reachable on {} of {} nodes: {first}; free the port, or use the IngressClass of \
@@ -68,7 +70,9 @@ fn check_backend(
     let Some(service) = caches.services.get(namespace, name) else {
         return Some(("ServiceNotFound", format!("the Service {name} does not exist")));
     };
-    let (spec, wanted) = (service.spec.as_ref()?, backend.port.as_ref()?);
+
+    let spec = service.spec.as_ref()?;
+    let wanted = backend.port.as_ref()?;
     let mut ports = spec.ports.iter().flatten();
     let missing = match (wanted.number.filter(|number| *number != 0), &wanted.name) {
         (Some(_), _) if spec.type_.as_deref() == Some("ExternalName") => None,
@@ -87,6 +91,7 @@ fn check_certificate(name: &str, secret: Secret, now: Timestamp) -> Option<Probl
     if let Err(reason) = parse_certificate(&data) {
         return Some(("InvalidCertificate", format!("the Secret {name} is not used: {reason}")));
     }
+
     let expiry = acme::Certificate::parse(data.get("tls.crt")?)?.not_after;
     let message = format!("the certificate in Secret {name} expired at {}", time::seconds(expiry));
     (expiry < now).then_some(("CertificateExpired", message))
@@ -106,16 +111,19 @@ impl ReferenceCheck<'_> {
         let mut problems: BTreeSet<Problem> = service_backends(ingress)
             .filter_map(|backend| check_backend(self.caches, namespace, backend))
             .collect();
+
         for name in tls_secret_names(ingress) {
             let secret = self.read_secret(namespace, name).await?;
             problems.extend(self.check_tls_secret(ingress, name, secret));
         }
+
         let annotations = parse_annotations(ingress, &References::default());
         if let Some(name) = annotations.auth_secret() {
             let data = self.read_secret(namespace, &name.name).await?.map(secret_data);
             let message = annotations.check_auth_secret(data.as_ref());
             problems.extend(message.map(|message| ("InvalidAuthSecret", message)));
         }
+
         Ok(problems)
     }
 

@@ -106,6 +106,7 @@ pub(crate) async fn get_secret(
         let scope = Scope::all(Target::all(&Secret::gvr(), ""));
         reflector::start(&watch.tasks, watch.client.clone(), scope, watch.clone());
     }
+
     match client.get(&Target::object(&Secret::gvr(), &key.namespace, &key.name)).await {
         // The decoder's message could quote the Secret.
         Ok(value) => Secret::from_value(value)

@@ -71,6 +71,7 @@ async fn withdraw_addresses(ingress: &Ingress, pass: &Pass) -> Result<()> {
     if current_addresses(ingress).is_empty() {
         return Ok(());
     }
+
     // Informers drop `managedFields`.
     let stored = pass.client().get(&ingress.target()).await?;
     let mut managers = stored["metadata"]["managedFields"].as_array().into_iter().flatten();
@@ -78,6 +79,7 @@ async fn withdraw_addresses(ingress: &Ingress, pass: &Pass) -> Result<()> {
         entry["manager"] == COMPONENT
             && entry["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object()
     });
+
     if is_ours {
         pass.apply(set_addresses(ingress, &[])).await?;
     }
@@ -105,8 +107,10 @@ impl StatusController {
 
     /// Records an event for each problem that was not reported recently.
     fn report(&self, ingress: &Ingress, problems: BTreeSet<Problem>, pass: &Pass) {
-        let (now, mut reported) = (self.clock.monotonic(), self.reported.lock());
+        let now = self.clock.monotonic();
+        let mut reported = self.reported.lock();
         let old = reported.remove(&ingress.key()).unwrap_or_default();
+
         let mut new = HashMap::new();
         for (reason, message) in problems.into_iter().take(EVENTS_MAX) {
             let hash = self.hasher.hash_one((ingress.uid(), &message));
@@ -116,6 +120,7 @@ impl StatusController {
             }
             new.insert(hash, recent.copied().unwrap_or(now));
         }
+
         if !new.is_empty() {
             reported.insert(ingress.key(), new);
         }
@@ -138,15 +143,18 @@ impl Controller for StatusController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let [for_node, for_pod] = [(); 2].map(|()| {
-            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            let ingresses = self.caches.ingresses.clone();
+            let queue = queue.clone();
             move || ingresses.keys().into_iter().for_each(|key| queue.add_batched(key))
         });
         let [for_class, for_port, for_relist] = [(); 3].map(|()| {
-            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            let ingresses = self.caches.ingresses.clone();
+            let queue = queue.clone();
             move || ingresses.keys().into_iter().for_each(|key| queue.add(key))
         });
         let [for_service, for_secret] = [&BY_SERVICE, &BY_SECRET].map(|index| {
-            let (ingresses, queue) = (self.caches.ingresses.clone(), queue.clone());
+            let ingresses = self.caches.ingresses.clone();
+            let queue = queue.clone();
             move |key: &ObjectKey| {
                 ingresses
                     .by_index(index, &key.to_string())
@@ -155,6 +163,7 @@ impl Controller for StatusController {
             }
         });
         let queue = queue.clone();
+
         vec![
             self.caches.ingresses.subscribe(move |event| {
                 event.newest().into_iter().for_each(|ingress| queue.add(ingress.key()));
@@ -185,6 +194,7 @@ impl Controller for StatusController {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         pass.record_objects(self.caches.nodes.len());
+
         let ingress = match self.caches.ingresses.get_by_key(key) {
             Some(ingress) if self.caches.served_classes().serves(&ingress) => ingress,
             other => {
@@ -195,6 +205,7 @@ impl Controller for StatusController {
                 return Ok(Action::Await);
             }
         };
+
         let (nodes, unreachable) = reachable_nodes(&self.caches, &ingress);
         let addresses = published_addresses(&nodes);
         if addresses != current_addresses(&ingress) {
@@ -213,6 +224,7 @@ impl Controller for StatusController {
         warnings.extend(acme::warnings(&ingress));
         let mut problems: BTreeSet<Problem> =
             warnings.into_iter().map(|message| ("InvalidConfiguration", message)).collect();
+
         let grace = self.remaining_grace(&ingress);
         if grace.is_none() {
             let check = ReferenceCheck {
@@ -224,6 +236,7 @@ impl Controller for StatusController {
             problems.extend(check.find_problems(&ingress).await?);
             problems.extend(unreachable);
         }
+
         self.report(&ingress, problems, pass);
         Ok(grace.map_or(Action::Await, Action::After))
     }

@@ -20,16 +20,12 @@ pub(super) struct AddressRanges(Arc<[IpNet]>);
 impl AddressRanges {
     /// Parses comma-separated ranges and single addresses. There must be at least one.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        // Addresses are parsed by `std`, which refuses octets with leading zeros.
-        let parse = |entry: &str| match entry.split_once('/') {
-            Some((address, length)) => IpNet::new(address.parse().ok()?, length.parse().ok()?).ok(),
-            None => entry.parse::<IpAddr>().ok().map(IpNet::from),
-        };
         let mut ranges = Vec::new();
         for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let invalid = || format!("{entry:?} is not an address or a range like 10.0.0.0/24");
-            ranges.push(parse(entry).ok_or_else(invalid)?);
+            ranges.push(parse_range(entry).ok_or_else(invalid)?);
         }
+
         if ranges.is_empty() {
             Err("it lists no range".to_owned())
         } else {
@@ -39,6 +35,14 @@ impl AddressRanges {
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|range| range.contains(&address.to_canonical()))
+    }
+}
+
+/// Addresses are parsed by `std`, which refuses octets with leading zeros.
+fn parse_range(entry: &str) -> Option<IpNet> {
+    match entry.split_once('/') {
+        Some((address, length)) => IpNet::new(address.parse().ok()?, length.parse().ok()?).ok(),
+        None => entry.parse::<IpAddr>().ok().map(IpNet::from),
     }
 }
 
@@ -81,10 +85,12 @@ impl AccessControl {
         cookies: &mut Vec<HeaderValue>,
     ) -> Verdict {
         let mut verdict = self.check_address(info.client);
+
         if let Some(basic) = self.basic.as_ref().filter(|_| !self.is_final(verdict.as_ref())) {
             let next = basic.check(&state.passwords, &request.headers).await;
             verdict = Some(combine(verdict, next));
         }
+
         if let Some(external) = &self.external {
             if self.is_final(verdict.as_ref()) {
                 external.remove_identity_headers(&mut request.headers);
@@ -92,12 +98,14 @@ impl AccessControl {
                 let next = external.check(&state.auth_client, request, info, cookies).await;
                 verdict = Some(combine(verdict, next));
             }
+
             if verdict.as_ref().is_some_and(is_unauthorized)
                 && let Some(redirect) = external.redirect_to_sign_in(request, info)
             {
                 return Err(redirect);
             }
         }
+
         if self.basic.is_some() {
             request.headers.remove(AUTHORIZATION);
         }

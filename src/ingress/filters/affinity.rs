@@ -108,12 +108,15 @@ impl Session {
         if self.received == Some(CookieValue { key, ..self.current }) {
             return None;
         }
-        let (name, backend) = (&affinity.name, u8::from(self.current.is_canary));
+
+        let name = &affinity.name;
+        let backend = u8::from(self.current.is_canary);
         let mut cookie = format!("{name}={key:016x}-{backend}");
         if let Some(seconds) = affinity.expires_seconds {
             let expiry = Timestamp::now() + SignedDuration::from_secs(seconds.into());
             cookie += &expiry.strftime("; Expires=%a, %d %b %Y %H:%M:%S GMT").to_string();
         }
+
         let secure = if self.https || affinity.is_always_secure { "; Secure" } else { "" };
         cookie += &format!("; Path={}{}{secure}; HttpOnly", affinity.path, affinity.attributes);
         HeaderValue::try_from(cookie).ok()

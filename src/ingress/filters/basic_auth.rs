@@ -120,8 +120,10 @@ impl Users {
                 data.iter().map(|(name, hash)| format!("{name}:{}", decode(hash))).collect()
             }
         };
+
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
         let mut users = Self { by_name: HashMap::new(), invalid_entries: 0, key };
+
         let lines = lines.iter().map(|line| line.trim());
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             // A third field is a comment.
@@ -134,6 +136,7 @@ impl Users {
                 _ => users.invalid_entries += 1,
             }
         }
+
         users
     }
 }
@@ -171,6 +174,7 @@ impl BasicAuth {
     pub(super) fn check_secret(&self, data: Option<&SecretData>) -> Option<String> {
         const ADVICE: &str = "use bcrypt (htpasswd -B, cost 14 or less), MD5 or SHA hashes";
         let name = self.secret_name();
+
         let problem = match data.map(|data| (data, Users::parse(data, self.format))) {
             None => "does not exist".to_owned(),
             Some((data, _))
@@ -186,6 +190,7 @@ impl BasicAuth {
                 ));
             }
         };
+
         Some(format!("Requests are refused with 503 because the auth-secret {name} {problem}"))
     }
 
@@ -211,6 +216,7 @@ impl BasicAuth {
         let unavailable = || error_response(StatusCode::SERVICE_UNAVAILABLE);
         let parsed = self.current_users(checker).ok_or_else(unavailable)?;
         let users = &parsed.users;
+
         if let Some((name, password)) = parse_credentials(headers)
             && let Some(user) = users.by_name.get(&name)
         {
@@ -220,6 +226,7 @@ impl BasicAuth {
                 return Ok(());
             }
         }
+
         let mut response = error_response(StatusCode::UNAUTHORIZED);
         response.headers_mut().insert(WWW_AUTHENTICATE, self.challenge.clone());
         Err(response)
@@ -238,11 +245,13 @@ impl BasicAuth {
         if is_accepted() {
             return Some(true);
         }
+
         let ingress_permit = self.hash_permit.clone().acquire_owned().await.ok()?;
         // A browser sends several requests at once, and the first has been checked by now.
         if is_accepted() {
             return Some(true);
         }
+
         let tenant = Tenant::Namespace(self.secret.name.namespace.clone());
         let turn = checker.hashing.acquire(&tenant).await;
         let user = user.clone();

@@ -36,6 +36,7 @@ impl Canary {
             .or_else(|| self.select_by_header(headers))
             .or_else(|| always_or_never(headers::find_cookie(headers, self.cookie.as_ref()?)?))
             .unwrap_or_else(|| rand::random_range(0..self.weight_total) < self.weight);
+
         if is_selected && !self.is_sticky {
             *session = None;
         } else if is_selected && let Some(session) = session {

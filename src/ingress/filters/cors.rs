@@ -39,15 +39,18 @@ impl OriginPattern {
             "null" => return Ok(Self::Exact(origin)),
             _ => {}
         }
+
         let (scheme, authority) = origin.split_once("://").ok_or_else(invalid)?;
         // Browsers omit the default port.
         let default_port = if scheme == "https" { ":443" } else { ":80" };
         let authority = authority.strip_suffix(default_port).unwrap_or(authority);
+
         let literal = authority.strip_prefix('*').unwrap_or(authority);
         let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
         if scheme.is_empty() || authority.is_empty() || !literal.bytes().all(is_valid) {
             return Err(invalid());
         }
+
         Ok(if literal == authority {
             Self::Exact(format!("{scheme}://{literal}"))
         } else {
@@ -99,6 +102,7 @@ impl Cors {
         let origins = origins.iter().map(|origin| OriginPattern::parse(origin));
         // With credentials, browsers take `*` for a header's name.
         let exposed = join(exposed_headers).transpose()?.filter(|list| !credentials || list != "*");
+
         Ok(Self {
             dialect: CorsDialect::Gateway,
             origins: origins.collect::<Result<_, _>>()?,
@@ -118,6 +122,7 @@ impl Cors {
         if self.sends_wildcard_origin() {
             return Some(HeaderValue::from_static("*"));
         }
+
         let value = request.headers.get(ORIGIN)?;
         let origin = value.to_str().ok()?.to_ascii_lowercase();
         let is_allowed = self.origins.iter().any(|allowed| allowed.matches(&origin, self.dialect));
@@ -139,12 +144,14 @@ impl Cors {
     /// The headers for the response to `request`; none if its origin is not allowed.
     pub(super) fn response_headers(&self, request: &Parts) -> HeaderMap {
         let Some(origin) = self.allowed_origin(request) else { return HeaderMap::new() };
+
         let allowed = |list: &Option<HeaderValue>, requested| match list {
             Some(list) if self.dialect == CorsDialect::Gateway && list == "*" => {
                 request.headers.get::<http::HeaderName>(requested).cloned()
             }
             list => list.clone(),
         };
+
         let credentials = self.credentials.then(|| HeaderValue::from_static("true"));
         let headers = [
             (ACCESS_CONTROL_ALLOW_ORIGIN, Some(origin)),

@@ -1,6 +1,7 @@
 //! External authentication: a request to `auth-url` decides whether a client's request is forwarded.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,10 +14,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use parking_lot::Mutex;
 
 use super::redirect::redirect_response;
-use super::variables::{self, Template};
+use super::variables::{self, Template, TooLong};
 use super::{RequestInfo, error_response, rewrite};
-use crate::ingress::proxy::{AddressGuard, SubrequestClient};
-use crate::ingress::table::{Backend, ObjectName, References, ServicePort};
+use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
+use crate::ingress::table::{Backend, ObjectName, ServicePort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESS_TTL: Duration = Duration::from_secs(30);
@@ -40,6 +41,29 @@ const OMITTED_HEADERS: [&str; 9] = [
     "x-forwarded-uri",
 ];
 
+/// Why an authentication service gave no verdict.
+#[derive(Debug, thiserror::Error)]
+enum AuthError {
+    #[error("the URL leads to a route that needs external authentication")]
+    TooDeep,
+    #[error(transparent)]
+    TooLong(#[from] TooLong),
+    #[error("the URL is not valid after its variables are replaced")]
+    InvalidUrl(#[source] http::uri::InvalidUri),
+    #[error("the header {0} is not valid")]
+    InvalidHeader(&'static str),
+    #[error("the Service {service} has no ready endpoint for port {port}")]
+    NoEndpoint { service: ObjectName, port: ServicePort },
+    #[error("cannot resolve {host} (name a Service as NAME.NAMESPACE.svc): {source}")]
+    Resolve { host: String, source: io::Error },
+    #[error("{host} has only loopback or link-local addresses")]
+    NodeLocal { host: String },
+    #[error(transparent)]
+    Request(#[from] SubrequestError),
+    #[error("the status {0} is not 2xx, 401 or 403")]
+    UnexpectedStatus(StatusCode),
+}
+
 /// The URL of an authentication service.
 #[derive(Debug)]
 pub(super) struct AuthUrl {
@@ -53,33 +77,40 @@ pub(super) struct AuthUrl {
 
 impl AuthUrl {
     /// Errors do not quote the URL, which may hold a token.
-    pub(super) fn parse(url: &str, references: &References) -> Result<Self, String> {
+    pub(super) fn parse(
+        url: &str,
+        find_backend: impl FnOnce(ObjectName, ServicePort) -> Arc<Backend>,
+    ) -> Result<Self, String> {
         let (https, rest) = match url.split_once("://") {
             Some(("http", rest)) => (Some(false), rest),
             Some(("https", rest)) => (Some(true), rest),
             Some(("$scheme", rest)) => (None, rest),
             _ => return Err("it must start with http:// or https://".to_owned()),
         };
+
         let ends = ["/", "?", "$request_uri", "$uri"].into_iter().filter_map(|end| rest.find(end));
         let (host_and_port, target) = rest.split_at(ends.min().unwrap_or(rest.len()));
         let authority = Template::parse_authority(host_and_port)?;
+
         let mut service = None;
         if !authority.has_variables() {
             let parsed = Authority::try_from(host_and_port).ok().filter(has_only_host_and_port);
             let parsed = parsed.ok_or("it must have a host, an optional port, and no user name")?;
+
             let host = parsed.host().trim_end_matches('.').to_ascii_lowercase();
             let address = host.trim_matches(['[', ']']).parse();
             if host == "localhost" || address.is_ok_and(is_node_local) {
                 return Err("its host must not be a loopback or link-local address".to_owned());
             }
+
             let port = parsed.port_u16().unwrap_or(default_port(https == Some(true)));
             let labels: Vec<&str> = host.split('.').collect();
             if let [name, namespace, "svc", domain @ ..] = &labels[..] {
                 let name = ObjectName::new(namespace, name);
-                service =
-                    Some((references.backend(name, ServicePort::Number(port)), domain.join(".")));
+                service = Some((find_backend(name, ServicePort::Number(port)), domain.join(".")));
             }
         }
+
         Ok(Self { https, authority, target: Template::parse(target)?, service })
     }
 
@@ -88,14 +119,15 @@ impl AuthUrl {
         self.authority.has_variables()
     }
 
-    fn expand(&self, request: &Parts, info: &RequestInfo<'_>) -> Result<Uri, String> {
+    fn expand(&self, request: &Parts, info: &RequestInfo<'_>) -> Result<Uri, AuthError> {
         let scheme = if self.https.unwrap_or(info.https) { "https" } else { "http" };
-        let authority = self.authority.expand(request, info, &[]).map_err(|it| it.to_string())?;
-        let target = self.target.expand(request, info, &[]).map_err(|it| it.to_string())?;
+        let authority = self.authority.expand(request, info, &[])?;
+        let target = self.target.expand(request, info, &[])?;
+
         let target = rewrite::encode_url(&target);
         let slash = if target.starts_with('/') { "" } else { "/" };
         let uri = format!("{scheme}://{authority}{slash}{target}").parse();
-        uri.map_err(|_| "the URL is not valid after its variables are replaced".to_owned())
+        uri.map_err(AuthError::InvalidUrl)
     }
 }
 
@@ -144,7 +176,7 @@ impl AuthClient {
         }
     }
 
-    async fn locate(&self, auth: &ExternalAuth, uri: &Uri) -> Result<Location, String> {
+    async fn locate(&self, auth: &ExternalAuth, uri: &Uri) -> Result<Location, AuthError> {
         let host = uri.host().unwrap_or_default();
         let mut is_own_service = false;
         let mut addresses = match &auth.url.service {
@@ -155,10 +187,10 @@ impl AuthClient {
 
                 let mut addresses = endpoints.addresses.clone();
                 let Some(first) = backend.next_index().checked_rem(addresses.len()) else {
-                    let (service, port) = (&backend.service, &backend.port);
-                    return Err(format!(
-                        "the Service {service} has no ready endpoint for port {port}"
-                    ));
+                    return Err(AuthError::NoEndpoint {
+                        service: backend.service.clone(),
+                        port: backend.port.clone(),
+                    });
                 };
                 addresses.rotate_left(first);
                 addresses
@@ -169,23 +201,28 @@ impl AuthClient {
                 self.resolve(host.trim_matches(['[', ']']), port).await?
             }
         };
+
         addresses.retain(|address| !is_node_local(address.ip()));
         if addresses.is_empty() {
-            return Err(format!("{host} has only loopback or link-local addresses"));
+            return Err(AuthError::NodeLocal { host: host.to_owned() });
         }
+
         Ok(Location { addresses, is_own_service })
     }
 
-    async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-        let (key, now) = ((host.to_owned(), port), Instant::now());
+    async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, AuthError> {
+        let key = (host.to_owned(), port);
+        let now = Instant::now();
         let cached = self.resolved.lock().get(&key).cloned();
         if let Some((_, addresses)) = cached.filter(|(expiry, _)| *expiry > now) {
             return Ok(addresses);
         }
-        let found = tokio::net::lookup_host((host, port)).await.map_err(|error| {
-            format!("cannot resolve {host} (name a Service as NAME.NAMESPACE.svc): {error}")
-        })?;
+
+        let found = tokio::net::lookup_host((host, port))
+            .await
+            .map_err(|source| AuthError::Resolve { host: host.to_owned(), source })?;
         let addresses: Vec<SocketAddr> = found.collect();
+
         let mut resolved = self.resolved.lock();
         if resolved.len() >= CACHED_HOSTS_MAX {
             resolved.clear();
@@ -194,11 +231,11 @@ impl AuthClient {
         Ok(addresses)
     }
 
-    fn warn(&self, ingress: &ObjectName, error: &str) {
+    fn warn(&self, ingress: &ObjectName, error: &AuthError) {
         let mut last = self.last_warning.lock();
         if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());
-            tracing::warn!(%ingress, error, "the request to auth-url failed");
+            tracing::warn!(%ingress, error = error.to_string(), "the request to auth-url failed");
         }
     }
 }
@@ -252,10 +289,11 @@ impl ExternalAuth {
         info: &RequestInfo<'_>,
         cookies: &mut Vec<HeaderValue>,
     ) -> Result<(), Response<Bytes>> {
-        let fail = |error: String| {
+        let fail = |error: AuthError| {
             client.warn(&self.ingress, &error);
             error_response(StatusCode::INTERNAL_SERVER_ERROR)
         };
+
         let subrequest = self.build_subrequest(request, info).map_err(fail)?;
         let location = client.locate(self, subrequest.uri()).await.map_err(fail)?;
         let chosen_by = (!location.is_own_service).then_some(&*self.ingress.namespace);
@@ -265,8 +303,9 @@ impl ExternalAuth {
             .http
             .send(subrequest, &location.addresses, chosen_by, TIMEOUT)
             .await
-            .map_err(fail)?;
+            .map_err(|error| fail(error.into()))?;
         cookies.extend(answer.headers().get_all(SET_COOKIE).iter().cloned());
+
         match answer.status() {
             status if status.is_success() => {
                 self.remove_identity_headers(&mut request.headers);
@@ -280,7 +319,7 @@ impl ExternalAuth {
                 copy_header(&WWW_AUTHENTICATE, answer.headers(), response.headers_mut());
                 Err(response)
             }
-            status => Err(fail(format!("the status {status} is not 2xx, 401 or 403"))),
+            status => Err(fail(AuthError::UnexpectedStatus(status))),
         }
     }
 
@@ -289,17 +328,19 @@ impl ExternalAuth {
         &self,
         request: &Parts,
         info: &RequestInfo<'_>,
-    ) -> Result<Request<()>, String> {
+    ) -> Result<Request<()>, AuthError> {
         let text = |name: &str| request.headers.get(name).and_then(|value| value.to_str().ok());
         let depth: usize = text(DEPTH_HEADER).and_then(|depth| depth.parse().ok()).unwrap_or(0);
         if depth >= DEPTH_MAX {
-            return Err("the URL leads to a route that needs external authentication".to_owned());
+            return Err(AuthError::TooDeep);
         }
+
         let uri = self.url.expand(request, info)?;
         let target = variables::path_and_query(&request.uri);
         let redirect = self.request_redirect.as_ref().map(|url| url.expand(request, info, &[]));
-        let redirect = redirect.transpose().map_err(|error| error.to_string())?;
+        let redirect = redirect.transpose()?;
         let original_host = text(HOST.as_str()).unwrap_or(info.host);
+
         let mut headers = request.headers.clone();
         for name in OMITTED_HEADERS {
             headers.remove(name);
@@ -315,9 +356,10 @@ impl ExternalAuth {
             (DEPTH_HEADER, &(depth + 1).to_string()),
         ];
         for (name, value) in added {
-            let value = value.parse().map_err(|_| format!("the header {name} is not valid"))?;
+            let value = value.parse().map_err(|_| AuthError::InvalidHeader(name))?;
             headers.insert(name, value);
         }
+
         let mut subrequest = Request::new(());
         *subrequest.method_mut() = self.method.clone();
         *subrequest.uri_mut() = uri;

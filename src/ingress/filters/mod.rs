@@ -17,13 +17,13 @@ mod rate_limit;
 mod redirect;
 mod response_rewrite;
 mod rewrite;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod variables;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, SET_COOKIE};
@@ -46,48 +46,9 @@ pub(crate) use self::redirect::{Redirect, redirect_to_https};
 use self::response_rewrite::{LocationRewrite, ResponseRewrite};
 use self::rewrite::TemplateRewrite;
 pub(crate) use self::rewrite::{PathModifier, UrlRewrite};
+pub(crate) use self::settings::{BackendProtocol, HttpsRedirect, RouteSettings};
 use self::variables::Template;
 use super::proxy::AddressGuard;
-
-/// The protocol between the proxy and a backend. A backend's certificate is not verified.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum BackendProtocol {
-    Http,
-    Https,
-    /// HTTP/2 without TLS.
-    Grpc,
-    /// HTTP/2 over TLS.
-    Grpcs,
-}
-
-/// When a request without TLS is redirected to HTTPS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum HttpsRedirect {
-    #[default]
-    Never,
-    /// If TLS is configured for the request's host.
-    IfCertificate,
-    Always,
-}
-
-/// The values that the proxy enforces itself. `None` selects the proxy's default.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct RouteSettings {
-    pub(crate) protocol: Option<BackendProtocol>,
-    pub(crate) https_redirect: HttpsRedirect,
-    pub(crate) body_bytes_max: Option<u64>,
-    pub(crate) connect_timeout: Option<Duration>,
-    /// The longest pause between two writes to the backend.
-    pub(crate) send_timeout: Option<Duration>,
-    /// The longest pause between two reads from the backend.
-    pub(crate) read_timeout: Option<Duration>,
-    pub(crate) request_timeout: Option<Duration>,
-    /// How many endpoints a request may be sent to.
-    pub(crate) tries: Option<u8>,
-    /// Whether requests go to the Service's cluster IP instead of its endpoints.
-    pub(crate) use_cluster_address: bool,
-    pub(crate) skip_access_log: bool,
-}
 
 /// What the proxy knows about a request besides its head.
 #[derive(Clone, Copy, Debug)]
@@ -217,12 +178,14 @@ impl Filters {
     ) -> Result<Exchange, Response<Bytes>> {
         let rules = self.rules.clone();
         let mut exchange = Exchange(Box::new(ExchangeState { rules, ..ExchangeState::default() }));
+
         for rule in self.rules.as_deref().unwrap_or_default() {
             if let Err(mut response) = exchange.0.apply(rule, state, request, info).await {
                 exchange.on_response(response.status(), response.headers_mut(), None);
                 return Err(response);
             }
         }
+
         Ok(exchange)
     }
 }
@@ -305,6 +268,7 @@ impl Exchange {
         endpoint: Option<SocketAddr>,
     ) {
         let state = &*self.0;
+
         let mut auth_cookies: &[HeaderValue] = &[];
         for rule in state.rules.as_deref().unwrap_or_default() {
             match rule {
@@ -319,6 +283,7 @@ impl Exchange {
                 _ => {}
             }
         }
+
         let session = state.session.as_ref().zip(endpoint);
         let session_cookie = session.and_then(|(session, endpoint)| session.cookie(endpoint));
         for cookie in auth_cookies.iter().cloned().chain(session_cookie) {

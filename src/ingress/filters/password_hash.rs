@@ -36,11 +36,13 @@ impl PasswordHash {
         if let Some(password) = text.strip_prefix("{PLAIN}") {
             return Some(Self::Plain(password.to_owned()));
         }
+
         if let Some(encoded) = text.strip_prefix("{SHA}").or(text.strip_prefix("{SSHA}")) {
             let bytes = STANDARD.decode(encoded).ok()?;
             let (digest, salt) = bytes.split_at_checked(20)?;
             return Some(Self::Sha1 { digest: digest.to_vec(), salt: salt.to_vec() });
         }
+
         let fields: Vec<&str> = text.strip_prefix('$')?.split('$').collect();
         let (scheme, rounds, salt, encoded) = match fields[..] {
             ["2a" | "2b" | "2x" | "2y", ..] => {
@@ -53,7 +55,9 @@ impl PasswordHash {
             }
             _ => return None,
         };
-        let (salt, encoded) = (salt.to_owned(), encoded.to_owned());
+
+        let salt = salt.to_owned();
+        let encoded = encoded.to_owned();
         match (scheme, encoded.len()) {
             _ if salt.len() > 16 || rounds > SHA_CRYPT_ROUNDS_MAX => None,
             ("apr1", 22) => Some(Self::Md5Crypt { prefix: "$apr1$", salt, encoded }),
@@ -108,6 +112,7 @@ fn md5_crypt(password: &[u8], prefix: &[u8], salt: &[u8]) -> Vec<u8> {
     let mut input = [password, prefix, salt].concat();
     input.extend(repeat_to_length(&alternate, password.len()));
     input.extend(bits(password.len()).map(|is_set| if is_set { 0 } else { password[0] }));
+
     stretch(hash(&input), password, salt, 1000, hash)
 }
 
@@ -119,6 +124,7 @@ fn sha_crypt(algorithm: &'static Algorithm, password: &[u8], salt: &[u8], rounds
     for is_set in bits(password.len()) {
         input.extend_from_slice(if is_set { &alternate } else { password });
     }
+
     let digest = hash(&input);
     let password = repeat_to_length(&hash(&password.repeat(password.len())), password.len());
     let salt = repeat_to_length(&hash(&salt.repeat(16 + usize::from(digest[0]))), salt.len());

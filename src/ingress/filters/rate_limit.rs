@@ -65,9 +65,11 @@ impl RateLimit {
         if self.exempt.contains(client) {
             return Ok(None);
         }
+
         let key = (self.id, client);
         let acquire = |limit| ConnectionPermit::acquire(counters, key, limit).ok_or(REFUSED);
         let permit = self.connections_max.map(acquire).transpose()?;
+
         let has_rate = self.rates.iter().any(Option::is_some);
         if has_rate && !counters.rates.lock().admit(key, &self.rates, Instant::now()) {
             return Err(REFUSED);
@@ -101,6 +103,7 @@ impl RateTable {
             }
             *due = now.max(*due) + rate.interval;
         }
+
         self.clients.insert(key, due);
         if self.clients.len() >= self.prune_length.max(PRUNE_LENGTH_MIN) {
             self.prune(now);
@@ -198,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_client_gets_its_burst_and_then_the_rate() {
-        let (mut table, start) = (RateTable::default(), Instant::now());
+        let mut table = RateTable::default();
+        let start = Instant::now();
         let rates = [Rate::new(2, SECOND, 5), None];
         assert_eq!(admitted(&mut table, &rates, start), 11);
         assert_eq!(admitted(&mut table, &rates, start + SECOND), 2);
@@ -207,7 +211,8 @@ mod tests {
 
     #[test]
     fn both_rates_apply_and_refused_requests_do_not_count() {
-        let (mut table, start) = (RateTable::default(), Instant::now());
+        let mut table = RateTable::default();
+        let start = Instant::now();
         let rates = [Rate::new(2, SECOND, 1), Rate::new(4, SECOND * 60, 1)];
         assert_eq!(admitted(&mut table, &rates, start), 3);
         assert_eq!(admitted(&mut table, &rates, start + SECOND * 2), 2);
@@ -232,7 +237,8 @@ mod tests {
 
     #[test]
     fn many_clients_neither_fill_memory_nor_reset_a_busy_one() {
-        let (mut table, start) = (RateTable::default(), Instant::now());
+        let mut table = RateTable::default();
+        let start = Instant::now();
         let rates = [None, Rate::new(1, SECOND * 60, 5)];
         assert_eq!(admitted(&mut table, &rates, start), 6);
         for number in 1..2 * TRACKED_CLIENTS_MAX as u32 {

@@ -56,11 +56,13 @@ impl Redirect {
             return Err(format!("the redirect scheme {scheme:?} is not http or https"));
         }
         hostname.map(rewrite::check_hostname).transpose()?;
+
         let known = StatusCode::from_u16(status).ok();
         let status =
             known.filter(|_| matches!(status, 301..=303 | 307 | 308)).ok_or_else(|| {
                 format!("the redirect status {status} is not 301, 302, 303, 307 or 308")
             })?;
+
         let https = scheme.map(|scheme| scheme == "https");
         Ok(Self { https, hostname: hostname.map(str::to_owned), port, path, status })
     }

@@ -50,6 +50,7 @@ impl ResponseRewrite {
                 Some(format!("{delay}{}", location.apply(url)?))
             });
         }
+
         if self.cookie_domain.is_some() || self.cookie_path.is_some() {
             replace_values(headers, SET_COOKIE, |cookie| {
                 let mut parts = cookie.split(';');
@@ -73,6 +74,7 @@ impl ResponseRewrite {
             let (from, to) = self.cookie_path.as_ref()?;
             return Some(format!("{name}={to}{}", value.trim().strip_prefix(from)?));
         }
+
         let (from, to) = self.cookie_domain.as_ref()?;
         let domain = value.trim().trim_start_matches('.');
         let matches = name.trim().eq_ignore_ascii_case("domain")

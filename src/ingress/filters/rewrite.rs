@@ -71,12 +71,14 @@ fn append_query(mut target: String, uri: &Uri) -> String {
 fn set_target(request: &mut Parts, target: &str) -> Result<(), StatusCode> {
     let target = utf8_percent_encode(target, INVALID_IN_TARGET).to_string();
     let target = PathAndQuery::try_from(target).map_err(|_| StatusCode::BAD_REQUEST)?;
+
     let decoded = percent::decode(target.path());
     // Some servers also take `..;` and `..\` for a dot segment.
     let is_dot_segment = |segment: &str| matches!(segment.split(';').next(), Some("." | ".."));
     if decoded.split(['/', '\\']).any(is_dot_segment) {
         return Err(StatusCode::BAD_REQUEST);
     }
+
     request.uri = Uri::from(target);
     Ok(())
 }
@@ -158,17 +160,21 @@ pub(super) fn capture<'a>(matcher: &PathMatch, uri: &'a Uri) -> Vec<&'a str> {
 
 /// Decodes a path and merges its slashes. Also returns the offset in `path` of each byte and of the end.
 fn decode_with_offsets(path: &str) -> (String, Vec<usize>) {
-    let (mut bytes, mut offsets, mut offset) = (Vec::new(), Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut offsets = Vec::new();
+    let mut offset = 0;
     for byte in percent_decode_str(path) {
         if byte != b'/' || bytes.last() != Some(&b'/') {
             bytes.push(byte);
             offsets.push(offset);
         }
+
         let is_escape = matches!(path.as_bytes()[offset..], [b'%', high, low, ..]
             if high.is_ascii_hexdigit() && low.is_ascii_hexdigit());
         offset += if is_escape { 3 } else { 1 };
     }
     offsets.push(path.len());
+
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text += chunk.valid();
@@ -194,12 +200,15 @@ impl TemplateRewrite {
         let uri = request.uri.clone();
         let captures = capture(&self.path, &uri);
         let captures = &captures[..];
+
         let target = self.target.as_ref().map(|target| target.expand(request, info, captures));
         let target = target.transpose()?;
+
         for (name, value) in &self.headers {
             let value = HeaderValue::try_from(value.expand(request, info, captures)?);
             request.headers.insert(name, value.map_err(|_| StatusCode::BAD_REQUEST)?);
         }
+
         target.map_or(Ok(()), |target| set_target(request, &with_leading_slash(target)))
     }
 }

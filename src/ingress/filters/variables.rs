@@ -62,16 +62,19 @@ impl Template {
             ));
         }
 
-        let (mut parts, mut rest) = (Vec::new(), text);
+        let mut parts = Vec::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             if !before.is_empty() {
                 parts.push(Part::Text(before.to_owned()));
             }
+
             let (name, after) = split_name(after);
             let part = parse_variable(name);
             parts.push(part.ok_or_else(|| format!("the variable ${name} is not supported"))?);
             rest = after;
         }
+
         if !rest.is_empty() {
             parts.push(Part::Text(rest.to_owned()));
         }
@@ -104,7 +107,9 @@ impl Template {
         let header = |name: &HeaderName| {
             request.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
         };
-        let (uri, mut out) = (&request.uri, String::new());
+
+        let uri = &request.uri;
+        let mut out = String::new();
         for part in self.0.iter() {
             match part {
                 Part::Text(text) => out += text,

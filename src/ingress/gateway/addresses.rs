@@ -28,16 +28,16 @@ pub(super) enum Addresses {
 /// Parses the address pool of a class. It is empty without the annotation.
 pub(super) fn parse_pool(class: &GatewayClass) -> Result<Vec<Cidr>, String> {
     let Some(text) = class.annotation(POOL_ANNOTATION) else { return Ok(Vec::new()) };
-    let parse = |item: &str| {
-        let item = item.trim();
-        let single = item.parse().map(|address| Cidr::new(address, 32));
-        let range = single.ok().or_else(|| item.parse::<Cidr>().ok());
-        let is_usable_range = |range: &Cidr| range.length() >= 8 && is_unicast(range.base());
-        range.filter(is_usable_range).ok_or_else(|| {
+    text.split(',').map(|item| parse_range(item.trim())).collect()
+}
+
+fn parse_range(item: &str) -> Result<Cidr, String> {
+    let single = item.parse().map(|address| Cidr::new(address, 32));
+    let range = single.ok().or_else(|| item.parse::<Cidr>().ok());
+
+    range.filter(|range| range.length() >= 8 && is_unicast(range.base())).ok_or_else(|| {
             format!("annotation {POOL_ANNOTATION}: {item:?} is not a unicast IPv4 address or range, such as 192.168.1.240/29")
         })
-    };
-    text.split(',').map(parse).collect()
 }
 
 fn is_unicast(address: Ipv4Addr) -> bool {
@@ -48,12 +48,15 @@ fn is_unicast(address: Ipv4Addr) -> bool {
 pub(super) fn assign_addresses(gateways: &[(Arc<Gateway>, Vec<Cidr>)]) -> Vec<Addresses> {
     let mut assigned: Vec<_> =
         gateways.iter().map(|(gateway, pool)| requested_addresses(gateway, pool)).collect();
+
     let mut used = BTreeSet::new();
     for addresses in &assigned {
         if let Some(Addresses::Dedicated(addresses)) = addresses {
             used.extend(addresses.iter().copied());
         }
     }
+
+    // A Gateway keeps the address in its status, before any new one is allocated.
     for ((gateway, pool), slot) in gateways.iter().zip(&mut assigned) {
         if slot.is_none() {
             let current = gateway.status.addresses.iter().filter_map(|own| own.value.parse().ok());
@@ -61,6 +64,7 @@ pub(super) fn assign_addresses(gateways: &[(Arc<Gateway>, Vec<Cidr>)]) -> Vec<Ad
             *slot = current.find(|ip| used.insert(*ip)).map(|ip| Addresses::Dedicated(vec![ip]));
         }
     }
+
     let pools = gateways.iter().map(|(_, pool)| pool);
     let finish = |(slot, pool): (Option<Addresses>, &Vec<Cidr>)| {
         slot.unwrap_or_else(|| allocate_address(pool, &mut used))
@@ -78,6 +82,7 @@ fn requested_addresses(gateway: &Gateway, pool: &[Cidr]) -> Option<Addresses> {
         };
         addresses.push(ip);
     }
+
     if addresses.is_empty() {
         return pool.is_empty().then_some(Addresses::Nodes);
     }
@@ -98,6 +103,7 @@ fn allocate_address(pool: &[Cidr], used: &mut BTreeSet<Ipv4Addr>) -> Addresses {
             }
         }
     }
+
     let message = format!("all addresses in the class's annotation {POOL_ANNOTATION} are in use");
     Addresses::Unassigned(Problem::new("AddressNotAssigned", message))
 }

@@ -23,10 +23,12 @@ pub(super) fn attach_route<'a>(
     route: &'a RouteObject,
 ) -> Vec<Attachment<'a>> {
     let namespace = caches.namespaces.get("", route.namespace());
+
     let mut attachments = Vec::new();
     for parent in route.spec.gateway_refs() {
         let key = parent.target_key(route.namespace());
         let Some((key, gateway)) = gateways.get_key_value(&key) else { continue };
+
         let allows_namespace =
             |listener: &ResolvedListener| match (&listener.namespaces, &namespace) {
                 (None, _) => key.namespace == route.namespace(),
@@ -35,6 +37,7 @@ pub(super) fn attach_route<'a>(
                 }
                 (Some(selector), None) => selector.is_everything(),
             };
+
         let listeners = select_listeners(gateway, parent, kind, route, &allows_namespace);
         attachments.push(Attachment { parent, key, gateway, listeners });
     }
@@ -52,12 +55,14 @@ fn select_listeners<'a>(
         let message = format!("the Gateway is not accepted: {}", problem.message);
         return Err(Problem::new("NotAllowedByListeners", message));
     }
+
     let mut listeners: Vec<_> = gateway.listeners.iter().collect();
     let mut keep =
         |test: &dyn Fn(&ResolvedListener) -> bool, reason: &'static str, message: &str| {
             listeners.retain(|listener| test(listener));
             if listeners.is_empty() { Err(Problem::new(reason, message)) } else { Ok(()) }
         };
+
     let is_named = |listener: &ResolvedListener| {
         parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
             && parent.port.is_none_or(|port| port == listener.port)
@@ -115,6 +120,7 @@ pub(super) fn served_hostnames<'a>(
     };
     let others = gateway.listeners.iter().filter(is_more_specific);
     let others: Vec<&str> = others.map(|other| other.hostname.as_str()).collect();
+
     let mut served = Vec::new();
     for hostname in intersect_hostnames(&listener.hostname, &route.spec.hostnames) {
         if !others.iter().any(|other| covers(other, hostname)) {

@@ -57,6 +57,7 @@ impl Caches {
         for kind in RouteKind::ALL {
             installation.watch(kind.plural(), Arc::new(self.routes(kind).clone()));
         }
+
         self.grants.synced().await;
         self.http_routes.synced().await;
         self.grpc_routes.synced().await;
@@ -80,6 +81,7 @@ impl Caches {
             });
             is_from && is_to
         };
+
         if to.namespace == from_namespace || self.grants.list(&to.namespace).iter().any(permits) {
             return Ok(());
         }
@@ -116,6 +118,7 @@ impl Caches {
                 },
             ),
         ];
+
         for kind in RouteKind::ALL {
             subscriptions.push(queue.subscribe(
                 self.routes(kind),
@@ -135,12 +138,14 @@ impl Caches {
         if gateways.is_empty() && namespaces.is_empty() && !has_backend_changes {
             return routes;
         }
+
         for kind in RouteKind::ALL {
             for route in self.routes(kind).list("") {
                 let namespace = route.namespace();
                 let mut parents = route.spec.gateway_refs();
                 let backends = route.spec.rules.iter().flat_map(|rule| &rule.backend_refs);
                 let mut backends = backends.map(|backend| backend.target.target_key(namespace));
+
                 if namespaces.contains(namespace)
                     || parents.any(|parent| gateways.contains(&parent.target_key(namespace)))
                     || backends.any(|service| {

@@ -38,13 +38,16 @@ impl CertificateWatches {
             if self.watches.contains_key(key) {
                 continue;
             }
+
             let sink = Arc::new(CertificateSink {
                 validity: Mutex::new(None),
                 revision: AtomicU64::new(0),
                 queue: self.queue.clone(),
             });
+
             let mut scope = Scope::all(Target::all(&Secret::gvr(), &key.namespace));
             scope.field_selector = format!("metadata.name={}", key.name);
+
             let tasks = self.tasks.child();
             reflector::start(&tasks, self.client.clone(), scope, sink.clone());
             self.watches.insert(key.clone(), (sink, tasks.stop_token().drop_guard()));
@@ -67,7 +70,7 @@ impl CertificateSink {
     fn store(&self, secret: Option<Secret>) {
         let validity = secret.ok_or_else(|| "not found".to_owned()).and_then(|secret| {
             let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
-            parse_certificate(&data.collect()).map(drop)
+            parse_certificate(&data.collect()).map(drop).map_err(|error| error.to_string())
         });
         *self.validity.lock() = Some(validity);
         self.queue.request_pass();

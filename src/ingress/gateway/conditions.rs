@@ -71,6 +71,7 @@ pub(super) fn merge_conditions(
         condition.last_transition_time = Some(since.unwrap_or(now).to_owned());
         condition.observed_generation = generation;
     }
+
     new.extend(old.iter().filter(|old| !OWN_TYPES.contains(&old.type_.as_str())).cloned());
     new
 }

@@ -103,6 +103,7 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
             classes.insert(class.name().to_owned(), resolve_class(&class));
         }
     }
+
     let mut ours: Vec<(Arc<Gateway>, Vec<Cidr>)> = Vec::new();
     for gateway in caches.gateways.list("") {
         if let Some(class) = classes.get(&gateway.spec.gateway_class_name) {
@@ -110,7 +111,9 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
         }
     }
     ours.sort_stable_by_key(|(gateway, _)| creation_seconds(&gateway.metadata));
-    let (mut gateways, mut port_owners) = (Gateways::new(), BTreeMap::new());
+
+    let mut gateways = Gateways::new();
+    let mut port_owners = BTreeMap::new();
     let mut accounts: BTreeMap<&str, GatewayAccount> = BTreeMap::new();
     for ((gateway, _), addresses) in ours.iter().zip(assign_addresses(&ours)) {
         let class = &gateway.spec.gateway_class_name;
@@ -133,6 +136,7 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
         if rejection.is_none() {
             claim_ports(&gateway.key(), &mut listeners, &mut port_owners);
         }
+
         let generation = gateway.metadata.generation;
         let resolved = ResolvedGateway { generation, rejection, addresses, listeners };
         gateways.insert(gateway.key(), resolved);
@@ -153,11 +157,13 @@ fn check_gateway(gateway: &Gateway) -> Result<(), Problem> {
         let message = "spec.infrastructure.parametersRef is not supported";
         return Err(Problem::new("InvalidParameters", message));
     }
+
     let mut types = spec.addresses.iter().filter_map(|address| address.type_.as_deref());
     if let Some(type_) = types.find(|type_| *type_ != "IPAddress") {
         let message = format!("the address type {type_} is not supported; use IPAddress");
         return Err(Problem::new("UnsupportedAddress", message));
     }
+
     let is_enabled = |value: Option<&str>| value.is_some_and(|value| value != "None");
     let field = if let Some(field) = spec.tls.keys().next() {
         format!("tls.{field}")
@@ -184,10 +190,13 @@ fn resolve_listener(
         "HTTPS" => Some(Scheme::Https),
         _ => None,
     };
-    let (mut certificates, mut problems) = (Vec::new(), Vec::new());
+
+    let mut certificates = Vec::new();
+    let mut problems = Vec::new();
     if scheme == Some(Scheme::Https) {
         certificates = resolve_certificates(caches, gateway.namespace(), spec, &mut problems);
     }
+
     let mut kinds = if scheme.is_some() { RouteKind::ALL.to_vec() } else { Vec::new() };
     let allowed = &spec.allowed_routes.kinds;
     if !allowed.is_empty() {
@@ -199,6 +208,7 @@ fn resolve_listener(
             problems.push(Problem::new("InvalidRouteKinds", message));
         }
     }
+
     let namespaces = allowed_namespaces(spec);
     ResolvedListener {
         name: spec.name.clone(),
@@ -224,6 +234,7 @@ fn resolve_certificates(
         let message = "an HTTPS listener needs tls.certificateRefs";
         problems.push(Problem::new("InvalidCertificateRef", message));
     }
+
     let mut certificates = Vec::new();
     for reference in &spec.tls.certificate_refs {
         let secret = reference.target_key(namespace);
@@ -258,11 +269,13 @@ fn allowed_namespaces(spec: &ListenerSpec) -> Result<Option<Selector>, Problem> 
 }
 
 fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Problem> {
-    let (port, protocol) = (spec.port, &spec.protocol);
+    let port = spec.port;
+    let protocol = &spec.protocol;
     let Some(scheme) = scheme else {
         let message = format!("the protocol {protocol} is not supported; use HTTP or HTTPS");
         return Err(Problem::new("UnsupportedProtocol", message));
     };
+
     let owner = match (port, scheme) {
         (80, Scheme::Https) => Some("HTTP"),
         (443, Scheme::Http) => Some("HTTPS"),
@@ -274,6 +287,7 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
             format!("port {port} is reserved for {owner}"),
         ));
     }
+
     let field = if let Some(mode) = spec.tls.mode.as_deref().filter(|mode| *mode != "Terminate") {
         format!("tls.mode {mode}")
     } else if let Some(option) = spec.tls.options.keys().next() {

@@ -62,14 +62,18 @@ pub(super) fn spawn_per_installation(
     client: SharedClient,
     run: impl Fn(Installation) -> BoxFuture<'static, ()> + Send + Sync + 'static,
 ) {
-    let (parent, run) = (tasks.clone(), Arc::new(run));
+    let parent = tasks.clone();
+    let run = Arc::new(run);
     tasks.spawn_loop(name, RESTART, move || {
-        let (tasks, client, run) = (parent.child(), client.clone(), run.clone());
+        let tasks = parent.child();
+        let client = client.clone();
+        let run = run.clone();
         async move {
             let _stop_on_drop = tasks.stop_token().drop_guard();
             let mut definitions =
                 Definitions { tasks: tasks.clone(), client: client.clone(), informers: Vec::new() };
             let mut versions = definitions.wait_for_change(None).await;
+
             loop {
                 let group = tasks.child();
                 let installation = Installation {
@@ -77,11 +81,13 @@ pub(super) fn spawn_per_installation(
                     client: client.clone(),
                     versions: versions.clone(),
                 };
+
                 let changed = tokio::select! {
                     changed = definitions.wait_for_change(Some(&versions)) => changed,
                     never = run(installation).then(|()| pending::<ServedVersions>()) => never,
                 };
                 versions = changed;
+
                 // A watch must release its file in the node's watch cache before its successor starts.
                 group.shutdown().await;
             }
@@ -106,12 +112,14 @@ impl Definitions {
                 self.informers.push(Definition::watch(&self.tasks, self.client.clone(), &name));
                 continue;
             }
+
             if self.informers.iter().all(|informer| CacheSync::progress(informer).synced) {
                 let versions = self.served_versions();
                 if known != Some(&versions) {
                     return versions;
                 }
             }
+
             let waits: Vec<_> = changes.iter_mut().map(|change| change.changed().boxed()).collect();
             // Waiting cannot fail: a channel's sender lives as long as its informer.
             let _ = select_all(waits).await;

@@ -31,6 +31,7 @@ use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::budget::Exceeded;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 
 const CONCURRENT_WRITES_MAX: usize = 16;
@@ -68,7 +69,8 @@ impl LeaderContext {
 
 /// Starts the controller, which is idle while the Gateway API is not installed.
 pub(crate) fn start_leader(tasks: &Tasks, context: LeaderContext) {
-    let (client, context) = (context.client.clone(), Arc::new(context));
+    let client = context.client.clone();
+    let context = Arc::new(context);
     spawn_per_installation(tasks, "gateway status", client, move |installation| {
         run(installation, context.clone()).boxed()
     });
@@ -84,6 +86,7 @@ pub(crate) async fn remove_class(client: &SharedClient) -> Result<()> {
         }
         other => other,
     };
+
     match result {
         Err(status) if !status.is_not_found() => Err(status),
         _ => Ok(()),
@@ -94,11 +97,13 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
     if !installation.has_gateways() {
         return context.publish_demand(Demand::default());
     }
+
     let caches = Caches::new(context.informers.of());
     let services = context.informers.of::<Service>();
     caches.load_gateways(&installation).await;
     caches.load_routes(&installation).await;
     services.synced().await;
+
     let queue = Arc::<ChangeQueue>::default();
     let mut subscriptions = caches.subscribe(&queue, true);
     subscriptions.push(queue.subscribe(
@@ -108,7 +113,9 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
             changes.services.insert(key);
         },
     ));
-    let (tasks, client) = (installation.tasks.clone(), context.client.clone());
+
+    let tasks = installation.tasks.clone();
+    let client = context.client.clone();
     let mut planner = Planner {
         context: context.clone(),
         caches,
@@ -117,22 +124,27 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
         gateways: Gateways::new(),
         attached_routes: BTreeMap::new(),
     };
+
     let mut addresses = context.addresses.clone();
-    let (mut failures, mut failed_routes) = (0_u32, BTreeSet::new());
+    let mut retry = Retry::new(RETRY);
+    let mut failed_routes = BTreeSet::new();
     let mut changes = queue.take();
     changes.recheck_gateways = true;
+
     loop {
         changes.routes.append(&mut failed_routes);
         let node_addresses = addresses.borrow_and_update().clone();
         let writes = planner.plan(changes, &node_addresses).await;
-        let failed = send_writes(&context.client, writes, failures).await;
-        failures = if failed.is_empty() { 0 } else { failures.saturating_add(1) };
+
+        let failed = send_writes(&context.client, writes, retry.failures()).await;
+        let delay = retry.delay_if(!failed.is_empty());
         failed_routes.extend(failed.into_iter().filter_map(|write| write.route));
+
         tokio::select! {
-            () = queue.wait() => {}
-            Ok(()) = addresses.changed() => {}
-            () = tokio::time::sleep(RETRY.delay(failures)), if failures > 0 => {}
-        }
+                    () = queue.wait() => {}
+                    Ok(()) = addresses.changed() => {}
+        () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+                }
         changes = queue.take();
     }
 }
@@ -158,11 +170,14 @@ impl Write {
 
     /// Returns the write if it must be tried again.
     async fn send(mut self, client: &SharedClient, failures: u32) -> Option<Self> {
-        let (target, body, options) = (&self.target, self.body.take(), WriteOptions::default());
+        let target = &self.target;
+        let body = self.body.take();
+        let options = WriteOptions::default();
         let result = match target.name.is_empty() {
             true => client.create(target, body, &options).await,
             false => client.patch(target, PatchKind::Merge, body, &options).await,
         };
+
         match result {
             Ok(object) => {
                 let revision = meta::resource_version(&object).parse().unwrap_or(0);
@@ -170,7 +185,8 @@ impl Write {
                 None
             }
             Err(error) => {
-                let (resource, name) = (target.gvr.group_resource(), target.name.as_str());
+                let resource = target.gvr.group_resource();
+                let name = target.name.as_str();
                 let namespace = target.namespace.as_deref().unwrap_or("");
                 let is_persistent = failures >= PERSISTENT_FAILURES;
                 log_failure!(&error, is_persistent, resource, namespace, name, %error, "failed to write a Gateway API object");
@@ -232,11 +248,13 @@ impl Planner {
             changes.gateways = refresh_gateways(&mut self.gateways, &self.caches);
             self.update_demand();
         }
+
         let mut route_writes = Vec::new();
         for key in self.caches.affected_routes(changes) {
             route_writes.extend(off_the_workers(|| self.plan_route(key, &now)));
             tokio::task::yield_now().await;
         }
+
         let mut writes = self.plan_classes(&now);
         writes.extend(self.plan_gateways(node_addresses, &now));
         writes.extend(route_writes);
@@ -258,6 +276,7 @@ impl Planner {
                 }
             }
         }
+
         self.certificates.watch_only(&named);
         self.context.publish_demand(demand);
     }
@@ -274,6 +293,7 @@ impl Planner {
             let target = Target::all(&GatewayClass::gvr(), "");
             writes.push(Write { target, body, cache: Arc::new(classes.clone()), route: None });
         }
+
         for class in classes.list("") {
             if class.spec.controller_name == CONTROLLER_NAME
                 && let Some(status) = class_status(&class, now)
@@ -298,6 +318,7 @@ impl Planner {
                 },
                 now,
             };
+
             if let Some(status) = gateway_status(&object, gateway, &inputs)
                 && status != object.status
             {
@@ -314,13 +335,16 @@ impl Planner {
             routes.remove(&key);
             !routes.is_empty()
         });
-        let (kind, cache) = (key.0, self.caches.routes(key.0));
+
+        let kind = key.0;
+        let cache = self.caches.routes(key.0);
         let route = cache.get_by_key(&key.1)?;
         let attachments = attach_route(&self.caches, &self.gateways, kind, &route);
         let rules = match attachments.is_empty() {
             true => TranslatedRules::default(),
             false => check_rules(&self.caches, kind, &route, &attachments),
         };
+
         if route_rejection(&route, &rules).is_none() {
             for attachment in &attachments {
                 for listener in attachment.listeners.iter().flatten() {
@@ -329,6 +353,7 @@ impl Planner {
                 }
             }
         }
+
         let status = route_status(&route, &attachments, &rules, &self.services, now);
         (status != route.status).then(|| {
             let cache = Arc::new(cache.clone());

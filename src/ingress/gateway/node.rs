@@ -15,7 +15,7 @@ use super::installation::{Installation, spawn_per_installation};
 use super::resources::{RouteKind, RouteObject};
 use super::rules::translate_rules;
 use super::translate::{ServedHosts, off_the_workers};
-use crate::ingress::node::NodeContext;
+use crate::client::SharedClient;
 use crate::ingress::table::{
     Backlog, HostCertificate, HostMatch, ObjectName, RETRY_INTERVAL, RouteSet, Router, Source,
     Translated, creation_seconds,
@@ -30,10 +30,10 @@ const GATEWAY_KIND: &str = "Gateway";
 /// table has the existing Gateways and routes.
 pub(crate) fn start_node(
     router: Arc<Router>,
-    context: &NodeContext,
+    node_ip: IpAddr,
+    client: SharedClient,
     tasks: &Tasks,
 ) -> watch::Receiver<bool> {
-    let (node_ip, client) = (context.node_ip, context.informers.client());
     let (loaded, is_loaded) = watch::channel(false);
     spawn_per_installation(tasks, "gateway routes", client, move |installation| {
         run(installation, TableWriter::new(router.clone(), node_ip), loaded.clone()).boxed()
@@ -47,18 +47,22 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
         loaded.send_replace(true);
         return;
     }
+
     let caches = Caches::new(Informer::detached());
     let queue = Arc::<ChangeQueue>::default();
     let _subscriptions = caches.subscribe(&queue, false);
     caches.load_gateways(&installation).await;
+
     // Where only other controllers have Gateways, their routes are not worth caching.
     while resolve_gateways(&caches).is_empty() {
         table.remove_all();
         loaded.send_replace(true);
         queue.wait().await;
     }
+
     installation.watch_resource(&Namespace::gvr(), Arc::new(caches.namespaces.clone()));
     caches.load_routes(&installation).await;
+
     loop {
         table.apply(&caches, queue.take()).await;
         if !table.backlog.is_empty() {

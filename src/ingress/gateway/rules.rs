@@ -99,6 +99,7 @@ pub(super) fn translate_rules(
     let match_all = [Match::default()];
     for (index, rule) in route.spec.rules.iter().enumerate() {
         charge.add_each(rule.backend_refs.len(), ENTRY_BYTES)?;
+
         let mut backends = Vec::new();
         for backend in &rule.backend_refs {
             let service = resolve_backend(caches, kind, route.namespace(), backend);
@@ -129,11 +130,13 @@ pub(super) fn translate_rules(
                     continue;
                 }
             };
+
             let action = reject_other_fields(&route.spec.other)
                 .and_then(|()| translate_action(kind, rule, &path, backends.clone()));
             let (filters, action) = action.unwrap_or_else(|error| {
                 first_error.get_or_insert(error);
-                let (status, body) = (StatusCode::INTERNAL_SERVER_ERROR, Bytes::new());
+                let status = StatusCode::INTERNAL_SERVER_ERROR;
+                let body = Bytes::new();
                 (Arc::default(), Action::Respond { status, body })
             });
             translated.matches.push(TranslatedMatch {
@@ -145,6 +148,7 @@ pub(super) fn translate_rules(
                 key: match_key(spec),
             });
         }
+
         if let Some(error) = first_error {
             let name = rule.name.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
             translated.invalid_rules.push(format!("spec.rules[{index}]{name}: {error}"));
@@ -164,6 +168,7 @@ fn resolve_backend(
         let message = format!("a backend must be a Service, not a {}", target.qualified_kind());
         return Err(Problem::new("InvalidKind", message));
     }
+
     let service = target.target_key(namespace);
     caches.check_reference(kind.name(), namespace, "Service", &service)?;
     match target.port {
@@ -195,11 +200,13 @@ fn translate_match(
     charge: &mut Charge,
 ) -> Result<(PathMatch, Conditions), MatchError> {
     reject_other_fields(&spec.other)?;
+
     let mut conditions = Conditions::default();
     let mut path = match &spec.path {
         Some(path) => translate_path(path, charge)?,
         None => PathMatch::prefix("/"),
     };
+
     match &spec.method {
         Some(MethodMatch::Http(method)) => {
             let parsed = Method::from_bytes(method.as_bytes());
@@ -210,6 +217,7 @@ fn translate_match(
         }
         None => {}
     }
+
     // Of several entries with the same name, the specification uses only the first.
     for header in &spec.headers {
         let name = HeaderName::from_bytes(header.name.as_bytes())
@@ -223,6 +231,7 @@ fn translate_match(
             conditions.query.push((parameter.name.clone(), translate_value(parameter, charge)?));
         }
     }
+
     Ok((path, conditions))
 }
 
@@ -253,11 +262,13 @@ fn grpc_path(
 ) -> Result<PathMatch, MatchError> {
     let service = service.filter(|name| !name.is_empty());
     let method = method.filter(|name| !name.is_empty());
+
     // The service and the method are each matched as a whole, so their anchors are redundant.
     let group = |pattern: Option<&str>| match pattern {
         Some(pattern) => format!("(?:{})", pattern.trim_start_matches('^').trim_end_matches('$')),
         None => "[^/]+".to_owned(),
     };
+
     match (type_.unwrap_or("Exact"), service, method) {
         ("Exact", Some(service), Some(method)) => {
             Ok(PathMatch::exact(&format!("/{service}/{method}")))
@@ -280,6 +291,7 @@ fn translate_action(
     mut backends: Vec<WeightedBackend>,
 ) -> Result<(Arc<Filters>, Action), String> {
     reject_other_fields(&rule.other)?;
+
     let mut settings = RouteSettings::default();
     if kind == RouteKind::Grpc {
         settings.protocol = Some(BackendProtocol::Grpc);
@@ -287,16 +299,19 @@ fn translate_action(
         settings.read_timeout = Some(LONGEST_TIMEOUT);
         settings.send_timeout = Some(LONGEST_TIMEOUT);
     }
+
     if let Some(timeout) = shortest_timeout(rule)? {
         settings.request_timeout = Some(timeout).filter(|timeout| *timeout < LONGEST_TIMEOUT);
         settings.read_timeout = Some(timeout);
     }
+
     for (backend, spec) in backends.iter_mut().zip(&rule.backend_refs) {
         if !spec.filters.is_empty() {
             let rules = translate_filters(&spec.filters, path)?;
             backend.filters = Some(Arc::new(Filters::new(settings, rules)));
         }
     }
+
     let filters = Filters::new(settings, translate_filters(&rule.filters, path)?);
     Ok((Arc::new(filters), Action::Forward(backends)))
 }
@@ -324,8 +339,10 @@ fn translate_filter(filter: &Filter, path: &PathMatch) -> Result<FilterRule, Str
         }
         "RequestRedirect" => {
             let spec = &filter.request_redirect;
-            let (scheme, hostname) = (spec.scheme.as_deref(), spec.hostname.as_deref());
-            let (path, status) = (path_modifier(spec, path)?, spec.status_code.unwrap_or(302));
+            let scheme = spec.scheme.as_deref();
+            let hostname = spec.hostname.as_deref();
+            let path = path_modifier(spec, path)?;
+            let status = spec.status_code.unwrap_or(302);
             Redirect::new(scheme, hostname, spec.port, path, status).map(FilterRule::Redirect)
         }
         "URLRewrite" => {

@@ -60,11 +60,13 @@ const SUPPORTED_FEATURES: [&str; 30] = [
 pub(super) fn class_status(class: &GatewayClass, now: &str) -> Option<ClassStatus> {
     let problem = resolve_class(class).err();
     let accepted = Condition::true_unless("Accepted", problem.as_ref(), "The class is accepted");
-    let (old, generation) = (&class.status, class.metadata.generation);
+    let old = &class.status;
+    let generation = class.metadata.generation;
     let status = ClassStatus {
         conditions: merge_conditions(&old.conditions, vec![accepted], generation, now),
         supported_features: SUPPORTED_FEATURES.map(|name| json!({"name": name})).to_vec(),
     };
+
     // The definitions of older releases prune the features.
     let is_pruned = old.supported_features.is_empty() && old.conditions == status.conditions;
     (!is_pruned && *old != status).then_some(status)
@@ -95,15 +97,19 @@ pub(super) fn gateway_status(
         }
         (None, _) => None,
     };
-    let (mut listeners, mut has_valid_listener) = (Vec::new(), false);
+
+    let mut listeners = Vec::new();
+    let mut has_valid_listener = false;
     for listener in &gateway.listeners {
         let (unresolved, invalid) = check_certificates(listener, inputs)?;
         has_valid_listener |= invalid.is_none();
+
         let pending = unserved.as_ref().map(|problem| {
             let reason = if gateway.rejection.is_some() { "Invalid" } else { "Pending" };
             Problem::new(reason, problem.message.clone())
         });
         let conditions = listener_conditions(listener, unresolved, invalid.or(pending));
+
         let old = object.status.listeners.iter().find(|old| old.name == listener.name);
         let kinds = listener.kinds.iter().map(|kind| json!({"group": GROUP, "kind": kind.name()}));
         listeners.push(ListenerStatus {
@@ -113,6 +119,7 @@ pub(super) fn gateway_status(
             conditions: merge(old.map_or(&[], |old| &old.conditions), conditions),
         });
     }
+
     let problem = unserved.or_else(|| {
         (!has_valid_listener).then(|| Problem::new("Invalid", "no listener can be served"))
     });
@@ -120,6 +127,7 @@ pub(super) fn gateway_status(
         Addresses::Nodes => "Served at the nodes' addresses, with Ingresses and other Gateways",
         _ => "Served at its own addresses, on the nodes to which the network delivers them",
     };
+
     let programmed = Condition::true_unless("Programmed", problem.as_ref(), message);
     let conditions = merge(&object.status.conditions, vec![gateway_accepted(gateway), programmed]);
     let addresses = status_addresses(gateway, inputs.node_addresses);
@@ -135,6 +143,7 @@ fn status_addresses(gateway: &ResolvedGateway, nodes: &[String]) -> Vec<Address>
         }
         Addresses::Nodes | Addresses::Unassigned(_) => Vec::new(),
     };
+
     let typed = |value: String| {
         let type_ = if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
         Address { type_: Some(type_.to_owned()), value }
@@ -158,6 +167,7 @@ fn check_certificates(
             }
         }
     }
+
     let invalid = match &listener.rejection {
         Some(problem) => Some(problem.message.as_str()),
         None => lacks_certificate.then_some("the listener has no usable certificate"),
@@ -188,6 +198,7 @@ fn gateway_accepted(gateway: &ResolvedGateway) -> Condition {
         Some(format!("listener {}: {}", listener.name, listener.rejection.as_ref()?.message))
     };
     let rejected: Vec<_> = gateway.listeners.iter().filter_map(describe).collect();
+
     if gateway.rejection.is_some() || rejected.is_empty() {
         let problem = gateway.rejection.as_ref();
         return Condition::true_unless("Accepted", problem, "The Gateway is accepted");
@@ -219,11 +230,13 @@ pub(super) fn route_status(
     let unresolved = rules.unresolved.clone().or_else(|| {
         rules.services.iter().find_map(|(key, port)| check_service(services, key, *port).err())
     });
+
     let mut parents = route.status.parents.clone();
     parents.retain(|old| {
         old.controller_name != CONTROLLER_NAME
             || attachments.iter().any(|attachment| *attachment.parent == old.parent_ref)
     });
+
     for attachment in attachments {
         let rejection = attachment.listeners.as_ref().err().or(rejection.as_ref());
         let mut conditions = vec![
@@ -238,6 +251,7 @@ pub(super) fn route_status(
             let message = format!("Dropped Rule {}", rules.invalid_rules.join("; "));
             conditions.push(Condition::new("PartiallyInvalid", true, "UnsupportedValue", &message));
         }
+
         let position = parents.iter().position(|old| {
             old.controller_name == CONTROLLER_NAME && old.parent_ref == *attachment.parent
         });
@@ -249,6 +263,7 @@ pub(super) fn route_status(
             });
             parents.len() - 1
         });
+
         let old = &mut parents[position].conditions;
         *old = merge_conditions(old, conditions, route.metadata.generation, now);
     }
@@ -259,6 +274,7 @@ fn check_service(services: &Informer<Service>, key: &ObjectKey, port: u16) -> Re
     let Some(service) = services.get_by_key(key) else {
         return Err(Problem::new("BackendNotFound", format!("Service {key} does not exist")));
     };
+
     let is_external = service.spec.iter().any(|spec| spec.type_.as_deref() == Some("ExternalName"));
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let has_port = ports.any(|own| {

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME, NGINX_CLASS_ANNOTATION};
+use crate::object::well_known::annotation::{INGRESS_CLASS, IS_DEFAULT_INGRESS_CLASS};
 use crate::reconcile::Object;
 
 /// The class name in the manifests of ingress-nginx users.
 pub(super) const NGINX_CLASS_NAME: &str = "nginx";
-const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 /// The class names that the built-in controller serves.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,18 +24,21 @@ impl Classes {
             classes.into_iter().partition(|class| {
                 class.spec.as_ref().and_then(|it| it.controller.as_deref()) == Some(CONTROLLER_NAME)
             });
+
         // `--disable ingress` deletes this class, and must also disable the classes that users added.
         let Some(built_in) = ours.iter().find(|class| class.name() == CLASS_NAME) else {
             return Self::default();
         };
+
         let mut names: BTreeSet<String> = ours.iter().map(|it| it.name().to_owned()).collect();
         if built_in.annotation(NGINX_CLASS_ANNOTATION) != Some("false")
             && !others.iter().any(|class| class.name() == NGINX_CLASS_NAME)
         {
             names.insert(NGINX_CLASS_NAME.to_owned());
         }
+
         let has_default = |classes: &[&IngressClass]| {
-            classes.iter().any(|class| class.annotation(DEFAULT_CLASS_ANNOTATION) == Some("true"))
+            classes.iter().any(|class| class.annotation(IS_DEFAULT_INGRESS_CLASS) == Some("true"))
         };
         Self { names, serves_without_class: has_default(&ours) && !has_default(&others) }
     }
@@ -54,7 +56,7 @@ impl Classes {
 /// Returns the class that an Ingress names, in its spec or in the deprecated annotation.
 pub(crate) fn class_name(ingress: &Ingress) -> Option<&str> {
     let field = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_deref());
-    field.or_else(|| ingress.annotation(LEGACY_CLASS_ANNOTATION)).filter(|name| !name.is_empty())
+    field.or_else(|| ingress.annotation(INGRESS_CLASS)).filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]
@@ -74,8 +76,7 @@ mod tests {
         let classes = Classes::new(classes.iter().copied());
         let is_served = |name: &&str| {
             let by_field = json!({"metadata": {}, "spec": {"ingressClassName": name}});
-            let by_annotation =
-                json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: name}}});
+            let by_annotation = json!({"metadata": {"annotations": {INGRESS_CLASS: name}}});
             let [first, second] = [by_field, by_annotation]
                 .map(|ingress| classes.serves(&Ingress::from_value(ingress).unwrap()));
             assert_eq!(first, second, "{name}");
@@ -86,7 +87,7 @@ mod tests {
 
     #[test]
     fn only_our_classes_and_an_unclaimed_nginx_are_served() {
-        let default = || json!({DEFAULT_CLASS_ANNOTATION: "true"});
+        let default = || json!({IS_DEFAULT_INGRESS_CLASS: "true"});
         let ours = class("clusterd", CONTROLLER_NAME, default());
         let upgraded = class("clusterd", CONTROLLER_NAME, json!({NGINX_CLASS_ANNOTATION: "false"}));
         let internal = class("internal", CONTROLLER_NAME, json!({}));

@@ -77,10 +77,12 @@ impl Controller {
         self.ingresses.synced().await;
         self.context.informers.of::<Service>().synced().await;
         self.context.informers.of::<EndpointSlice>().synced().await;
+
         loop {
             if let Some(classes) = self.served_classes() {
                 self.serve(classes).await?;
             }
+
             let sources = self.router.sources().into_iter();
             self.router.update(sources.map(|source| (source, None)).collect());
             self.router.ledger().release_all();
@@ -102,10 +104,14 @@ impl Controller {
         let _stop_tasks = tasks.stop_token().drop_guard();
         let mut secrets = SecretWatches::new(self.context.informers.client(), &tasks);
         let references = self.router.references();
+
         self.router.set_listeners_paused(true);
-        let mut gateways = gateway::start_node(self.router.clone(), &self.context, &tasks);
+        let client = self.context.informers.client();
+        let mut gateways =
+            gateway::start_node(self.router.clone(), self.context.node_ip, client, &tasks);
         let _subscription = self.subscribe_to_ingresses();
         self.mark_all_ingresses();
+
         let mut backlog = Backlog::default();
         let deadline = Instant::now() + LOAD_TIMEOUT;
         self.apply_ingress_changes(&classes, &mut backlog).await?;
@@ -140,12 +146,14 @@ impl Controller {
                 }
             }
         }
+
         tasks.shutdown().await;
         Ok(())
     }
 
     fn subscribe_to_classes_and_nodes(&self) -> [Subscription; 2] {
-        let (on_class, on_node) = (self.pending.clone(), self.pending.clone());
+        let on_class = self.pending.clone();
+        let on_node = self.pending.clone();
         [
             self.classes.subscribe(move |_| on_class.classes_or_nodes_changed.notify_one()),
             self.nodes.subscribe(move |event| {
@@ -188,6 +196,7 @@ impl Controller {
             let ours = retries.iter().filter(|source| source.kind == INGRESS_KIND);
             keys.extend(ours.map(|source| ObjectKey::new(&*source.namespace, &*source.name)));
         }
+
         for key in keys {
             let created = self.ingresses.get_by_key(&key).map(|it| creation_seconds(&it.metadata));
             backlog.add(Source::new(INGRESS_KIND, &key.namespace, &key.name), created);

@@ -16,11 +16,11 @@ use super::NodeContext;
 use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
 use crate::model::network_policy::MANAGED_BY_LABEL;
+use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::informer::{IndexBy, Subscription};
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The manager of the slices that list the pods which a Service selects.
 const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The interval at which the names of ExternalName Services are resolved again.
@@ -34,7 +34,7 @@ static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_of_slice(slice).iter().map(ToString::to_string).collect());
 
 fn service_of_slice(slice: &EndpointSlice) -> Option<ObjectName> {
-    Some(ObjectName::new(slice.namespace(), slice.label(SERVICE_NAME_LABEL)?))
+    Some(ObjectName::new(slice.namespace(), slice.label(SERVICE_NAME)?))
 }
 
 /// Makes the backends of `router` follow the cluster's Services, until `tasks` stops.
@@ -51,12 +51,14 @@ pub(super) fn start(
         external_names: Mutex::default(),
         name_added: Notify::new(),
     });
+
     let lookup = resolver.clone();
     let lookup = move |service: &ObjectName, port: &ServicePort| lookup.endpoints(service, port);
     router.references().set_endpoint_lookup(Box::new(lookup));
 
     let for_guard = resolver.clone();
-    let (subscriptions, router) = (resolver.subscribe(router), router.clone());
+    let subscriptions = resolver.subscribe(router);
+    let router = router.clone();
     tasks.spawn_loop("ingress endpoints", RESTART, move || {
         let _owned_by_task = &subscriptions;
         resolver.clone().resolve_external_names(router.clone())
@@ -78,7 +80,8 @@ struct EndpointResolver {
 
 impl EndpointResolver {
     fn subscribe(&self, router: &Arc<Router>) -> [Subscription; 2] {
-        let (on_service, on_slice) = (router.clone(), router.clone());
+        let on_service = router.clone();
+        let on_slice = router.clone();
         [
             self.services.subscribe(move |event| {
                 if let Some(service) = event.newest() {
@@ -100,6 +103,7 @@ impl EndpointResolver {
         let Some(spec) = service.as_ref().and_then(|service| service.spec.as_ref()) else {
             return Endpoints::default();
         };
+
         if spec.type_.as_deref() == Some("ExternalName") {
             return self.external_endpoints(&name.namespace, spec, port).unwrap_or_default();
         }
@@ -188,6 +192,7 @@ impl EndpointResolver {
             self.name_added.notify_one();
             Vec::new()
         });
+
         Some(Endpoints {
             service_exists: true,
             addresses: addresses.iter().map(|ip| SocketAddr::new(*ip, number)).collect(),
@@ -206,8 +211,10 @@ impl EndpointResolver {
                 () = self.name_added.notified() => {}
                 () = tokio::time::sleep(RESOLVE_INTERVAL), if has_names => {}
             }
+
             let users = self.services_by_external_name(&router);
             self.keep_only_used_names(&users);
+
             let lookups = futures::stream::iter(users).map(|(name, services)| {
                 let resolver = self.clone();
                 async move { (resolver.resolve(&name).await, name, services) }
@@ -257,10 +264,12 @@ impl EndpointResolver {
                 service.and_then(|it| cluster_ip(it.spec.as_ref()?)).into_iter().collect(),
             );
         }
+
         let found = tokio::net::lookup_host((name, 0)).await;
         let found = found.inspect_err(|error| {
             tracing::debug!(name, %error, "failed to resolve the name of an ExternalName Service");
         });
+
         let mut addresses: Vec<IpAddr> =
             found.ok()?.map(|address| address.ip()).filter(is_allowed_external_address).collect();
         addresses.sort();
@@ -309,15 +318,18 @@ fn find_port<'a>(spec: &'a core::ServiceSpec, port: &ServicePort) -> Option<&'a 
 
 /// Returns the ready endpoints of a port or, if there are none, the terminating ones that still serve.
 fn usable_addresses(slices: &[Arc<EndpointSlice>], port_name: &str) -> Vec<SocketAddr> {
-    let (mut ready, mut terminating) = (Vec::new(), Vec::new());
+    let mut ready = Vec::new();
+    let mut terminating = Vec::new();
     for slice in slices {
         let mut ports = slice.ports.iter().flatten();
         let port = ports.find(|port| port.name.as_deref().unwrap_or_default() == port_name);
         let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
+
         for endpoint in slice.endpoints.iter().flatten() {
             let ip = endpoint.addresses.first().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
             let ip = ip.map(IpAddr::from).filter(is_allowed_external_address);
             let Some(address) = ip.map(|ip| SocketAddr::from((ip, port))) else { continue };
+
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if conditions.ready != Some(false) {
                 ready.push(address);
@@ -326,6 +338,7 @@ fn usable_addresses(slices: &[Arc<EndpointSlice>], port_name: &str) -> Vec<Socke
             }
         }
     }
+
     let mut addresses = if ready.is_empty() { terminating } else { ready };
     addresses.sort();
     addresses.dedup();

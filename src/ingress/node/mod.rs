@@ -54,7 +54,9 @@ pub(crate) fn start(
 
     let guard = Some(Arc::new(AddressGuard::new(pods, service_endpoints)));
     let proxy = Proxy::start(router.clone(), options, &context.cluster_domain, guard, tasks);
-    let (reporter, group) = (proxy.clone(), tasks.clone());
+
+    let reporter = proxy.clone();
+    let group = tasks.clone();
     tasks.spawn_loop("ingress port events", RESTART, move || {
         let bindings = reporter.bindings();
         port_events::report_bind_errors(bindings, router.clone(), context.clone(), group.clone())

@@ -25,14 +25,17 @@ pub(super) async fn report_bind_errors(
     context: NodeContext,
     tasks: Tasks,
 ) -> anyhow::Result<()> {
-    let (node, mut recorder) = (&context.node_name, None);
+    let node = &context.node_name;
+    let mut recorder = None;
     loop {
         let current = bindings.borrow_and_update().clone();
         for binding in &current {
             let Err(error) = &binding.result else { continue };
             tracing::warn!(%error, "failed to bind an ingress port");
+
             let recorder = recorder.get_or_insert_with(|| {
-                let (client, clock) = (context.informers.client(), context.clock.clone());
+                let client = context.informers.client();
+                let clock = context.clock.clone();
                 Recorder::new(client, clock, &tasks, "ingress", node)
             });
             let sources = router.listener_sources(binding.listener.port);
@@ -46,6 +49,7 @@ pub(super) async fn report_bind_errors(
                 );
             }
         }
+
         let has_errors = current.iter().any(|binding| binding.result.is_err());
         tokio::select! {
             changed = bindings.changed() => changed?,
@@ -72,6 +76,7 @@ pub(super) fn source_reference(source: &Source, context: &NodeContext) -> Object
 
 /// As in the kubelet's events, the name also serves as the UID.
 fn node_reference(node: &str) -> ObjectReference {
-    let (name, uid) = (Some(node.to_owned()), Some(node.to_owned()));
+    let name = Some(node.to_owned());
+    let uid = Some(node.to_owned());
     ObjectReference { kind: Some("Node".to_owned()), name, uid, ..ObjectReference::default() }
 }

@@ -53,7 +53,8 @@ impl SecretWatches {
             field_selector: format!("metadata.name={name},metadata.namespace={namespace}"),
             ..Scope::all(Target::all(&Secret::gvr(), namespace))
         };
-        let (handle, tasks) = (Arc::downgrade(handle), self.tasks.child());
+        let handle = Arc::downgrade(handle);
+        let tasks = self.tasks.child();
         let sink = Arc::new(SecretSink { handle, revision: watch::Sender::new(0) });
         reflector::start(&tasks, self.client.clone(), scope, sink.clone());
         (sink, tasks.stop_token().drop_guard())

@@ -54,6 +54,7 @@ pub(crate) fn translate_ingress(
         routes: Vec::new(),
         warnings: Vec::new(),
     };
+
     let hosts = translator.add_rules(spec)?;
     if let Some(backend) = &spec.default_backend {
         for host in &hosts {
@@ -65,6 +66,7 @@ pub(crate) fn translate_ingress(
             translator.add_catch_all(backend, !hosts.is_empty())?;
         }
     }
+
     let certificates = translator.certificates(spec, &hosts)?;
 
     let Translator { mut routes, mut warnings, annotations, charge, .. } = translator;
@@ -238,11 +240,13 @@ impl Translator<'_> {
             self.warn("a resource backend is not supported and answers 503; use a Service".into());
             return unavailable();
         };
+
         let port = service.port.clone().unwrap_or_default();
         let port = match port.name.filter(|name| !name.is_empty()) {
             Some(name) => ServicePort::Name(name.into()),
             None => ServicePort::Number(port.number.and_then(|it| it.try_into().ok()).unwrap_or(0)),
         };
+
         let backend = Some(self.references.backend(self.object_name(&service.name), port));
         Action::Forward(vec![WeightedBackend { weight: 1, backend, filters: None }])
     }
@@ -263,6 +267,7 @@ impl Translator<'_> {
                 "" => SecretHandle::empty(),
                 name => self.references.secret(self.object_name(name)),
             };
+
             let listed: Vec<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
             let hosts = [&listed[..], rule_hosts].into_iter().find(|hosts| !hosts.is_empty());
             for host in hosts.unwrap_or(&[""]) {

@@ -125,6 +125,7 @@ impl AccessLog {
         fn text(value: &Option<HeaderValue>) -> Option<Cow<'_, str>> {
             value.as_ref().map(|value| String::from_utf8_lossy(value.as_bytes()))
         }
+
         let source = record.route.as_ref().map(|route| &route.source);
         let line = Line {
             time: format!("{:.3}", jiff::Timestamp::now()),
@@ -148,11 +149,13 @@ impl AccessLog {
             user_agent: text(&request.user_agent),
             error: record.failure.map(|failure| failure.to_string()),
         };
+
         let Ok(line) = serde_json::to_vec(&line) else { return };
         let mut unwritten = self.unwritten.lock();
         if unwritten.is_empty() {
             self.has_lines.notify_one();
         }
+
         if unwritten.len() < UNWRITTEN_BYTES_MAX {
             unwritten.extend_from_slice(&line);
             unwritten.push(b'\n');
@@ -172,11 +175,13 @@ impl AccessLog {
         if lines.is_empty() {
             return;
         }
+
         let result = if self.path == Path::new("-") {
             io::stdout().write_all(&lines)
         } else {
             append_to_file(&self.path, &lines, FILE_BYTES_MAX)
         };
+
         let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
         if let Err(error) = result {
             let count = lines.iter().filter(|byte| **byte == b'\n').count();

@@ -98,6 +98,7 @@ impl ClientStream {
         {
             return Ok(());
         }
+
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         if Pin::new(&mut self.transport).poll_read(context, &mut buffer)?.is_ready() {
@@ -114,6 +115,7 @@ impl ClientStream {
             let written = ready!(result)?;
             self.batch = self.batch.split_off(written);
         }
+
         let result = Pin::new(&mut self.transport).poll_flush(context);
         if result.is_pending() {
             self.poll_idle_timer(context);
@@ -142,6 +144,7 @@ impl AsyncRead for ClientStream {
         {
             return Poll::Ready(Err(error));
         }
+
         let start = buffer.filled().len();
         let result = match this.read_ahead.take_if(|_| buffer.remaining() > 0) {
             Some(byte) => {
@@ -150,6 +153,7 @@ impl AsyncRead for ClientStream {
             }
             None => Pin::new(&mut this.transport).poll_read(context, buffer),
         };
+
         match (&mut this.scanner, result.is_ready()) {
             (Some(scanner), true) => {
                 if scanner.scan(&mut buffer.filled_mut()[start..]) {
@@ -191,6 +195,7 @@ impl AsyncWrite for ClientStream {
             if self.batch.len() >= BATCH_BYTES_MAX {
                 ready!(self.poll_write_batch(context))?;
             }
+
             let start = self.batch.len();
             if start == 0 {
                 // The next poll of the connection reads, and so writes the batch.
@@ -200,6 +205,7 @@ impl AsyncWrite for ClientStream {
             slices.iter().for_each(|slice| self.batch.extend_from_slice(slice));
             return Poll::Ready(Ok(self.batch.len() - start));
         }
+
         let result = Pin::new(&mut self.transport).poll_write_vectored(context, slices);
         self.after_write(result.is_ready(), context);
         result

@@ -14,7 +14,6 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::TokioIo;
-use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -24,13 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::client_stream::{ClientStream, HEAD_TIMEOUT};
 use super::failure::Failure;
+use super::peer::{Peer, is_in_ranges};
 use super::proxy_protocol::{self, ProxyHeader};
 use super::response::{ResponseBody, failure_text};
 use super::target::MaskedTargets;
-use super::transport::Transport;
+use super::transport::{ALPN_HTTP2, Transport};
 use super::tunnel::Tunnel;
 use super::wake_filter::WakeFilter;
-use super::{ProxyState, request, tls};
+use super::{ProxyState, request};
 use crate::ingress::table::{Listener, Scheme};
 use crate::stdx::http2::InlineExecutor;
 
@@ -51,12 +51,7 @@ pub(super) struct Client {
     pub state: Arc<ProxyState>,
     pub listener: Listener,
     pub local_ip: IpAddr,
-    /// The peer's address, or the one from the PROXY protocol.
-    pub address: IpAddr,
-    pub address_text: String,
-    /// The port that the client connected to.
-    pub port_text: String,
-    pub is_trusted_proxy: bool,
+    pub peer: Peer,
     /// The requests that wait for something other than the client to read. They have their own timeouts.
     pub waiting_requests: AtomicUsize,
     pub has_ambiguous_length: AtomicBool,
@@ -85,10 +80,6 @@ impl Drop for RequestService {
     }
 }
 
-pub(super) fn is_in_ranges(ranges: &[IpNet], address: IpAddr) -> bool {
-    ranges.iter().any(|range| range.contains(&address))
-}
-
 /// Serves a connection until it ends. Once `stop` is cancelled, it finishes its requests and closes.
 pub(super) async fn serve(
     state: Arc<ProxyState>,
@@ -100,8 +91,9 @@ pub(super) async fn serve(
     // Each phase is boxed, so that a connection holds only the memory of its current one.
     let opening = Box::pin(timeout(HEAD_TIMEOUT, open(state, listener, socket, peer.ip())));
     let Some(opened) = stop.run_until_cancelled(opening).await else { return };
+
     match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-        Ok((client, transport, is_http2)) => {
+        Ok(Opened { client, transport, is_http2 }) => {
             let stream = ClientStream::new(transport, client.clone(), is_http2, stop.clone());
             if is_http2 {
                 Box::pin(serve_http2(stream, RequestService(client), &stop)).await;
@@ -113,33 +105,46 @@ pub(super) async fn serve(
     }
 }
 
-/// Reads what precedes the first request. Also returns whether the client uses HTTP/2.
+/// A connection whose first request can be read.
+struct Opened {
+    client: Arc<Client>,
+    transport: Transport,
+    is_http2: bool,
+}
+
+/// Reads what precedes the first request.
 async fn open(
     state: Arc<ProxyState>,
     listener: Listener,
     mut socket: TcpStream,
     peer: IpAddr,
-) -> io::Result<(Arc<Client>, Transport, bool)> {
+) -> io::Result<Opened> {
     socket.set_nodelay(true)?;
     let local = socket.local_addr()?;
     let local_ip = local.ip().to_canonical();
-    let (mut address, mut port) = (peer.to_canonical(), local.port());
+
+    let mut address = peer.to_canonical();
+    let mut port = local.port();
     if is_in_ranges(&state.options.ingress_proxy_protocol_from, address)
         && let ProxyHeader::Forwarded { source, destination_port } =
             proxy_protocol::read_header(&mut socket).await?
     {
-        (address, port) = (source.to_canonical(), destination_port);
+        address = source.to_canonical();
+        port = destination_port;
     }
+
     let mut start = [0; 4];
     if socket.peek(&mut start).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     let (transport, is_http2) = match listener.scheme {
+        // HTTP/2 without TLS is recognized by its connection preface.
         Scheme::Http => (Transport::Plain(socket), &start == b"PRI "),
         Scheme::Https if start[0] == TLS_HANDSHAKE_RECORD => {
             let config = state.tls.for_connection(&state.router, listener, local_ip)?;
             let stream = TlsAcceptor::from(config).accept(socket).await?;
-            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_HTTP2);
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
             (Transport::Tls(Box::new(stream.into())), is_http2)
         }
         Scheme::Https => {
@@ -148,25 +153,24 @@ async fn open(
             return Err(io::Error::other(failure));
         }
     };
+
     let client = Client {
         listener,
         local_ip,
-        address,
-        address_text: address.to_string(),
-        port_text: port.to_string(),
-        is_trusted_proxy: is_in_ranges(&state.options.ingress_trusted_proxies, address),
+        peer: Peer::new(address, port, &state.options.ingress_trusted_proxies),
         waiting_requests: AtomicUsize::new(0),
         has_ambiguous_length: AtomicBool::new(false),
         masked_targets: MaskedTargets::default(),
         tunnel: Mutex::new(None),
         state,
     };
-    Ok((Arc::new(client), transport, is_http2))
+    Ok(Opened { client: Arc::new(client), transport, is_http2 })
 }
 
 /// As `stop.cancelled()`, but cheap to poll.
 async fn cancelled(stop: &CancellationToken) {
-    let (mut cancelled, mut filter) = (pin!(stop.cancelled()), WakeFilter::default());
+    let mut cancelled = pin!(stop.cancelled());
+    let mut filter = WakeFilter::default();
     poll_fn(|context| filter.poll(context, |context| cancelled.as_mut().poll(context))).await;
 }
 
@@ -178,6 +182,7 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
+
     let result = tokio::select! {
         biased;
         result = &mut connection => result,
@@ -187,8 +192,10 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
             return;
         }
     };
+
     let http1::Parts { io, read_buf, service, .. } = connection.into_parts();
-    let (stream, tunnel) = (io.into_inner(), service.0.tunnel.lock().take());
+    let stream = io.into_inner();
+    let tunnel = service.0.tunnel.lock().take();
     match (result, tunnel) {
         (Ok(()), Some(tunnel)) => {
             let received = [&read_buf[..], stream.read_ahead.as_slice()].concat().into();
@@ -210,6 +217,7 @@ async fn serve_http2(stream: ClientStream, service: RequestService, stop: &Cance
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .max_send_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
+
     let serve_until_stopped = async move {
         let mut connection = pin!(connection);
         tokio::select! {
@@ -228,7 +236,8 @@ async fn serve_http2(stream: ClientStream, service: RequestService, stop: &Cance
 async fn close(mut transport: Transport, failure: Option<Failure>) {
     let linger = async {
         if let Some(failure) = failure {
-            let (status, text) = (failure.status(), failure_text(failure));
+            let status = failure.status();
+            let text = failure_text(failure);
             let response = format!(
                 "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: text/plain\r\ncontent-length: {}\r\n\r\n{text}",
                 text.len()
@@ -236,6 +245,7 @@ async fn close(mut transport: Transport, failure: Option<Failure>) {
             transport.write_all(response.as_bytes()).await?;
             transport.shutdown().await?;
         }
+
         while !poll_fn(|context| transport.poll_read_bytes(context)).await?.is_empty() {}
         io::Result::Ok(())
     };

@@ -7,7 +7,7 @@ use rustls::{AlertDescription, PeerIncompatible};
 
 /// Why a request got no response from a backend, or only part of one. Clients see the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     #[error("{0}")]
     BadRequest(&'static str),
     #[error("no route matches this host and path")]
@@ -46,7 +46,7 @@ pub(super) enum Failure {
 
 /// Why a TLS handshake with a backend failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum TlsCause {
+pub(crate) enum TlsCause {
     #[error("it does not answer with TLS; check the port and backend-protocol")]
     NotTls,
     #[error("it offers neither TLS 1.2 nor TLS 1.3")]

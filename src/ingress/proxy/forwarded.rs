@@ -4,9 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use ipnet::IpNet;
 
-use super::connection::{Client, is_in_ranges};
 use super::headers::{list_items, remove_where};
+use super::peer::{Peer, is_in_ranges};
 use crate::ingress::table::Scheme;
 
 const FOR: &str = "x-forwarded-for";
@@ -20,7 +21,7 @@ pub(super) const REQUEST_ID: &str = "x-request-id";
 /// Where a request came from. The headers are written straight into an HTTP/1 request if no filter needs
 /// them in the header map.
 pub(super) struct Forwarded<'a> {
-    client: &'a Client,
+    peer: &'a Peer,
     pub address: IpAddr,
     pub is_https: bool,
     /// `None` if the client sent its own.
@@ -38,42 +39,50 @@ struct TrustedValues {
 
 impl<'a> Forwarded<'a> {
     /// Removes the forwarded headers from a request, and uses them if its sender is trusted.
-    pub(super) fn take_from(headers: &mut HeaderMap, client: &'a Client) -> Self {
+    pub(super) fn take_from(
+        headers: &mut HeaderMap,
+        peer: &'a Peer,
+        scheme: Scheme,
+        trusted_proxies: &[IpNet],
+    ) -> Self {
         let has_id = headers.keys().any(|name| name.as_str() == REQUEST_ID);
         let mut forwarded = Self {
-            client,
-            address: client.address,
-            is_https: client.listener.scheme == Scheme::Https,
+            peer,
+            address: peer.address,
+            is_https: scheme == Scheme::Https,
             request_id: (!has_id).then(random_id),
             trusted: None,
         };
-        if client.is_trusted_proxy {
-            forwarded.read_trusted(headers);
+        if peer.is_trusted_proxy {
+            forwarded.read_trusted(headers, trusted_proxies);
         }
+
         remove_where(headers, |name| {
             let name = name.as_str();
             let is_replaced = [FOR, FORWARDED_HOST, PORT, PROTO, SCHEME, REAL_IP].contains(&name);
             is_forwarding_header(name)
-                && (is_replaced || !client.is_trusted_proxy || name.contains('_'))
+                && (is_replaced || !peer.is_trusted_proxy || name.contains('_'))
         });
         forwarded
     }
 
-    fn read_trusted(&mut self, headers: &HeaderMap) {
+    fn read_trusted(&mut self, headers: &HeaderMap, trusted_proxies: &[IpNet]) {
         let mut chain: Vec<&[u8]> =
             headers.get_all(FOR).iter().map(HeaderValue::as_bytes).collect();
         if chain.is_empty() {
             chain.extend(headers.get(REAL_IP).map(HeaderValue::as_bytes));
         }
+
         // Each proxy appends its peer. What precedes the last untrusted address is the client's own claim.
         let hops = chain.iter().copied().flat_map(list_items).rev();
         for address in hops.map_while(parse_address) {
             self.address = address;
-            if !is_in_ranges(&self.client.state.options.ingress_trusted_proxies, address) {
+            if !is_in_ranges(trusted_proxies, address) {
                 break;
             }
         }
-        chain.push(self.client.address_text.as_bytes());
+        chain.push(self.peer.address_text.as_bytes());
+
         let mut port = headers.get(PORT).cloned();
         if let Some(value) = headers.get_all(PROTO).iter().next_back() {
             let scheme = list_items(value.as_bytes()).next_back().unwrap_or_default();
@@ -81,6 +90,7 @@ impl<'a> Forwarded<'a> {
                 scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
             port.get_or_insert(HeaderValue::from_static(if self.is_https { "443" } else { "80" }));
         }
+
         self.trusted = Some(Box::new(TrustedValues {
             chain: chain.join(&b", "[..]),
             address: self.address.to_string(),
@@ -97,14 +107,16 @@ impl<'a> Forwarded<'a> {
         host: Option<&HeaderValue>,
         mut visit: impl FnMut(&'static str, &[u8]),
     ) {
-        let (peer, trusted) = (self.client.address_text.as_bytes(), self.trusted.as_deref());
+        let peer = self.peer.address_text.as_bytes();
+        let trusted = self.trusted.as_deref();
         let scheme: &[u8] = if self.is_https { b"https" } else { b"http" };
         let host = trusted.and_then(|values| values.host.as_ref()).or(host);
         let port = trusted.and_then(|values| values.port.as_ref());
+
         visit(FOR, trusted.map_or(peer, |values| values.chain.as_slice()));
         visit(REAL_IP, trusted.map_or(peer, |values| values.address.as_bytes()));
         visit(FORWARDED_HOST, host.map(HeaderValue::as_bytes).unwrap_or_default());
-        visit(PORT, port.map_or(self.client.port_text.as_bytes(), HeaderValue::as_bytes));
+        visit(PORT, port.map_or(self.peer.port_text.as_bytes(), HeaderValue::as_bytes));
         visit(PROTO, scheme);
         visit(SCHEME, scheme);
         if let Some(id) = &self.request_id {

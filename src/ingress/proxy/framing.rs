@@ -81,7 +81,8 @@ impl ChunkDecoder {
                 ChunkState::Data => {
                     let data = take_up_to(&mut self.size, input.len() - index);
                     if self.size == 0 {
-                        (self.state, self.metadata_bytes) = (ChunkState::DataCr, 0);
+                        self.state = ChunkState::DataCr;
+                        self.metadata_bytes = 0;
                     }
                     return Ok((index, data));
                 }
@@ -214,6 +215,7 @@ impl RequestScanner {
             let (start, value) = line.split_at_checked(name.len())?;
             start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
         };
+
         if !matches!(line, [] | [b'\r']) {
             self.request_lines += u64::from(!self.has_request_line);
             self.has_request_line = true;
@@ -223,6 +225,7 @@ impl RequestScanner {
             self.is_chunked |= value_of(b"transfer-encoding:").is_some();
             return false;
         }
+
         match (self.length.take(), std::mem::take(&mut self.is_chunked)) {
             (Some(_), true) => self.give_up(),
             (None, true) => self.body = Some(BodyFraming::Chunked(ChunkDecoder::default())),
@@ -233,7 +236,8 @@ impl RequestScanner {
     }
 
     fn give_up(&mut self) {
-        (self.is_ambiguous, self.body) = (true, Some(BodyFraming::UntilClose));
+        self.is_ambiguous = true;
+        self.body = Some(BodyFraming::UntilClose);
     }
 
     pub(super) fn is_inside_body(&self) -> bool {
@@ -268,7 +272,8 @@ mod tests {
     /// Decodes `input` in pieces of `step` bytes. Returns the data and the number of bytes consumed.
     fn decode(input: &[u8], step: usize) -> Option<(Vec<u8>, usize)> {
         let mut body = BodyFraming::Chunked(ChunkDecoder::default());
-        let (mut output, mut position) = (Vec::new(), 0);
+        let mut output = Vec::new();
+        let mut position = 0;
         while !body.is_complete() && position < input.len() {
             let piece = &input[position..input.len().min(position + step)];
             let (framing, data) = body.advance(piece).ok()?;

@@ -59,6 +59,7 @@ pub(super) fn resolve_authority(
         (None, None, _) if local_ip.is_ipv6() => HeaderValue::try_from(format!("[{local_ip}]")),
         (None, None, _) => HeaderValue::try_from(local_ip.to_string()),
     };
+
     let authority = authority.map_err(|_| INVALID_HOST)?;
     request.headers.insert(HOST, authority.clone());
     Ok(authority)
@@ -70,6 +71,7 @@ pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure
     if is_normal_host_name(authority) {
         return Ok(authority.into());
     }
+
     let is_name_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let end = match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -78,6 +80,7 @@ pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure
     };
     let (host, rest) = authority.split_at(end);
     let host = host.strip_suffix('.').unwrap_or(host);
+
     let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit());
     if host.is_empty()
         || host.ends_with('.')
@@ -85,6 +88,7 @@ pub(super) fn host_name(authority: &HeaderValue) -> Result<Cow<'_, str>, Failure
     {
         return Err(INVALID_HOST);
     }
+
     let has_upper_case = host.bytes().any(|byte| byte.is_ascii_uppercase());
     Ok(if has_upper_case { host.to_ascii_lowercase().into() } else { host.into() })
 }
@@ -118,11 +122,14 @@ pub(super) fn remove_hop_by_hop(request: &mut Parts) -> Option<HeaderValue> {
     if !headers.keys().any(|name| is_for_proxy(name) || name == COOKIE) {
         return None;
     }
-    let (mut options, mut asks_for_upgrade) = (Vec::new(), false);
+
+    let mut options = Vec::new();
+    let mut asks_for_upgrade = false;
     for item in headers.get_all(CONNECTION).iter().flat_map(|value| list_items(value.as_bytes())) {
         asks_for_upgrade |= item.eq_ignore_ascii_case(b"upgrade");
         options.extend(connection_option(item));
     }
+
     // After a switch to HTTP/2, the client could send the backend requests that no route admitted.
     let is_http = |item: &[u8]| {
         [&b"h2"[..], b"http"].iter().any(|name| starts_with_ignoring_case(item, name))
@@ -131,6 +138,7 @@ pub(super) fn remove_hop_by_hop(request: &mut Parts) -> Option<HeaderValue> {
         .then(|| headers.get(UPGRADE).cloned())
         .flatten()
         .filter(|protocols| !list_items(protocols.as_bytes()).any(is_http));
+
     remove_where(headers, |name| is_for_proxy(name) || options.contains(name));
     if request.version == Version::HTTP_2 {
         join_cookies(headers);

@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{Binding, ProxyState, connection};
 use crate::ingress::options::IngressOptions;
 use crate::ingress::table::Listener;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often a port that could not be bound is tried again.
@@ -56,24 +57,31 @@ struct OpenPorts {
 pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyhow::Result<()> {
     let mut listeners = state.router.listeners();
     let mut open = OpenPorts::default();
+
     while !stop.is_cancelled() {
         let wanted = listeners.borrow_and_update().clone();
         open.close_except(&wanted).await;
-        let bind = |listener| Binding { listener, result: open.bind(&state, listener) };
-        let bindings: Vec<Binding> = wanted.into_iter().map(bind).collect();
+
+        let bindings: Vec<Binding> = wanted
+            .into_iter()
+            .map(|listener| Binding { listener, result: open.bind(&state, listener) })
+            .collect();
         let has_failed = bindings.iter().any(|binding| binding.result.is_err());
         if *state.bindings.borrow() != bindings {
             state.bindings.send_replace(bindings);
         }
+
         tokio::select! {
             changed = listeners.changed() => changed?,
             () = tokio::time::sleep(BIND_RETRY_INTERVAL), if has_failed => {}
             () = stop.cancelled() => {}
         }
     }
+
     open.close_except(&[]).await;
     let drained = state.connections.permits.acquire_many(state.connections.total);
     let _ = tokio::time::timeout(EXIT_DRAIN_TIMEOUT, drained).await;
+
     if let Some(log) = &state.access_log {
         log.flush().await;
     }
@@ -96,6 +104,7 @@ impl OpenPorts {
         if let Some(port) = self.ports.get(&listener) {
             return Ok(port.address);
         }
+
         let (port, flag) = host_port(&state.options, listener);
         let address = SocketAddr::new(state.options.ingress_bind_address, port);
         let port = listen(state, listener, address).map_err(|error| {
@@ -106,6 +115,7 @@ impl OpenPorts {
             };
             format!("The ingress cannot listen on port {port} of {}: {error}{advice}", address.ip())
         })?;
+
         let address = port.address;
         tracing::info!(%address, scheme = listener.scheme.as_str(), "the ingress is listening");
         self.ports.insert(listener, port);
@@ -123,7 +133,9 @@ fn listen(
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     let socket = socket.listen(BACKLOG)?;
-    let (address, tasks) = (socket.local_addr()?, Tasks::new());
+
+    let address = socket.local_addr()?;
+    let tasks = Tasks::new();
     let acceptor =
         Arc::new(Acceptor { state: state.clone(), listener, socket, connections: tasks.child() });
     tasks.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
@@ -150,15 +162,16 @@ struct Acceptor {
 
 impl Acceptor {
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
-        let mut is_failing = false;
+        let mut retry = Retry::every(ACCEPT_RETRY_DELAY);
         loop {
             let permit = self.state.connections.permits.clone().acquire_owned().await?;
             match self.socket.accept().await {
                 Ok((socket, peer)) => {
-                    is_failing = false;
+                    retry.reset();
+
                     // A token of its own, so that polling it takes no lock that other threads use.
-                    let (state, stop) =
-                        (self.state.clone(), self.connections.stop_token().child_token());
+                    let state = self.state.clone();
+                    let stop = self.connections.stop_token().child_token();
                     let listener = self.listener;
                     self.connections.spawn_once("ingress connection", async move {
                         connection::serve(state, listener, socket, peer, stop).await;
@@ -166,10 +179,10 @@ impl Acceptor {
                     });
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut is_failing, true) {
+                    if retry.failures() == 0 {
                         tracing::warn!(%error, "the ingress failed to accept a connection");
                     }
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    retry.sleep().await;
                 }
             }
         }

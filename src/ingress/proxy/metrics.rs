@@ -6,43 +6,20 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::counters::{CLASSES, Counters, RouteMetrics, STATUS_CODES, class_index};
 use crate::ingress::table::{Action, Route};
-use crate::stdx::budget::{Charge, Pool, Resource, Tenant};
-use crate::stdx::metrics::{AtomicHistogram, HistogramSnapshot, ScrapeTimeFamily};
+use crate::stdx::budget::{Pool, Resource, Tenant};
+use crate::stdx::metrics::{HistogramSnapshot, ScrapeTimeFamily};
 
-/// The upper bounds of the duration histogram, in seconds.
-const BUCKETS: [f64; 9] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 10.0];
-/// The status codes that have their own counter. Others are counted by their class.
-const STATUS_CODES: [u16; 28] = [
-    200, 201, 202, 204, 206, 301, 302, 303, 304, 307, 308, 400, 401, 403, 404, 405, 408, 409, 413,
-    422, 429, 499, 500, 501, 502, 503, 504, 101,
-];
-const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 const DURATION_HELP: &str = "Time from the head of a request to the end of its response, by route.";
 /// So many routes have series of their own. Further routes of a namespace share one set.
 const NAMESPACE_ROUTES_MAX: usize = 6_000;
 const TOTAL_ROUTES_MAX: usize = 32_000;
 /// A scrape repeats a route's path in about 30 lines.
 const PATH_CHARACTERS_MAX: usize = 256;
-
-/// A route's reference to its counters.
-#[derive(Debug)]
-pub(crate) struct RouteMetrics(Arc<Counters>);
-
-#[derive(Debug)]
-struct Counters {
-    by_status: [AtomicU64; STATUS_CODES.len()],
-    others_by_class: [AtomicU64; CLASSES.len()],
-    durations: AtomicHistogram<{ BUCKETS.len() }>,
-    response_bytes: AtomicU64,
-    /// The Service of the route's first backend.
-    service: Mutex<String>,
-    _charge: Option<Charge>,
-}
 
 /// The labels come from the route, never from the request, so clients cannot create series.
 #[derive(Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -54,42 +31,14 @@ struct RouteLabels {
     path: String,
 }
 
-impl RouteMetrics {
-    pub(super) fn observe(&self, status: u16, duration: Duration, response_bytes: u64) {
-        let requests = match STATUS_CODES.iter().position(|code| *code == status) {
-            Some(index) => &self.0.by_status[index],
-            None => &self.0.others_by_class[class_index(status)],
-        };
-        requests.fetch_add(1, Ordering::Relaxed);
-        self.0.durations.observe(duration, 1);
-        self.0.response_bytes.fetch_add(response_bytes, Ordering::Relaxed);
-    }
-}
-
-fn class_index(status: u16) -> usize {
-    usize::from(status / 100).clamp(1, CLASSES.len()) - 1
-}
-
 fn load(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-impl Counters {
-    fn new(charge: Option<Charge>) -> Arc<Self> {
-        Arc::new(Self {
-            by_status: Default::default(),
-            others_by_class: Default::default(),
-            durations: AtomicHistogram::new(&BUCKETS),
-            response_bytes: AtomicU64::new(0),
-            service: Mutex::default(),
-            _charge: charge,
-        })
-    }
-}
-
 impl RouteLabels {
     fn new(route: &Route) -> Self {
-        let (source, path) = (&route.source, route.path.as_str());
+        let source = &route.source;
+        let path = route.path.as_str();
         Self {
             kind: source.kind,
             namespace: source.namespace.clone(),
@@ -161,6 +110,7 @@ impl Metrics {
         if routes.is_empty() {
             return;
         }
+
         routes.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         write_own_families(&routes, out);
         routes.retain(|(labels, _)| labels.kind == "Ingress");
@@ -180,6 +130,7 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
     let mut bytes = ScrapeTimeFamily::new("clusterd_ingress_response_bytes_total", help);
     let mut durations =
         ScrapeTimeFamily::histogram("clusterd_ingress_request_duration_seconds", DURATION_HELP);
+
     for (route, counters) in routes {
         let labels = [
             ("kind", route.kind),
@@ -188,6 +139,7 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
             ("host", &route.host),
             ("path", &route.path),
         ];
+
         let mut by_class = counters.others_by_class.each_ref().map(load);
         for (status, counter) in STATUS_CODES.into_iter().zip(&counters.by_status) {
             by_class[class_index(status)] += load(counter);
@@ -195,9 +147,11 @@ fn write_own_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut String)
         for (class, count) in CLASSES.into_iter().zip(by_class).filter(|(_, count)| *count > 0) {
             requests.add_extended_sample(&labels, &[("code", class)], count as f64);
         }
+
         bytes.add_sample(&labels, load(&counters.response_bytes) as f64);
         durations.add_histogram(&labels, counters.durations.snapshot());
     }
+
     [requests, bytes, durations].into_iter().for_each(|family| family.write(out));
 }
 
@@ -208,6 +162,7 @@ fn write_nginx_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut Strin
     let mut sizes = ScrapeTimeFamily::histogram("nginx_ingress_controller_response_size", help);
     let name = "nginx_ingress_controller_request_duration_seconds";
     let mut durations = ScrapeTimeFamily::histogram(name, DURATION_HELP);
+
     for (route, counters) in routes {
         let service = counters.service.lock().clone();
         let labels = [
@@ -218,15 +173,19 @@ fn write_nginx_families(routes: &[(RouteLabels, Arc<Counters>)], out: &mut Strin
             ("host", &route.host),
             ("path", &route.path),
         ];
+
         let exact = STATUS_CODES.iter().map(u16::to_string).zip(&counters.by_status);
         let others = CLASSES.into_iter().map(str::to_owned).zip(&counters.others_by_class);
         for (status, counter) in exact.chain(others).filter(|(_, counter)| load(counter) > 0) {
             requests.add_extended_sample(&labels, &[("status", &status)], load(counter) as f64);
         }
+
         let snapshot = counters.durations.snapshot();
-        let (sum, count) = (load(&counters.response_bytes) as f64, snapshot.count);
+        let sum = load(&counters.response_bytes) as f64;
+        let count = snapshot.count;
         sizes.add_histogram(&labels, HistogramSnapshot { sum, count, buckets: Vec::new() });
         durations.add_histogram(&labels, snapshot);
     }
+
     [requests, sizes, durations].into_iter().for_each(|family| family.write(out));
 }

@@ -10,6 +10,7 @@ mod access_log;
 mod backend;
 mod client_stream;
 mod connection;
+mod counters;
 mod failure;
 mod forwarded;
 mod framing;
@@ -17,6 +18,7 @@ mod headers;
 mod listeners;
 mod metrics;
 mod path;
+mod peer;
 mod proxy_protocol;
 mod request;
 mod request_body;
@@ -28,6 +30,7 @@ mod tls;
 mod transport;
 mod tunnel;
 mod wake_filter;
+mod written_target;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,9 +38,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::access_log::AccessLog;
-pub(crate) use self::backend::{AddressGuard, ServiceEndpoints, SubrequestClient};
+pub(crate) use self::backend::{AddressGuard, ServiceEndpoints, SubrequestClient, SubrequestError};
+pub(crate) use self::counters::RouteMetrics;
 use self::metrics::Metrics;
-pub(crate) use self::metrics::RouteMetrics;
 use super::filters::FilterState;
 use super::options::IngressOptions;
 use super::table::{Listener, Router};
@@ -93,6 +96,7 @@ impl Proxy {
             bindings: watch::Sender::new(Vec::new()),
             options,
         });
+
         let proxy = Self { state: state.clone() };
         tasks.spawn("ingress listeners", RESTART, move |stop| listeners::run(state.clone(), stop));
         proxy

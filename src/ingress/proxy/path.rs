@@ -11,14 +11,17 @@ pub(super) fn normalize(path: &str) -> Result<Option<String>, Failure> {
     if bytes.first() != Some(&b'/') {
         return Err(Failure::BadRequest("the path does not begin with a slash"));
     }
+
     let is_plain = |pair: &[u8]| is_path_character(pair[1]) && !matches!(pair, b"//" | b"/.");
     if bytes.windows(2).all(is_plain) {
         return Ok(None);
     }
+
     let mut escapes = path.match_indices('%').map(|(index, _)| escaped_byte(&bytes[index..]));
     if bytes.contains(&0) || escapes.any(|byte| matches!(byte, None | Some(0))) {
         return Err(Failure::BadRequest("the path has an invalid percent-encoding"));
     }
+
     let normalized = remove_dot_segments(&normalize_escapes(path))?;
     // Some servers take `..%2F`, `..\` or `..;` for a dot segment, and others do not.
     let is_dot_segment = |segment: &str| matches!(segment.split(';').next(), Some("." | ".."));
@@ -48,7 +51,8 @@ fn escaped_byte(text: &[u8]) -> Option<u8> {
 /// Decodes unreserved characters, which cannot change the meaning. Other escapes, and bytes that are invalid
 /// in a path, become upper-case escapes.
 fn normalize_escapes(text: &str) -> String {
-    let (mut rest, mut output) = (text.as_bytes(), String::with_capacity(text.len()));
+    let mut rest = text.as_bytes();
+    let mut output = String::with_capacity(text.len());
     while let Some(&first) = rest.first() {
         let (byte, length, is_literal) = match escaped_byte(rest) {
             Some(byte) => (byte, 3, is_unreserved(byte)),

@@ -29,6 +29,7 @@ pub(super) enum ProxyHeader {
 pub(super) async fn read_header(socket: &mut TcpStream) -> io::Result<ProxyHeader> {
     let mut header = vec![0; HEADER_BYTES_MIN];
     socket.read_exact(&mut header).await?;
+
     let parsed = if header.starts_with(V2_SIGNATURE) {
         let length = u16::from_be_bytes([header[14], socket.read_u8().await?]);
         let mut payload = vec![0; usize::from(length)];
@@ -48,6 +49,7 @@ pub(super) async fn read_header(socket: &mut TcpStream) -> io::Result<ProxyHeade
         }
         parse_v1(&header)
     };
+
     parsed.ok_or_else(|| io::Error::other("missing or invalid PROXY protocol header"))
 }
 

@@ -19,9 +19,9 @@ use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use super::response::{self, RequestRecord, ResponseBody};
-use super::target::{self, WrittenTarget};
 use super::tunnel::Tunnel;
-use super::{headers, path};
+use super::written_target::WrittenTarget;
+use super::{headers, path, target};
 use crate::ingress::filters::{self, Exchange, Filters, HttpsRedirect, RequestInfo};
 use crate::ingress::table::{Action, Backend, Route, RouteRequest};
 
@@ -81,11 +81,13 @@ pub(super) async fn handle(
                 .into_parts()
         }
     };
+
     let responder = record.endpoint.filter(|_| record.failure.is_none());
     for exchange in [&record.route_exchange, &record.backend_exchange].into_iter().flatten() {
         exchange.on_response(head.status, &mut head.headers, responder);
     }
     head.headers.entry(SERVER).or_insert(const { HeaderValue::from_static("clusterd") });
+
     record.set_waiting(false);
     let body = match body {
         BackendBody::Http1(stream) if head.status == StatusCode::SWITCHING_PROTOCOLS => {
@@ -110,8 +112,16 @@ async fn respond(
     let authority = headers::resolve_authority(request, client.local_ip)?;
     let host = headers::host_name(&authority)?;
     let upgrade = headers::remove_hop_by_hop(request).filter(|_| body.is_end_stream());
-    let forwarded = Forwarded::take_from(&mut request.headers, client);
+
+    let trusted_proxies = &client.state.options.ingress_trusted_proxies;
+    let forwarded = Forwarded::take_from(
+        &mut request.headers,
+        &client.peer,
+        client.listener.scheme,
+        trusted_proxies,
+    );
     record.set_origin(&forwarded);
+
     let info = RequestInfo {
         client: forwarded.address,
         https: forwarded.is_https,
@@ -120,11 +130,13 @@ async fn respond(
         https_port: client.state.options.ingress_https_port,
     };
     let (route, canary) = find_route(client, request, &mut written, &info, record)?;
+
     let mut forwarded = Some(&forwarded);
     if route.filters.has_rules() {
         let run = run_filters(client, &route.filters, request, &info, forwarded.take());
         record.route_exchange = Some(Box::pin(run).await?);
     }
+
     let exchange = record.route_exchange.as_mut();
     let canary = canary.filter(|canary| {
         has_ready_endpoint(canary) && canary.filters.selects_canary(&request.headers, exchange)
@@ -132,20 +144,24 @@ async fn respond(
     if let Some(canary) = &canary {
         record.route = Some(canary.clone());
     }
+
     let target = canary.as_ref().unwrap_or(&route);
     if let Action::Respond { status, body } = &target.action {
         return Err(response::plain_text(*status, body.clone()).into());
     }
+
     let chosen = target.choose_backend().ok_or(Failure::InvalidBackend)?;
     if let Some(filters) = chosen.filters.as_ref().filter(|filters| filters.has_rules()) {
         let run = run_filters(client, filters, request, &info, forwarded.take());
         record.backend_exchange = Some(Box::pin(run).await?);
     }
+
     let backend = chosen.backend.as_ref().ok_or(Failure::InvalidBackend)?;
     // Gateway API treats a missing Service as an invalid reference, and ingress-nginx as one without pods.
     if route.source.kind != "Ingress" && !backend.endpoints().service_exists {
         return Err(Failure::InvalidBackend.into());
     }
+
     let settings = &route.filters.settings;
     let body = RequestBody::new(body, settings.body_bytes_max).await?;
     let preferred = preferred_endpoint(record.route_exchange.as_ref(), backend);
@@ -155,7 +171,8 @@ async fn respond(
     let written = written.filter(|it| request.uri.path_and_query() == Some(&it.normalized));
     let target = written.as_ref().map(|written| &written.original[..]);
     let mut request = BackendRequest { head: request, target, forwarded, upgrade, body };
-    let (pool, endpoint) = (&client.state.pool, &mut record.endpoint);
+    let pool = &client.state.pool;
+    let endpoint = &mut record.endpoint;
     Ok(backend::forward(pool, &mut request, destination, settings, endpoint).await?)
 }
 
@@ -167,6 +184,7 @@ fn check_and_normalize(
 ) -> Result<Option<Box<WrittenTarget>>, Failure> {
     let is_ambiguous = client.has_ambiguous_length.load(Ordering::Relaxed);
     headers::check_transfer_coding(&request.headers, is_ambiguous)?;
+
     if request.method == Method::CONNECT {
         return Err(Failure::ConnectMethod);
     }
@@ -216,6 +234,7 @@ fn find_route(
     };
     let found = table.find(&wanted).ok_or(Failure::NoRoute)?;
     record.route = Some(found.route.clone());
+
     let redirects = !info.https
         && match found.route.filters.settings.https_redirect {
             HttpsRedirect::Never => false,

@@ -45,7 +45,9 @@ impl RequestBody {
         if incoming.is_end_stream() {
             return Ok(Self::Complete(Bytes::new()));
         }
-        let (length, bytes_max) = (incoming.size_hint().exact(), bytes_max.unwrap_or(u64::MAX));
+
+        let length = incoming.size_hint().exact();
+        let bytes_max = bytes_max.unwrap_or(u64::MAX);
         match length {
             Some(length) if length > bytes_max => Err(Failure::BodyTooLarge),
             Some(length) if length <= SMALL_BODY_BYTES_MAX => {
@@ -171,10 +173,12 @@ impl Body for BodyReader {
             let bytes = this.take_complete().filter(|bytes| !bytes.is_empty());
             return Poll::Ready(bytes.map(|bytes| Ok(Frame::data(bytes))));
         };
+
         let mut stream = stream.lock();
         if stream.current_reader != this.number {
             return Poll::Ready(Some(Err(Failure::NotAccepted)));
         }
+
         let replayed =
             stream.replay.as_ref().and_then(|frames| frames.get(this.frames_read)).cloned();
         let frame = match replayed {

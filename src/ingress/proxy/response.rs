@@ -57,11 +57,13 @@ pub(super) fn adapt_local(
         let message =
             text.lines().next().filter(|line| line.is_ascii() && !line.contains(['%', '<']));
         let message = message.and_then(|line| HeaderValue::from_str(line).ok());
+
         head.headers.insert("grpc-status", grpc_status(head.status).into());
         head.headers.insert("grpc-message", message.unwrap_or_else(|| head.status.as_u16().into()));
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers.remove(CONTENT_LENGTH);
-        (head.status, body) = (StatusCode::OK, Bytes::new());
+        head.status = StatusCode::OK;
+        body = Bytes::new();
     } else if is_head && !body.is_empty() {
         head.headers.insert(CONTENT_LENGTH, std::mem::take(&mut body).len().into());
     }
@@ -77,6 +79,7 @@ fn grpc_status(status: StatusCode) -> u16 {
     const INTERNAL: u16 = 13;
     const UNAVAILABLE: u16 = 14;
     const UNAUTHENTICATED: u16 = 16;
+
     match status.as_u16() {
         400 => INTERNAL,
         401 => UNAUTHENTICATED,
@@ -109,7 +112,7 @@ impl RequestRecord {
     pub(super) fn new(client: Arc<Client>, request: &Parts) -> Self {
         let is_logged = client.state.access_log.is_some();
         let mut record = Self {
-            logged: is_logged.then(|| Box::new(LoggedRequest::new(request, client.address))),
+            logged: is_logged.then(|| Box::new(LoggedRequest::new(request, client.peer.address))),
             client,
             started: Instant::now(),
             is_waiting: false,
@@ -148,9 +151,11 @@ impl RequestRecord {
 impl Drop for RequestRecord {
     fn drop(&mut self) {
         self.set_waiting(false);
-        let (state, duration) = (&self.client.state, self.started.elapsed());
+        let state = &self.client.state;
+        let duration = self.started.elapsed();
         let route = self.route.as_deref();
         state.metrics.of_route(route).observe(self.status_code(), duration, self.response_bytes);
+
         if let (Some(log), Some(request)) = (&state.access_log, &self.logged)
             && !route.is_some_and(|route| route.filters.settings.skip_access_log)
         {
@@ -181,6 +186,7 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
         let this = self.get_mut();
         let Some(record) = &mut this.record else { return Poll::Ready(None) };
+
         let polled = this.body.poll_frame(&record.client.state.pool, context);
         record.set_waiting(polled.is_pending());
         match &polled {

@@ -1,27 +1,24 @@
-//! TLS towards clients, with the certificate chosen by SNI, and towards backends.
+//! TLS towards clients, with the certificate chosen by SNI.
 
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use rustls::ServerConfig;
 use rustls::crypto::ring::{Ticketer, default_provider};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ServerConfig};
 
+use super::transport::{ALPN_HTTP1, ALPN_HTTP2};
 use crate::ingress::table::{Listener, Router};
-use crate::stdx::tls::unverified_client_config;
-
-pub(super) const ALPN_HTTP2: &[u8] = b"h2";
-pub(super) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The TLS configuration of all listeners, which is created for the first handshake.
 #[derive(Default)]
 pub(super) struct ServerConfigs {
     /// It presents the default certificate.
-    template: OnceLock<Result<ServerConfig, String>>,
+    template: OnceLock<Result<ServerConfig, anyhow::Error>>,
 }
 
 impl ServerConfigs {
@@ -32,8 +29,9 @@ impl ServerConfigs {
         listener: Listener,
         local_ip: IpAddr,
     ) -> io::Result<Arc<ServerConfig>> {
-        let template = self.template.get_or_init(|| template().map_err(|error| error.to_string()));
-        let mut config = template.clone().map_err(io::Error::other)?;
+        let template = self.template.get_or_init(template).as_ref();
+        let mut config = template.map_err(|error| io::Error::other(error.to_string()))?.clone();
+
         let default = config.cert_resolver.clone();
         config.cert_resolver =
             Arc::new(CertificateResolver { router: router.clone(), listener, local_ip, default });
@@ -43,6 +41,7 @@ impl ServerConfigs {
 
 fn template() -> anyhow::Result<ServerConfig> {
     let provider = Arc::new(default_provider());
+
     let key = rcgen::KeyPair::generate()?;
     let mut parameters = rcgen::CertificateParams::new(["ingress.invalid".to_owned()])?;
     let name = "clusterd ingress default certificate";
@@ -50,6 +49,7 @@ fn template() -> anyhow::Result<ServerConfig> {
     let chain = vec![parameters.self_signed(&key)?.der().clone()];
     let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
     let default = SingleCertAndKey::from(CertifiedKey::from_der(chain, key, &provider)?);
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
@@ -79,17 +79,4 @@ impl ResolvesServerCert for CertificateResolver {
         let name = hello.server_name().map(|name| name.trim_end_matches('.'));
         table.certificate(listener, name).or_else(|| self.default.resolve(hello))
     }
-}
-
-/// Returns the configuration for backends. Their certificates are not verified, as in ingress-nginx.
-pub(super) fn backend_config(is_http2: bool) -> io::Result<Arc<ClientConfig>> {
-    type LazyConfig = LazyLock<Result<Arc<ClientConfig>, rustls::Error>>;
-    fn with_protocol(protocol: &[u8]) -> Result<Arc<ClientConfig>, rustls::Error> {
-        let mut config = unverified_client_config()?;
-        config.alpn_protocols = vec![protocol.to_vec()];
-        Ok(Arc::new(config))
-    }
-    static HTTP1: LazyConfig = LazyLock::new(|| with_protocol(ALPN_HTTP1));
-    static HTTP2: LazyConfig = LazyLock::new(|| with_protocol(ALPN_HTTP2));
-    (if is_http2 { &*HTTP2 } else { &*HTTP1 }).clone().map_err(io::Error::other)
 }

@@ -10,6 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+pub(super) const ALPN_HTTP2: &[u8] = b"h2";
+pub(super) const ALPN_HTTP1: &[u8] = b"http/1.1";
+
 const READ_BYTES_MAX: usize = 64 * 1024;
 /// Up to this size, copying slices together for `send` is cheaper than `writev`.
 const JOINED_BYTES_MAX: usize = 4096;

@@ -28,6 +28,7 @@ impl Tunnel {
         let mut upstream = Direction::new(from_client);
         let mut downstream = Direction::new(std::mem::take(&mut self.from_backend));
         let mut timer = pin!(sleep(self.idle_timeout));
+
         let _: io::Result<()> = poll_fn(|context| {
             let before = (upstream.bytes, downstream.bytes);
             let sent = upstream.poll_copy(&mut client, &mut self.backend, context);
@@ -36,6 +37,7 @@ impl Tunnel {
             if sent?.is_ready() & received?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
+
             if before != (upstream.bytes, downstream.bytes) {
                 timer.as_mut().reset(Instant::now() + self.idle_timeout);
             }
@@ -69,9 +71,11 @@ impl Direction {
                 self.unsent.advance(written);
                 self.bytes += written as u64;
             }
+
             // An idle tunnel must not keep the last buffer.
             self.unsent = Bytes::new();
             ready!(Pin::new(&mut *destination).poll_flush(context))?;
+
             if self.is_source_closed {
                 ready!(Pin::new(&mut *destination).poll_shutdown(context))?;
                 self.is_finished = true;

@@ -36,6 +36,7 @@ impl WakeFilter {
         {
             return Poll::Pending;
         }
+
         let task = context.waker().clone();
         let waker = Arc::new(RecordingWaker { was_woken: AtomicBool::new(false), task });
         let result = poll(&mut Context::from_waker(&waker.clone().into()));

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::budget::ENTRY_BYTES;
-use super::route::{RouteSet, Source};
+use super::names::Source;
+use super::route::RouteSet;
 use crate::stdx::budget::MIB;
 
 /// The interval at which objects that wait for memory are considered, if nothing else changes.

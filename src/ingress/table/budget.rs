@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::route::{ObjectName, RouteSet, Source};
+use super::names::{ObjectName, Source};
+use super::route::RouteSet;
 use crate::stdx::budget::{Charge, Exceeded, KIB, MIB, Pool, Resource, Tenant};
 
 pub(crate) const MEMORY: Resource = Resource::Bytes("memory for routes");

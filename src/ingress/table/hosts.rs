@@ -27,6 +27,7 @@ impl<V: Clone + Default> HostMap<V> {
                 return;
             }
         };
+
         if !change(Arc::make_mut(map.entry(name.clone()).or_default())) {
             map.remove(name);
         }
@@ -63,9 +64,11 @@ impl<V: Clone + Default> HostMap<V> {
             true => None,
             false => visit(map.get(name)?),
         };
+
         if let Some(found) = visit_entry(&self.exact, host) {
             return Some(found);
         }
+
         if !self.one_label.is_empty() || !self.suffix.is_empty() {
             for (labels_before, (dot, _)) in (1..).zip(host.match_indices('.')) {
                 if dot == 0 {
@@ -81,6 +84,7 @@ impl<V: Clone + Default> HostMap<V> {
                 }
             }
         }
+
         visit(&self.any)
     }
 }

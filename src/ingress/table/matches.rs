@@ -6,13 +6,17 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, Method};
 
-use super::route::Listener;
+use super::names::Listener;
 use crate::stdx::budget::Charge;
 use crate::stdx::percent;
 use crate::stdx::regex::{self, Options, Regex};
 
 /// The characters that end the literal start of a regular expression. A dot is usually meant literally.
 pub(crate) const REGEX_OPERATORS: [char; 10] = ['\\', '(', '[', '{', '|', '*', '+', '?', '^', '$'];
+
+/// The limit on the sizes of expressions times the lengths of their texts, for one namespace and request.
+/// It allows 500 expressions like `/shop(/|$)(.*)` on one host, with a path of 1,000 bytes.
+pub(crate) const SEARCH_COST_MAX: usize = 2 << 30;
 
 /// The parts of a request that select its route.
 #[derive(Clone, Copy, Debug)]
@@ -173,7 +177,9 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
     }
-    let (mut decoded, mut previous) = (percent::decode(path), None);
+
+    let mut decoded = percent::decode(path);
+    let mut previous = None;
     decoded.retain(|character| previous.replace(character) != Some('/') || character != '/');
     Cow::Owned(decoded)
 }
@@ -272,6 +278,7 @@ impl Conditions {
             let first = parameters.find(|(key, _)| key == name);
             first.is_some_and(|(_, value)| expected.matches(&value))
         };
+
         self.method.as_ref().is_none_or(|method| method == request.method)
             && self.headers.iter().all(has_header)
             && self.query.iter().all(has_parameter)

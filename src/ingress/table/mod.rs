@@ -3,10 +3,12 @@
 //! A table is immutable. A changed object yields a new table that shares all other hosts with the old one.
 //! Hosts are tried from the most specific to the least specific, until one has a matching route.
 
+mod backend;
 mod backlog;
 pub(crate) mod budget;
 mod hosts;
 mod matches;
+mod names;
 mod ownership;
 #[cfg(test)]
 mod ownership_tests;
@@ -25,22 +27,22 @@ use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
 
+pub(crate) use self::backend::{Backend, Endpoints, NamespaceId, ServicePort};
 pub(crate) use self::backlog::{Backlog, RETRY_INTERVAL, Translated};
 use self::hosts::HostMap;
 pub(crate) use self::matches::{
-    Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, ValueMatch, literal_start,
+    Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, SEARCH_COST_MAX, ValueMatch,
+    literal_start,
 };
+pub(crate) use self::names::{Listener, ObjectName, Scheme, Source};
 use self::ownership::CHALLENGE_PATH;
 use self::paths::HostRoutes;
-pub(crate) use self::references::{Backend, Endpoints, NamespaceId, References, ServicePort};
+pub(crate) use self::references::References;
 pub(crate) use self::route::{
-    Action, Claim, HostCertificate, Listener, ObjectName, Route, RouteSet, Scheme, Source,
-    WeightedBackend, creation_seconds,
+    Action, Claim, HostCertificate, Route, RouteSet, WeightedBackend, creation_seconds,
 };
 pub(crate) use self::router::Router;
-pub(crate) use self::search_cost::SEARCH_COST_MAX;
 use self::secret::Certificate;
-
 pub(crate) use self::secret::{SecretData, SecretHandle, parse_certificate};
 use crate::stdx::sort::StableSort;
 
@@ -175,6 +177,7 @@ impl RouteTable {
         for listener in &set.listeners {
             *self.listeners.entry(*listener).or_default() += 1;
         }
+
         for offer in &set.certificates {
             self.certificates.update(&offer.host, |offers| {
                 let rank = (offer.since, source);
@@ -184,6 +187,7 @@ impl RouteTable {
                 true
             });
         }
+
         for route in &set.routes {
             self.routes.update(&route.host, |routes| {
                 routes.insert(route);
@@ -197,12 +201,14 @@ impl RouteTable {
             self.listeners.entry(*listener).and_modify(|count| *count -= 1);
         }
         self.listeners.retain(|_, count| *count > 0);
+
         for host in set.certificate_hosts.iter().collect::<BTreeSet<_>>() {
             self.certificates.update(host, |offers| {
                 offers.retain(|(other, _)| other != source);
                 !offers.is_empty()
             });
         }
+
         for host in set.routes.iter().map(|route| &route.host).collect::<BTreeSet<_>>() {
             self.routes.update(host, |routes| {
                 routes.remove(source);

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use super::RouteTable;
 use super::matches::{HostMatch, PathMatch, literal_start};
+use super::names::{Listener, Source};
 use super::paths::{HostRoutes, specificity};
-use super::route::{HostCertificate, Listener, Route, Source};
+use super::route::{HostCertificate, Route};
 use crate::stdx::sort::StableSort;
 
 /// Whoever answers the paths below it can get a certificate for the host.

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use super::RouteMatch;
 use super::matches::{PathMatch, RouteRequest};
+use super::names::Source;
 use super::ownership::{self, Owner};
-use super::route::{Route, Source};
+use super::route::Route;
 use super::search_cost::{RegexSizes, TOO_COSTLY, namespaces_over_limit};
 
 /// A shorter list of routes has no spare capacity.
@@ -76,6 +77,7 @@ fn longest_prefix_routes<'a>(routes: &'a [Arc<Route>], mut path: &[u8]) -> &'a [
             let count = before.iter().rev().take_while(|route| path_bytes(route) == last).count();
             return &before[before.len() - count..];
         }
+
         // A prefix of `path` that sorts before `last` is also a prefix of `last`.
         path = &path[..path.iter().zip(last).take_while(|(a, b)| a == b).count()];
     }

@@ -4,20 +4,17 @@
 //! therefore needs no translation and no new table.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
-use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::route::ObjectName;
+use super::backend::{Backend, Endpoints, ServicePort};
+use super::names::ObjectName;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
-use crate::stdx::budget::{Charge, MIB, Pool, Resource, Tenant};
+use crate::stdx::budget::{MIB, Pool, Resource, Tenant};
 
 /// The maximum number of different filters that routes share.
 const SHARED_FILTERS_MAX: usize = 64;
@@ -26,79 +23,6 @@ const FREE_ENDPOINTS: usize = 16;
 /// The limits for further endpoints. Each port of a Service that a route uses has its own list.
 const NAMESPACE_ENDPOINT_BYTES_MAX: usize = 16 * MIB;
 const TOTAL_ENDPOINT_BYTES_MAX: usize = 64 * MIB;
-
-/// A port of a Service.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum ServicePort {
-    Number(u16),
-    Name(Arc<str>),
-}
-
-impl fmt::Display for ServicePort {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => write!(out, "{number}"),
-            Self::Name(name) => out.write_str(name),
-        }
-    }
-}
-
-/// Where the requests for a port of a Service go.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Endpoints {
-    /// Whether the Service and its port exist.
-    pub(crate) service_exists: bool,
-    /// The ready endpoints, sorted. If there are none, the terminating ones that still serve.
-    pub(crate) addresses: Vec<SocketAddr>,
-    /// The cluster IP and port.
-    pub(crate) cluster_address: Option<SocketAddr>,
-    pub(crate) app_protocol: Option<String>,
-    /// The host name of an ExternalName Service.
-    pub(crate) external_name: Option<String>,
-    /// Whether the addresses may be other than those of pods in the Service's namespace. Connections to
-    /// them must obey network policies and the host's firewall.
-    pub(crate) is_chosen_by_tenant: bool,
-}
-
-/// Stands for a namespace where requests compare and copy it. Tenants cannot predict it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct NamespaceId(u64);
-
-impl NamespaceId {
-    pub(crate) fn of(namespace: &str) -> Self {
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self(HASHER.hash_one(namespace))
-    }
-}
-
-/// A port of a Service, shared by all routes to it.
-#[derive(Debug)]
-pub(crate) struct Backend {
-    pub(crate) service: ObjectName,
-    pub(crate) port: ServicePort,
-    pub(crate) namespace_id: NamespaceId,
-    endpoints: ArcSwap<Endpoints>,
-    next_index: AtomicUsize,
-    /// For the endpoints beyond [`FREE_ENDPOINTS`].
-    charge: Mutex<Option<Box<Charge>>>,
-}
-
-impl Backend {
-    pub(crate) fn endpoints(&self) -> Guard<Arc<Endpoints>> {
-        self.endpoints.load()
-    }
-
-    pub(crate) fn set_endpoints(&self, endpoints: Endpoints) {
-        if **self.endpoints() != endpoints {
-            self.endpoints.store(Arc::new(endpoints));
-        }
-    }
-
-    /// Advances the round-robin counter.
-    pub(crate) fn next_index(&self) -> usize {
-        self.next_index.fetch_add(1, Ordering::Relaxed)
-    }
-}
 
 /// Returns the current endpoints of a Service's port, without blocking.
 pub(crate) type EndpointLookup = Box<dyn Fn(&ObjectName, &ServicePort) -> Endpoints + Send + Sync>;
@@ -155,15 +79,9 @@ impl References {
         // The lookup happens under the lock, so that it cannot miss a concurrent update.
         let mut backends = self.backends.lock();
         let entry = backends.entry((service.clone(), port.clone())).or_default();
+
         entry.upgrade().unwrap_or_else(|| {
-            let backend = Arc::new(Backend {
-                namespace_id: NamespaceId::of(&service.namespace),
-                service,
-                port,
-                endpoints: ArcSwap::default(),
-                next_index: AtomicUsize::new(0),
-                charge: Mutex::default(),
-            });
+            let backend = Arc::new(Backend::new(service, port));
             if let Some(source) = self.endpoint_source.get() {
                 source.refresh(&backend);
             }
@@ -176,6 +94,7 @@ impl References {
     /// Looks up the endpoints of a Service's backends again.
     pub(crate) fn update_endpoints(&self, service: &ObjectName) {
         let Some(source) = self.endpoint_source.get() else { return };
+
         let backends = self.backends.lock();
         let from_service = backends.range((service.clone(), ServicePort::Number(0))..);
         let of_service = from_service.take_while(|((name, _), _)| name == service);
@@ -193,6 +112,7 @@ impl References {
     pub(crate) fn secret(&self, name: ObjectName) -> Arc<SecretHandle> {
         let mut secrets = self.secrets.lock();
         let entry = secrets.entry(name.clone()).or_default();
+
         entry.upgrade().unwrap_or_else(|| {
             let handle = Arc::new(SecretHandle::new(name, self.secrets_changed.clone()));
             *entry = Arc::downgrade(&handle);
@@ -206,10 +126,12 @@ impl References {
         if filters.has_rules() || filters.is_canary() {
             return filters;
         }
+
         let mut shared = self.filters.lock();
         if let Some(equal) = shared.iter().find(|it| it.settings == filters.settings) {
             return equal.clone();
         }
+
         if shared.len() < SHARED_FILTERS_MAX {
             shared.push(filters.clone());
         }

@@ -1,85 +1,21 @@
 //! Routes, listeners and certificates: what an Ingress or a Gateway API object translates to.
 
 use std::borrow::Cow;
-use std::fmt;
-use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use http::StatusCode;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use super::backend::Backend;
 use super::matches::{Conditions, HostMatch, PathMatch, RouteRequest};
-use super::references::Backend;
+use super::names::{Listener, Source};
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
 use crate::ingress::proxy::RouteMetrics;
 
 /// The conditions that all routes without any share.
 static NO_CONDITIONS: LazyLock<Arc<Conditions>> = LazyLock::new(Arc::default);
-
-/// The namespace and name of a Service or Secret.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct ObjectName {
-    pub(crate) namespace: Arc<str>,
-    pub(crate) name: Arc<str>,
-}
-
-impl ObjectName {
-    pub(crate) fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.into(), name: name.into() }
-    }
-}
-
-impl fmt::Display for ObjectName {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}/{}", self.namespace, self.name)
-    }
-}
-
-/// The object that a [`RouteSet`] was translated from.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Source {
-    pub(crate) kind: &'static str,
-    pub(crate) namespace: Arc<str>,
-    pub(crate) name: Arc<str>,
-}
-
-impl Source {
-    pub(crate) fn new(kind: &'static str, namespace: &str, name: &str) -> Self {
-        Self { kind, namespace: namespace.into(), name: name.into() }
-    }
-}
-
-/// Whether a listener terminates TLS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Scheme {
-    Http,
-    Https,
-}
-
-impl Scheme {
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Https => "https",
-        }
-    }
-}
-
-/// A port that serves routes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Listener {
-    /// A Gateway's own address. Connections to it get only the routes of this listener.
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) port: u16,
-    pub(crate) scheme: Scheme,
-}
-
-impl Listener {
-    pub(crate) const HTTP: Self = Self { address: None, port: 80, scheme: Scheme::Http };
-    pub(crate) const HTTPS: Self = Self { address: None, port: 443, scheme: Scheme::Https };
-}
 
 /// Everything that one object adds to the route table.
 #[derive(Clone, Debug, Default)]
@@ -169,21 +105,18 @@ impl Route {
         path: PathMatch,
         action: Action,
     ) -> Self {
-        let (listeners, conditions) = (listeners.into(), NO_CONDITIONS.clone());
-        let (filters, metrics) = Default::default();
-        let claim = Claim::since(created * 1000);
         Self {
             source,
             created,
-            claim,
+            claim: Claim::since(created * 1000),
             index,
-            listeners,
+            listeners: listeners.into(),
             host,
             path,
-            conditions,
-            filters,
+            conditions: NO_CONDITIONS.clone(),
+            filters: Arc::default(),
             action,
-            metrics,
+            metrics: OnceLock::new(),
         }
     }
 
@@ -200,11 +133,14 @@ impl Route {
         if let [only] = backends.as_slice() {
             return (only.weight > 0).then_some(only);
         }
+
         let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
         if total == 0 {
             return None;
         }
-        let (chosen, mut sum) = (rand::random_range(0..total), 0);
+
+        let chosen = rand::random_range(0..total);
+        let mut sum = 0;
         backends.iter().find(|backend| {
             sum += u64::from(backend.weight);
             chosen < sum

@@ -9,8 +9,9 @@ use tokio::sync::watch;
 
 use super::backlog::TableChange;
 use super::budget::Ledger;
+use super::names::{Listener, Source};
 use super::references::References;
-use super::route::{Listener, RouteSet, Source};
+use super::route::RouteSet;
 use super::{InsertedSet, RouteTable};
 
 /// The maximum number of objects that [`Router::listener_sources`] returns.
@@ -41,6 +42,7 @@ impl WriterState {
         if *self.last_listeners != *set.listeners {
             self.last_listeners = set.listeners.into();
         }
+
         let inserted = InsertedSet {
             listeners: self.last_listeners.clone(),
             certificate_hosts: set.certificates.iter().map(|offer| offer.host.clone()).collect(),
@@ -78,6 +80,7 @@ impl Router {
     pub(crate) fn update(&self, changes: Vec<TableChange>) {
         let mut state = self.state.lock();
         let mut table = RouteTable::clone(&self.table());
+
         for (source, routes) in changes {
             if let Some(old) = state.route_sets.remove(&source) {
                 table.remove(&source, &old);
@@ -90,6 +93,7 @@ impl Router {
                 state.record_insertion(source, routes);
             }
         }
+
         self.table.store(Arc::new(table));
         self.references.remove_unused();
         self.publish_listeners(&state);

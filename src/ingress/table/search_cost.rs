@@ -8,12 +8,9 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::matches::{HostMatch, PathMatch, RouteRequest};
-use super::route::{Action, Route, Source};
-
-/// The limit on the sizes of expressions times the lengths of their texts, for one namespace and request.
-/// It allows 500 expressions like `/shop(/|$)(.*)` on one host, with a path of 1,000 bytes.
-pub(crate) const SEARCH_COST_MAX: usize = 2 << 30;
+use super::matches::{HostMatch, PathMatch, RouteRequest, SEARCH_COST_MAX};
+use super::names::Source;
+use super::route::{Action, Route};
 
 /// Answers a request that is too long for the expressions that it would have to be compared with.
 pub(super) static TOO_COSTLY: LazyLock<Arc<Route>> = LazyLock::new(|| {

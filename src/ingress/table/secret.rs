@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use x509_parser::extensions::GeneralName;
 
 use super::matches::HostMatch;
-use super::route::ObjectName;
+use super::names::ObjectName;
 
 /// The `data` of a Secret.
 pub(crate) type SecretData = BTreeMap<String, Vec<u8>>;
@@ -86,7 +86,9 @@ impl Certificate {
             GeneralName::DNSName(name) => Some(HostMatch::ingress(name)),
             _ => None,
         });
-        let (hosts, not_after) = (hosts.collect(), leaf.validity().not_after.timestamp());
+
+        let hosts = hosts.collect();
+        let not_after = leaf.validity().not_after.timestamp();
         Some(Self { key: Arc::new(key), hosts, not_after })
     }
 
@@ -95,25 +97,47 @@ impl Certificate {
     }
 }
 
-/// Parses `tls.crt` and `tls.key`, and checks that they belong together. An error never quotes them.
-pub(crate) fn parse_certificate(data: &SecretData) -> Result<CertifiedKey, String> {
-    let pem = |key: &str| match data.get(key) {
-        Some(bytes) => Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)),
-        None => Err(format!("it has no {key}")),
-    };
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem("tls.crt")?).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty());
-    let chain = chain.ok_or("tls.crt is not a certificate in PEM format")?;
-    let key = PrivateKeyDer::from_pem_slice(pem("tls.key")?)
-        .map_err(|_| "tls.key is not an unencrypted private key in PEM format")?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(
-        |_| "tls.key is not an RSA (2048 to 4096 bits), ECDSA (P-256, P-384) or Ed25519 key",
-    )?;
+/// Why a Secret holds no usable certificate. The messages never quote its contents.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateError {
+    #[error("it has no {0}")]
+    MissingEntry(&'static str),
+    #[error("tls.crt is not a certificate in PEM format")]
+    ChainNotPem,
+    #[error("tls.key is not an unencrypted private key in PEM format")]
+    KeyNotPem,
+    #[error("tls.key is not an RSA (2048 to 4096 bits), ECDSA (P-256, P-384) or Ed25519 key")]
+    UnsupportedKey,
+    #[error("tls.crt is not a valid X.509 certificate")]
+    InvalidCertificate,
+    #[error("tls.key does not match the first certificate in tls.crt")]
+    KeyMismatch,
+}
+
+/// Returns an entry of a Secret without its byte order mark.
+fn pem_entry<'a>(data: &'a SecretData, key: &'static str) -> Result<&'a [u8], CertificateError> {
+    let bytes = data.get(key).ok_or(CertificateError::MissingEntry(key))?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes))
+}
+
+/// Parses `tls.crt` and `tls.key`, and checks that they belong together.
+pub(crate) fn parse_certificate(data: &SecretData) -> Result<CertifiedKey, CertificateError> {
+    let chain: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(pem_entry(data, "tls.crt")?).collect();
+    let chain =
+        chain.ok().filter(|chain| !chain.is_empty()).ok_or(CertificateError::ChainNotPem)?;
+
+    let key = PrivateKeyDer::from_pem_slice(pem_entry(data, "tls.key")?)
+        .map_err(|_| CertificateError::KeyNotPem)?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key)
+        .map_err(|_| CertificateError::UnsupportedKey)?;
+
     // Unlike `CertifiedKey::keys_match`, this accepts the version 1 certificates of `openssl x509 -req`.
     let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
-        .map_err(|_| "tls.crt is not a valid X.509 certificate")?;
+        .map_err(|_| CertificateError::InvalidCertificate)?;
     if key.public_key().is_some_and(|public| *public != *leaf.public_key().raw) {
-        return Err("tls.key does not match the first certificate in tls.crt".to_owned());
+        return Err(CertificateError::KeyMismatch);
     }
+
     Ok(CertifiedKey::new(chain, key))
 }

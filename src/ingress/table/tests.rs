@@ -248,7 +248,7 @@ fn certificate_errors_name_the_field() {
         let mut data = good.clone();
         data.insert(key.to_owned(), value);
         let error = parse_certificate(&data).unwrap_err();
-        assert!(error.starts_with(expected), "{error}");
+        assert!(error.to_string().starts_with(expected), "{error}");
     }
     let windows =
         |pem: Vec<u8>| format!("\u{feff}{}", String::from_utf8(pem).unwrap().replace('\n', "\r\n"));

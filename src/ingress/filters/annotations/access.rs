@@ -25,12 +25,16 @@ pub(super) fn read_access_control(
     if allowed.is_some() && former.is_some() && allowed != former {
         reader.warn("whitelist-source-range", "allowlist-source-range takes precedence");
     }
+
     let satisfy = |text| parse_choice(text, &[("all", false), ("any", true)]);
+
     let basic = read_basic_auth_secret(reader, &ingress.namespace).map(|(secret, format)| {
         BasicAuth::new(references.secret(secret), format, reader.text("auth-realm").unwrap_or(""))
     });
+
     // An empty list denies nobody.
     reader.unread.retain(|name, value| *name != "denylist-source-range" || !value.is_empty());
+
     AccessControl {
         denied: reader.parse_or_deny("denylist-source-range", AddressRanges::parse),
         allowed: allowed.or(former),
@@ -49,6 +53,7 @@ pub(super) fn read_basic_auth_secret(
             reader.deny(name, &format!("{needed} is missing"));
         }
     }
+
     let scheme = reader.parse_or_deny("auth-type", |text| parse_choice(text, &[("basic", ())]));
     let secret = reader.parse_or_deny("auth-secret", |text| {
         let (secret_namespace, name) = text.split_once('/').unwrap_or((namespace, text));
@@ -60,6 +65,7 @@ pub(super) fn read_basic_auth_secret(
         }
         Ok(ObjectName::new(namespace, name))
     });
+
     let secret = scheme.and(secret)?;
     let formats = [("auth-file", SecretFormat::File), ("auth-map", SecretFormat::Map)];
     let format = reader.parse_or_deny("auth-secret-type", |text| parse_choice(text, &formats));
@@ -71,16 +77,22 @@ fn read_external_auth(
     ingress: &ObjectName,
     references: &References,
 ) -> Option<ExternalAuth> {
-    let url = reader.parse_or_deny("auth-url", |url| AuthUrl::parse(url, references))?;
+    let url = reader.parse_or_deny("auth-url", |url| {
+        AuthUrl::parse(url, |service, port| references.backend(service, port))
+    })?;
+    // An empty value of the other settings counts as missing, and denies nothing.
     reader.unread.retain(|name, value| !name.starts_with("auth-") || !value.is_empty());
+
     let method = reader.parse_or_deny("auth-method", |text| {
         let methods = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"];
         let method = parse_choice(text, &methods.map(|method| (method, method)))?;
         method.parse::<Method>().map_err(|error| error.to_string())
     });
+
     let identity_headers = reader.parse_or_deny("auth-response-headers", |text| {
         split_list(text).map(headers::modifiable_name).collect::<Result<Vec<_>, _>>()
     });
+
     let parameter = reader.text("auth-signin-redirect-param").unwrap_or("rd");
     Some(ExternalAuth {
         ingress: ingress.clone(),
@@ -109,12 +121,15 @@ fn parse_sign_in(url: &str, parameter: &str) -> Result<Template, String> {
 
 pub(super) fn read_rate_limit(reader: &mut Reader<'_>, ingress: &ObjectName) -> Option<RateLimit> {
     let mut limit = |name| reader.parse(name, parse_number).filter(|limit| *limit > 0);
-    let (per_second, per_minute) = (limit("limit-rps"), limit("limit-rpm"));
+    let per_second = limit("limit-rps");
+    let per_minute = limit("limit-rpm");
     let connections_max = limit("limit-connections");
     per_second.or(per_minute).or(connections_max)?;
+
     let burst = limit("limit-burst-multiplier").unwrap_or(5);
     let rates = [(per_second, 1), (per_minute, 60)]
         .map(|(requests, seconds)| Rate::new(requests?, Duration::from_secs(seconds), burst));
+
     let exempt = reader.parse("limit-allowlist", AddressRanges::parse);
     let exempt = exempt.or(reader.parse("limit-whitelist", AddressRanges::parse));
 

@@ -19,16 +19,19 @@ pub(super) fn read_settings(reader: &mut Reader<'_>) -> RouteSettings {
         ("GRPC", BackendProtocol::Grpc),
         ("GRPCS", BackendProtocol::Grpcs),
     ];
+
     let redirects = reader.parse("ssl-redirect", parse_bool).unwrap_or(true);
     let https_redirect = match (reader.flag("force-ssl-redirect"), redirects) {
         (true, _) => HttpsRedirect::Always,
         (false, true) => HttpsRedirect::IfCertificate,
         (false, false) => HttpsRedirect::Never,
     };
+
     // Zero means no limit.
     let tries = reader.parse("proxy-next-upstream-tries", parse_number);
     let tries = tries.map(|tries| u8::try_from(tries).ok().filter(|tries| *tries > 0));
     let no_retry = reader.parse("proxy-next-upstream", |text| parse_choice(text, &[("off", 1)]));
+
     RouteSettings {
         protocol: reader.parse("backend-protocol", |text| parse_choice(text, &protocols)),
         https_redirect,
@@ -46,6 +49,7 @@ pub(super) fn read_settings(reader: &mut Reader<'_>) -> RouteSettings {
 /// The cookie's path is empty if it is that of each rule.
 pub(super) fn read_cookie_affinity(reader: &mut Reader<'_>) -> Option<CookieAffinity> {
     reader.parse("affinity", |text| parse_choice(text, &[("cookie", ())]))?;
+
     let modes = [("balanced", false), ("persistent", true)];
     let same_site = ["None", "Lax", "Strict"].map(|value| (value, value));
     let max_age = reader.parse("session-cookie-max-age", parse_number);
@@ -56,6 +60,7 @@ pub(super) fn read_cookie_affinity(reader: &mut Reader<'_>) -> Option<CookieAffi
         domain.map(|domain| format!("; Domain={domain}")),
         same_site.map(|value| format!("; SameSite={value}")),
     ];
+
     let name = reader.parse("session-cookie-name", parse_cookie_name);
     Some(CookieAffinity {
         name: name.unwrap_or_else(|| "INGRESSCOOKIE".to_owned()),
@@ -86,12 +91,15 @@ pub(super) fn read_canary(reader: &mut Reader<'_>) -> Option<Canary> {
     if !reader.flag("canary") {
         return None;
     }
+
     let header = reader.parse("canary-by-header", headers::parse_name);
     let header = header.and_then(|name| Some((name, read_header_condition(reader)?)));
+
     let total = reader.parse("canary-weight-total", |text| match parse_number(text)? {
         ..100 => Err("it must be at least 100".to_owned()),
         total => Ok(total),
     });
+
     let behaviors = [("sticky", true), ("legacy", false)];
     let is_sticky = reader.parse("affinity-canary-behavior", |text| parse_choice(text, &behaviors));
     Some(Canary {

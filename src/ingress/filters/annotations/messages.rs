@@ -23,24 +23,39 @@ pub(super) fn is_absolute_url(text: &str) -> bool {
 
 /// A temporary redirect takes precedence over a permanent one.
 pub(super) fn read_redirect(reader: &mut Reader<'_>) -> Option<(Target, StatusCode)> {
-    let mut read = |name: &str, default: StatusCode, codes: RangeInclusive<u16>| {
-        let url = reader.parse(name, |url| match is_absolute_url(url) {
-            true => Target::parse_without_query(url),
-            false => Err(format!("{url:?} does not start with http:// or https://")),
-        })?;
-        let status = reader.parse(&format!("{name}-code"), |text| {
-            let status = text.parse::<StatusCode>().ok();
-            let status = status.filter(|status| codes.contains(&status.as_u16()));
-            status.ok_or_else(|| format!("{text:?} is not a status from 300 to {}", codes.end()))
-        });
-        Some((url, status.unwrap_or(default)))
-    };
-    let temporary = read("temporal-redirect", StatusCode::FOUND, 300..=307);
-    let permanent = read("permanent-redirect", StatusCode::MOVED_PERMANENTLY, 300..=308);
+    let temporary =
+        read_redirect_annotation(reader, "temporal-redirect", StatusCode::FOUND, 300..=307);
+    let permanent = read_redirect_annotation(
+        reader,
+        "permanent-redirect",
+        StatusCode::MOVED_PERMANENTLY,
+        300..=308,
+    );
+
     if temporary.is_some() && permanent.is_some() {
         reader.warn("permanent-redirect", "temporal-redirect takes precedence");
     }
     temporary.or(permanent)
+}
+
+/// Reads the URL in the annotation `name`, and the status in `name-code`.
+fn read_redirect_annotation(
+    reader: &mut Reader<'_>,
+    name: &str,
+    default: StatusCode,
+    codes: RangeInclusive<u16>,
+) -> Option<(Target, StatusCode)> {
+    let url = reader.parse(name, |url| match is_absolute_url(url) {
+        true => Target::parse_without_query(url),
+        false => Err(format!("{url:?} does not start with http:// or https://")),
+    })?;
+
+    let status = reader.parse(&format!("{name}-code"), |text| {
+        let status = text.parse::<StatusCode>().ok();
+        let status = status.filter(|status| codes.contains(&status.as_u16()));
+        status.ok_or_else(|| format!("{text:?} is not a status from 300 to {}", codes.end()))
+    });
+    Some((url, status.unwrap_or(default)))
 }
 
 /// The URL to which requests for `/` are redirected.
@@ -63,6 +78,7 @@ pub(super) fn read_server_aliases(reader: &mut Reader<'_>) -> Vec<String> {
             reader.warn_entry("server-alias", &format!("{alias:?} is not a host name"));
         }
     }
+
     aliases.sort();
     aliases.dedup();
     aliases
@@ -80,6 +96,7 @@ pub(super) fn read_response_rewrite(reader: &mut Reader<'_>) -> Option<ResponseR
     let mut read_cookie = |name| reader.parse(name, parse_cookie_replacement).flatten();
     let cookie_domain = read_cookie("proxy-cookie-domain");
     let cookie_path = read_cookie("proxy-cookie-path");
+
     let to = reader.unread.get("proxy-redirect-to").copied().filter(|to| !to.is_empty());
     let location = reader.parse("proxy-redirect-from", |from| match (from, to) {
         // `default` replaces the name of nginx's own upstream block, which no backend here can know.
@@ -92,6 +109,7 @@ pub(super) fn read_response_rewrite(reader: &mut Reader<'_>) -> Option<ResponseR
     if location.is_some() {
         reader.unread.remove("proxy-redirect-to");
     }
+
     let is_used = location.is_some() || cookie_domain.is_some() || cookie_path.is_some();
     is_used.then_some(ResponseRewrite { location, cookie_domain, cookie_path })
 }
@@ -112,6 +130,7 @@ pub(super) fn read_cors(reader: &mut Reader<'_>) -> Option<Cors> {
     if !reader.flag("enable-cors") {
         return None;
     }
+
     let mut origins = Vec::new();
     for origin in split_list(reader.text("cors-allow-origin").unwrap_or("*")) {
         match OriginPattern::parse(origin) {
@@ -119,6 +138,7 @@ pub(super) fn read_cors(reader: &mut Reader<'_>) -> Option<Cors> {
             Err(problem) => reader.warn_entry("cors-allow-origin", &problem),
         }
     }
+
     let methods = reader.parse("cors-allow-methods", cors::parse_list);
     let headers = reader.parse("cors-allow-headers", cors::parse_list);
     Some(Cors {

@@ -111,6 +111,7 @@ pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> P
     let Some(annotations) = &metadata.annotations else {
         return ParsedAnnotations { settings: PLAIN_FILTERS.settings, ..Default::default() };
     };
+
     let mut reader = Reader::new(Some(annotations));
     let mut parsed = read_canary_ingress(&mut reader).unwrap_or_else(|| {
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
@@ -119,6 +120,7 @@ pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> P
         unsupported::report_unread(&mut reader, annotations);
         parsed
     });
+
     parsed.is_denied = !reader.denials.is_empty();
     parsed.warnings =
         reader.denials.into_iter().chain(reader.warnings).take(WARNINGS_MAX).collect();
@@ -136,6 +138,7 @@ fn read_canary_ingress(reader: &mut Reader<'_>) -> Option<ParsedAnnotations> {
             reader.warn(name, "a canary has the access control of the main Ingress");
         }
     }
+
     let filters = Filters { canary, ..Filters::default() };
     Some(ParsedAnnotations { canary: Some(Arc::new(filters)), ..Default::default() })
 }
@@ -152,6 +155,7 @@ fn read_main_ingress(
         None => Template::parse(key),
     });
     let parse_rewrite = |text: &str| Ok((text.to_owned(), Target::parse_rewrite(text)?));
+
     ParsedAnnotations {
         server_aliases: messages::read_server_aliases(reader),
         settings: backend::read_settings(reader),
@@ -281,6 +285,7 @@ impl ParsedAnnotations {
     fn build_filters(&self, path: &str, matcher: &PathMatch, rewrites: bool) -> Filters {
         let mut settings = self.settings;
         let mut rules: Vec<FilterRule> = self.cors.iter().cloned().map(FilterRule::Cors).collect();
+
         let target = self.rewrite_target.as_ref().filter(|_| rewrites);
         let rewrite_url = target.filter(|(text, _)| messages::is_absolute_url(text));
         let redirect = self.redirect.as_ref().map(|(url, status)| (url, *status));
@@ -291,13 +296,16 @@ impl ParsedAnnotations {
             rules.push(redirect_rule(matcher, url, status));
             return Filters::new(settings, rules);
         }
+
         let mut access = self.access.clone();
         if path.starts_with(ACME_CHALLENGE_PATH) && !path.contains('|') && !path.contains("..") {
             settings.https_redirect = HttpsRedirect::Never;
             access = access.map(|access| Arc::new(access.without_authentication()));
         }
+
         rules.extend(self.rate_limit.clone());
         rules.extend(access.map(FilterRule::Access));
+
         if let Some(mut affinity) = self.cookie_affinity.clone() {
             if affinity.path.is_empty() {
                 let is_usable = path.starts_with('/') && !path.contains(REGEX_OPERATORS);
@@ -306,8 +314,10 @@ impl ParsedAnnotations {
             }
             rules.push(FilterRule::CookieAffinity(Arc::new(affinity)));
         }
+
         rules.extend(self.hash_by.clone().map(FilterRule::HashBy));
         rules.extend(self.response_rewrite.clone());
+
         if target.is_some() || !self.request_headers.is_empty() {
             rules.push(FilterRule::TemplateRewrite(Arc::new(TemplateRewrite {
                 path: matcher.clone(),
@@ -315,6 +325,7 @@ impl ParsedAnnotations {
                 headers: self.request_headers.clone(),
             })));
         }
+
         Filters::new(settings, rules)
     }
 
@@ -326,6 +337,7 @@ impl ParsedAnnotations {
             let filters = answering_filters(redirect_rule(&root, url, StatusCode::FOUND));
             routes.push((HostMatch::ingress(host), root, filters));
         }
+
         if self.redirects_www
             && !host.starts_with('*')
             && let Ok(redirect) = Redirect::new(None, Some(host), None, None, 308)
@@ -334,6 +346,7 @@ impl ParsedAnnotations {
             let filters = answering_filters(FilterRule::Redirect(redirect));
             routes.push((HostMatch::ingress(&other), PathMatch::Fallback, filters));
         }
+
         routes
     }
 

@@ -100,6 +100,7 @@ pub(super) fn report_unread(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
         if value.is_empty() || is_always_in_effect(name, value) {
             continue;
         }
+
         let needed = DEPENDENCIES.iter().find(|(start, _)| name.starts_with(start));
         let needed = needed.filter(|(_, needed)| !is_enabled(annotations, needed));
         if let Some((_, needed)) = needed {
@@ -113,6 +114,7 @@ pub(super) fn report_unread(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
             reader.deny(name, "it is not supported");
         }
     }
+
     report_other_controllers(reader, annotations);
 }
 
@@ -132,6 +134,7 @@ fn report_other_controllers(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
         if !is_foreign || is_repeated || value.trim().is_empty() {
             continue;
         }
+
         if may_restrict_access(name) && !matches!(value.trim(), "false" | "off" | "none") {
             reader.denials.push(format_denial(key, PROBLEM));
         } else {

@@ -1,5 +1,7 @@
 //! Tests of the annotations for backend settings, affinity and canaries.
 
+use std::time::Duration;
+
 use super::*;
 
 fn endpoints(count: u8) -> Vec<SocketAddr> {

@@ -1,22 +1,20 @@
 //! Opens a connection to an endpoint.
 
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use socket2::SockRef;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_rustls::TlsConnector;
 
 use super::{Attempt, Target, has_endpoint, legacy_tls};
 use crate::ingress::proxy::failure::{Failure, TlsCause};
-use crate::ingress::proxy::tls;
-use crate::ingress::proxy::transport::Transport;
+use crate::ingress::proxy::transport::{ALPN_HTTP1, ALPN_HTTP2, Transport};
+use crate::stdx::connector::{self, dial_with_mark};
+use crate::stdx::tls::unverified_client_config;
 
 /// How often a pending connect checks that its endpoint still exists. A deleted pod answers no packet.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,6 +51,7 @@ pub(super) async fn connect(
             }
         }
     };
+
     tokio::select! {
         biased;
         result = open(&attempt.target, mark, attempt.is_http2) => result.map_err(|error| {
@@ -91,24 +90,13 @@ fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure
     failure
 }
 
-async fn open_socket(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    if let Some(mark) = mark {
-        SockRef::from(&socket).set_mark(mark)?;
-    }
-
-    let stream = socket.connect(address).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
-}
-
 async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> Result<Transport, OpenError> {
-    let socket = open_socket(target.address, mark).await.map_err(OpenError::Tcp)?;
+    let socket = dial_with_mark(target.address, mark).await.map_err(OpenError::Tcp)?;
     if !target.uses_tls {
         return Ok(Transport::Plain(socket));
     }
 
-    let config = tls::backend_config(is_http2).map_err(OpenError::Tls)?;
+    let config = tls_config(is_http2).map_err(OpenError::Tls)?;
     match start_tls(target, socket, config).await {
         Ok(transport) => Ok(transport),
         // Some servers close the connection without an alert if they like none of the algorithms.
@@ -126,7 +114,7 @@ async fn open_with_legacy_tls(
     mark: Option<u32>,
     is_http2: bool,
 ) -> io::Result<Transport> {
-    let socket = open_socket(target.address, mark).await?;
+    let socket = dial_with_mark(target.address, mark).await?;
     start_tls(target, socket, legacy_tls::config(is_http2)?).await
 }
 
@@ -138,7 +126,20 @@ async fn start_tls(
     let name = target.server_name.clone().and_then(|name| ServerName::try_from(name).ok());
     let name = name.unwrap_or_else(|| target.address.ip().into());
 
-    // The state of a handshake is large, and would otherwise be a part of every request's future.
-    let stream = Box::pin(TlsConnector::from(config).connect(name, socket)).await?;
+    let stream = connector::start_tls(config, name, socket).await?;
     Ok(Transport::Tls(Box::new(stream.into())))
+}
+
+/// Returns the configuration for backends. Their certificates are not verified, as in ingress-nginx.
+fn tls_config(is_http2: bool) -> io::Result<Arc<ClientConfig>> {
+    type LazyConfig = LazyLock<Result<Arc<ClientConfig>, rustls::Error>>;
+    fn with_protocol(protocol: &[u8]) -> Result<Arc<ClientConfig>, rustls::Error> {
+        let mut config = unverified_client_config()?;
+        config.alpn_protocols = vec![protocol.to_vec()];
+        Ok(Arc::new(config))
+    }
+    static HTTP1: LazyConfig = LazyLock::new(|| with_protocol(ALPN_HTTP1));
+    static HTTP2: LazyConfig = LazyLock::new(|| with_protocol(ALPN_HTTP2));
+
+    (if is_http2 { &*HTTP2 } else { &*HTTP1 }).clone().map_err(io::Error::other)
 }

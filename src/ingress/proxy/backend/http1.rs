@@ -61,7 +61,8 @@ pub(super) async fn send(
     request: &mut BackendRequest<'_>,
     body: BodyReader,
 ) -> Result<Response<BackendBody>, Failure> {
-    let (timeouts, is_idempotent) = (attempt.timeouts, request.head.method.is_idempotent());
+    let timeouts = attempt.timeouts;
+    let is_idempotent = request.head.method.is_idempotent();
     let pooled = attempt
         .may_reuse_connection
         .then(|| attempt.pool.take_http1(&attempt.target, is_idempotent));
@@ -72,15 +73,15 @@ pub(super) async fn send(
         }
         None => {
             let transport = Box::pin(connect(attempt, timeouts.end_of(timeouts.connect))).await?;
-            let (target, backend) = (attempt.target.clone(), attempt.backend.map(Arc::downgrade));
             Box::new(Http1Connection {
                 transport,
                 timer: Box::pin(sleep(timeouts.read)),
-                target,
-                backend,
+                target: attempt.target.clone(),
+                backend: attempt.backend.map(Arc::downgrade),
             })
         }
     };
+
     let mut stream = Http1Stream {
         connection,
         upload: Upload::new(request, body),
@@ -92,7 +93,10 @@ pub(super) async fn send(
         is_keep_alive: false,
     };
     let head = poll_fn(|context| stream.poll_head(request, context)).await?;
-    (stream.framing, stream.is_keep_alive) = (head.framing, head.is_keep_alive);
+    stream.framing = head.framing;
+    stream.is_keep_alive = head.is_keep_alive;
+
+    // A body that arrived with the head needs no stream, and frees the connection at once.
     let body = match stream.framing {
         BodyFraming::Length(length)
             if length <= stream.input.len() as u64
@@ -104,6 +108,7 @@ pub(super) async fn send(
         }
         _ => BackendBody::Http1(Box::new(stream)),
     };
+
     let mut response = Response::new(body);
     *response.status_mut() = head.status;
     *response.headers_mut() = std::mem::take(&mut request.head.headers);
@@ -134,6 +139,7 @@ impl Http1Stream {
             self.has_response_bytes |= result.as_ref().is_ok_and(|bytes| !bytes.is_empty());
             return Poll::Ready(result.map_err(|_| self.closed_failure()));
         }
+
         let timeouts = &self.timeouts;
         let (wait, failure) = match self.upload.state {
             UploadState::Writing => (timeouts.send, Failure::BackendTimeout),
@@ -142,6 +148,7 @@ impl Http1Stream {
             }
             UploadState::Sent | UploadState::Failed => (timeouts.read, Failure::BackendTimeout),
         };
+
         if std::mem::take(&mut self.has_progressed) {
             connection.timer.as_mut().reset(timeouts.end_of(wait));
         }
@@ -167,6 +174,7 @@ impl Http1Stream {
             if bytes.is_empty() {
                 return Poll::Ready(Err(self.closed_failure()));
             }
+
             self.input = if self.input.is_empty() {
                 bytes
             } else {
@@ -193,6 +201,7 @@ impl Http1Stream {
                 };
                 self.framing = BodyFraming::Length(0);
             }
+
             let (framing, length) =
                 self.framing.advance(&self.input).map_err(|_| Failure::InvalidResponse)?;
             self.input.advance(framing);
@@ -270,7 +279,8 @@ impl Upload {
                         (Ok(()), None) => UploadState::Sent,
                         (Ok(()), Some(_)) => UploadState::WaitingForClient,
                     };
-                    (self.output, self.position) = (Vec::new(), 0);
+                    self.output = Vec::new();
+                    self.position = 0;
                 }
                 UploadState::WaitingForClient => {
                     if self.poll_body(context)?.is_pending() {
@@ -328,6 +338,7 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
         output.extend_from_slice(value);
         output.extend_from_slice(b"\r\n");
     }
+
     let head = &*request.head;
     output.extend_from_slice(head.method.as_str().as_bytes());
     output.push(b' ');
@@ -341,6 +352,7 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
         }
     }
     output.extend_from_slice(b" HTTP/1.1\r\n");
+
     let mut expects_length = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
     let mut host = None;
     for (name, value) in &head.headers {
@@ -351,6 +363,7 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
             encode_header(output, name.as_str(), value.as_bytes());
         }
     }
+
     if let Some(forwarded) = request.forwarded {
         forwarded.for_each_header(host, |name, value| encode_header(output, name, value));
     }
@@ -358,6 +371,7 @@ fn encode_head(request: &BackendRequest<'_>, length: Option<u64>, output: &mut V
         encode_header(output, "connection", b"upgrade");
         encode_header(output, "upgrade", protocol.as_bytes());
     }
+
     match length {
         Some(0) if !expects_length => {}
         Some(length) => drop(write!(output, "content-length: {length}\r\n")),

@@ -47,6 +47,7 @@ pub(super) fn parse_head(
             Ok(httparse::Status::Partial) if input.len() < HEAD_BYTES_MAX => return Ok(None),
             _ => return Err(Failure::InvalidResponse),
         };
+
         let status = response.code.and_then(|code| StatusCode::from_u16(code).ok());
         let status = status.ok_or(Failure::InvalidResponse)?;
         let is_switch = status == StatusCode::SWITCHING_PROTOCOLS;
@@ -57,9 +58,11 @@ pub(super) fn parse_head(
         if is_switch && request.upgrade.is_none() {
             return Err(Failure::InvalidResponse);
         }
+
         let headers = &mut request.head.headers;
         let found = copy_headers(input, response.headers, is_switch, headers)
             .ok_or(Failure::InvalidResponse)?;
+
         let has_no_body =
             request.head.method == Method::HEAD || matches!(status.as_u16(), 101 | 204 | 304);
         let framing = match (found.length, found.is_chunked) {
@@ -69,9 +72,11 @@ pub(super) fn parse_head(
             (None, true) => BodyFraming::Chunked(ChunkDecoder::default()),
             (None, false) => BodyFraming::UntilClose,
         };
+
         let is_keep_alive = response.version == Some(1)
             && !found.closes
             && !matches!(framing, BodyFraming::UntilClose);
+
         input.advance(length);
         return Ok(Some(ResponseHead { status, framing, is_keep_alive }));
     }
@@ -96,7 +101,8 @@ fn copy_headers(
     is_switch: bool,
     headers: &mut HeaderMap,
 ) -> Option<ConnectionHeaders> {
-    let (mut found, mut options) = (ConnectionHeaders::default(), Vec::new());
+    let mut found = ConnectionHeaders::default();
+    let mut options = Vec::new();
     headers.clear();
     for field in fields {
         let name = header_name(field.name)?;
@@ -118,11 +124,13 @@ fn copy_headers(
                 options.extend(connection_option(item));
             }
         }
+
         if !is_hop_by_hop(&name) || (is_switch && name == UPGRADE) {
             headers
                 .append(name, HeaderValue::from_maybe_shared(input.slice_ref(field.value)).ok()?);
         }
     }
+
     for name in options {
         headers.remove(name);
     }

@@ -55,11 +55,15 @@ pub(super) async fn send(
     body: BodyReader,
 ) -> Result<Response<BackendBody>, Failure> {
     let outgoing = build_request(request, attempt.target.uses_tls, body)?;
-    let (connection, timeouts) = (attempt.pool.share_http2(attempt), attempt.timeouts);
+
+    let connection = attempt.pool.share_http2(attempt);
+    let timeouts = attempt.timeouts;
     attempt.has_reused_connection = connection.sender.initialized();
-    let (attempt, deadline) = (&*attempt, timeouts.end_of(timeouts.connect));
+    let attempt = &*attempt;
+    let deadline = timeouts.end_of(timeouts.connect);
     let mut sender =
         connection.sender.get_or_try_init(|| Box::pin(open(attempt, deadline))).await?.clone();
+
     let mut response = pin!(sender.try_send_request(outgoing));
     let mut timer = ReadTimer::new(timeouts, request.body.clone());
     let result = poll_fn(|context| match response.as_mut().poll(context) {
@@ -68,6 +72,7 @@ pub(super) async fn send(
     });
     let response =
         result.await.inspect_err(|_| attempt.pool.remove_http2(&attempt.target, &connection))?;
+
     let (mut head, incoming) = response.into_parts();
     head.version = Version::HTTP_11;
     // A gRPC error without a body must stay a single HEADERS frame.
@@ -85,6 +90,7 @@ async fn open(
     deadline: Instant,
 ) -> Result<SendRequest<BodyReader>, Failure> {
     let transport = connect(attempt, deadline).await?;
+
     let executor = InlineExecutor::default();
     let mut builder = Builder::new(executor.clone());
     builder
@@ -92,8 +98,10 @@ async fn open(
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(STREAM_WINDOW as usize)
         .max_header_list_size(HEADER_BYTES_MAX);
+
     let handshake = builder.handshake::<_, BodyReader>(TokioIo::new(transport));
     let (sender, connection) = handshake.await.map_err(|_| Failure::Connect)?;
+
     // This future ends at a GOAWAY, but the executor's others continue until their streams end.
     executor.execute(async move { drop(connection.await) });
     attempt.pool.tasks.spawn_once("ingress HTTP/2 backend", executor.run_all());
@@ -110,11 +118,13 @@ fn build_request(
         forwarded.insert_into(&mut headers);
     }
     headers.insert(TE, HeaderValue::from_static("trailers"));
+
     let host = headers.remove(HOST);
     let mut uri = request.head.uri.clone().into_parts();
     uri.path_and_query = request.target.and_then(to_path_and_query).or(uri.path_and_query);
     uri.scheme = Some(if uses_tls { Scheme::HTTPS } else { Scheme::HTTP });
     uri.authority = host.and_then(|host| host.as_bytes().try_into().ok());
+
     let mut outgoing = Request::new(body);
     *outgoing.uri_mut() =
         Uri::from_parts(uri).map_err(|_| Failure::BadRequest("the URI is invalid"))?;
@@ -185,6 +195,7 @@ impl Http2Stream {
             self.has_progressed = true;
             return Poll::Ready(frame.map(|frame| frame.map_err(|_| Failure::InvalidResponse)));
         }
+
         if std::mem::take(&mut self.has_progressed) {
             self.timer.restart();
         }

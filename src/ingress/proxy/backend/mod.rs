@@ -24,7 +24,7 @@ pub(crate) use self::guard::{AddressGuard, ServiceEndpoints};
 use self::http1::Http1Stream;
 use self::http2::Http2Stream;
 pub(super) use self::pool::Pool;
-pub(crate) use self::subrequest::SubrequestClient;
+pub(crate) use self::subrequest::{SubrequestClient, SubrequestError};
 use super::failure::{Failure, TlsCause};
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
@@ -165,14 +165,17 @@ pub(super) async fn forward(
         Destination::Service { backend, .. } => (Some(backend), &*backend.service.namespace),
         Destination::Addresses { chosen_by, .. } => (None, chosen_by.unwrap_or_default()),
     };
-    let (mut tried, mut failure, mut may_reuse_connection) =
-        (Vec::new(), Failure::NoEndpoint, true);
+
+    let mut tried = Vec::new();
+    let mut failure = Failure::NoEndpoint;
+    let mut may_reuse_connection = true;
     loop {
         // The endpoints are read again for each attempt, because a failure often precedes their change.
         let (target, is_http2) =
             choose_target(pool, destination, settings, &tried).ok_or(failure)?;
         let body = request.body.reader().ok_or(failure)?;
         *endpoint = Some(target.address);
+
         let mut attempt = Attempt {
             pool,
             backend,
@@ -183,6 +186,7 @@ pub(super) async fn forward(
             may_reuse_connection,
             has_reused_connection: false,
         };
+
         let result = if attempt.is_http2 {
             Box::pin(http2::send(&mut attempt, request, body)).await
         } else {
@@ -192,25 +196,28 @@ pub(super) async fn forward(
             Ok(response) => return Ok(response),
             Err(failure) => request.body.failure().unwrap_or(failure),
         };
+
         tracing::debug!(endpoint = %attempt.target.address, %failure, "an ingress request failed");
         if failure == Failure::BackendTimeout {
             // If the endpoint's host is down, its other connections would time out too.
             pool.close_idle(&attempt.target);
         }
+
         if !failure.allows_retry(request.head.method.is_idempotent()) || timeouts.is_past_deadline()
         {
             return Err(failure);
         }
+
         // A server may close an idle connection at any time, so that is not the endpoint's fault.
         if attempt.has_reused_connection && std::mem::take(&mut may_reuse_connection) {
             continue;
         }
+
         tried.push(attempt.target.address);
         let is_refused = matches!(failure, Failure::Connect | Failure::Tls(TlsCause::Closed));
         let default_tries = if is_refused { TRIES_WHILE_REFUSED } else { TRIES };
-        if tried.len()
-            >= settings.tries.filter(|tries| *tries > 0).map_or(default_tries, usize::from)
-        {
+        let tries = settings.tries.filter(|tries| *tries > 0).map_or(default_tries, usize::from);
+        if tried.len() >= tries {
             return Err(failure);
         }
     }
@@ -233,6 +240,7 @@ fn choose_target(
         Destination::Service { backend, preferred } => {
             endpoints = backend.endpoints();
             chosen_by = endpoints.is_chosen_by_tenant.then_some(backend.namespace_id);
+
             let addresses = match &endpoints.cluster_address {
                 Some(address) if settings.use_cluster_address => std::slice::from_ref(address),
                 _ => endpoints.addresses.as_slice(),
@@ -245,10 +253,12 @@ fn choose_target(
             (addresses, start, declared_protocol(&endpoints), endpoints.external_name.as_deref())
         }
     };
+
     let in_order = addresses[start..].iter().chain(&addresses[..start]);
     let mut untried = in_order.filter(|address| !tried.contains(address));
     let working = untried.clone().find(|address| !pool.has_failed_recently(**address, chosen_by));
     let address = *working.or_else(|| untried.next())?;
+
     let protocol = settings.protocol.unwrap_or(declared);
     let uses_tls = matches!(protocol, BackendProtocol::Https | BackendProtocol::Grpcs);
     let server_name = server_name.filter(|_| uses_tls).map(str::to_owned);

@@ -114,12 +114,14 @@ impl Pool {
         let mut by_target = self.http2.lock();
         let shared = by_target.entry(attempt.target.clone()).or_default();
         shared.retain(|pooled| !pooled.connection.is_closed());
+
         let has_room =
             |connection: &Arc<Http2Connection>| Arc::strong_count(connection) <= HTTP2_STREAMS_MAX;
         if let Some(pooled) = shared.iter_mut().find(|pooled| has_room(&pooled.connection)) {
             pooled.last_used = last_used;
             return pooled.connection.clone();
         }
+
         let connection = Arc::new(Http2Connection::new(attempt.backend.map(Arc::downgrade)));
         shared.push(Pooled { connection: connection.clone(), last_used });
         drop(by_target);
@@ -164,6 +166,7 @@ impl Pool {
         {
             return;
         }
+
         let pool = self.clone();
         self.tasks.spawn_once("ingress connection expiry", async move {
             loop {
@@ -186,6 +189,7 @@ impl Pool {
             interval < last_used + IDLE_INTERVALS_MAX
                 && backend.as_ref().is_none_or(|backend| backend.upgrade().is_some_and(is_listed))
         };
+
         let mut has_entries = false;
         for shard in &self.http1 {
             let mut idle = shard.0.lock();
@@ -198,6 +202,7 @@ impl Pool {
             idle.count = idle.by_target.values().map(Vec::len).sum();
             has_entries |= idle.count > 0;
         }
+
         let mut by_target = self.http2.lock();
         by_target.retain(|target, shared| {
             shared.retain(|Pooled { connection, last_used }| {
@@ -205,9 +210,12 @@ impl Pool {
             });
             !shared.is_empty()
         });
-        let (mut failed, now) = (self.failed.lock(), Instant::now());
+
+        let mut failed = self.failed.lock();
+        let now = Instant::now();
         failed.retain(|_, until| *until > now);
         self.has_failed.store(!failed.is_empty(), Ordering::Relaxed);
+
         has_entries || !by_target.is_empty() || !failed.is_empty()
     }
 }

@@ -6,16 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::HOST;
+use http::header::{HOST, InvalidHeaderValue};
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response};
 
 use super::{AddressGuard, BackendRequest, Destination, Pool, forward};
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
+use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::request_body::RequestBody;
 
 /// A longer response body is not read to its end, and its connection is closed instead of reused.
 const BODY_BYTES_MAX: usize = 64 * 1024;
+
+/// Why a subrequest got no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SubrequestError {
+    #[error("the URL has no host")]
+    NoHost,
+    #[error(transparent)]
+    InvalidHost(#[from] InvalidHeaderValue),
+    #[error(transparent)]
+    Failed(#[from] Failure),
+}
 
 /// An HTTP/1.1 client with a connection pool.
 pub(crate) struct SubrequestClient {
@@ -36,11 +48,12 @@ impl SubrequestClient {
         addresses: &[SocketAddr],
         chosen_by: Option<&str>,
         timeout: Duration,
-    ) -> Result<Response<()>, String> {
+    ) -> Result<Response<()>, SubrequestError> {
         let (mut head, ()) = request.into_parts();
-        let authority = head.uri.authority().cloned().ok_or("the URL has no host")?;
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|error| error.to_string())?;
+        let authority = head.uri.authority().cloned().ok_or(SubrequestError::NoHost)?;
+        let host = HeaderValue::from_str(authority.as_str())?;
         head.headers.entry(HOST).or_insert(host);
+
         let uses_tls = head.uri.scheme() == Some(&Scheme::HTTPS);
         let settings = RouteSettings {
             protocol: Some(if uses_tls { BackendProtocol::Https } else { BackendProtocol::Http }),
@@ -49,11 +62,14 @@ impl SubrequestClient {
         };
         let destination =
             Destination::Addresses { addresses, server_name: authority.host(), chosen_by };
+
         let body = RequestBody::Complete(Bytes::new());
         let mut request =
             BackendRequest { head: &mut head, target: None, forwarded: None, upgrade: None, body };
         let response = forward(&self.pool, &mut request, destination, &settings, &mut None).await;
-        let (head, mut body) = response.map_err(|failure| failure.to_string())?.into_parts();
+        let (head, mut body) = response?.into_parts();
+
+        // The connection can be reused only after the body has been read.
         let mut received = 0;
         while received <= BODY_BYTES_MAX
             && let Some(Ok(frame)) = poll_fn(|context| body.poll_frame(&self.pool, context)).await

@@ -1,0 +1,43 @@
+//! The settings of a route that the proxy enforces itself.
+
+use std::time::Duration;
+
+/// The protocol between the proxy and a backend. A backend's certificate is not verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum BackendProtocol {
+    Http,
+    Https,
+    /// HTTP/2 without TLS.
+    Grpc,
+    /// HTTP/2 over TLS.
+    Grpcs,
+}
+
+/// When a request without TLS is redirected to HTTPS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HttpsRedirect {
+    #[default]
+    Never,
+    /// If TLS is configured for the request's host.
+    IfCertificate,
+    Always,
+}
+
+/// The values that the proxy enforces itself. `None` selects the proxy's default.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct RouteSettings {
+    pub(crate) protocol: Option<BackendProtocol>,
+    pub(crate) https_redirect: HttpsRedirect,
+    pub(crate) body_bytes_max: Option<u64>,
+    pub(crate) connect_timeout: Option<Duration>,
+    /// The longest pause between two writes to the backend.
+    pub(crate) send_timeout: Option<Duration>,
+    /// The longest pause between two reads from the backend.
+    pub(crate) read_timeout: Option<Duration>,
+    pub(crate) request_timeout: Option<Duration>,
+    /// How many endpoints a request may be sent to.
+    pub(crate) tries: Option<u8>,
+    /// Whether requests go to the Service's cluster IP instead of its endpoints.
+    pub(crate) use_cluster_address: bool,
+    pub(crate) skip_access_log: bool,
+}
