@@ -10,11 +10,13 @@ mod deadline;
 pub(crate) mod metrics_api;
 pub(crate) mod options;
 pub(crate) mod promql;
+mod query_error;
 mod refusal;
 pub(crate) mod remote_write;
 pub(crate) mod rules;
 mod scope;
 pub(crate) mod scrape;
+mod size;
 mod state_metrics;
 pub(crate) mod storage;
 
@@ -83,11 +85,13 @@ impl Monitoring {
             trusted_namespaces: trusted_namespaces.clone(),
         };
         let storage = Storage::start(limits, context.clock.clone(), tasks);
+
         let dir = context.data_dir.join(DIRECTORY);
         let remote_writer = RemoteWriter::start(&options.remote_write, &dir, tasks);
         if let Some(writer) = &remote_writer {
             storage.set_observer(writer.clone());
         }
+
         let config = ScrapeConfig {
             interval: options.monitoring_scrape_interval,
             sample_limit: options.monitoring_sample_limit,
@@ -101,6 +105,7 @@ impl Monitoring {
             config: config.clone(),
         };
         let scraper = Scraper::new(scrape_context, tasks);
+
         let this = Self { context, config, storage, scraper, rules: Arc::default() };
         if let Some(writer) = remote_writer {
             this.add_job("clusterd-remote-write", move |out| writer.write_metrics(out), tasks);
@@ -143,9 +148,11 @@ impl Monitoring {
     /// Starts the parts that run only on the leader.
     pub(crate) fn start_leader(&self, leader: &LeaderContext<'_>, tasks: &Tasks) {
         let NodeContext { informers, clock, options, .. } = &self.context;
+
         // The other half is left to the leader's own pods.
         let series_max = options.monitoring_max_series / 2;
         self.scraper.add_local(state_metrics::target(informers, series_max), tasks);
+
         let monitors = scrape::LeaderContext {
             informers: informers.clone(),
             client: (leader.client_for)(scrape::USER),
@@ -153,6 +160,7 @@ impl Monitoring {
             config: self.config.clone(),
         };
         scrape::start_leader(monitors, tasks);
+
         let rules = RuleContext {
             querier: Arc::new(leader.querier.for_controllers()),
             storage: self.storage.clone(),

@@ -8,9 +8,8 @@ use clap::builder::RangedU64ValueParser;
 use super::remote_write::RemoteWriteOptions;
 use super::rules::RuleOptions;
 use super::scrape::parse_duration;
-use crate::object::quantity::Quantity;
+pub(crate) use super::size::parse_size;
 
-const SIZE_MIN: u64 = 1024 * 1024;
 /// A longer interval would leave gaps, because a query looks back five minutes for a sample.
 const SCRAPE_INTERVAL_MAX: Duration = Duration::from_secs(4 * 60);
 const RETENTION_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -66,12 +65,6 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     let range = Duration::from_secs(1)..=SCRAPE_INTERVAL_MAX;
     let duration = parse_duration(text.trim()).filter(|duration| range.contains(duration));
     duration.ok_or_else(|| "use a duration from 1s to 4m, like 30s".to_owned())
-}
-
-pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    let bytes = Quantity::parse(text.trim()).ok().and_then(|it| u64::try_from(it.units()).ok());
-    let bytes = bytes.filter(|bytes| *bytes >= SIZE_MIN);
-    bytes.ok_or_else(|| "use a size of at least 1Mi, like 500Mi or 10Gi".to_owned())
 }
 
 fn parse_namespace(text: &str) -> Result<String, String> {

@@ -1,4 +1,4 @@
-//! The errors of the Prometheus HTTP API.
+//! The ways in which a query fails, for the Prometheus HTTP API and for rules.
 
 use crate::monitoring::promql;
 use crate::object::Status;

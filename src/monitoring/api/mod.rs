@@ -12,7 +12,6 @@
 //!
 //! Nodes apply the caller's namespaces when they select, so other series never reach the engine.
 
-mod error;
 mod node;
 mod parameters;
 mod prefetch;

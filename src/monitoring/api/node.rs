@@ -109,6 +109,7 @@ impl NodeQueries {
         if !self.rules.is_active() {
             return Err(Status::unavailable("the leader has not loaded the rules yet"));
         }
+
         let StatusRequest { visibility, parameters, .. } = decode(body)?;
         let visible = |namespace: Option<&str>| visibility.contains(namespace.unwrap_or(""));
         encode(&match path {
@@ -143,6 +144,7 @@ fn list<T: Ord + Serialize>(
     let limits = &request.limits;
     let mut items = BTreeSet::new();
     let mut warnings = Vec::new();
+
     for selection in &request.selections {
         let found = find(selection, limits).map_err(|error| refusal(&error, request))?;
         items.extend(found.items);
@@ -151,6 +153,7 @@ fn list<T: Ord + Serialize>(
             return Err(refusal(&SelectError::TooManySeries(limits.series), request));
         }
     }
+
     encode(&Listing { items: items.into_iter().collect(), warnings })
 }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::error::QueryError;
 use crate::client::service::Parameters;
 use crate::monitoring::promql::{self, Steps};
+use crate::monitoring::query_error::QueryError;
 use crate::monitoring::scope::TIMEOUT_MAX;
 use crate::monitoring::storage::{Selection, Visibility};
 
@@ -51,16 +51,19 @@ pub(super) fn instant(parameters: &Parameters, now: i64) -> Result<Steps> {
 }
 
 pub(super) fn range(parameters: &Parameters) -> Result<Steps> {
-    let (start, end) = (time(parameters, "start", None)?, time(parameters, "end", None)?);
+    let start = time(parameters, "start", None)?;
+    let end = time(parameters, "end", None)?;
     if end < start {
         let reason = "end timestamp must not be before start time";
         return Err(QueryError::invalid_parameter("end", reason));
     }
+
     let step = duration(parameters, "step")?;
     if step <= 0 {
         let reason = "zero or negative query resolution step widths are not accepted. Try a positive integer";
         return Err(QueryError::invalid_parameter("step", reason));
     }
+
     Ok(Steps::range(start, end, step)?)
 }
 
@@ -68,6 +71,7 @@ pub(super) fn timeout(parameters: &Parameters) -> Result<Duration> {
     if parameters.get("timeout").is_empty() {
         return Ok(TIMEOUT_MAX);
     }
+
     let millis = u64::try_from(duration(parameters, "timeout")?).ok().filter(|it| *it > 0);
     let invalid = || QueryError::invalid_parameter("timeout", "must be positive");
     millis.map(|millis| Duration::from_millis(millis).min(TIMEOUT_MAX)).ok_or_else(invalid)
@@ -105,6 +109,7 @@ pub(super) fn selections(
     if parameters.all("match[]").count() > SELECTORS_MAX {
         return Err(invalid(&format!("there may be at most {SELECTORS_MAX} selectors")));
     }
+
     let selection = |matchers| Selection {
         start,
         end,
@@ -119,6 +124,7 @@ pub(super) fn selections(
         let matchers = promql::parse_selector_with(text, &mut compiler);
         selections.push(selection(matchers.map_err(|error| invalid(&error))?));
     }
+
     if selections.is_empty() {
         selections.push(selection(Vec::new()));
     }

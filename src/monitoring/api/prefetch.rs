@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::error::QueryError;
 use super::protocol;
-use super::querier::{ClusterQuerier, node_timeout, rule_result, share_of};
+use super::querier::{ClusterQuerier, NodeResponses, node_timeout, rule_result, share_of};
 use crate::client::fan_out::Gathered;
-use crate::monitoring::promql::{Output, Query, Steps, Value};
-use crate::monitoring::rules::Querier;
+use crate::monitoring::promql::{Output, Query, Steps};
+use crate::monitoring::query_error::QueryError;
+use crate::monitoring::rules::{InstantResult, Querier};
 use crate::monitoring::scope::Scope;
 
 /// The size limit of all responses together.
@@ -36,12 +36,15 @@ impl Prefetched {
         time: i64,
         scope: &Scope,
     ) -> Option<Self> {
-        let (leader, mut nodes) = (querier.fan_out.leader()?, querier.fan_out.nodes());
+        let leader = querier.fan_out.leader()?;
+        let mut nodes = querier.fan_out.nodes();
         nodes.retain(|node| *node != leader);
         if nodes.is_empty() {
             return None;
         }
-        let (mut selections, mut positions) = (Vec::new(), Vec::new());
+
+        let mut selections = Vec::new();
+        let mut positions = Vec::new();
         for query in queries {
             let own = query.selections(Steps::instant(time), &scope.visibility).unwrap_or_default();
             if !own.is_empty() {
@@ -79,8 +82,10 @@ impl Prefetched {
         let call = querier.select_call(scope, protocol::SAMPLES, selections, "", timeout).await?;
 
         let own = querier.fan_out.gather_from(vec![self.leader.clone()], &call).await?;
-        let responses =
-            vec![(Arc::new(own), 0..positions.len()), (self.others.clone(), positions.clone())];
+        let responses = vec![
+            NodeResponses { gathered: Arc::new(own), positions: 0..positions.len() },
+            NodeResponses { gathered: self.others.clone(), positions: positions.clone() },
+        ];
         querier.evaluate_responses(&running, query, steps, responses).await
     }
 }
@@ -92,8 +97,8 @@ impl Querier for Prefetched {
         query: Arc<Query>,
         time: i64,
         scope: &Scope,
-    ) -> Result<(Value, bool), String> {
-        rule_result(self.query(query, Steps::instant(time), scope).await)
+    ) -> Result<InstantResult, QueryError> {
+        self.query(query, Steps::instant(time), scope).await.map(rule_result)
     }
 }
 
@@ -109,6 +114,7 @@ mod tests {
     use crate::client::node::{NodeBody, full_body};
     use crate::monitoring::api::querier::tests::informers;
     use crate::monitoring::promql;
+    use crate::monitoring::promql::Value;
     use crate::monitoring::storage::{Sample, Series};
     use crate::object::Status;
 
@@ -158,14 +164,17 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_leader_is_asked_for_each_rule_and_results_are_the_same() {
-        let ((querier, nodes), queries, all) = (cluster(3), queries(), &Scope::cluster());
+        let (querier, nodes) = cluster(3);
+        let queries = queries();
+        let all = &Scope::cluster();
         let prefetched = querier.prefetch(queries.clone(), 10, all).await.unwrap();
         let mut results = Vec::new();
         for query in &queries {
             results.push(prefetched.instant(query.clone(), 10, all).await.unwrap());
         }
         assert_eq!(nodes.each_ref().map(|it| it.requests.load(Ordering::Relaxed)), [2, 1]);
-        assert!(matches!(&results[2], (Value::Vector(sum), true) if sum[0].1 == 10.0));
+        assert!(results[2].is_partial);
+        assert!(matches!(&results[2].value, Value::Vector(sum) if sum[0].1 == 10.0));
         for (query, result) in queries.into_iter().zip(results) {
             assert_eq!(querier.instant(query, 10, all).await.unwrap(), result);
         }

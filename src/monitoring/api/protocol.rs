@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::monitoring::compiler::{Compiler, RegexError};
 use crate::monitoring::storage::{
-    MatchOp, Matcher, Restrictions, Selection, Series, Visibility, Windows, decode_series,
-    encode_series,
+    DecodeError, MatchOp, Matcher, Restrictions, Selection, Series, Visibility, Windows,
+    decode_series, encode_series,
 };
 
 /// The name of the nodes' service.
@@ -111,6 +111,7 @@ pub(super) fn encode_samples(samples: &Samples) -> Vec<u8> {
     let mut out = Vec::new();
     let warnings = serde_json::to_vec(&samples.warnings).unwrap_or_default();
     append_part(&mut out, &warnings);
+
     for series in &samples.by_selection {
         let mut part = Vec::new();
         encode_series(series, &mut part);
@@ -124,31 +125,45 @@ fn append_part(out: &mut Vec<u8>, part: &[u8]) {
     out.extend_from_slice(part);
 }
 
+/// Why a node's response to [`SAMPLES`] cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResponseError {
+    #[error("the response is truncated")]
+    Truncated,
+    #[error(transparent)]
+    Warnings(#[from] serde_json::Error),
+    #[error(transparent)]
+    Series(#[from] DecodeError),
+}
+
 /// Decodes the warnings of a response, and the series of the selections at these positions of its request.
 pub(super) fn decode_samples(
     mut bytes: &[u8],
     selections: Range<usize>,
     mut samples_max: usize,
-) -> Result<Samples, String> {
-    let warnings = serde_json::from_slice(take_part(&mut bytes)?).map_err(|it| it.to_string())?;
+) -> Result<Samples, ResponseError> {
+    let warnings = serde_json::from_slice(take_part(&mut bytes)?)?;
     for _ in 0..selections.start {
         take_part(&mut bytes)?;
     }
+
     let mut by_selection = Vec::with_capacity(selections.len());
     for _ in selections {
         let series = decode_series(take_part(&mut bytes)?, samples_max)?;
         samples_max = samples_max.saturating_sub(count_samples(&series));
         by_selection.push(series);
     }
+
     Ok(Samples { by_selection, warnings })
 }
 
-fn take_part<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], String> {
+fn take_part<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], ResponseError> {
     let whole: &'a [u8] = bytes;
     let split = whole.split_first_chunk::<8>().and_then(|(length, rest)| {
         rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)
     });
-    let (part, rest) = split.ok_or("the response is truncated")?;
+
+    let (part, rest) = split.ok_or(ResponseError::Truncated)?;
     *bytes = rest;
     Ok(part)
 }

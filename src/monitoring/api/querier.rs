@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::Namespace;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::QueryError;
 use super::prefetch::Prefetched;
 use super::protocol::{self, Listing, NODE_SERVICE, SelectRequest, SelectionText, StatusRequest};
 use super::queues::{Queues, tenant_id};
@@ -22,7 +21,8 @@ use crate::client::fan_out::{
     FanOut, Gathered, NodeCall, NodeFailure, PARTIAL_RESULT, is_partial, partial_warnings,
 };
 use crate::monitoring::promql::{self, Limits, Output, Query, Steps};
-use crate::monitoring::rules;
+use crate::monitoring::query_error::QueryError;
+use crate::monitoring::rules::{self, InstantResult};
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{
     Restrictions, Selected, Selection, Series, Visibility, merge_series,
@@ -62,6 +62,13 @@ pub(super) struct RunningQuery {
     _turn: Arc<Turn>,
     scope: Arc<Scope>,
     deadline: Instant,
+}
+
+/// The nodes' responses to one request, which may have been for several queries.
+pub(super) struct NodeResponses {
+    pub(super) gathered: Arc<Gathered>,
+    /// The positions of one query's selections in the request.
+    pub(super) positions: Range<usize>,
 }
 
 impl RunningQuery {
@@ -170,16 +177,17 @@ impl ClusterQuerier {
             0 => Gathered::default(),
             _ => self.select(running, protocol::SAMPLES, selections, "").await?,
         };
-        self.evaluate_responses(running, query, steps, vec![(Arc::new(gathered), 0..count)]).await
+
+        let responses = NodeResponses { gathered: Arc::new(gathered), positions: 0..count };
+        self.evaluate_responses(running, query, steps, vec![responses]).await
     }
 
-    /// Evaluates a query on responses, each with the positions of the query's selections in its request.
     pub(super) async fn evaluate_responses(
         &self,
         running: &RunningQuery,
         query: Arc<Query>,
         steps: Steps,
-        responses: Vec<(Arc<Gathered>, Range<usize>)>,
+        responses: Vec<NodeResponses>,
     ) -> Result<Output> {
         let samples_max = share_of(self.samples_max, &running.scope);
         let series_max = share_of(SERIES_MAX, &running.scope);
@@ -239,6 +247,7 @@ impl ClusterQuerier {
             QueryError::Other(Status::unavailable(format!("cannot read the rules: {reason}")))
         };
         let leader = self.fan_out.leader().ok_or_else(|| unavailable(&"there is no leader"))?;
+
         let call = self.call(path, request, NODE_TIMEOUT)?;
         let Gathered { mut responses, failures } =
             self.fan_out.gather_from(vec![leader], &call).await?;
@@ -324,13 +333,8 @@ impl ClusterQuerier {
 
 #[async_trait]
 impl rules::Querier for ClusterQuerier {
-    async fn instant(
-        &self,
-        query: Arc<Query>,
-        time: i64,
-        scope: &Scope,
-    ) -> std::result::Result<(promql::Value, bool), String> {
-        rule_result(self.query(query, Steps::instant(time), scope).await)
+    async fn instant(&self, query: Arc<Query>, time: i64, scope: &Scope) -> Result<InstantResult> {
+        self.query(query, Steps::instant(time), scope).await.map(rule_result)
     }
 
     async fn prefetch(
@@ -343,10 +347,8 @@ impl rules::Querier for ClusterQuerier {
     }
 }
 
-pub(super) fn rule_result(
-    output: Result<Output>,
-) -> std::result::Result<(promql::Value, bool), String> {
-    output.map(|it| (it.value, is_partial(&it.warnings))).map_err(|error| error.to_string())
+pub(super) fn rule_result(output: Output) -> InstantResult {
+    InstantResult { is_partial: is_partial(&output.warnings), value: output.value }
 }
 
 /// What is missing from a result.
@@ -379,12 +381,14 @@ impl Gaps {
 
 /// Decodes the nodes' responses, and returns the merged series of each selection and the warnings.
 fn merge_samples(
-    responses: Vec<(Arc<Gathered>, Range<usize>)>,
+    responses: Vec<NodeResponses>,
     series_max: usize,
     samples_max: usize,
 ) -> Result<(Vec<Vec<Series>>, Vec<String>)> {
-    let (mut gaps, mut by_node, mut selections) = (Gaps::new(Vec::new()), Vec::new(), 0);
-    for (gathered, positions) in responses {
+    let mut gaps = Gaps::new(Vec::new());
+    let mut by_node = Vec::new();
+    let mut selections = 0;
+    for NodeResponses { gathered, positions } in responses {
         selections = positions.len();
         let Gathered { responses, failures } = Arc::try_unwrap(gathered).unwrap_or_else(|shared| {
             Gathered { responses: shared.responses.clone(), failures: shared.failures.clone() }
@@ -392,8 +396,10 @@ fn merge_samples(
         gaps.failures.extend(failures);
         by_node.extend(responses.into_iter().map(|(node, bytes)| (node, bytes, positions.clone())));
     }
+
     let mut by_selection: Vec<Vec<Series>> = vec![Vec::new(); selections];
-    let (mut sample_count, mut series_count) = (0, 0);
+    let mut sample_count = 0;
+    let mut series_count = 0;
     for (node, bytes, positions) in by_node {
         let samples = match protocol::decode_samples(&bytes, positions, samples_max) {
             Ok(samples) => samples,
@@ -403,11 +409,13 @@ fn merge_samples(
             }
         };
         gaps.add_warnings(&node, &samples.warnings);
+
         for (all, series) in by_selection.iter_mut().zip(samples.by_selection) {
             sample_count += protocol::count_samples(&series);
             series_count += series.len();
             all.extend(series);
         }
+
         if sample_count > samples_max {
             return Err(QueryError::Execution(protocol::too_many_samples(samples_max)));
         }
@@ -415,12 +423,14 @@ fn merge_samples(
             return Err(QueryError::Execution(protocol::too_many_series(series_max)));
         }
     }
+
     Ok((by_selection.into_iter().map(merge_series).collect(), gaps.into_warnings()))
 }
 
 /// Decodes the nodes' listings into one.
 fn concatenate<T: DeserializeOwned>(gathered: Gathered) -> Selected<T> {
-    let (mut items, mut gaps) = (Vec::new(), Gaps::new(gathered.failures));
+    let mut items = Vec::new();
+    let mut gaps = Gaps::new(gathered.failures);
     for (node, bytes) in gathered.responses {
         match serde_json::from_slice::<Listing<T>>(&bytes) {
             Ok(listing) => {

@@ -6,11 +6,11 @@ use http::{Response, StatusCode};
 use serde::Serialize;
 use serde_json::json;
 
-use super::error::QueryError;
 use crate::client::fan_out::is_partial;
 use crate::client::node::NodeBody;
 use crate::client::service::json_response;
 use crate::monitoring::promql::{Output, Value, format_value};
+use crate::monitoring::query_error::QueryError;
 use crate::monitoring::storage::Selected;
 
 const TRUNCATED: &str = "results truncated due to limit";
@@ -79,6 +79,7 @@ impl Success {
     pub(super) fn query_result(output: Output, time: i64, limit: usize) -> Self {
         let Output { value, mut warnings, infos } = output;
         let mut out = Self::begin();
+
         match &value {
             Value::Scalar(value) => {
                 out.push(r#"{"resultType":"scalar","result":"#);
@@ -110,6 +111,7 @@ impl Success {
                 });
             }
         }
+
         out.push("}");
         out.finish(&warnings, &infos)
     }

@@ -8,7 +8,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::error::QueryError;
 use super::parameters;
 use super::protocol::{self, StatusRequest};
 use super::querier::ClusterQuerier;
@@ -17,6 +16,7 @@ use super::response::{self, Success};
 use crate::client::node::NodeBody;
 use crate::client::service::{HttpService, Parameters, Permission, ServiceRequest};
 use crate::monitoring::promql::Steps;
+use crate::monitoring::query_error::QueryError;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::scrape::{MetricMetadata, TargetStatus};
 use crate::monitoring::storage::{Labels, Selected, Visibility};
@@ -165,7 +165,9 @@ impl ApiRequest {
         T: Ord + Serialize + DeserializeOwned + Send + 'static,
     {
         let limit = parameters::limit(&self.parameters)?;
-        let (given, visibility) = (self.parameters.clone(), self.scope.visibility.clone());
+        let given = self.parameters.clone();
+        let visibility = self.scope.visibility.clone();
+
         let running = self.querier.begin(&self.scope).await?;
         let selections =
             running.compute(move || parameters::selections(&given, &visibility)).await?;
@@ -188,9 +190,12 @@ impl ApiRequest {
             0 => usize::MAX,
             limit => limit,
         };
-        let (running, request) = (self.querier.begin(&self.scope).await?, self.status_request());
+
+        let running = self.querier.begin(&self.scope).await?;
+        let request = self.status_request();
         let Selected { items, warnings } =
             self.querier.scraper_status(&running, protocol::METADATA, &request).await?;
+
         let render =
             move || Ok(Success::data(&by_metric(items, metrics_max, entries_max), &warnings));
         running.compute(render).await
@@ -203,10 +208,13 @@ impl ApiRequest {
             _ => return Err(QueryError::invalid_parameter("state", "use active, dropped or any")),
         };
         let pool = self.parameters.get("scrapePool").to_owned();
-        let (running, request) = (self.querier.begin(&self.scope).await?, self.status_request());
+
+        let running = self.querier.begin(&self.scope).await?;
+        let request = self.status_request();
         let found =
             self.querier.scraper_status::<TargetStatus>(&running, protocol::TARGETS, &request);
         let Selected { mut items, warnings } = found.await?;
+
         let render = move || {
             items.retain(|it| is_active_wanted && (pool.is_empty() || it.scrape_pool == pool));
             items.sort_by(|a, b| (&a.scrape_pool, &a.labels).cmp(&(&b.scrape_pool, &b.labels)));

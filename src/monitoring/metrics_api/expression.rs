@@ -56,6 +56,7 @@ pub(super) fn series(metric: &str, selector: &Selector) -> Result<String> {
     let matchers = matchers(selector)?;
     let value = |name: &str| format!("{{__name__={}{matchers}}}", quote(name));
     let rate = |name: &str| format!("rate({}[{RATE_RANGE}])", value(name));
+
     Ok(match metric.strip_suffix("_per_second").filter(|counter| !counter.is_empty()) {
         Some(counter) => {
             format!(

@@ -114,9 +114,11 @@ impl SeriesReader {
         let steps = Steps::instant(now.as_millisecond());
         let output =
             self.querier.query_text(expression, steps, &Scope::namespace(namespace)).await?;
+
         let promql::Value::Vector(mut values) = output.value else {
             return Err(Status::internal("the query did not return a vector"));
         };
+
         values.retain(|(_, value)| value.is_finite());
         if values.is_empty() && is_partial(&output.warnings) {
             let warnings = output.warnings.join("; ");
@@ -124,6 +126,7 @@ impl SeriesReader {
                 "no reachable node has the metric: {warnings}"
             )));
         }
+
         values.sort_by(|a, b| a.0.cmp(&b.0));
         Ok((now, values))
     }
@@ -152,6 +155,7 @@ impl CustomMetrics {
         } else if request.resource != "pods" {
             return Err(Status::bad_request("labelSelector is supported only for pods"));
         }
+
         let pods = Target::all(&Gvr::new("", "v1", "pods"), request.namespace);
         let options = ListOptions { label_selector, ..ListOptions::default() };
         let list = self.client.list(&pods, &options).await?;
@@ -170,14 +174,17 @@ impl CustomMetrics {
         let label = known.map_or_else(|| expression::singular(resource), |kind| kind.3.to_owned());
         let selector = parse_selector(parameters, "metricLabelSelector")?;
         let names = self.selected_names(&request, parameters).await?;
+
         let expression = expression::per_object(metric, &selector, &label)?;
         let (now, values) = self.reader.read(namespace, &expression).await?;
+
         let mut items = Vec::new();
         for (labels, value) in &values {
             let name = labels.value(&label);
             if name.is_empty() || names.as_ref().is_some_and(|names| !names.contains(name)) {
                 continue;
             }
+
             let mut item = json!({"describedObject": {"name": name},
                 "timestamp": time::seconds(now), "value": format_quantity(*value)});
             if let Some((_, api_version, kind, _)) = known {
@@ -193,10 +200,12 @@ impl CustomMetrics {
             }
             items.push(item);
         }
+
         if items.is_empty() {
             let detail = format!(" with the label {label:?} for the requested {resource}");
             return Err(metric_not_found(metric, namespace, &detail));
         }
+
         Ok(json!({"kind": "MetricValueList", "apiVersion": format!("{CUSTOM_GROUP}/{version}"),
             "metadata": {}, "items": items}))
     }
@@ -215,6 +224,7 @@ impl ComputedApi for CustomMetrics {
     async fn get(&self, version: &str, path: &str, parameters: &Parameters) -> Result<Value> {
         let segments = path_segments(path)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+
         let request = match segments[..] {
             [] => return Ok(resource_list(CUSTOM_GROUP, version, "metrics", "MetricValueList")),
             ["namespaces", namespace, "metrics", metric] => {
@@ -225,6 +235,7 @@ impl ComputedApi for CustomMetrics {
             }
             _ => return Err(Status::no_such_path()),
         };
+
         self.list_values(version, request, parameters).await
     }
 }
@@ -242,16 +253,19 @@ impl ComputedApi for ExternalMetrics {
     async fn get(&self, version: &str, path: &str, parameters: &Parameters) -> Result<Value> {
         const KIND: &str = "ExternalMetricValueList";
         let segments = path_segments(path)?;
+
         let (namespace, metric) = match segments.as_slice() {
             [] => return Ok(resource_list(EXTERNAL_GROUP, version, "externalmetrics", KIND)),
             [first, namespace, metric] if first == "namespaces" => (namespace, metric),
             _ => return Err(Status::no_such_path()),
         };
+
         let expression = expression::series(metric, &parse_selector(parameters, "labelSelector")?)?;
         let (now, values) = self.reader.read(namespace, &expression).await?;
         if values.is_empty() {
             return Err(metric_not_found(metric, namespace, ""));
         }
+
         let items = values.iter().map(|(labels, value)| {
             json!({"metricName": metric, "metricLabels": labels.without(METRIC_NAME),
                 "timestamp": time::seconds(now), "value": format_quantity(*value)})

@@ -39,7 +39,9 @@ impl Evaluator<'_> {
             Some(scalar) => ("", self.scalar(scalar, grid)?),
             None => ("", Vec::new()),
         };
-        let (input, grouping) = (self.columns(&aggregate.input, grid)?, &aggregate.grouping);
+        let input = self.columns(&aggregate.input, grid)?;
+        let grouping = &aggregate.grouping;
+
         match aggregate.aggregator {
             Aggregator::Reduce(reduce) => {
                 self.reduce(input, grouping, grid, &|_, values| reduce(values))
@@ -62,10 +64,12 @@ impl Evaluator<'_> {
         grid: Grid,
         reduce: &dyn Fn(usize, &mut [f64]) -> f64,
     ) -> Result<Vec<Column>> {
-        let (mut output, mut values) = (Vec::new(), Vec::new());
+        let mut output = Vec::new();
+        let mut values = Vec::new();
         for (labels, members) in group_columns(input, grouping) {
             let drops_name = members.iter().any(|member| member.drops_name);
             let mut column = self.new_column(labels, drops_name, grid)?;
+
             for (step, slot) in column.values.iter_mut().enumerate() {
                 self.count_work(members.len())?;
                 values.clear();
@@ -95,10 +99,13 @@ impl Evaluator<'_> {
             let message = format!("Scalar value {} overflows int64", format_value(*count));
             return Err(Error::Execution(message));
         }
-        let (mut output, mut ranking) = (Vec::new(), Vec::new());
+
+        let mut output = Vec::new();
+        let mut ranking = Vec::new();
         for (_, mut members) in group_columns(input, grouping) {
             for (step, count) in counts.iter().enumerate() {
                 self.count_work(members.len())?;
+
                 ranking.clear();
                 let all = members.iter().map(|member| member.values[step]).enumerate();
                 ranking.extend(all.filter(|(_, value)| is_present(*value)));
@@ -107,6 +114,7 @@ impl Evaluator<'_> {
                     members[*index].values[step] = ABSENT;
                 }
             }
+
             if counts.len() == 1 {
                 members.sort_by(|a, b| compare_nan_last(a.values[0], b.values[0], is_descending));
             }
@@ -124,6 +132,7 @@ impl Evaluator<'_> {
     ) -> Result<Vec<Column>> {
         let keeps_label = matches!(grouping, Grouping::Only(_)) || grouping.includes(label);
         let mut output = BTreeMap::new();
+
         for column in input {
             let key = column.labels.filtered(|name| grouping.includes(name));
             let key = if column.drops_name { key.without(METRIC_NAME) } else { key };
@@ -131,9 +140,11 @@ impl Evaluator<'_> {
                 if !is_present(value) {
                     continue;
                 }
+
                 self.count_work(key.byte_len())?;
                 let text = if value.is_finite() { value.to_string() } else { format_value(value) };
                 let labels = if keeps_label { key.with(label, &text) } else { key.clone() };
+
                 let counts = match output.entry(labels.clone()) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => entry.insert(self.new_column(labels, false, grid)?),

@@ -8,11 +8,15 @@ use crate::monitoring::scrape;
 /// The longest duration, as in Go: about 292 years.
 const MILLIS_MAX: i64 = i64::MAX / 1_000_000;
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("invalid duration {0:?}: use a form like 30s, 5m or 1d12h")]
+pub(crate) struct InvalidDuration(String);
+
 /// Parses a duration such as `1d12h` or `500ms` into milliseconds.
-pub(crate) fn parse_duration(text: &str) -> std::result::Result<i64, String> {
+pub(crate) fn parse_duration(text: &str) -> std::result::Result<i64, InvalidDuration> {
     let millis = scrape::parse_duration(text).and_then(|all| i64::try_from(all.as_millis()).ok());
     let millis = millis.filter(|millis| *millis <= MILLIS_MAX);
-    millis.ok_or_else(|| format!("invalid duration {text:?}: use a form like 30s, 5m or 1d12h"))
+    millis.ok_or_else(|| InvalidDuration(text.to_owned()))
 }
 
 /// A duration in seconds that may depend on the steps of the query.
@@ -53,6 +57,7 @@ impl DurationExpr {
             if own <= precedence {
                 return Ok(left);
             }
+
             *tokens = &tokens[1..];
             let right = Self::parse_above(tokens, of_right)?;
             left = Self::Arithmetic(operator, Box::new([left, right]));
@@ -64,10 +69,12 @@ impl DurationExpr {
         if first.kind == Kind::End {
             return Err(first.unexpected());
         }
+
         *tokens = &tokens[1..];
         if let Kind::Number(seconds) = first.kind {
             return Ok(Self::Seconds(seconds));
         }
+
         let inner = match first.text.to_ascii_lowercase().as_str() {
             "+" => return Self::parse_above(tokens, sign_precedence),
             "-" => {
@@ -104,6 +111,7 @@ impl DurationExpr {
             Self::Min(pair) => both(pair).map(|(a, b)| a.min(b))?,
             Self::Max(pair) => both(pair).map(|(a, b)| a.max(b))?,
         };
+
         match seconds.is_finite() {
             true => Ok(seconds),
             false => Err(Error::Invalid("duration is NaN or infinite".to_owned())),

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Instant;
 
 use super::expression::{Expr, Grouping, Range, RangeSource, Selector};
-use super::plan::{Grid, LOOKBACK, Plan};
+use super::plan::{Grid, LOOKBACK, Plan, RangeWindows};
 use super::tokens::Position;
 use super::{Error, Limits, Output, Query, Result, Value};
 use crate::monitoring::storage::{Labels, METRIC_NAME, STALE_NAN, Sample, Series};
@@ -66,7 +66,8 @@ pub(super) fn group_columns(
     columns: Vec<Column>,
     grouping: &Grouping,
 ) -> Vec<(Labels, Vec<Column>)> {
-    let (mut groups, mut indexes) = (Vec::new(), HashMap::new());
+    let mut groups = Vec::new();
+    let mut indexes = HashMap::new();
     for column in columns {
         let key = column.labels.filtered(|name| grouping.includes(name));
         let index = *indexes.entry(key).or_insert_with_key(|key: &Labels| {
@@ -80,7 +81,8 @@ pub(super) fn group_columns(
 
 /// Joins columns with equal labels, which must not have a value at the same step.
 pub(super) fn merge_equal_columns(columns: Vec<Column>) -> Result<Vec<Column>> {
-    let (mut merged, mut indexes) = (Vec::<Column>::new(), HashMap::new());
+    let mut merged = Vec::<Column>::new();
+    let mut indexes = HashMap::new();
     for column in columns {
         match indexes.entry((column.labels.clone(), column.drops_name)) {
             Entry::Vacant(entry) => {
@@ -133,11 +135,13 @@ pub(super) fn evaluate(
         warnings: BTreeSet::new(),
         infos: BTreeSet::new(),
     };
+
     let mut value = evaluator.result(query)?;
     if let Value::Matrix(series) = &mut value {
         series.retain(|series| !series.samples.is_empty());
         series.sort_by(|a, b| a.labels.cmp(&b.labels));
     }
+
     let Evaluator { warnings, infos, .. } = evaluator;
     Ok(Output { value, warnings: Vec::from_iter(warnings), infos: Vec::from_iter(infos) })
 }
@@ -164,11 +168,13 @@ impl<'a> Evaluator<'a> {
     }
 
     fn range_result(&mut self, range: &Range, grid: Grid) -> Result<Value> {
-        let (ends, length) = self.plan.windows(grid, range)?;
+        let windows = self.plan.windows(grid, range)?;
         if let RangeSource::Subquery { expr, step, .. } = &range.source {
-            let inner = self.plan.subquery_grid((ends, length), step.as_ref())?;
+            let inner = self.plan.subquery_grid(windows, step.as_ref())?;
             return Ok(to_matrix(self.final_columns(expr, inner)?, inner));
         }
+
+        let RangeWindows { ends, length } = windows;
         let mut matrix = Vec::new();
         self.for_each_range_series(range, grid, &mut |evaluator, series| {
             let window = ends.start - length + 1..=ends.start;
@@ -196,6 +202,7 @@ impl<'a> Evaluator<'a> {
         if grid.count == 0 {
             return Ok(Vec::new());
         }
+
         let held = self.held;
         let mut columns = match expr {
             Expr::Number(number) => self.generate(grid, |_| *number),
@@ -208,7 +215,9 @@ impl<'a> Evaluator<'a> {
                 Err(Error::Execution("expected a scalar or an instant vector".to_owned()))
             }
         }?;
+
         columns.retain(|column| column.values.iter().any(|value| is_present(*value)));
+        // The operands have been dropped, so only the result counts from here on.
         self.held = held;
         self.reserve(columns.iter().map(Column::size).sum())?;
         Ok(columns)
@@ -259,10 +268,13 @@ impl<'a> Evaluator<'a> {
         grid: Grid,
         value: fn(Sample) -> f64,
     ) -> Result<Vec<Column>> {
-        let (ends, mut columns) = (self.plan.shifted(grid, &selector.shift)?, Vec::new());
+        let ends = self.plan.shifted(grid, &selector.shift)?;
+        let mut columns = Vec::new();
         for series in self.series(selector)? {
             let mut column = self.new_column(series.labels.clone(), false, grid)?;
-            let (mut samples, mut newest) = (series.samples.iter().peekable(), None);
+
+            let mut samples = series.samples.iter().peekable();
+            let mut newest = None;
             for (slot, end) in column.values.iter_mut().zip(ends.times()) {
                 while let Some(sample) = samples.next_if(|sample| sample.time <= end) {
                     newest = Some(*sample);
@@ -297,6 +309,7 @@ impl<'a> Evaluator<'a> {
                 let columns = self.columns(expr, inner)?;
                 // A sample takes the space of two values.
                 self.reserve(inner.count.saturating_mul(2))?;
+
                 for column in columns {
                     samples.clear();
                     samples.extend(column.samples(inner));

@@ -151,6 +151,7 @@ fn absent_labels(argument: &Expr) -> Labels {
         },
         _ => return Labels::default(),
     };
+
     let mut fixed = HashSet::new();
     let matchers = selector.matchers.iter().filter(|matcher| matcher.name() != METRIC_NAME);
     matchers
@@ -209,6 +210,7 @@ impl Evaluator<'_> {
                 _ => seconds(step),
             });
         };
+
         match call.function {
             Function::Math(apply) => self.map_values(first, grid, |_, value| apply(value)),
             Function::MathWithScalar(apply) => self.math_with_scalar(call, apply, grid),
@@ -249,6 +251,7 @@ impl Evaluator<'_> {
             Function::Absent => self.columns(&call.arguments[0], grid)?,
             _ => self.over_range(call, RangeFunction::Reduce(|_| 1.0), grid)?,
         };
+
         let mut column = self.new_column(absent_labels(&call.arguments[0]), false, grid)?;
         for (slot, is_present) in column.values.iter_mut().zip(presence(&input, grid)) {
             *slot = if is_present { ABSENT } else { 1.0 };
@@ -260,6 +263,7 @@ impl Evaluator<'_> {
         let mut columns = self.columns(&call.arguments[0], grid)?;
         let name = call.arguments[1].text();
         let mut deadline = Deadline::at(self.limits.deadline);
+
         for column in &mut columns {
             self.count_work(column.labels.byte_len())?;
             if let Some(value) = new_label_value(call, &column.labels, &mut deadline)? {
@@ -268,6 +272,7 @@ impl Evaluator<'_> {
                 column.drops_name &= name != METRIC_NAME;
             }
         }
+
         merge_equal_columns(columns)
     }
 

@@ -22,12 +22,14 @@ struct Bucket {
 
 /// Raises counts that are below an earlier one. Returns whether any was by more than rounding.
 fn make_monotonic(buckets: &mut [Bucket]) -> bool {
-    let (mut highest, mut was_forced) = (buckets[0].count, false);
+    let mut highest = buckets[0].count;
+    let mut was_forced = false;
     for Bucket { count, .. } in buckets {
         if (*count - highest).abs() / (count.abs() + highest.abs()) < COUNT_TOLERANCE {
             *count = highest;
         } else if *count < highest {
-            (*count, was_forced) = (highest, true);
+            *count = highest;
+            was_forced = true;
         }
         highest = *count;
     }
@@ -45,17 +47,20 @@ fn bucket_quantile(quantile: f64, buckets: &[Bucket]) -> f64 {
     let (Some(total), [finite @ .., highest, _]) = (observations(buckets), buckets) else {
         return f64::NAN;
     };
+
     let rank = quantile * total;
     let Some(index) = buckets[..=finite.len()].iter().position(|bucket| bucket.count >= rank)
     else {
         return highest.upper_bound;
     };
+
     let bucket = buckets[index];
     let below = match index.checked_sub(1) {
         Some(below) => buckets[below],
         None if bucket.upper_bound <= 0.0 => return bucket.upper_bound,
         None => Bucket { upper_bound: 0.0, count: 0.0 },
     };
+
     let share = (rank - below.count) / (bucket.count - below.count);
     below.upper_bound + (bucket.upper_bound - below.upper_bound) * share
 }
@@ -101,6 +106,7 @@ impl Evaluator<'_> {
     pub(super) fn histogram_quantile(&mut self, call: &Call, grid: Grid) -> Result<Vec<Column>> {
         let quantiles = self.scalar(&call.arguments[0], grid)?;
         self.warn_of_invalid_quantile(&quantiles, call.site.argument(0));
+
         let mut repaired = None;
         let output = self.map_histograms(call, grid, &mut |labels, step, buckets| {
             out_of_range_quantile(quantiles[step]).unwrap_or_else(|| {
@@ -111,6 +117,7 @@ impl Evaluator<'_> {
                 bucket_quantile(quantiles[step], buckets)
             })
         })?;
+
         if let Some(labels) = repaired {
             let message = format!(
                 "input to histogram_quantile needed to be fixed for monotonicity (see \
@@ -119,6 +126,7 @@ impl Evaluator<'_> {
             );
             self.inform(&message, call.site.argument(1));
         }
+
         Ok(output)
     }
 
@@ -152,10 +160,13 @@ impl Evaluator<'_> {
                 self.warn(&message, call.site.argument(argument));
             }
         }
-        let (mut output, mut buckets) = (Vec::new(), Vec::<Bucket>::new());
+
+        let mut output = Vec::new();
+        let mut buckets = Vec::<Bucket>::new();
         for (labels, mut series) in histograms {
             series.sort_by(|a, b| a.0.total_cmp(&b.0));
             let mut column = self.new_column(labels.clone(), true, grid)?;
+
             for (step, slot) in column.values.iter_mut().enumerate() {
                 self.count_work(series.len())?;
                 buckets.clear();
@@ -166,6 +177,7 @@ impl Evaluator<'_> {
                         _ => buckets.push(Bucket { upper_bound: *bound, count: counts[step] }),
                     }
                 }
+
                 if !buckets.is_empty() {
                     *slot = compute(&labels, step, &mut buckets);
                 }

@@ -99,11 +99,13 @@ impl Lowering<'_> {
                 Err(before) => -millis(before.duration()),
             }),
         });
+
         let offset = match offset {
             Some(ast::Offset::Pos(index)) => Some(self.duration(*index)?),
             Some(ast::Offset::Neg(_)) => return Err(parse_error(SYNTAX_ERROR)),
             None => None,
         };
+
         Ok(Shift { at, offset })
     }
 
@@ -114,6 +116,7 @@ impl Lowering<'_> {
             let matcher = index.and_then(|index| self.normalized.matchers.get(index));
             matchers.push(matcher.cloned().ok_or_else(|| parse_error(SYNTAX_ERROR))?);
         }
+
         if let Some(name) = &selector.name {
             if let Some(other) = matchers.iter().find(|matcher| matcher.name() == METRIC_NAME) {
                 let other = other.value();
@@ -122,9 +125,11 @@ impl Lowering<'_> {
             }
             matchers.insert(0, Matcher::equal(METRIC_NAME, name));
         }
+
         if matchers.iter().all(|matcher| matcher.matches("")) {
             return Err(parse_error("vector selector must contain at least one non-empty matcher"));
         }
+
         self.selectors += 1;
         let shift = self.shift(&selector.at, &selector.offset)?;
         Ok(Selector { id: self.selectors, matchers, shift })
@@ -149,6 +154,7 @@ impl Lowering<'_> {
         if modifier.fill_values != ast::VectorMatchFillValues::default() {
             return Err(parse_error(experimental("the fill modifier")));
         }
+
         let symbol = binary.op.to_string();
         let operation = Operation::from_symbol(&symbol)
             .ok_or_else(|| parse_error(format!("the operator {symbol} is not supported")))?;
@@ -157,6 +163,7 @@ impl Lowering<'_> {
             VectorMatchCardinality::OneToMany(names) => (Cardinality::OneToMany, names.labels),
             _ => (Cardinality::OneToOne, Vec::new()),
         };
+
         Ok(Expr::Binary(Box::new(Binary {
             operation,
             left: self.expr(&binary.lhs)?,
@@ -175,10 +182,12 @@ impl Lowering<'_> {
         let site = CallSite::find_next(&mut self.tokens, &name);
         let aggregator = Aggregator::from_name(&name)
             .ok_or_else(|| site.name.error(experimental(&format!("{name}()"))))?;
+
         let parameter = aggregate.param.as_ref().map(|expr| self.expr(expr)).transpose()?;
         if matches!(&parameter, Some(Expr::Text(label)) if label.is_empty()) {
             return Err(site.argument(0).error("invalid label name \"\""));
         }
+
         Ok(Expr::Aggregate(Box::new(Aggregate {
             aggregator,
             parameter,
@@ -193,6 +202,7 @@ impl Lowering<'_> {
         let site = CallSite::find_next(&mut self.tokens, name);
         let function = Function::from_name(name)
             .ok_or_else(|| site.name.error(experimental(&format!("{name}()"))))?;
+
         let mut arguments = Vec::new();
         for (index, argument) in call.args.args.iter().enumerate() {
             // The parser does not check the type of a literal in `exp` and the logarithms.
@@ -203,6 +213,7 @@ impl Lowering<'_> {
             }
             arguments.push(self.expr(argument)?);
         }
+
         let mut call = Call { function, arguments, regex: None, site };
         prepare_label_arguments(&mut call, name, self.compiler)?;
         Ok(Expr::Call(Box::new(call)))
@@ -221,6 +232,7 @@ fn prepare_label_arguments(call: &mut Call, name: &str, compiler: &mut Compiler)
         }
         _ => return Ok(()),
     };
+
     match sources.chain([1]).find(|index| call.arguments[*index].text().is_empty()) {
         Some(index) => {
             Err(call.site.argument(index).error(format!("empty label name in {name}()")))

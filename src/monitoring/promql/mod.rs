@@ -29,7 +29,7 @@ mod tokens;
 
 use std::time::Instant;
 
-pub(crate) use self::duration::parse_duration;
+pub(crate) use self::duration::{InvalidDuration, parse_duration};
 use self::expression::{Expr, Selector};
 use self::plan::Plan;
 use self::tokens::Position;

@@ -27,6 +27,7 @@ pub(super) struct Normalized {
 pub(super) fn normalize(mut tokens: &[Token<'_>], compiler: &mut Compiler) -> Result<Normalized> {
     let mut out = Normalized::default();
     let mut follows_operand = false;
+
     while let [token, rest @ ..] = tokens {
         tokens = rest;
         let mut ends_operand = token.ends_operand();
@@ -56,6 +57,7 @@ pub(super) fn normalize(mut tokens: &[Token<'_>], compiler: &mut Compiler) -> Re
             }
             _ => out.push(token.text),
         }
+
         follows_operand = ends_operand;
     }
     Ok(out)
@@ -97,6 +99,7 @@ impl Normalized {
             let position = tokens[0].position;
             let matcher = parse_matcher(tokens, compiler)?;
             self.push(&format!("matcher=\"{}\",", self.matchers.len()));
+
             let is_regex = |own: &Matcher| matches!(own.op(), MatchOp::Regex | MatchOp::NotRegex);
             if is_regex(&matcher)
                 && self.matchers.iter().filter(|other| is_regex(other)).count() == REGEXES_MAX
@@ -104,11 +107,13 @@ impl Normalized {
                 let message = format!("the query has more than {REGEXES_MAX} regular expressions");
                 return Err(position.error(message));
             }
+
             self.matchers.push(matcher);
             if !tokens[0].is("}") {
                 expect(tokens, ",")?;
             }
         }
+
         self.push("}");
         expect(tokens, "}")
     }
@@ -122,6 +127,7 @@ fn parse_matcher(tokens: &mut &[Token<'_>], compiler: &mut Compiler) -> Result<M
         Kind::Word if !first.text.contains(':') => first.text.to_owned(),
         _ => return Err(first.unexpected()),
     };
+
     let op = match tokens[1].text {
         "=" => MatchOp::Equal,
         "!=" => MatchOp::NotEqual,
@@ -136,11 +142,13 @@ fn parse_matcher(tokens: &mut &[Token<'_>], compiler: &mut Compiler) -> Result<M
             return Err(tokens[1].position.error(message));
         }
     };
+
     let value = tokens[2];
     if value.kind != Kind::Quoted {
         let message = format!("expected a label value in quotes, found {:?}", value.text);
         return Err(value.position.error(message));
     }
+
     *tokens = &tokens[3..];
     Matcher::new(&name, op, &value.unquote()?, compiler)
         .map_err(|error| Error::of_regex(error, value.position))

@@ -96,6 +96,7 @@ impl Binary {
             true => without_name(&many.labels),
             false => many.labels.clone(),
         };
+
         match (self.cardinality, &self.matching) {
             (Cardinality::OneToOne, Grouping::Except(names)) => {
                 labels.filtered(|label| names.iter().all(|name| name != label))
@@ -166,6 +167,7 @@ fn filter_by_match(
     others.iter().for_each(|other| groups.entry(key(other)).or_default().push(other));
     let present: HashMap<Labels, Vec<bool>> =
         groups.into_iter().map(|(key, group)| (key, presence(group, grid))).collect();
+
     for column in columns {
         let present = present.get(&key(column));
         let has_match = |step: usize| present.is_some_and(|present| present[step]);
@@ -186,6 +188,7 @@ impl Evaluator<'_> {
     pub(super) fn binary(&mut self, binary: &Binary, grid: Grid) -> Result<Vec<Column>> {
         let mut left = self.columns(&binary.left, grid)?;
         let mut right = self.columns(&binary.right, grid)?;
+
         match binary.operation {
             Operation::And | Operation::Unless => {
                 let wanted = matches!(binary.operation, Operation::And);
@@ -219,6 +222,7 @@ impl Evaluator<'_> {
             let key = column.labels.filtered(|name| binary.matching.includes(name));
             many_by_key.entry(key).or_default().push((position, column));
         }
+
         let mut output = Vec::new();
         for (key, one) in group_columns(one, &binary.matching) {
             let mut partners = vec![None; grid.count];
@@ -232,6 +236,7 @@ impl Evaluator<'_> {
                     }
                 }
             }
+
             let many = many_by_key.remove(&key).unwrap_or_default();
             output.extend(self.join_group(
                 binary,
@@ -239,6 +244,7 @@ impl Evaluator<'_> {
                 grid,
             )?);
         }
+
         // The order of the input matters after `sort` and `topk`.
         output.sort_by_key(|(position, _)| *position);
         merge_equal_columns(output.into_iter().map(|(_, column)| column).collect())
@@ -254,12 +260,14 @@ impl Evaluator<'_> {
         let mut output_indexes = HashMap::new();
         // The steps that have had a match: for each result, or for the whole group if it is one-to-one.
         let mut matched: Vec<Vec<bool>> = Vec::new();
+
         for (position, many) in group.many {
             let mut current = None;
             for (step, partner) in group.partners.iter().enumerate() {
                 let Some(partner) = partner.filter(|_| is_present(many.values[step])) else {
                     continue;
                 };
+
                 let one = &group.one[partner as usize];
                 let index = match current {
                     Some((known, index)) if known == partner => index,
@@ -278,16 +286,19 @@ impl Evaluator<'_> {
                     }
                 };
                 current = Some((partner, index));
+
                 let unique = if binary.cardinality == Cardinality::OneToOne { 0 } else { index };
                 if std::mem::replace(&mut matched[unique][step], true) {
                     return Err(binary.multiple_matches_error());
                 }
+
                 output[index].1.values[step] = match binary.cardinality {
                     Cardinality::OneToMany => binary.apply(one.values[step], many.values[step]),
                     _ => binary.apply(many.values[step], one.values[step]),
                 };
             }
         }
+
         Ok(output)
     }
 }

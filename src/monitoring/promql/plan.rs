@@ -38,6 +38,13 @@ impl Grid {
     }
 }
 
+/// The windows `(end - length, end]`, one for each of `ends`.
+#[derive(Clone, Copy)]
+pub(super) struct RangeWindows {
+    pub(super) ends: Grid,
+    pub(super) length: i64,
+}
+
 /// The samples of a selector in the windows `(end - length, end]`.
 #[derive(PartialEq)]
 struct Read<'a> {
@@ -72,6 +79,7 @@ impl<'a> Plan<'a> {
                 "invalid expression type {kind:?} for range query, must be Scalar or instant Vector"
             )));
         }
+
         let mut plan = Self { steps, reads: Vec::new(), read_indexes: HashMap::new() };
         plan.visit(&query.root, plan.grid())?;
         Ok(plan)
@@ -95,15 +103,17 @@ impl<'a> Plan<'a> {
         Ok(Grid { start: start - offset, step, count: grid.count })
     }
 
-    /// Returns the ends and the length of a range's windows.
-    pub(super) fn windows(&self, grid: Grid, range: &Range) -> Result<(Grid, i64)> {
-        Ok((self.shifted(grid, range.shift())?, range.length.positive_millis(self.steps)?))
+    pub(super) fn windows(&self, grid: Grid, range: &Range) -> Result<RangeWindows> {
+        Ok(RangeWindows {
+            ends: self.shifted(grid, range.shift())?,
+            length: range.length.positive_millis(self.steps)?,
+        })
     }
 
     /// Returns the multiples of a subquery's step from its first window to its last.
     pub(super) fn subquery_grid(
         &self,
-        (ends, length): (Grid, i64),
+        RangeWindows { ends, length }: RangeWindows,
         step: Option<&DurationExpr>,
     ) -> Result<Grid> {
         let step =
@@ -139,7 +149,8 @@ impl<'a> Plan<'a> {
             _ if grid.count == 0 => Ok(()),
             Expr::Number(_) | Expr::Text(_) => Ok(()),
             Expr::Selector(selector) => {
-                self.add_read(selector, (self.shifted(grid, &selector.shift)?, LOOKBACK), true)
+                let ends = self.shifted(grid, &selector.shift)?;
+                self.add_read(selector, RangeWindows { ends, length: LOOKBACK }, true)
             }
             Expr::Range(range) => {
                 let windows = self.windows(grid, range)?;
@@ -169,7 +180,7 @@ impl<'a> Plan<'a> {
     fn add_read(
         &mut self,
         selector: &'a Selector,
-        (ends, length): (Grid, i64),
+        RangeWindows { ends, length }: RangeWindows,
         is_last_only: bool,
     ) -> Result<()> {
         let read = Read { matchers: &selector.matchers, ends, length, is_last_only };
@@ -181,6 +192,7 @@ impl<'a> Plan<'a> {
             let message = format!("the query has more than {SELECTIONS_MAX} different selectors");
             return Err(Error::Invalid(message));
         }
+
         self.read_indexes.insert(selector.id, index);
         Ok(())
     }

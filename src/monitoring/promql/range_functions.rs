@@ -2,7 +2,7 @@
 
 use super::evaluate::{ABSENT, Column, Evaluator, RangeSeries, is_present};
 use super::expression::{Call, Expr};
-use super::plan::Grid;
+use super::plan::{Grid, RangeWindows};
 use super::statistics::{quantile, reduction, sum_of};
 use super::{Error, Result};
 use crate::monitoring::storage::Sample;
@@ -65,12 +65,15 @@ impl RangeFunction {
 
     fn apply(self, window: &Window<'_>, buffer: &mut Vec<f64>) -> f64 {
         let samples = window.samples;
-        let (first, last) = (samples[0], samples[samples.len() - 1]);
+        let first = samples[0];
+        let last = samples[samples.len() - 1];
         let pairs = samples.windows(2).map(|pair| (pair[0].value, pair[1].value));
+
         if matches!(self, Self::Reduce(_) | Self::Quantile) {
             buffer.clear();
             buffer.extend(samples.iter().map(|sample| sample.value));
         }
+
         match self {
             Self::Reduce(reduce) => reduce(buffer),
             Self::Quantile => quantile(window.scalar, buffer),
@@ -102,23 +105,27 @@ impl RangeFunction {
 impl Window<'_> {
     /// Returns the change over the whole window divided by `divisor`, from at least two samples.
     fn extrapolated_change(&self, is_counter: bool, divisor: f64) -> f64 {
-        let (first, last) = (self.samples[0], self.samples[self.samples.len() - 1]);
+        let first = self.samples[0];
+        let last = self.samples[self.samples.len() - 1];
         let mut change = last.value - first.value;
         if is_counter {
             let resets = self.samples.windows(2).filter(|pair| pair[1].value < pair[0].value);
             change = resets.fold(change, |change, pair| change + pair[0].value);
         }
+
         let covered = seconds(last.time - first.time);
         let interval = covered / (self.samples.len() - 1) as f64;
         let extension = |gap: i64| match seconds(gap) {
             gap if gap >= interval * EDGE_GAP_FACTOR => interval / 2.0,
             gap => gap,
         };
+
         let mut before = extension(first.time - (self.end - self.length));
         if is_counter && change > 0.0 && first.value >= 0.0 {
             // A counter was never below zero.
             before = before.min(covered * (first.value / change));
         }
+
         change * ((covered + before + extension(self.end - last.time)) / covered / divisor)
     }
 }
@@ -129,10 +136,12 @@ fn fit_line(samples: &[Sample], origin: i64) -> (f64, f64) {
     if first.is_finite() && samples.iter().all(|sample| sample.value == first) {
         return (0.0, first);
     }
+
     let points = || samples.iter().map(|sample| (seconds(sample.time - origin), sample.value));
     let count = samples.len() as f64;
     let mean_x = sum_of(points().map(|(x, _)| x)) / count;
     let mean_y = sum_of(points().map(|(_, y)| y)) / count;
+
     let covariance = sum_of(points().map(|(x, y)| (x - mean_x) * (y - mean_y)));
     let slope = covariance / sum_of(points().map(|(x, _)| (x - mean_x).powi(2)));
     (slope, mean_y - slope * mean_x)
@@ -152,31 +161,38 @@ impl Evaluator<'_> {
             }
             _ => return Err(Error::Execution("expected a range vector".to_owned())),
         };
-        let (ends, length) = self.plan.windows(grid, range)?;
+        let RangeWindows { ends, length } = self.plan.windows(grid, range)?;
         let keeps_name = matches!(function, RangeFunction::First | RangeFunction::Last);
-        let (mut output, mut buffer) = (Vec::new(), Vec::new());
+
+        let mut output = Vec::new();
+        let mut buffer = Vec::new();
         self.for_each_range_series(range, grid, &mut |evaluator, series| {
             let RangeSeries { labels, drops_name, samples: all } = series;
             let mut column =
                 evaluator.new_column(labels.clone(), drops_name || !keeps_name, grid)?;
-            let (mut from, mut to) = (0, 0);
+
+            let mut from = 0;
+            let mut to = 0;
             for (step, slot) in column.values.iter_mut().enumerate() {
                 let end = ends.time(step);
                 to += all[to..].iter().take_while(|sample| sample.time <= end).count();
                 from += all[from..to].iter().take_while(|old| old.time <= end - length).count();
                 if from < to {
                     evaluator.count_work(to - from)?;
-                    let (samples, step_time) = (&all[from..to], grid.time(step));
+                    let samples = &all[from..to];
+                    let step_time = grid.time(step);
                     let scalar = scalars.get(step).copied().unwrap_or_default();
                     let window = Window { samples, end, length, step_time, scalar };
                     *slot = function.apply(&window, &mut buffer);
                 }
             }
+
             if column.values.iter().any(|value| is_present(*value)) {
                 output.push(column);
             }
             Ok(())
         })?;
+
         match function {
             RangeFunction::Quantile if !output.is_empty() => {
                 self.warn_of_invalid_quantile(&scalars, call.site.argument(0));

@@ -48,10 +48,12 @@ pub(super) fn reduction(name: &str) -> Option<fn(&[f64]) -> f64> {
 }
 
 fn mean(values: &[f64]) -> f64 {
-    let (sum, count) = (sum_of(values.iter().copied()), values.len() as f64);
+    let sum = sum_of(values.iter().copied());
+    let count = values.len() as f64;
     if sum.is_finite() {
         return sum / count;
     }
+
     // The sum may have overflowed. Scaling by a power of two does not round.
     let scale = values.len().next_power_of_two() as f64;
     sum_of(values.iter().map(|value| value / scale)) / count * scale
@@ -59,7 +61,8 @@ fn mean(values: &[f64]) -> f64 {
 
 /// The population variance (Welford's algorithm).
 fn variance(values: &[f64]) -> f64 {
-    let (mut mean, mut squares) = (Sum::default(), Sum::default());
+    let mut mean = Sum::default();
+    let mut squares = Sum::default();
     for (index, value) in values.iter().enumerate() {
         let deviation = value - mean.total();
         mean.add(deviation / (index + 1) as f64);
@@ -78,9 +81,11 @@ pub(super) fn quantile(quantile: f64, values: &mut [f64]) -> f64 {
     if let Some(result) = out_of_range_quantile(quantile) {
         return result;
     }
+
     values.sort_unstable_by(|a, b| compare_nan_last(*b, *a, true));
     let rank = quantile * (values.len() - 1) as f64;
-    let (lower, weight) = (rank as usize, rank.fract());
+    let lower = rank as usize;
+    let weight = rank.fract();
     values[lower] * (1.0 - weight) + values[(lower + 1).min(values.len() - 1)] * weight
 }
 

@@ -123,17 +123,23 @@ pub(super) fn tokenize(query: &str) -> Result<Vec<Token<'_>>> {
         let limit = QUERY_BYTES_MAX >> 10;
         return Err(Error::Invalid(format!("the query is longer than {limit} KiB")));
     }
-    let (mut tokens, mut rest) = (Vec::new(), query);
+
+    let mut tokens = Vec::new();
+    let mut rest = query;
     let mut position = Position { line: 1, column: 1 };
-    let (mut is_in_braces, mut is_in_brackets) = (false, false);
+    let mut is_in_braces = false;
+    let mut is_in_brackets = false;
+
     loop {
         let start = skip_space_and_comments(rest);
         position.advance(&rest[..rest.len() - start.len()]);
+
         let (kind, length) = scan(start, is_in_brackets).map_err(|error| position.error(error))?;
         let text;
         (text, rest) = start.split_at(length);
         tokens.push(Token { kind, text, position, is_in_braces });
         position.advance(text);
+
         match text {
             "{" | "}" => is_in_braces = text == "{",
             "[" | "]" => is_in_brackets = text == "[",
@@ -153,17 +159,28 @@ fn skip_space_and_comments(mut text: &str) -> &str {
     }
 }
 
+/// Why a text does not start with a token.
+#[derive(Debug, thiserror::Error)]
+enum ScanError {
+    #[error("bad number or duration syntax: {0:?}")]
+    BadNumber(String),
+    #[error("unterminated quoted string")]
+    UnterminatedString,
+    #[error("unexpected character: {0:?}")]
+    UnexpectedCharacter(char),
+}
+
 /// Returns the kind and the length of the first token.
-fn scan(text: &str, is_in_brackets: bool) -> std::result::Result<(Kind, usize), String> {
+fn scan(text: &str, is_in_brackets: bool) -> std::result::Result<(Kind, usize), ScanError> {
     let is_word =
         |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b':' && !is_in_brackets;
+
     match *text.as_bytes() {
         [] => Ok((Kind::End, 0)),
         [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => {
             let number = &text[..number_length(text)];
-            let value = parse_number(number);
             let value =
-                value.ok_or_else(|| format!("bad number or duration syntax: {number:?}"))?;
+                parse_number(number).ok_or_else(|| ScanError::BadNumber(number.to_owned()))?;
             Ok((Kind::Number(value), number.len()))
         }
         [quote @ (b'"' | b'\'' | b'`'), ..] => {
@@ -173,14 +190,14 @@ fn scan(text: &str, is_in_brackets: bool) -> std::result::Result<(Kind, usize), 
                 is_escaped = byte == b'\\' && quote != b'`' && !is_escaped;
                 is_end
             });
-            Ok((Kind::Quoted, end.ok_or("unterminated quoted string")? + 2))
+            Ok((Kind::Quoted, end.ok_or(ScanError::UnterminatedString)? + 2))
         }
         [first, ..] if is_word(first) => {
             Ok((Kind::Word, text.bytes().take_while(|byte| is_word(*byte)).count()))
         }
         _ => match SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
             Some(symbol) => Ok((Kind::Symbol, symbol.len())),
-            None => Err(format!("unexpected character: {:?}", text.chars().next().unwrap_or(' '))),
+            None => Err(ScanError::UnexpectedCharacter(text.chars().next().unwrap_or(' '))),
         },
     }
 }
@@ -202,10 +219,12 @@ fn parse_number(text: &str) -> Option<f64> {
     if text.ends_with('_') || text.contains("__") {
         return None;
     }
+
     let digits = text.replace('_', "").to_ascii_lowercase();
     if let Some(hexadecimal) = digits.strip_prefix("0x") {
         return i64::from_str_radix(hexadecimal, 16).ok().map(|value| value as f64);
     }
+
     let octal = digits.strip_prefix('0').and_then(|rest| i64::from_str_radix(rest, 8).ok());
     (octal.map(|value| value as f64))
         .or_else(|| digits.parse().ok().filter(|value: &f64| value.is_finite()))
@@ -222,7 +241,8 @@ struct Level {
 }
 
 fn check_nesting(tokens: &[Token<'_>]) -> Result<()> {
-    let (mut outer, mut level) = (Vec::new(), Level::default());
+    let mut outer = Vec::new();
+    let mut level = Level::default();
     for token in tokens {
         match token.text {
             "(" | "[" | "{" => {
@@ -246,6 +266,7 @@ fn check_nesting(tokens: &[Token<'_>]) -> Result<()> {
             }
             _ => level.operators += usize::from(token.is_operator()),
         }
+
         if level.operators + level.inner_depth > DEPTH_MAX {
             return Err(token.position.error(format!(
                 "the query has more than {DEPTH_MAX} levels of operators and parentheses"
@@ -257,7 +278,8 @@ fn check_nesting(tokens: &[Token<'_>]) -> Result<()> {
 
 /// Finds the first token that cannot follow its predecessor, in a query that failed to parse.
 pub(super) fn find_syntax_error(tokens: &[Token<'_>]) -> Option<Error> {
-    let (mut expects_operand, mut is_label_list) = (true, false);
+    let mut expects_operand = true;
+    let mut is_label_list = false;
     let mut previous: Option<&Token<'_>> = None;
     for token in tokens {
         let may_be_empty = previous.is_some_and(|previous| previous.is_any(&["(", ","]));
@@ -273,9 +295,11 @@ pub(super) fn find_syntax_error(tokens: &[Token<'_>]) -> Option<Error> {
             }
             _ => token.is_operand() && !expects_operand,
         };
+
         if is_wrong {
             return Some(token.unexpected());
         }
+
         if token.is("(") {
             is_label_list = previous.is_some_and(|previous| previous.is_any(&MATCHING_KEYWORDS));
         }
@@ -301,6 +325,7 @@ impl CallSite {
         let Some(index) = tokens.windows(2).position(is_call) else { return Self::default() };
         let mut site = Self { name: tokens[index].position, arguments: Vec::new() };
         *tokens = &tokens[index + 1..];
+
         let grouping = match tokens[0].is("(") {
             true => 0,
             false => tokens.iter().position(|token| token.is(")")).map_or(0, |end| end + 1),
@@ -315,6 +340,7 @@ impl CallSite {
                 _ => {}
             }
         }
+
         site
     }
 

@@ -12,6 +12,10 @@ fn field_size(length: usize) -> usize {
     1 + encoded_len_varint(length as u64) + length
 }
 
+fn label_size(name: &str, value: &str) -> usize {
+    field_size(name.len()) + field_size(value.len())
+}
+
 fn begin_field(out: &mut Vec<u8>, number: u32, length: usize) {
     encode_key(number, WireType::LengthDelimited, out);
     encode_varint(length as u64, out);
@@ -23,11 +27,12 @@ pub(super) fn append_series(out: &mut Vec<u8>, labels: &Labels, external: &Label
     let mut pairs: Vec<(&str, &str)> = labels.iter().chain(added).collect();
     // Receivers require labels in the order of their names.
     pairs.sort_unstable();
-    let label_size = |name: &str, value: &str| field_size(name.len()) + field_size(value.len());
+
     let labels_size: usize =
         pairs.iter().map(|(name, value)| field_size(label_size(name, value))).sum();
     let sample_size = 1 + size_of::<f64>() + 1 + encoded_len_varint(sample.time as u64);
     begin_field(out, 1, labels_size + field_size(sample_size));
+
     for (name, value) in pairs {
         begin_field(out, 1, label_size(name, value));
         for (number, text) in [(1, name), (2, value)] {
@@ -35,6 +40,7 @@ pub(super) fn append_series(out: &mut Vec<u8>, labels: &Labels, external: &Label
             out.extend_from_slice(text.as_bytes());
         }
     }
+
     begin_field(out, 2, sample_size);
     encode_key(1, WireType::SixtyFourBit, out);
     out.extend_from_slice(&sample.value.to_le_bytes());

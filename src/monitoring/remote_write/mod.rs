@@ -75,8 +75,10 @@ impl RemoteWriter {
         dir: &Path,
         tasks: &Tasks,
     ) -> Option<Arc<Self>> {
-        let (destination, counters) = (options.destination()?, Arc::<DeliveryCounters>::default());
-        let (dir, bytes_max) = (dir.join("remote-write"), options.remote_write_buffer_size);
+        let destination = options.destination()?;
+        let counters = Arc::<DeliveryCounters>::default();
+        let dir = dir.join("remote-write");
+        let bytes_max = options.remote_write_buffer_size;
         let writer = Arc::new(Self {
             job: BackgroundJob::with_target(JobKind::REMOTE_WRITE, destination.display_url()),
             destination,
@@ -87,7 +89,9 @@ impl RemoteWriter {
             queued: Notify::new(),
             counters,
         });
-        let (flushed, sent) = (writer.clone(), writer.clone());
+
+        let flushed = writer.clone();
+        let sent = writer.clone();
         tasks.spawn("remote write batches", RESTART, move |stop| {
             flushed.clone().flush_batches(stop)
         });
@@ -100,6 +104,7 @@ impl RemoteWriter {
         if samples == 0 {
             return;
         }
+
         // Compression fails only above 4 GiB.
         if let Ok(body) = snap::raw::Encoder::new().compress_vec(&request) {
             self.queue.push(Batch { body: body.into(), samples });
@@ -121,17 +126,21 @@ impl RemoteWriter {
     }
 
     async fn send_batches(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
-        let (destination, counters) = (self.destination.clone(), self.counters.clone());
+        let destination = self.destination.clone();
+        let counters = self.counters.clone();
         let job = self.job.clone();
         let mut sender = HttpSender::new("remote write", destination, counters, job, stop.clone());
+
         while !stop.is_cancelled() {
             let writer = self.clone();
             let Some(batch) = spawn_blocking(move || writer.queue.start_sending()).await? else {
                 stop.run_until_cancelled(self.queued.notified()).await;
                 continue;
             };
+
             let Some(outcome) = sender.deliver(HEADERS, batch.body, interpret).await else { break };
             sender.record(batch.samples.into(), &outcome);
+
             let writer = self.clone();
             spawn_blocking(move || writer.queue.finish_sending()).await?;
         }

@@ -6,8 +6,8 @@ use clap::Args;
 use url::Url;
 
 use crate::client::telemetry::{Destination, parse_url};
-use crate::monitoring::options::parse_size;
 use crate::monitoring::promql;
+use crate::monitoring::size::parse_size;
 use crate::monitoring::storage::Matcher;
 
 /// A parsed series selector. It is a type of its own because clap reads `Vec<Vec<_>>` as groups of values.

@@ -67,34 +67,61 @@ struct QueuedBatch {
     in_memory: Option<Bytes>,
 }
 
-fn parse_file(entry: &fs::DirEntry) -> Option<QueuedBatch> {
-    let name = entry.file_name();
-    let (sequence, samples) = name.to_str()?.strip_suffix(".batch")?.split_once('-')?;
-    Some(QueuedBatch {
-        sequence: sequence.parse().ok()?,
-        samples: samples.parse().ok()?,
-        bytes: entry.metadata().ok()?.len().next_multiple_of(BLOCK_BYTES),
-        in_memory: None,
-    })
+/// Returns the sequence number and the number of samples in the name of a batch's file.
+fn parse_file_name(name: &str) -> Option<(u64, u32)> {
+    let (sequence, samples) = name.strip_suffix(".batch")?.split_once('-')?;
+    Some((sequence.parse().ok()?, samples.parse().ok()?))
+}
+
+/// Returns `None` for a file that is not a batch.
+fn read_entry(entry: io::Result<fs::DirEntry>) -> io::Result<Option<QueuedBatch>> {
+    let entry = entry?;
+    let Some((sequence, samples)) = entry.file_name().to_str().and_then(parse_file_name) else {
+        return Ok(None);
+    };
+
+    let bytes = entry.metadata()?.len().next_multiple_of(BLOCK_BYTES);
+    Ok(Some(QueuedBatch { sequence, samples, bytes, in_memory: None }))
 }
 
 impl BatchQueue {
     /// Creates a queue without I/O. The files in `dir` are found on first use.
     pub(super) fn new(dir: PathBuf, bytes_max: u64, counters: Arc<DeliveryCounters>) -> Self {
-        let (pending_samples, state) = (AtomicU64::new(0), Mutex::default());
+        let pending_samples = AtomicU64::new(0);
+        let state = Mutex::default();
         Self { dir, bytes_max, free_bytes_min: FREE_BYTES_MIN, counters, pending_samples, state }
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.is_loaded, true) {
-            let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-            let mut found: Vec<QueuedBatch> =
-                entries.filter_map(|entry| parse_file(&entry)).collect();
-            found.sort_by_key(|batch| batch.sequence);
-            found.into_iter().for_each(|batch| self.append(&mut state, batch));
+            self.find_files().into_iter().for_each(|batch| self.append(&mut state, batch));
         }
         state
+    }
+
+    /// Lists the batches that an earlier process left, oldest first.
+    fn find_files(&self) -> Vec<QueuedBatch> {
+        let dir = self.dir.display();
+        let entries = match fs::read_dir(&self.dir) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+            Err(error) => {
+                tracing::warn!(%dir, %error, "failed to list the remote write batches");
+                return Vec::new();
+            }
+        };
+
+        let mut found = Vec::new();
+        for entry in entries {
+            match read_entry(entry) {
+                Ok(batch) => found.extend(batch),
+                Err(error) => tracing::warn!(%dir, %error, "skipped a remote write batch"),
+            }
+        }
+
+        found.sort_by_key(|batch| batch.sequence);
+        found
     }
 
     fn path(&self, batch: &QueuedBatch) -> PathBuf {
@@ -133,6 +160,7 @@ impl BatchQueue {
         if disk.f_bavail.saturating_mul(disk.f_frsize) < self.free_bytes_min {
             return Err(io::Error::other("the disk is almost full"));
         }
+
         let content = [&MAGIC[..], &crc32fast::hash(body).to_le_bytes(), body].concat();
         fs::write(self.path(batch), content).inspect_err(|_| {
             let _ = fs::remove_file(self.path(batch));
@@ -143,6 +171,7 @@ impl BatchQueue {
         if let Some(body) = &batch.in_memory {
             return Ok(body.clone());
         }
+
         let content = Bytes::from(fs::read(self.path(batch))?);
         let is_intact = content.split_at_checked(HEADER_BYTES).is_some_and(|(header, body)| {
             header.starts_with(MAGIC) && header.ends_with(&crc32fast::hash(body).to_le_bytes())
@@ -163,6 +192,7 @@ impl BatchQueue {
             self.release(state, &oldest);
             self.count_dropped(state, oldest.samples, "--remote-write-buffer-size is reached");
         }
+
         let mut batch =
             QueuedBatch { sequence: state.next_sequence, samples, bytes, in_memory: None };
         if let Err(error) = self.write_file(&batch, &body) {
@@ -172,6 +202,7 @@ impl BatchQueue {
             // The copy has no spare capacity.
             batch.in_memory = Some(Bytes::copy_from_slice(&body));
         }
+
         self.append(state, batch);
     }
 

@@ -45,7 +45,8 @@ pub(super) fn advance(
     let mut absent = Vec::new();
     for old in previous {
         if let Some(new) = found.get_mut(&old.labels) {
-            (new.active_at, new.fired_at) = (old.active_at, old.fired_at);
+            new.active_at = old.active_at;
+            new.fired_at = old.fired_at;
         } else if keeps_absent {
             absent.push(old.clone());
         } else if old.fired_at.is_some() {
@@ -55,11 +56,13 @@ pub(super) fn advance(
             }
         }
     }
+
     for alert in found.values_mut() {
         // A longer `for` makes a firing alert pending again.
         let has_waited = (now - alert.active_at).max(0) >= rule.pending_for;
         alert.fired_at = has_waited.then(|| alert.fired_at.unwrap_or(now));
     }
+
     found.extend(absent.into_iter().map(|alert| (alert.labels.clone(), alert)));
     found.into_values().collect()
 }

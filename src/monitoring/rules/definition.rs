@@ -367,6 +367,7 @@ pub(super) fn default_alerts(disabled: &[String]) -> Value {
     if disabled.iter().any(|name| name == ALL_DEFAULT_ALERTS) {
         return Value::Null;
     }
+
     let mut file = decode_file(DEFAULT_ALERTS, usize::MAX).unwrap_or_default();
     if let Some(Value::Array(rules)) = file.pointer_mut("/groups/0/rules") {
         rules.retain(|rule| disabled.iter().all(|name| rule["alert"] != **name));

@@ -22,6 +22,7 @@ use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE};
 use crate::object::Value;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// The longest time between two rounds.
@@ -79,30 +80,34 @@ pub(super) async fn run(shared: &Shared, receiver: Receiver) {
         sent: 0,
         errors: 0,
     };
-    let (mut changes, mut writer, mut failures) =
-        (shared.reports.subscribe(), LazyWriter::default(), 0);
+
+    let mut changes = shared.reports.subscribe();
+    let mut writer = LazyWriter::default();
+    let mut retry = Retry::new(RETRY);
     loop {
         changes.mark_unchanged();
         delivery.update(shared.now());
         let result = delivery.send_due().await;
         writer.write_quietly(&shared.context.storage, shared.now(), delivery.counters(&name)).await;
+
         match result {
             Ok(()) => {
-                if std::mem::take(&mut failures) > 0 {
+                if retry.failures() > 0 {
                     tracing::info!(receiver = name, "alerts are delivered again");
                 }
+                retry.reset();
+
                 let _ = tokio::time::timeout(ROUND_PERIOD, changes.changed()).await;
                 tokio::time::sleep(RETRY.base).await;
             }
             Err(error) => {
-                if failures == 0 {
+                if retry.failures() == 0 {
                     tracing::warn!(
                         receiver = name,
                         "failed to deliver alerts; retrying: {error:#}"
                     );
                 }
-                failures += 1;
-                tokio::time::sleep(RETRY.delay(failures)).await;
+                retry.sleep().await;
             }
         }
     }
@@ -118,6 +123,7 @@ impl Delivery<'_> {
                 let Some(fired_at) = alert.fired_at else { continue };
                 let defaults = external.iter().map(|(name, value)| (name.as_str(), value.as_str()));
                 let labels: Labels = defaults.chain(alert.labels.iter()).collect();
+
                 let old = previous.remove(&labels);
                 let is_announced =
                     fired_at < self.started_at || old.as_ref().is_some_and(|old| old.is_announced);
@@ -132,6 +138,8 @@ impl Delivery<'_> {
                 });
             }
         }
+
+        // What is left of the previous notifications no longer fires.
         for (labels, old) in previous {
             let resolved_at = old.resolved_at.unwrap_or(now.max(old.fired_at));
             if old.is_announced && now - resolved_at < RESOLVED_RETENTION {
@@ -150,6 +158,7 @@ impl Delivery<'_> {
             let sent_at = self.notifications[labels].sent_at;
             sent_at.is_none_or(|sent_at| (now - sent_at).abs() >= repeat)
         };
+
         let mut groups: BTreeMap<Labels, Vec<Labels>> = BTreeMap::new();
         for labels in self.notifications.keys().filter(|labels| is_webhook || is_due(labels)) {
             let group = if is_webhook {
@@ -159,6 +168,7 @@ impl Delivery<'_> {
             };
             groups.entry(group).or_default().push(labels.clone());
         }
+
         let requests = groups.values().flat_map(|group| group.chunks(ALERTS_PER_REQUEST));
         requests.filter(|request| request.iter().any(is_due)).map(<[Labels]>::to_vec).collect()
     }
@@ -184,6 +194,7 @@ impl Delivery<'_> {
     async fn send(&mut self, requests: Vec<Vec<Labels>>) -> anyhow::Result<()> {
         let informers = &self.shared.context.informers;
         let connection = self.receiver.connect(informers, self.connection.take()).await?;
+
         let mut result = Ok(());
         for request in requests {
             let now = self.shared.now();
@@ -193,6 +204,7 @@ impl Delivery<'_> {
                 }
                 Protocol::Webhook => self.webhook_json(&request, now),
             };
+
             let status = connection.post(&body).await?;
             match status.as_u16() {
                 200..300 => self.sent += request.len(),
@@ -203,15 +215,18 @@ impl Delivery<'_> {
                     continue;
                 }
             }
+
             for labels in request {
                 match self.notifications.get_mut(&labels) {
                     Some(firing) if firing.resolved_at.is_none() => {
-                        (firing.sent_at, firing.is_announced) = (Some(now), true);
+                        firing.sent_at = Some(now);
+                        firing.is_announced = true;
                     }
                     _ => drop(self.notifications.remove(&labels)),
                 }
             }
         }
+
         self.connection = Some(connection);
         result
     }
@@ -233,6 +248,7 @@ impl Delivery<'_> {
             base if alert.rule.expression.len() > LINKED_EXPRESSION_BYTES_MAX => base.to_owned(),
             base => format!("{base}{}", graph_link(&alert.rule.expression)),
         };
+
         json!({
             "labels": labels,
             "annotations": alert.annotations,
@@ -246,6 +262,7 @@ impl Delivery<'_> {
     fn webhook_json(&self, request: &[Labels], now: i64) -> Value {
         let is_firing = |labels: &Labels| self.notifications[labels].resolved_at.is_none();
         let status = |is_firing: bool| if is_firing { "firing" } else { "resolved" };
+
         let alerts = request.iter().map(|labels| {
             let mut json = self.alert_json(labels, now);
             json["status"] = status(is_firing(labels)).into();
@@ -257,6 +274,7 @@ impl Delivery<'_> {
         });
         let annotations = request.iter().map(|labels| &self.notifications[labels].annotations);
         let group = group_labels(&request[0]);
+
         json!({
             "version": "4",
             "receiver": "clusterd",

@@ -10,6 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::alerts::Alert;
 use super::definition::{GroupDefinition, Rule};
+use super::error::RuleError;
 use super::isolation::Exclusion;
 use super::status::{Evaluation, GroupReport, RuleReport};
 use super::step::{Results, RuleStep, scope_of};
@@ -54,13 +55,14 @@ impl LazyWriter {
         namespace: &str,
         time: i64,
         samples: Vec<(Labels, f64)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), RuleError> {
         if samples.is_empty() && self.0.is_none() {
             return Ok(());
         }
+
         let new_writer = || storage.writer(Labels::from_iter([(NAMESPACE, namespace)]));
         let writer = self.0.get_or_insert_with(new_writer);
-        writer.write(time, samples).map_err(|error| format!("cannot store the result: {error}"))
+        Ok(writer.write(time, samples)?)
     }
 
     /// Like [`Self::write`], on a blocking thread. An error is only logged.
@@ -70,10 +72,11 @@ impl LazyWriter {
         time: i64,
         samples: Vec<(Labels, f64)>,
     ) {
-        let (mut writer, storage) = (std::mem::take(self), storage.clone());
+        let mut writer = std::mem::take(self);
+        let storage = storage.clone();
         let write = tokio::task::spawn_blocking(move || {
             if let Err(error) = writer.write(&storage, "", time, samples) {
-                tracing::debug!(error, "failed to write the series of rule evaluation");
+                tracing::debug!(%error, "failed to write the series of rule evaluation");
             }
             writer
         });
@@ -133,6 +136,7 @@ impl Group {
                 ..RuleState::default()
             }
         };
+
         let group = Self {
             rules: definition.rules.iter().map(restore).collect(),
             restored_until: if grace == 0 { i64::MIN } else { shared.now() + grace },
@@ -143,6 +147,7 @@ impl Group {
             counts: [0.0; 3],
             counter_writer: LazyWriter::default(),
         };
+
         group.shared.reports.insert(group.report());
         group
     }
@@ -166,6 +171,7 @@ impl Group {
                 }
                 _ = ticks.tick() => self.evaluate(updates.clone()).await,
             }
+
             if updates.has_changed().is_ok() {
                 self.shared.reports.insert(self.report());
             }
@@ -198,6 +204,7 @@ impl Group {
         let kept = self.definition.rules.iter().map(|rule| states.remove(rule.id.as_str()));
         self.rules = kept.map(Option::unwrap_or_default).collect();
         self.rules.iter_mut().for_each(|state| state.exclusion = None);
+
         let removed = states.into_values().map(|state| state.writer).collect();
         self.mark_stale(removed, old.query_offset).await;
     }
@@ -279,13 +286,14 @@ impl Group {
     ) -> bool {
         let started = Instant::now();
         let result = self.evaluate_rule(querier, scope, index, now).await;
-        let is_partial = result == Ok(true);
+        let is_partial = matches!(result, Ok(true));
 
         // The author of a rule must learn that series are missing. The built-in rules need none of them.
         let state = &mut self.rules[index];
         let is_built_in = self.definition.origin.namespace.is_none();
         let exclusion = state.exclusion.as_ref().filter(|_| !is_built_in);
-        let error = result.err().or_else(|| exclusion.map(Exclusion::describe));
+        let error = result.err().map(|error| error.to_string());
+        let error = error.or_else(|| exclusion.map(Exclusion::describe));
         let error = error.as_deref().map(shorten);
 
         let rule = &self.definition.rules[index];
@@ -307,9 +315,9 @@ impl Group {
         scope: &Scope,
         index: usize,
         now: i64,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RuleError> {
         let rule = &self.definition.rules[index];
-        rule.compiled.as_ref().map_err(String::clone)?;
+        rule.compiled.as_ref().map_err(|error| RuleError::NotCompiled(error.clone()))?;
 
         let state = &mut self.rules[index];
         let step = RuleStep {
@@ -327,7 +335,7 @@ impl Group {
         // Like any failure, a refusal leaves the previous alerts, and their charge, in place.
         let charge = state.charge.get_or_insert_with(|| self.shared.results.open(&scope.tenant));
         let held = charge.amount();
-        charge.add(bytes.saturating_sub(held)).map_err(|exceeded| exceeded.to_string())?;
+        charge.add(bytes.saturating_sub(held))?;
         charge.release(held.saturating_sub(bytes));
         state.report.alerts = alerts;
 
@@ -343,7 +351,7 @@ impl Group {
                 writer.write(&step.shared.context.storage, namespace, step.time(), samples);
             (result, writer)
         });
-        let (result, writer) = written.await.map_err(|error| error.to_string())?;
+        let (result, writer) = written.await?;
         state.writer = writer;
         result.map(|()| is_partial)
     }

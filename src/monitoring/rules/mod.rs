@@ -9,6 +9,7 @@
 mod alerts;
 mod definition;
 mod delivery;
+mod error;
 mod group;
 mod isolation;
 mod loader;
@@ -39,6 +40,7 @@ use self::sources::Sources;
 use self::status::Reports;
 pub(crate) use self::status::RuleStatus;
 use super::promql::{Query, Value};
+use super::query_error::QueryError;
 use super::scope::Scope;
 use super::storage::Storage;
 use crate::client::SharedClient;
@@ -58,16 +60,24 @@ const UNTRUSTED_TURNS: usize = 2;
 const RESULT_BYTES_TOTAL: usize = 128 * MIB;
 const RESULT_BYTES_SHARE: usize = 32 * MIB;
 
+/// The result of a query at one time.
+#[derive(Debug, PartialEq)]
+pub(crate) struct InstantResult {
+    pub(crate) value: Value,
+    /// Whether some nodes are missing from it.
+    pub(crate) is_partial: bool,
+}
+
 /// Runs queries over all nodes.
 #[async_trait]
 pub(crate) trait Querier: Send + Sync + 'static {
-    /// Evaluates a query at one time. Also returns whether some nodes are missing from the result.
+    /// Evaluates a query at one time.
     async fn instant(
         &self,
         query: Arc<Query>,
         time: i64,
         scope: &Scope,
-    ) -> Result<(Value, bool), String>;
+    ) -> Result<InstantResult, QueryError>;
 
     /// Fetches the samples of several queries together, and returns a querier that evaluates them at this
     /// time and in this scope. With `None`, each query fetches its own.
@@ -128,7 +138,8 @@ impl Shared {
 
 /// Evaluates rules and delivers alerts until `tasks` stop.
 pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
-    let (sources, stop) = (Sources::start(&context, tasks), tasks.stop_token());
+    let sources = Sources::start(&context, tasks);
+    let stop = tasks.stop_token();
     tasks.spawn_loop("rules", RESTART, move || {
         let shared = Shared {
             context: context.clone(),
@@ -149,18 +160,23 @@ pub(crate) fn start(context: RuleContext, tasks: &Tasks) {
 async fn run(shared: Arc<Shared>, mut sources: Sources) -> anyhow::Result<()> {
     let mut saved = saved_alerts::load(&shared.context.client, shared.now()).await?;
     let mut saver = std::pin::pin!(saved_alerts::keep_saved(&shared, saved.clone()));
+
     let receivers = shared.context.options.receivers().into_iter();
     let deliveries = join_all(receivers.map(|receiver| delivery::run(&shared, receiver)));
     let mut deliveries = std::pin::pin!(async {
+        // Without receivers, `join_all` is ready at once, and must not be polled again.
         deliveries.await;
         std::future::pending::<()>().await;
     });
-    let (mut running, mut updates) = (FuturesUnordered::new(), BTreeMap::new());
+
+    let mut running = FuturesUnordered::new();
+    let mut updates = BTreeMap::new();
     sources.synced().await;
     loop {
         let definitions = sources.load().await?;
         updates.retain(|key, _| definitions.contains_key(key));
         shared.reports.retain(|key| definitions.contains_key(key));
+
         for (key, definition) in definitions {
             let update = updates.entry(key).or_insert_with_key(|key| {
                 let (update, updated) = watch::channel(definition.clone());
@@ -170,7 +186,9 @@ async fn run(shared: Arc<Shared>, mut sources: Sources) -> anyhow::Result<()> {
             });
             update.send_if_modified(|old| !Arc::ptr_eq(&std::mem::replace(old, definition), old));
         }
+
         shared.context.status.publish(&shared.reports);
+
         let mut changed = std::pin::pin!(sources.changed());
         loop {
             tokio::select! {

@@ -92,10 +92,12 @@ impl RuleOptions {
             headers_file,
             ca_file: self.alert_ca_file.clone(),
         };
+
         let alertmanagers = self.alertmanager_endpoints().map(|url| {
             let headers = self.alertmanager_headers_file.clone();
             receiver(Protocol::Alertmanager, Address::Url(url), headers)
         });
+
         let webhook = (self.alert_webhook_url.clone().map(Address::Url))
             .or_else(|| self.alert_webhook_url_file.clone().map(Address::File));
         let headers = self.alert_webhook_headers_file.clone();
@@ -106,7 +108,8 @@ impl RuleOptions {
     pub(super) fn alertmanager_endpoints(&self) -> impl Iterator<Item = Url> {
         const PATH: &str = "/api/v2/alerts";
         self.alertmanager_url.iter().map(|base| {
-            let (mut url, prefix) = (base.clone(), base.path().trim_end_matches('/'));
+            let mut url = base.clone();
+            let prefix = base.path().trim_end_matches('/');
             url.set_path(&format!("{}{PATH}", prefix.trim_end_matches(PATH)));
             url
         })
@@ -125,14 +128,15 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    match parse_duration(text)? {
+    match parse_duration(text).map_err(|error| error.to_string())? {
         ..1000 => Err("the shortest interval is 1s".to_owned()),
         millis => Ok(Duration::from_millis(millis.unsigned_abs())),
     }
 }
 
 fn parse_default_alert(text: &str) -> Result<String, String> {
-    let (name, known) = (text.trim().to_owned(), default_alert_names());
+    let name = text.trim().to_owned();
+    let known = default_alert_names();
     match name == ALL_DEFAULT_ALERTS || known.contains(&name) {
         true => Ok(name),
         false => Err(format!("use \"all\" or some of {}", known.join(", "))),

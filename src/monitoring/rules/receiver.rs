@@ -16,6 +16,7 @@ use url::Url;
 
 use crate::client::telemetry::{Destination, read_file, read_headers};
 use crate::object::Value;
+use crate::object::well_known::label;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informers, Object};
 
@@ -75,6 +76,7 @@ impl Receiver {
                 })?
             }
         };
+
         let mut headers =
             self.headers_file.as_deref().map(read_headers).transpose()?.unwrap_or_default();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -92,6 +94,7 @@ impl Receiver {
             ca_file: self.ca_file.clone(),
             certificate_file: None,
         };
+
         let mut builder = destination.client_builder()?.timeout(REQUEST_TIMEOUT);
         if let Some(name) = settings.url.domain().filter(|_| !addresses.is_empty()) {
             builder = builder.resolve_to_addrs(name, &addresses).no_proxy();
@@ -108,6 +111,7 @@ impl Receiver {
         let receiver = self.clone();
         let settings = tokio::task::spawn_blocking(move || receiver.read_settings()).await??;
         let addresses = resolve_service(settings.url.domain().unwrap_or(""), informers).await?;
+
         let receiver = self.clone();
         match previous {
             Some(old) if old.settings == settings && old.addresses == addresses => Ok(old),
@@ -128,14 +132,17 @@ async fn resolve_service(host: &str, informers: &Informers) -> anyhow::Result<Ve
         [hostname, service, namespace, "svc"] => (Some(hostname), service, namespace),
         _ => return Ok(Vec::new()),
     };
-    let (services, slices) = (informers.of::<Service>(), informers.of::<EndpointSlice>());
+
+    let services = informers.of::<Service>();
+    let slices = informers.of::<EndpointSlice>();
     tokio::join!(services.synced(), slices.synced());
     let object = services.get(namespace, service);
     let object = object.with_context(|| format!("there is no Service {namespace}/{service}"))?;
     let cluster_ip = object.spec.as_ref().and_then(|spec| spec.cluster_ip.as_ref()?.parse().ok());
+
     let slices = slices.list(namespace);
     let endpoints = (slices.iter())
-        .filter(|slice| slice.label("kubernetes.io/service-name") == Some(service))
+        .filter(|slice| slice.label(label::SERVICE_NAME) == Some(service))
         .flat_map(|slice| slice.endpoints.iter().flatten())
         .filter(|endpoint| endpoint.conditions.as_ref().is_none_or(|is| is.ready != Some(false)))
         .filter(|endpoint| hostname.is_none() || endpoint.hostname.as_deref() == hostname);
@@ -143,6 +150,7 @@ async fn resolve_service(host: &str, informers: &Informers) -> anyhow::Result<Ve
         Some(ip) if hostname.is_none() => vec![ip],
         _ => endpoints.filter_map(|endpoint| endpoint.addresses.first()?.parse().ok()).collect(),
     };
+
     ensure!(!ips.is_empty(), "{name} has no ready endpoint");
     Ok(ips.into_iter().map(|ip| SocketAddr::new(ip, 0)).collect())
 }
@@ -158,11 +166,7 @@ impl Connection {
     pub(super) async fn post(&self, body: &Value) -> anyhow::Result<http::StatusCode> {
         let request =
             self.client.post(self.settings.url.clone()).headers(self.settings.headers.clone());
-        Ok(request
-            .body(body.to_string())
-            .send()
-            .await
-            .map_err(reqwest::Error::without_url)?
-            .status())
+        let response = request.body(body.to_string()).send().await;
+        Ok(response.map_err(reqwest::Error::without_url)?.status())
     }
 }

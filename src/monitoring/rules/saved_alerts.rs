@@ -63,7 +63,9 @@ impl SavedAlerts {
 
     /// Collects the alerts that fit: first those of trusted rules, and among them first the firing ones.
     fn collect(shared: &Shared) -> Self {
-        let (now, groups, mut alerts) = (shared.now(), shared.reports.all(), Vec::new());
+        let now = shared.now();
+        let groups = shared.reports.all();
+        let mut alerts = Vec::new();
         for group in &groups {
             for (rule, alert) in group.alerts() {
                 let pending_for = rule.compiled.as_ref().map_or(0, |rule| rule.pending_for);
@@ -76,6 +78,7 @@ impl SavedAlerts {
         alerts.sort_by_key(|(group, _, alert, _)| {
             (!group.origin.is_trusted, alert.fired_at.is_none())
         });
+
         let mut bytes = 0;
         let saved = alerts.into_iter().map(|(group, rule, alert, pending_for)| SavedAlert {
             group: group.key(),
@@ -87,6 +90,7 @@ impl SavedAlerts {
             fired_at: alert.fired_at,
             due_at: alert.active_at + pending_for,
         });
+
         let fits = |alert: &SavedAlert| {
             bytes += serde_json::to_vec(alert).map_or(0, |json| json.len() + 1);
             bytes < BYTES_MAX
@@ -113,11 +117,13 @@ pub(super) async fn load(client: &SharedClient, now: i64) -> Result<SavedAlerts>
         Err(status) if status.is_not_found() => return Ok(SavedAlerts::default()),
         other => other?,
     };
+
     let text = object["data"][KEY].as_str().unwrap_or("[]");
     let mut saved: SavedAlerts = serde_json::from_str(text).unwrap_or_else(|error| {
         tracing::warn!(%error, "the ConfigMap {NAMESPACE}/{NAME} is damaged; alerts start again");
         SavedAlerts::default()
     });
+
     saved.0.retain(|alert| alert.fired_at.is_some() || alert.due_at > now - OUTAGE_TOLERANCE);
     Ok(saved)
 }
@@ -129,8 +135,9 @@ async fn save(client: &SharedClient, alerts: &SavedAlerts) -> Result<()> {
         "metadata": {"namespace": NAMESPACE, "name": NAME},
         "data": {KEY: json!(alerts).to_string()},
     });
-    let (collection, options) =
-        (Target::all(&ConfigMap::gvr(), NAMESPACE), WriteOptions::default());
+
+    let collection = Target::all(&ConfigMap::gvr(), NAMESPACE);
+    let options = WriteOptions::default();
     match client.update(&target(), object.clone(), &options).await {
         Err(status) if status.is_not_found() => client.create(&collection, object, &options).await,
         other => other,
@@ -140,7 +147,8 @@ async fn save(client: &SharedClient, alerts: &SavedAlerts) -> Result<()> {
 
 /// Saves the alerts whenever they differ from `saved`, at most once per evaluation interval. Never returns.
 pub(super) async fn keep_saved(shared: &Shared, mut saved: SavedAlerts) {
-    let (mut changes, mut has_failed) = (shared.reports.subscribe(), false);
+    let mut changes = shared.reports.subscribe();
+    let mut has_failed = false;
     loop {
         changes.mark_unchanged();
         let alerts = SavedAlerts::collect(shared);
@@ -149,6 +157,7 @@ pub(super) async fn keep_saved(shared: &Shared, mut saved: SavedAlerts) {
             let _ = changes.changed().await;
             continue;
         }
+
         match save(&shared.context.client, &alerts).await {
             Ok(()) => (saved, has_failed) = (alerts, false),
             // The first failure is usually the end of this master's term.

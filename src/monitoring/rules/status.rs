@@ -142,11 +142,13 @@ impl RuleFilter<'_> {
         {
             return None;
         }
+
         let rules: Vec<Value> = (group.rules.iter().zip(&report.rules))
             .filter(|(rule, _)| self.allows("rule_name[]", &rule.name))
             .filter(|(rule, _)| self.kind != if rule.is_alert { "record" } else { "alert" })
             .map(|(rule, report)| self.rule_json(group, rule, report))
             .collect();
+
         let json = json!({
             "name": group.name,
             "file": group.origin.file,
@@ -164,6 +166,7 @@ impl RuleFilter<'_> {
             (None, Some(_)) => "ok",
             (None, None) => "unknown",
         };
+
         let mut json = json!({
             "type": if rule.is_alert { "alerting" } else { "recording" },
             "name": rule.name,
@@ -171,10 +174,12 @@ impl RuleFilter<'_> {
             "labels": rule.labels,
             "health": health,
         });
+
         // An error may quote any series that the rule can read.
         if let Some(error) = error.filter(|_| (self.visible)(group.origin.confinement())) {
             json["lastError"] = error.as_str().into();
         }
+
         if rule.is_alert {
             let all = report.alerts.iter();
             let alerts: Vec<&Alert> = all.filter(|alert| is_visible(alert, self.visible)).collect();
@@ -184,6 +189,7 @@ impl RuleFilter<'_> {
             let durations =
                 rule.compiled.as_ref().map(|rule| (rule.pending_for, rule.keep_firing_for));
             let (pending_for, keep_firing_for) = durations.unwrap_or_default();
+
             json["state"] = state.unwrap_or("inactive").into();
             json["duration"] = (pending_for as f64 / 1000.0).into();
             json["keepFiringFor"] = (keep_firing_for as f64 / 1000.0).into();
@@ -191,6 +197,7 @@ impl RuleFilter<'_> {
             json["alerts"] =
                 alerts.into_iter().filter(|_| !self.excludes_alerts).map(alert_json).collect();
         }
+
         with_evaluation(json, report.last_evaluation)
     }
 }
@@ -223,6 +230,7 @@ impl RuleStatus {
             let pair = parameters.iter().find(|(name, _)| name == wanted);
             pair.map(|(_, value)| value.to_lowercase()).unwrap_or_default()
         };
+
         let kind = value("type");
         if !["", "alert", "record"].contains(&kind.as_str()) {
             return Err(format!(
@@ -232,6 +240,7 @@ impl RuleStatus {
         if !value("match[]").is_empty() {
             return Err("the parameter \"match[]\" is not supported for rules".to_owned());
         }
+
         let excludes_alerts = ["true", "t", "1"].contains(&value("exclude_alerts").as_str());
         let filter = RuleFilter { parameters, kind, excludes_alerts, visible };
         let groups: Value =

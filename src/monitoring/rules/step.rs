@@ -8,9 +8,10 @@ use k8s_openapi::api::core::v1::Namespace;
 
 use super::alerts::{self, ALERT_NAME, Alert};
 use super::definition::{CompiledRule, GroupDefinition, Origin, Rule};
+use super::error::RuleError;
 use super::isolation::{self, Exclusion, Isolated};
 use super::template::{Expander, Template};
-use super::{Querier, Shared};
+use super::{InstantResult, Querier, Shared};
 use crate::monitoring::promql::Value;
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::{Labels, METRIC_NAME, NAMESPACE, WriterFilter};
@@ -49,14 +50,14 @@ pub(super) fn scope_of(origin: &Origin, trusted_namespaces: &[String]) -> Scope 
 pub(super) struct Results {
     pub(super) alerts: Arc<[Alert]>,
     /// An error if the group's `limit` is exceeded, which also ends all alerts.
-    pub(super) samples: Result<Samples, String>,
+    pub(super) samples: Result<Samples, RuleError>,
     /// The memory that keeping the results takes.
     pub(super) bytes: usize,
     pub(super) is_partial: bool,
 }
 
 impl Results {
-    fn without_alerts(samples: Result<Samples, String>, is_partial: bool) -> Self {
+    fn without_alerts(samples: Result<Samples, RuleError>, is_partial: bool) -> Self {
         let sizes = samples.iter().flatten().map(|(labels, _)| SERIES_BYTES + labels.byte_len());
         Self { alerts: Arc::default(), bytes: sizes.sum(), samples, is_partial }
     }
@@ -88,7 +89,7 @@ impl RuleStep {
         querier: &dyn Querier,
         scope: &Scope,
         exclusion: &mut Option<Exclusion>,
-    ) -> Result<Results, String> {
+    ) -> Result<Results, RuleError> {
         if let Some(known) = exclusion.as_ref().filter(|known| known.is_current()) {
             let others = self.untrusted_namespaces(scope).await.into_iter();
             let admitted = others.filter(|name| !known.namespaces.contains(name)).collect();
@@ -115,7 +116,7 @@ impl RuleStep {
         let Isolated { result, left_out } = search.await;
 
         let is_news = earlier.is_none_or(|earlier| earlier.namespaces != left_out);
-        *exclusion = Exclusion::new(left_out, error);
+        *exclusion = Exclusion::new(left_out, error.to_string());
         if let Some(exclusion) = exclusion.as_ref().filter(|_| is_news) {
             let group = self.group.key();
             tracing::warn!(group, rule = self.rule.name, "a rule is {}", exclusion.describe());
@@ -141,17 +142,19 @@ impl RuleStep {
         self.attempt(&*self.shared.context.querier, &scope).await.ok()
     }
 
-    async fn attempt(&self, querier: &dyn Querier, scope: &Scope) -> Result<Results, String> {
-        let query = self.rule.compiled.as_ref().map_err(String::clone)?.query.clone();
-        let (value, is_partial) = querier.instant(query, self.time(), scope).await?;
+    async fn attempt(&self, querier: &dyn Querier, scope: &Scope) -> Result<Results, RuleError> {
+        let compiled = self.rule.compiled.as_ref();
+        let query = compiled.map_err(|error| RuleError::NotCompiled(error.clone()))?.query.clone();
+        let InstantResult { value, is_partial } =
+            querier.instant(query, self.time(), scope).await?;
         if is_partial && self.group.refuses_partial_results {
-            return Err("some nodes did not answer, and partial_response_strategy is abort".into());
+            return Err(RuleError::PartialResult);
         }
 
         let vector = match value {
             Value::Vector(vector) => vector,
             Value::Scalar(value) => vec![(Labels::default(), value)],
-            _ => return Err("rule result is not a vector or scalar".to_owned()),
+            _ => return Err(RuleError::WrongResultType),
         };
         if vector.is_empty() && self.previous.is_empty() {
             return Ok(Results::without_alerts(Ok(vector), is_partial));
@@ -160,14 +163,14 @@ impl RuleStep {
         let step = self.clone();
         let scope = scope.clone();
         let results = tokio::task::spawn_blocking(move || step.apply(vector, scope, is_partial));
-        results.await.map_err(|error| error.to_string())?
+        results.await?
     }
 
-    fn apply(&self, vector: Samples, scope: Scope, is_partial: bool) -> Result<Results, String> {
+    fn apply(&self, vector: Samples, scope: Scope, is_partial: bool) -> Result<Results, RuleError> {
         let limit = self.group.limit;
         if limit > 0 && vector.len() > limit {
             let what = if self.rule.is_alert { "alerts" } else { "series" };
-            let error = format!("exceeded limit of {limit} with {} {what}", vector.len());
+            let error = RuleError::TooManyResults { limit, count: vector.len(), what };
             return Ok(Results::without_alerts(Err(error), is_partial));
         }
 
@@ -202,7 +205,7 @@ impl RuleStep {
         self.group.origin.confinement().map(|namespace| (NAMESPACE, namespace))
     }
 
-    fn relabel_samples(&self, mut vector: Samples) -> Result<Samples, String> {
+    fn relabel_samples(&self, mut vector: Samples) -> Result<Samples, RuleError> {
         let mut size = self.result_size();
         let mut seen = HashSet::new();
 
@@ -211,7 +214,7 @@ impl RuleStep {
             *labels = labels.iter().chain(added).chain(self.forced_label()).collect();
             size.add(labels.byte_len())?;
             if !seen.insert(labels.clone()) {
-                return Err(duplicate_error("rule"));
+                return Err(RuleError::DuplicateLabels { kind: "rule" });
             }
         }
 
@@ -223,7 +226,7 @@ impl RuleStep {
         rule: &CompiledRule,
         vector: Samples,
         scope: Scope,
-    ) -> Result<BTreeMap<Labels, Alert>, String> {
+    ) -> Result<BTreeMap<Labels, Alert>, RuleError> {
         let expander = Expander::new(&self.shared, scope, self.now);
         let mut expanded_size = self.result_size();
         let mut alerts_size = self.result_size();
@@ -249,7 +252,7 @@ impl RuleStep {
 
             alerts_size.add(alert_size(&alert))?;
             if found.insert(labels, alert).is_some() {
-                return Err(duplicate_error("alert"));
+                return Err(RuleError::DuplicateLabels { kind: "alert" });
             }
         }
 
@@ -264,10 +267,8 @@ struct ResultSize {
 }
 
 impl ResultSize {
-    fn add(&mut self, bytes: usize) -> Result<(), String> {
-        let kib = self.limit / KIB;
-        let added = self.charge.add(bytes);
-        added.map_err(|_| format!("the results take more than {kib} KiB: aggregate them"))
+    fn add(&mut self, bytes: usize) -> Result<(), RuleError> {
+        self.charge.add(bytes).map_err(|_| RuleError::ResultsTooLarge { kib: self.limit / KIB })
     }
 }
 
@@ -276,7 +277,7 @@ fn expand_all<'a>(
     templates: &'a [(String, Template)],
     data: &gotmpl::Value,
     size: &mut ResultSize,
-) -> Result<Vec<(&'a str, String)>, String> {
+) -> Result<Vec<(&'a str, String)>, RuleError> {
     let mut texts = Vec::new();
     for (name, template) in templates {
         let text = expander.expand(template, data);
@@ -288,8 +289,4 @@ fn expand_all<'a>(
 
 fn alert_size(alert: &Alert) -> usize {
     alert.labels.byte_len() + alert.annotations.byte_len()
-}
-
-fn duplicate_error(kind: &str) -> String {
-    format!("vector contains metrics with the same labelset after applying {kind} labels")
 }

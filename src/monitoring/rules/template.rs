@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::Shared;
-use super::template_functions::{self as functions, Regexes, TEXT_BYTES_MAX};
+use super::template_functions::{self as functions, FunctionError, Regexes, TEXT_BYTES_MAX};
 use crate::monitoring::promql::{self, Value};
 use crate::monitoring::scope::Scope;
 use crate::monitoring::storage::Labels;
@@ -44,6 +44,19 @@ const LABEL_BYTES: usize = 128;
 const NODE_BYTES: usize = 400;
 const TREE_BYTES_PER_BYTE: usize = 16;
 
+/// Why a text cannot be used as a template.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParseError {
+    #[error("longer than {} KiB", TEXT_BYTES_MAX >> 10)]
+    TooLong,
+    #[error("{}", describe_error(.0))]
+    Syntax(#[from] TemplateError),
+    #[error("the actions define, template and block are not supported")]
+    UnsupportedAction,
+    #[error("function {0:?} is not supported")]
+    UnknownFunction(String),
+}
+
 #[derive(Debug)]
 pub(super) enum Template {
     Literal(String),
@@ -51,16 +64,16 @@ pub(super) enum Template {
 }
 
 impl Template {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(format!("longer than {} KiB", TEXT_BYTES_MAX >> 10));
+            return Err(ParseError::TooLong);
         }
         if !text.contains("{{") {
             return Ok(Self::Literal(text.to_owned()));
         }
+
         let source = format!("{VARIABLES}{text}");
-        let (mut tree, _) =
-            Parser::new(&source, "{{", "}}").and_then(Parser::parse).map_err(describe_error)?;
+        let (mut tree, _) = Parser::new(&source, "{{", "}}").and_then(Parser::parse)?;
 
         let mut nodes = 0;
         prepare_list(&mut tree, &mut nodes)?;
@@ -76,7 +89,7 @@ impl Template {
     }
 }
 
-fn describe_error(error: TemplateError) -> String {
+fn describe_error(error: &TemplateError) -> String {
     match error {
         TemplateError::Parse { line, message, .. } | TemplateError::Lex { line, message, .. } => {
             format!("line {line}: {message}")
@@ -86,7 +99,7 @@ fn describe_error(error: TemplateError) -> String {
 }
 
 /// Refuses what cannot run, wraps fields in [`OR_EMPTY`], and counts the nodes.
-fn prepare_list(list: &mut ListNode, nodes: &mut usize) -> Result<(), String> {
+fn prepare_list(list: &mut ListNode, nodes: &mut usize) -> Result<(), ParseError> {
     *nodes += list.nodes.len();
     for node in &mut list.nodes {
         match node {
@@ -98,7 +111,7 @@ fn prepare_list(list: &mut ListNode, nodes: &mut usize) -> Result<(), String> {
                 branch.else_body.iter_mut().try_for_each(|list| prepare_list(list, nodes))?;
             }
             Node::Template(_) | Node::Define(_) => {
-                return Err("the actions define, template and block are not supported".to_owned());
+                return Err(ParseError::UnsupportedAction);
             }
             Node::Text(_) | Node::Break(_) | Node::Continue(_) => {}
         }
@@ -106,7 +119,7 @@ fn prepare_list(list: &mut ListNode, nodes: &mut usize) -> Result<(), String> {
     Ok(())
 }
 
-fn prepare_pipe(pipe: &mut PipeNode, nodes: &mut usize) -> Result<(), String> {
+fn prepare_pipe(pipe: &mut PipeNode, nodes: &mut usize) -> Result<(), ParseError> {
     for command in &mut pipe.commands {
         let is_index =
             matches!(&command.args[..], [Expr::Identifier(_, name), ..] if name == "index");
@@ -118,7 +131,7 @@ fn prepare_pipe(pipe: &mut PipeNode, nodes: &mut usize) -> Result<(), String> {
     Ok(())
 }
 
-fn prepare_expr(expr: &mut Expr, nodes: &mut usize) -> Result<(), String> {
+fn prepare_expr(expr: &mut Expr, nodes: &mut usize) -> Result<(), ParseError> {
     *nodes += 1;
     match expr {
         Expr::Pipe(_, pipe) => prepare_pipe(pipe, nodes),
@@ -128,7 +141,7 @@ fn prepare_expr(expr: &mut Expr, nodes: &mut usize) -> Result<(), String> {
             let is_known = PLAIN_BUILT_INS.contains(&name)
                 || CONTEXT_FUNCTIONS.contains(&name)
                 || functions::ALL.iter().any(|(known, _)| *known == name);
-            is_known.then_some(()).ok_or_else(|| format!("function {name:?} is not supported"))
+            is_known.then_some(()).ok_or_else(|| ParseError::UnknownFunction(name.to_owned()))
         }
         Expr::Variable(_, _, fields) if fields.is_empty() => Ok(()),
         Expr::Field(..) | Expr::Variable(..) => {
@@ -158,27 +171,29 @@ struct Queries {
 }
 
 impl Queries {
-    fn run(&mut self, text: &str) -> Result<Go, String> {
+    fn run(&mut self, text: &str) -> Result<Go, FunctionError> {
         if let Some(result) = self.results.get(text) {
             return Ok(result.clone());
         }
         if self.results.len() >= QUERIES_MAX {
-            return Err(format!("the alerts of a rule may run {QUERIES_MAX} different queries"));
+            return Err(FunctionError::TooManyQueries(QUERIES_MAX));
         }
-        let query = Arc::new(promql::parse(text).map_err(|error| error.to_string())?);
+
+        let query = Arc::new(promql::parse(text)?);
         let result = self.shared.context.querier.instant(query, self.time, &self.scope);
         let result = Handle::current().block_on(self.shared.stop.run_until_cancelled(async {
             tokio::time::timeout_at(self.deadline.into(), result).await.ok()
         }));
-        let vector = match result.flatten().ok_or("the query timed out")??.0 {
+
+        let vector = match result.flatten().ok_or(FunctionError::QueryTimedOut)??.value {
             Value::Vector(vector) => vector,
             Value::Scalar(value) => vec![(Labels::default(), value)],
-            _ => return Err("the result must be an instant vector or a scalar".to_owned()),
+            _ => return Err(FunctionError::WrongResultType),
         };
 
         for (labels, _) in &vector {
             let bytes = SAMPLE_BYTES + labels.iter().count() * LABEL_BYTES + labels.byte_len();
-            self.charge.add(bytes).map_err(|_| "the queries return too many series")?;
+            self.charge.add(bytes).map_err(|_| FunctionError::TooManySeries)?;
         }
 
         let samples = vector.iter().map(|(labels, value)| {
@@ -214,7 +229,7 @@ struct CallLimits {
 impl CallLimits {
     fn wrap(
         &self,
-        function: impl Fn(&[Go]) -> Result<Go, String> + Send + Sync + 'static,
+        function: impl Fn(&[Go]) -> Result<Go, FunctionError> + Send + Sync + 'static,
     ) -> ValueFunc {
         let deadline = self.deadline;
         let results = self.results.clone();
@@ -225,7 +240,7 @@ impl CallLimits {
             }
 
             let value = function(arguments).and_then(functions::check_length);
-            let value = value.map_err(TemplateError::Exec)?;
+            let value = value.map_err(|error| TemplateError::Exec(error.to_string()))?;
             match results.lock().add(shallow_size(&value)) {
                 Ok(()) => Ok(value),
                 Err(exceeded) => Err(TemplateError::Exec(exceeded.to_string())),
@@ -289,6 +304,7 @@ impl Expander {
         ] {
             all.insert(name.to_owned(), Arc::new(move |_| Ok(value.clone())));
         }
+
         let engine = gotmpl::Template::new("").funcs(all).max_range_iters(ITERATIONS_MAX);
         let external = options.alert_external_labels.iter();
         Self {
@@ -322,11 +338,12 @@ impl Expander {
                 let mut text = LimitedText(String::new());
                 let result = engine.execute_template_fmt(&mut text, NAME, data);
                 result.map(|()| text.0).map_err(|error| match error {
-                    TemplateError::Write => functions::too_long(),
+                    TemplateError::Write => FunctionError::TooLong.to_string(),
                     other => other.to_string(),
                 })
             }
         };
+
         result.unwrap_or_else(|error| format!("<error expanding template: {error}>"))
     }
 }

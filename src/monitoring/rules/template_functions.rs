@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use gotmpl::Value as Go;
+use gotmpl::{TemplateError, Value as Go};
 use jiff::Timestamp;
 
-use crate::monitoring::compiler::Compiler;
-use crate::monitoring::deadline::Deadline;
-use crate::monitoring::promql::{format_value, parse_duration};
+use crate::monitoring::compiler::{Compiler, RegexError};
+use crate::monitoring::deadline::{Deadline, TooSlow};
+use crate::monitoring::promql::{self, InvalidDuration, format_value, parse_duration};
+use crate::monitoring::query_error::QueryError;
 use crate::stdx::budget::{Charge, MIB, Resource};
 use crate::stdx::regex::Regex;
 
@@ -22,19 +23,58 @@ const REGEX_BYTES_MAX: usize = 8 * MIB;
 /// The replacement of the built-in `index`, which gives "" for a label that is missing.
 pub(super) const INDEX: &str = "indexOrEmpty";
 
-type Result<T> = std::result::Result<T, String>;
+/// Why a call of a template function fails.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FunctionError {
+    #[error("the text is longer than {} KiB", TEXT_BYTES_MAX >> 10)]
+    TooLong,
+    #[error("expected {0}")]
+    Expected(&'static str),
+    #[error("expected {0} string(s)")]
+    ExpectedStrings(usize),
+    #[error("{0} needs arguments")]
+    NoArguments(&'static str),
+    #[error("{0} takes at most {PRINT_ARGUMENTS_MAX} arguments")]
+    TooManyArguments(&'static str),
+    #[error("{0:?} is not a number")]
+    TextNotNumber(String),
+    #[error("{0} is not a number")]
+    TypeNotNumber(&'static str),
+    #[error("{0} is out of range for a time")]
+    TimeOutOfRange(f64),
+    #[error("first() called on vector with no elements")]
+    EmptyVector,
+    #[error("the alerts of a rule may run {0} different queries")]
+    TooManyQueries(usize),
+    #[error("the queries return too many series")]
+    TooManySeries,
+    #[error("the query timed out")]
+    QueryTimedOut,
+    #[error("the result must be an instant vector or a scalar")]
+    WrongResultType,
+    #[error(transparent)]
+    InvalidQuery(#[from] promql::Error),
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Duration(#[from] InvalidDuration),
+    #[error(transparent)]
+    Regex(#[from] RegexError),
+    #[error(transparent)]
+    TooSlow(#[from] TooSlow),
+    #[error(transparent)]
+    BuiltIn(#[from] TemplateError),
+}
+
+type Result<T> = std::result::Result<T, FunctionError>;
 type Function = fn(&[Go]) -> Result<Go>;
 
 pub(super) const ALL: [(&str, Function); 28] = [
-    ("first", |all| {
-        list(all, 0)?
-            .first()
-            .cloned()
-            .ok_or_else(|| "first() called on vector with no elements".to_owned())
-    }),
+    ("first", |all| list(all, 0)?.first().cloned().ok_or(FunctionError::EmptyVector)),
     ("label", |all| Ok(label(all.get(1), texts::<1>(all.get(..1).unwrap_or(all))?[0]))),
     ("value", |all| {
-        Ok(all.first().and_then(|one| one.field("Value")).ok_or("expected a sample")?.clone())
+        let value = all.first().and_then(|one| one.field("Value"));
+        value.cloned().ok_or(FunctionError::Expected("a sample"))
     }),
     ("sortByLabel", sort_by_label),
     ("humanize", |all| Ok(text(humanize(number(all)?)))),
@@ -63,13 +103,9 @@ pub(super) const ALL: [(&str, Function); 28] = [
     (INDEX, index),
 ];
 
-pub(super) fn too_long() -> String {
-    format!("the text is longer than {} KiB", TEXT_BYTES_MAX >> 10)
-}
-
 pub(super) fn check_length(value: Go) -> Result<Go> {
     match value.as_str().is_some_and(|text| text.len() > TEXT_BYTES_MAX) {
-        true => Err(too_long()),
+        true => Err(FunctionError::TooLong),
         false => Ok(value),
     }
 }
@@ -86,7 +122,7 @@ pub(super) fn or_empty(value: &Go) -> Go {
 /// Returns exactly `N` string arguments.
 pub(super) fn texts<const N: usize>(arguments: &[Go]) -> Result<[&str; N]> {
     let texts: Option<Vec<&str>> = arguments.iter().map(Go::as_str).collect();
-    texts.and_then(|texts| texts.try_into().ok()).ok_or_else(|| format!("expected {N} string(s)"))
+    texts.and_then(|texts| texts.try_into().ok()).ok_or(FunctionError::ExpectedStrings(N))
 }
 
 fn text(text: String) -> Go {
@@ -99,16 +135,18 @@ fn map_text(arguments: &[Go], change: impl Fn(&str) -> String) -> Result<Go> {
 
 fn number(arguments: &[Go]) -> Result<f64> {
     match arguments {
-        [Go::String(text)] => text.parse().map_err(|_| format!("{text:?} is not a number")),
-        [other] => other.as_float().ok_or_else(|| format!("{} is not a number", other.type_name())),
-        _ => Err("expected one number".to_owned()),
+        [Go::String(text)] => {
+            text.parse().map_err(|_| FunctionError::TextNotNumber(text.to_string()))
+        }
+        [other] => other.as_float().ok_or_else(|| FunctionError::TypeNotNumber(other.type_name())),
+        _ => Err(FunctionError::Expected("one number")),
     }
 }
 
 fn list(arguments: &[Go], index: usize) -> Result<&[Go]> {
     match arguments.get(index) {
         Some(Go::List(items)) => Ok(items),
-        _ => Err("expected the result of a query".to_owned()),
+        _ => Err(FunctionError::Expected("the result of a query")),
     }
 }
 
@@ -117,17 +155,19 @@ fn label(sample: Option<&Go>, name: &str) -> Go {
 }
 
 fn index(arguments: &[Go]) -> Result<Go> {
-    let (root, keys) = arguments.split_first().ok_or("index needs arguments")?;
+    let (root, keys) = arguments.split_first().ok_or(FunctionError::NoArguments("index"))?;
     let found = keys.iter().try_fold(root.clone(), |value, key| value.index(key));
-    found.map(|value| or_empty(&value)).map_err(|error| error.to_string())
+    Ok(or_empty(&found?))
 }
 
 /// Replaces the built-in function, so that its copies are charged like other results.
 fn slice(arguments: &[Go]) -> Result<Go> {
-    let (whole, bounds) = arguments.split_first().ok_or("slice needs arguments")?;
+    let (whole, bounds) = arguments.split_first().ok_or(FunctionError::NoArguments("slice"))?;
     let bounds: Option<Vec<i64>> = bounds.iter().map(Go::as_int).collect();
-    let bounds = bounds.filter(|bounds| bounds.len() <= 2).ok_or("expected up to 2 indexes")?;
-    whole.slice(bounds.first().copied(), bounds.get(1).copied()).map_err(|error| error.to_string())
+    let bounds = bounds
+        .filter(|bounds| bounds.len() <= 2)
+        .ok_or(FunctionError::Expected("up to 2 indexes"))?;
+    Ok(whole.slice(bounds.first().copied(), bounds.get(1).copied())?)
 }
 
 fn sort_by_label(arguments: &[Go]) -> Result<Go> {
@@ -138,19 +178,20 @@ fn sort_by_label(arguments: &[Go]) -> Result<Go> {
 }
 
 /// Calls a function that `gotmpl` only offers inside templates.
-fn call_built_in(name: &str, arguments: &[Go]) -> Result<Go> {
+fn call_built_in(name: &'static str, arguments: &[Go]) -> Result<Go> {
     let format = arguments.first().and_then(Go::as_str).filter(|_| name == "printf").unwrap_or("");
     if arguments.len().max(format.matches('%').count()) > PRINT_ARGUMENTS_MAX {
-        return Err(format!("{name} takes at most {PRINT_ARGUMENTS_MAX} arguments"));
+        return Err(FunctionError::TooManyArguments(name));
     }
     if arguments.iter().any(|one| {
         matches!(one, Go::List(_) | Go::Map(_)) && one.to_string().len() > TEXT_BYTES_MAX
     }) {
-        return Err(too_long());
+        return Err(FunctionError::TooLong);
     }
+
     let indexes: String = (0..arguments.len()).map(|index| format!(" (index . {index})")).collect();
     let result = gotmpl::execute(&format!("{{{{{name}{indexes}}}}}"), &Go::List(arguments.into()));
-    result.map(text).map_err(|error| error.to_string())
+    Ok(text(result?))
 }
 
 /// The functions that take a regular expression. Each pattern is compiled once for all alerts of a rule.
@@ -180,7 +221,7 @@ impl Regexes {
             let Some(found) = groups.get_match() else { continue };
             let longest = replacement.matches('$').count() * found.len();
             if output.len().max(longest / 8) > TEXT_BYTES_MAX {
-                return Err(too_long());
+                return Err(FunctionError::TooLong);
             }
 
             output.push_str(&input[copied..found.start()]);
@@ -189,21 +230,22 @@ impl Regexes {
 
             // The next search may again read to the end of the text.
             let rest = &input[copied..];
-            self.deadline.spend_on_search(&regex, rest).map_err(|error| error.to_string())?;
+            self.deadline.spend_on_search(&regex, rest)?;
         }
 
         Ok(text(output + &input[copied..]))
     }
 
     fn prepare_search(&mut self, pattern: &str, input: &str) -> Result<Arc<Regex>> {
-        let regex = self.compiler.regex(pattern).map_err(|error| error.to_string())?;
-        self.deadline.spend_on_search(&regex, input).map_err(|error| error.to_string())?;
+        let regex = self.compiler.regex(pattern)?;
+        self.deadline.spend_on_search(&regex, input)?;
         Ok(regex)
     }
 }
 
 fn title(input: &str) -> String {
-    let (mut output, mut is_in_word) = (String::new(), false);
+    let mut output = String::new();
+    let mut is_in_word = false;
     for character in input.chars() {
         match is_in_word {
             true => output.push(character),
@@ -255,7 +297,8 @@ fn scale_down(mut value: f64, base: f64, suffix: &str) -> String {
     let mut unit = String::new();
     for prefix in "kMGTPEZY".chars() {
         if value.is_finite() && value.abs() >= base {
-            (value, unit) = (value / base, format!("{prefix}{suffix}"));
+            value = value / base;
+            unit = format!("{prefix}{suffix}");
         }
     }
     four_digits(value) + &unit
@@ -265,10 +308,12 @@ fn humanize(mut value: f64) -> String {
     if value == 0.0 || value.abs() >= 1.0 {
         return scale_down(value, 1000.0, "");
     }
+
     let mut unit = String::new();
     for prefix in "munpfazy".chars() {
         if value.abs() < 1.0 {
-            (value, unit) = (value * 1000.0, prefix.to_string());
+            value = value * 1000.0;
+            unit = prefix.to_string();
         }
     }
     four_digits(value) + &unit
@@ -278,7 +323,9 @@ fn humanize_duration(seconds: f64) -> String {
     if !seconds.is_finite() {
         return format_value(seconds);
     }
-    let (sign, whole) = (if seconds < 0.0 { "-" } else { "" }, seconds.abs() as u64);
+
+    let sign = if seconds < 0.0 { "-" } else { "" };
+    let whole = seconds.abs() as u64;
     match (whole / 86_400, whole / 3600 % 24, whole / 60 % 60, whole % 60) {
         (0, 0, 0, _) => humanize(seconds) + "s",
         (0, 0, minutes, rest) => format!("{sign}{minutes}m {rest}s"),
@@ -291,7 +338,8 @@ fn humanize_timestamp(seconds: f64) -> Result<String> {
     if !seconds.is_finite() {
         return Ok(format_value(seconds));
     }
+
     let time = Timestamp::from_millisecond((seconds * 1000.0).round() as i64);
-    let time = time.map_err(|_| format!("{seconds} is out of range for a time"))?;
+    let time = time.map_err(|_| FunctionError::TimeOutOfRange(seconds))?;
     Ok(time.to_string().replace('T', " ").replace('Z', " +0000 UTC"))
 }

@@ -15,7 +15,7 @@ use crate::client::error::is_retryable;
 use crate::client::{SharedClient, Target};
 use crate::object::{Gvr, meta};
 use crate::stdx::budget::Charge;
-use crate::stdx::tls::{TrustedCertificates, unverified_client_config};
+use crate::stdx::tls::{TrustedCertificates, system_roots, unverified_client_config};
 
 /// One key of a Secret or ConfigMap.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -143,6 +143,7 @@ impl CredentialsSpec {
                 format!("Basic {}", STANDARD.encode(parts.join(&b':'))).into_bytes()
             }
         };
+
         let mut header = HeaderValue::from_bytes(&bytes)
             .map_err(|_| invalid("credentials", "they contain control characters"))?;
         header.set_sensitive(true);
@@ -163,6 +164,7 @@ impl CredentialsSpec {
             }
         };
         let mut config = config.map_err(|error| invalid("tlsConfig", error))?;
+
         if let Some((chain, key)) = &self.identity {
             let chain = certificates(&self.read(client, chain, charge).await?, "tlsConfig.cert")?;
             let key = PrivateKeyDer::from_pem_slice(&self.read(client, key, charge).await?)
@@ -171,6 +173,7 @@ impl CredentialsSpec {
                 .map_err(|error| invalid("client certificate", error))?;
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
         }
+
         Ok(config)
     }
 
@@ -181,9 +184,10 @@ impl CredentialsSpec {
     ) -> Result<TrustedCertificates, LoadError> {
         let authorities = match &self.ca {
             Some(ca) => certificates(&self.read(client, ca, charge).await?, "tlsConfig.ca")?,
-            None => tokio::task::spawn_blocking(|| rustls_native_certs::load_native_certs().certs)
-                .await
-                .unwrap_or_default(),
+            None => tokio::task::spawn_blocking(system_roots).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to read the system's CA certificates");
+                Vec::new()
+            }),
         };
         Ok(TrustedCertificates::new(authorities))
     }

@@ -168,8 +168,10 @@ impl Discovery {
             sample_limit: Some(config.sample_limit),
             ..IngestRules::default()
         };
+
         let credentials =
             CredentialsSpec { skips_verification: true, ..CredentialsSpec::default() };
+
         let annotated = Endpoint {
             follows_redirects: true,
             body_bytes_max: BODY_BYTES_MAX,
@@ -177,6 +179,7 @@ impl Discovery {
             credentials: Arc::new(credentials),
             ..Endpoint::default()
         };
+
         Self { config, annotated }
     }
 
@@ -300,21 +303,21 @@ impl Discovery {
         index: usize,
         deadline: &mut Deadline,
     ) -> Result<Option<TargetSpec>, TooSlow> {
-        let (endpoint, mut labels) = (&monitor.endpoints[index], LabelMap::new());
+        let endpoint = &monitor.endpoints[index];
+        let mut labels = LabelMap::new();
         let (prefix, default_job) = match port.service {
             Some(service) => ("serviceMonitor", service.name().to_owned()),
             None => ("podMonitor", monitor.key.to_string()),
         };
         let pool = format!("{prefix}/{}/{index}", monitor.key);
+
         if !endpoint.relabelings.is_empty() {
             meta_labels::add_all(port, &mut labels);
             labels.insert("__tmp_prometheus_job_name".to_owned(), pool.clone());
         }
         self.add_request_labels(port, endpoint, &mut labels);
+
         labels.extend(port.container.map(|(it, _)| ("container".to_owned(), it.name.clone())));
-        let label_of = |metadata: &ObjectMeta, name: &str| {
-            metadata.labels.as_ref()?.get(name).filter(|value| !value.is_empty()).cloned()
-        };
         for (metadata, names) in [
             (selected, &monitor.service_target_labels),
             (&port.pod.metadata, &monitor.pod_target_labels),
@@ -326,19 +329,19 @@ impl Discovery {
             "job".to_owned(),
             label_of(selected, &monitor.job_label).unwrap_or(default_job),
         );
+
         let endpoint_name = match (endpoint.port.as_str(), &endpoint.target_port) {
             ("", Some(IntOrString::Int(number))) => number.to_string(),
             ("", Some(IntOrString::String(name))) => name.clone(),
             (name, _) => name.to_owned(),
         };
         labels.insert("endpoint".to_owned(), endpoint_name);
+
         self.finish_target(pool, port, endpoint, labels, deadline)
     }
 
     /// Adds the labels that identify the pod, and those that describe the request.
     fn add_request_labels(&self, port: Candidate<'_>, endpoint: &Endpoint, labels: &mut LabelMap) {
-        let or_default =
-            |text: &str, default: &str| if text.is_empty() { default } else { text }.to_owned();
         let host = if port.ip.is_ipv6() { format!("[{}]", port.ip) } else { port.ip.to_string() };
         let pairs = [
             (ADDRESS, format!("{host}:{}", port.port)),
@@ -349,6 +352,7 @@ impl Discovery {
             (NAMESPACE, port.pod.namespace().to_owned()),
             ("pod", port.pod.name().to_owned()),
         ];
+
         labels.extend(pairs.map(|(name, value)| (name.to_owned(), value)));
         labels
             .extend(port.service.map(|service| ("service".to_owned(), service.name().to_owned())));
@@ -389,15 +393,17 @@ impl Discovery {
         if value_of(&labels, "instance").is_empty() {
             labels.insert("instance".to_owned(), value_of(&labels, ADDRESS).to_owned());
         }
+
         let duration =
             |name: &str| parse_duration(value_of(&labels, name)).filter(|it| !it.is_zero());
         let interval = duration(INTERVAL).unwrap_or(self.config.interval).max(INTERVAL_MIN);
+
         Ok(Some(TargetSpec {
             pool,
             labels: labels.iter().filter(|(name, _)| !name.starts_with("__")).collect(),
             discovered_labels,
             source: http_source(port.ip, endpoint, &labels)
-                .map_or_else(|reason| Source::Invalid(shorten(&reason)), Source::Http),
+                .map_or_else(|reason| Source::Invalid(shorten(&reason.to_string())), Source::Http),
             interval,
             timeout: duration(TIMEOUT).unwrap_or(TIMEOUT_DEFAULT).min(interval).min(TIMEOUT_MAX),
             rules: endpoint.rules.clone(),
@@ -405,24 +411,47 @@ impl Discovery {
     }
 }
 
+fn label_of(metadata: &ObjectMeta, name: &str) -> Option<String> {
+    metadata.labels.as_ref()?.get(name).filter(|value| !value.is_empty()).cloned()
+}
+
+fn or_default(text: &str, default: &str) -> String {
+    if text.is_empty() { default } else { text }.to_owned()
+}
+
+/// Why a target's labels, after relabeling, do not describe a request to its pod.
+#[derive(Debug, thiserror::Error)]
+enum InvalidSource {
+    #[error("the scheme {0:?} is neither http nor https")]
+    Scheme(String),
+    #[error("the address {address:?} is not a port of the pod's IP {pod_ip}")]
+    ForeignAddress { address: String, pod_ip: IpAddr },
+    #[error(transparent)]
+    Url(#[from] url::ParseError),
+    #[error("the URL is longer than {URL_BYTES_MAX} bytes")]
+    UrlTooLong,
+}
+
 fn http_source(
     pod_ip: IpAddr,
     endpoint: &Endpoint,
     labels: &LabelMap,
-) -> Result<HttpSource, String> {
-    let (scheme, text) = (value_of(labels, SCHEME), value_of(labels, ADDRESS));
+) -> Result<HttpSource, InvalidSource> {
+    let scheme = value_of(labels, SCHEME);
+    let text = value_of(labels, ADDRESS);
     let default_port = match scheme {
         "http" => 80,
         "https" => 443,
-        _ => return Err(format!("the scheme {scheme:?} is neither http nor https")),
+        _ => return Err(InvalidSource::Scheme(scheme.to_owned())),
     };
+
     let address =
         text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, default_port)));
     let address = address.ok().filter(|address: &SocketAddr| address.ip() == pod_ip);
     let address = address
-        .ok_or_else(|| format!("the address {text:?} is not a port of the pod's IP {pod_ip}"))?;
-    let mut url =
-        Url::parse(&format!("{scheme}://{address}")).map_err(|error| error.to_string())?;
+        .ok_or_else(|| InvalidSource::ForeignAddress { address: text.to_owned(), pod_ip })?;
+
+    let mut url = Url::parse(&format!("{scheme}://{address}"))?;
     url.set_path(value_of(labels, PATH));
     for (label, first) in labels {
         if let Some(name) = label.strip_prefix(PARAMETER_PREFIX) {
@@ -430,11 +459,12 @@ fn http_source(
             for value in [first].into_iter().chain(others) {
                 url.query_pairs_mut().append_pair(name, value);
                 if url.as_str().len() > URL_BYTES_MAX {
-                    return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes"));
+                    return Err(InvalidSource::UrlTooLong);
                 }
             }
         }
     }
+
     Ok(HttpSource {
         address,
         url,

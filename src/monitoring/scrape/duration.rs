@@ -19,12 +19,16 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
     }
-    let (mut rest, mut units, mut total) = (text, UNITS.iter(), 0_u64);
+
+    let mut rest = text;
+    let mut units = UNITS.iter();
+    let mut total = 0_u64;
     loop {
         let (digits, after) = split_while(rest, |character| character.is_ascii_digit());
         let (unit, after) = split_while(after, |character| !character.is_ascii_digit());
         let (_, length) = units.find(|(name, _)| *name == unit)?;
         total = total.checked_add(digits.parse::<u64>().ok()?.checked_mul(*length)?)?;
+
         rest = after;
         if rest.is_empty() {
             return Some(Duration::from_millis(total));
@@ -33,7 +37,8 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
 }
 
 pub(super) fn format_duration(duration: Duration) -> String {
-    let (mut rest, mut text) = (duration.as_millis() as u64, String::new());
+    let mut rest = duration.as_millis() as u64;
+    let mut text = String::new();
     for (name, length) in UNITS {
         if rest >= length {
             text += &format!("{}{name}", rest / length);

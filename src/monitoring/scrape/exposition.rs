@@ -38,6 +38,7 @@ pub(super) fn parse_series(line: &str) -> Result<(LabelPairs<'_>, &str), Expecte
     if let Some(inside) = rest.trim_start_matches(BLANKS).strip_prefix('{') {
         rest = parse_labels(inside, &mut labels)?;
     }
+
     labels.sort_by(|a, b| a.0.cmp(&b.0));
     if !labels.iter().any(|(name, value)| name == METRIC_NAME && !value.is_empty()) {
         return Err("a metric name");
@@ -55,6 +56,7 @@ fn parse_labels<'a>(mut rest: &'a str, labels: &mut LabelPairs<'a>) -> Result<&'
         if let Some(after) = rest.strip_prefix('}') {
             return Ok(after);
         }
+
         let is_quoted = rest.starts_with('"');
         let (name, after) = take_name(rest, false).ok_or("a label name")?;
         rest = after.trim_start_matches(BLANKS);
@@ -68,6 +70,7 @@ fn parse_labels<'a>(mut rest: &'a str, labels: &mut LabelPairs<'a>) -> Result<&'
             None if is_quoted => labels.push((METRIC_NAME.into(), name)),
             None => return Err("\"=\" after a label name"),
         }
+
         if !rest.starts_with('}') {
             rest = rest.strip_prefix(',').ok_or("\",\" or \"}\" after a label")?;
         }
@@ -102,7 +105,9 @@ fn unescape(text: &str) -> Cow<'_, str> {
     if !text.contains('\\') {
         return text.into();
     }
-    let (mut out, mut characters) = (String::new(), text.chars());
+
+    let mut out = String::new();
+    let mut characters = text.chars();
     while let Some(character) = characters.next() {
         if character != '\\' {
             out.push(character);
@@ -125,6 +130,7 @@ pub(super) fn parse_sample(
     if let Some(value) = text.strip_prefix(' ').and_then(parse_number) {
         return Ok((value, None));
     }
+
     // OpenMetrics puts exemplars after a `#`.
     let mut words = text.split_ascii_whitespace().take_while(|word| *word != "#");
     let value = words.next().and_then(|word| word.parse().ok()).ok_or("a number as the value")?;
@@ -132,6 +138,7 @@ pub(super) fn parse_sample(
         true => word.parse().ok().map(|seconds: f64| (seconds * 1000.0).round() as i64),
         false => word.parse().ok(),
     });
+
     match (time, words.next()) {
         (Some(None), _) | (_, Some(_)) => Err("a timestamp or the end of the line after the value"),
         (time, None) => Ok((value, time.flatten())),
@@ -157,11 +164,13 @@ pub(super) fn parse_metadata(comments: &str, only_metric: Option<&str>) -> Vec<M
         if only_metric.is_some_and(|only| only != metric) {
             continue;
         }
+
         let family = families.entry(metric.clone()).or_insert_with(|| MetricMetadata {
             metric: metric.into_owned(),
             kind: "unknown".to_owned(),
             ..MetricMetadata::default()
         });
+
         match keyword {
             "HELP" => family.help = unescape(text).into_owned(),
             "UNIT" => family.unit = text.to_owned(),

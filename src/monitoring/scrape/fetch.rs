@@ -16,14 +16,14 @@ use hyper::body::{Body, Incoming};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
 use url::{Position, Url};
 
 use super::budgets::{Account, BodyCharge, LARGE_BODY_BYTES};
 use super::credentials::{Credentials, CredentialsSpec};
 use super::ingest::Exposition;
 use crate::client::SharedClient;
-use crate::client::node::{Connection, connect_directly};
+use crate::client::node::Connection;
+use crate::stdx::connector::{dial, start_tls};
 
 const ACCEPT: &str =
     "text/plain;version=0.0.4;q=1,application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1";
@@ -86,12 +86,14 @@ impl Fetcher {
         timeout: Duration,
     ) -> anyhow::Result<Exposition> {
         self.refresh_credentials(source).await?;
+
         let mut url = source.url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let (parts, body) = self.get(source, &url, timeout).await?.into_parts();
             if parts.status == StatusCode::OK {
                 return self.decode(&parts.headers, body, source.body_bytes_max).await;
             }
+
             let location = header_text(&parts.headers, header::LOCATION);
             if !parts.status.is_redirection() || !source.follows_redirects || location.is_empty() {
                 bail!("server returned HTTP status {}", parts.status);
@@ -110,12 +112,15 @@ impl Fetcher {
         if self.credentials_loaded.is_some_and(is_current) {
             return Ok(());
         }
+
         // If the load outlasts this scrape, the next one uses the earlier credentials.
         self.credentials_loaded = self.credentials_loaded.map(|_| Instant::now());
+
         let charge = self.account.budgets.credentials.open(&self.account.payer);
         match spec.load(&self.client, source.url.scheme() == "https", charge).await {
             Ok(loaded) => {
-                (self.credentials, self.credentials_loaded) = (loaded, Some(Instant::now()))
+                self.credentials = loaded;
+                self.credentials_loaded = Some(Instant::now());
             }
             Err(error) if error.is_temporary && self.credentials_loaded.is_some() => {}
             Err(error) => {
@@ -141,6 +146,7 @@ impl Fetcher {
         if let Some(authorization) = &self.credentials.authorization {
             request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
         }
+
         if let Some(connection) = self.idle.take() {
             match self.exchange(connection, request.clone(), source.body_bytes_max).await {
                 // The target may have closed the idle connection.
@@ -148,7 +154,9 @@ impl Fetcher {
                 result => return result,
             }
         }
-        let mut connection = connect_directly(source.address).await.context("cannot connect")?;
+
+        let mut connection: Connection =
+            Box::new(dial(source.address).await.context("cannot connect")?);
         if let Some(config) = self.credentials.tls.clone() {
             let name = match source.credentials.server_name.as_str() {
                 "" => source.address.ip().into(),
@@ -156,9 +164,10 @@ impl Fetcher {
                     ServerName::try_from(name.to_owned()).context("invalid tlsConfig.serverName")?
                 }
             };
-            let stream = TlsConnector::from(config).connect(name, connection).await;
+            let stream = start_tls(config, name, connection).await;
             connection = Box::new(stream.context("TLS handshake failed")?);
         }
+
         self.exchange(connection, request, source.body_bytes_max).await
     }
 
@@ -175,11 +184,13 @@ impl Fetcher {
         let mut builder = hyper::client::conn::http1::Builder::new();
         builder.read_buf_exact_size(Some(read_bytes));
         let (mut sender, driver) = builder.handshake(TokioIo::new(connection)).await?;
+
         let sent = sender.send_request(request);
         let receive = Box::pin(async {
             let (parts, body) = sent.await?.into_parts();
             anyhow::Ok(Response::from_parts(parts, self.read_body(body, bytes_max).await?))
         });
+
         // If the driver ends first, the connection is closed, and what it has read is still to be taken.
         let (response, driver) = match select(receive, driver).await {
             Either::Left((response, driver)) => (response?, driver),

@@ -6,17 +6,21 @@
 use std::borrow::Cow;
 use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 
 use super::budgets::Account;
-use super::exposition::{LabelPairs, parse_sample, parse_series};
+use super::duration::format_duration;
+use super::exposition::{Expected, LabelPairs, parse_sample, parse_series};
 use super::relabel::{Rule, relabel};
 use crate::monitoring::compiler::shorten;
 use crate::monitoring::deadline::{Deadline, TooSlow};
-use crate::monitoring::storage::{Batch, Labels, METRIC_NAME, NAMESPACE, Slot, Storage, Writer};
-use crate::stdx::budget::{Charge, KIB};
+use crate::monitoring::storage::{
+    Batch, Labels, METRIC_NAME, NAMESPACE, Slot, Storage, WriteError, Writer,
+};
+use crate::stdx::budget::{Charge, Exceeded, KIB};
 
 /// The series that describe each scrape.
 const REPORT_METRICS: [&str; 5] = [
@@ -35,6 +39,33 @@ const KNOWN_SERIES_MAX: usize = 1 << 20;
 /// those that relabeling adds. The rest is charged to the namespace.
 const COVERED_SENT_BYTES: usize = 2 * KIB;
 const COVERED_ADDED_BYTES: usize = 256;
+
+/// Why a scrape failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScrapeError {
+    #[error("{0:#}")]
+    Request(anyhow::Error),
+    #[error("the scrape timed out after {}", format_duration(*.0))]
+    TimedOut(Duration),
+    #[error("the response is not UTF-8 text: serve the Prometheus text format")]
+    NotText,
+    #[error("line {line} is not in the Prometheus text format: expected {expected}")]
+    Syntax { line: usize, expected: Expected },
+    #[error("line {line} is longer than {} KiB", LINE_BYTES_MAX / KIB)]
+    LineTooLong { line: usize },
+    #[error("sample limit exceeded: the target has more than {0} samples")]
+    TooManySamples(usize),
+    #[error("{field} of {limit} exceeded by {metric}")]
+    LabelLimit { field: &'static str, limit: usize, metric: String },
+    #[error("metricRelabelings removed the name of a metric")]
+    NameRemoved,
+    #[error("relabeling the series: {0}; use fewer series or metricRelabelings")]
+    TooSlow(#[from] TooSlow),
+    #[error(transparent)]
+    Memory(#[from] Exceeded),
+    #[error(transparent)]
+    Storage(#[from] WriteError),
+}
 
 /// How the samples of a target are labelled and limited.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -133,7 +164,9 @@ impl Ingester {
             known_charge: account.budgets.caches.open(&account.payer),
             comments_charge: account.budgets.caches.open(&account.payer),
         };
-        let (storage, writer) = (storage.clone(), storage.writer(target));
+
+        let writer = storage.writer(target);
+        let storage = storage.clone();
         Self { storage, account: account.clone(), writer, parser, further_parts: Vec::new() }
     }
 
@@ -145,12 +178,12 @@ impl Ingester {
     }
 
     /// Stores the outcome of a scrape that began at `time` and took `seconds`. If the request or any line
-    /// has failed, only the report is stored, and the error is returned.
+    /// has failed, only the report is stored, and the target's `lastError` is returned.
     pub(super) fn ingest(
         &mut self,
         time: i64,
         seconds: f64,
-        response: Result<Exposition, String>,
+        response: Result<Exposition, ScrapeError>,
         mut deadline: Deadline,
     ) -> Result<(), String> {
         let mut counts = Counts::default();
@@ -163,12 +196,17 @@ impl Ingester {
             self.parser.add_samples(&response, time, &mut batch, &mut counts, &mut deadline)?;
             self.parser.commit(batch, time, true, seconds, &counts)
         });
+
         if result.is_err() {
             self.finish_parts(0, time);
             self.parser.forget_series();
-            self.parser.commit(self.writer.begin(time), time, false, seconds, &counts)?;
+            let batch = self.writer.begin(time);
+            self.parser
+                .commit(batch, time, false, seconds, &counts)
+                .map_err(|error| error.to_string())?;
         }
-        result.map_err(|error| shorten(&error))
+
+        result.map_err(|error| shorten(&error.to_string()))
     }
 
     fn ingest_parts(
@@ -177,11 +215,12 @@ impl Ingester {
         parts: Vec<Part>,
         counts: &mut Counts,
         deadline: &mut Deadline,
-    ) -> Result<(), String> {
+    ) -> Result<(), ScrapeError> {
         self.finish_parts(parts.len(), time);
         let Parser { target, rules, .. } = &self.parser;
         let new_part = || Self::new(&self.storage, &self.account, target.clone(), rules.clone());
         self.further_parts.resize_with(parts.len(), new_part);
+
         for (render, Self { writer, parser, .. }) in parts.into_iter().zip(&mut self.further_parts)
         {
             let mut batch = parser.begin(writer, time);
@@ -213,7 +252,8 @@ impl Ingester {
 
 impl Parser {
     fn forget_series(&mut self) {
-        (self.known, self.report_slots) = (Vec::new(), Vec::new());
+        self.known = Vec::new();
+        self.report_slots = Vec::new();
         self.labels_charge.release(usize::MAX);
         self.known_charge.release(usize::MAX);
     }
@@ -227,10 +267,9 @@ impl Parser {
     }
 
     /// The slots of the report, which are created before any other so that a response cannot set them.
-    fn reserve_report_slots(&mut self, batch: &mut Batch<'_>) -> Result<(), String> {
+    fn reserve_report_slots(&mut self, batch: &mut Batch<'_>) -> Result<(), WriteError> {
         for name in &REPORT_METRICS[self.report_slots.len()..] {
-            let slot = batch.slot(&self.target.with(METRIC_NAME, name));
-            self.report_slots.push(slot.map_err(|error| error.to_string())?);
+            self.report_slots.push(batch.slot(&self.target.with(METRIC_NAME, name))?);
         }
         Ok(())
     }
@@ -242,16 +281,18 @@ impl Parser {
         is_up: bool,
         seconds: f64,
         counts: &Counts,
-    ) -> Result<(), String> {
+    ) -> Result<(), ScrapeError> {
         self.reserve_report_slots(&mut batch)?;
+
         let added = if is_up { (counts.added + batch.new_series()).min(counts.kept) } else { 0 };
         let [up, scraped, kept, added] =
             [usize::from(is_up), counts.scraped, counts.kept, added].map(|count| count as f64);
         for (slot, value) in self.report_slots.iter().zip([up, seconds, scraped, kept, added]) {
             batch.set(*slot, value, time);
         }
+
         if is_up && self.rules.is_series_limited {
-            batch.check_series_limit().map_err(|error| error.to_string())?;
+            batch.check_series_limit()?;
         }
         batch.commit();
         Ok(())
@@ -264,9 +305,8 @@ impl Parser {
         batch: &mut Batch<'_>,
         counts: &mut Counts,
         deadline: &mut Deadline,
-    ) -> Result<(), String> {
-        let text = std::str::from_utf8(&response.bytes)
-            .map_err(|_| "the response is not UTF-8 text: serve the Prometheus text format")?;
+    ) -> Result<(), ScrapeError> {
+        let text = std::str::from_utf8(&response.bytes).map_err(|_| ScrapeError::NotText)?;
         if self.known.is_empty() {
             // Every series is taken as new, and charged again.
             self.labels_charge.release(usize::MAX);
@@ -278,21 +318,17 @@ impl Parser {
             if matches!(line.as_bytes(), [] | [b'#', ..]) {
                 continue;
             }
+
             let parse = |rest: &str| parse_sample(rest, response.is_open_metrics);
             let expected = self.expected_series(line, &mut cursor);
             let (series, (value, own_time)) = match expected.map(|(it, rest)| (it, parse(rest))) {
                 Some((series, Ok(sample))) => (series, sample),
                 _ => {
-                    let invalid = |expected| {
-                        format!(
-                            "line {} is not in the Prometheus text format: expected {expected}",
-                            number + 1
-                        )
-                    };
                     if line.len() > LINE_BYTES_MAX {
-                        let limit = LINE_BYTES_MAX / KIB;
-                        return Err(format!("line {} is longer than {limit} KiB", number + 1));
+                        return Err(ScrapeError::LineTooLong { line: number + 1 });
                     }
+
+                    let invalid = |expected| ScrapeError::Syntax { line: number + 1, expected };
                     let (labels, rest) = parse_series(line).map_err(invalid)?;
                     let key = &line[..line.len() - rest.len()];
                     (
@@ -312,9 +348,7 @@ impl Parser {
                 batch.set(series.slot, value, own_time.unwrap_or(time));
             }
             if let Some(limit) = self.rules.sample_limit.filter(|limit| counts.kept > *limit) {
-                return Err(format!(
-                    "sample limit exceeded: the target has more than {limit} samples"
-                ));
+                return Err(ScrapeError::TooManySamples(limit));
             }
         }
 
@@ -365,9 +399,10 @@ impl Parser {
         cursor: &mut Cursor,
         batch: &mut Batch<'_>,
         deadline: &mut Deadline,
-    ) -> Result<KnownSeries, String> {
-        deadline.spend(key.len()).map_err(too_slow)?;
+    ) -> Result<KnownSeries, ScrapeError> {
+        deadline.spend(key.len())?;
         let hash = self.hasher.hash_one(key);
+
         let positions = cursor
             .positions
             .get_or_insert_with(|| self.known.iter().map(|series| series.hash).zip(0..).collect());
@@ -375,11 +410,13 @@ impl Parser {
             cursor.next = position + 1;
             return Ok(self.known[*position]);
         }
+
         cursor.has_new_series = true;
-        let slot = match self.final_labels(labels, deadline).map_err(too_slow)? {
+        let slot = match self.final_labels(labels, deadline)? {
             Some(labels) => self.add_series(key, &labels, batch)?,
             None => DROPPED,
         };
+        // A response must not set the series that describe the scrape.
         let slot = if self.report_slots.contains(&slot) { DROPPED } else { slot };
         Ok(KnownSeries { hash, length: key.len() as u32, slot })
     }
@@ -390,15 +427,14 @@ impl Parser {
         key: &str,
         labels: &Labels,
         batch: &mut Batch<'_>,
-    ) -> Result<Slot, String> {
+    ) -> Result<Slot, ScrapeError> {
         check_labels(labels, &self.rules)?;
 
         let sent = key.len().min(COVERED_SENT_BYTES);
         let covered = self.target.byte_len() + sent + COVERED_ADDED_BYTES;
-        let charged = self.labels_charge.add(labels.byte_len().saturating_sub(covered));
-        charged.map_err(|exceeded| exceeded.to_string())?;
+        self.labels_charge.add(labels.byte_len().saturating_sub(covered))?;
 
-        batch.slot(labels).map_err(|error| error.to_string())
+        Ok(batch.slot(labels)?)
     }
 
     /// Adds the target's labels and applies the rules. Returns `None` if they drop the series.
@@ -410,7 +446,8 @@ impl Parser {
         let rules = &*self.rules;
         for index in 0..exposed.len() {
             deadline.spend(self.target.byte_len())?;
-            let (name, value) = (&*exposed[index].0, &*exposed[index].1);
+            let name = &*exposed[index].0;
+            let value = &*exposed[index].1;
             let Some(target_value) = self.target.get(name) else { continue };
             let is_forged = rules.enforces_namespace && name == NAMESPACE && value != target_value;
             if !rules.honor_labels || is_forged {
@@ -424,8 +461,10 @@ impl Parser {
                 exposed[index].0 = Cow::Owned(renamed);
             }
         }
+
         let all = self.target.iter().chain(exposed.iter().map(|(name, value)| (&**name, &**value)));
         let mut labels: Labels = all.collect();
+
         if !rules.metric_relabelings.is_empty() {
             let map =
                 labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -450,18 +489,15 @@ struct Cursor {
     has_new_series: bool,
 }
 
-fn too_slow(error: TooSlow) -> String {
-    format!("relabeling the series: {error}; use fewer series or metricRelabelings")
-}
-
-fn check_labels(labels: &Labels, rules: &IngestRules) -> Result<(), String> {
+fn check_labels(labels: &Labels, rules: &IngestRules) -> Result<(), ScrapeError> {
     let metric = labels.metric_name();
     if metric.is_empty() {
-        return Err("metricRelabelings removed the name of a metric".to_owned());
+        return Err(ScrapeError::NameRemoved);
     }
+
     let longest = |length: fn((&str, &str)) -> usize| labels.iter().map(length).max().unwrap_or(0);
     let exceeded =
-        |field: &str, limit: usize| Err(format!("{field} of {limit} exceeded by {metric}"));
+        |field, limit| Err(ScrapeError::LabelLimit { field, limit, metric: metric.to_owned() });
     match (rules.label_limit, rules.label_name_length_limit, rules.label_value_length_limit) {
         (Some(limit), ..) if labels.iter().count() > limit => exceeded("labelLimit", limit),
         (_, Some(limit), _) if longest(|(name, _)| name.len()) > limit => {

@@ -52,6 +52,7 @@ pub(crate) fn start_leader(context: LeaderContext, tasks: &Tasks) {
         bindings: informers.selected("", &by_name),
         reported: Arc::default(),
     };
+
     let recorder = Recorder::new(client.clone(), clock, tasks, "clusterd-scrape", "");
     driver::start(tasks, Arc::new(controller), Executor::new(client, informers, recorder));
 }
@@ -96,6 +97,7 @@ impl MonitorController {
                 return vec![("InvalidConfiguration", format!("nothing is scraped: {error}"))];
             }
         };
+
         let mut messages = monitor.warnings.clone();
         for service in self.selected_services(monitor) {
             if service
@@ -109,17 +111,20 @@ impl MonitorController {
                 ));
             }
         }
+
         messages.into_iter().map(|message| ("UnsupportedConfiguration", message)).collect()
     }
 
     fn plan_events(&self, namespace: &str, monitors: &[Arc<ParsedMonitor>]) -> Vec<Change> {
         let earlier = self.reported.lock().get(namespace).cloned().unwrap_or_default();
-        let (mut current, mut events) = (BTreeSet::new(), Vec::new());
+        let mut current = BTreeSet::new();
+        let mut events = Vec::new();
         for parsed in monitors {
             for (reason, message) in self.problems(parsed) {
                 let problem = (parsed.reference.uid.clone().unwrap_or_default(), message.clone());
                 if !earlier.contains(&problem) {
-                    let (regarding, reason) = (parsed.reference.clone(), reason.to_owned());
+                    let regarding = parsed.reference.clone();
+                    let reason = reason.to_owned();
                     events.push(Change::Event {
                         regarding,
                         kind: EventType::Warning,
@@ -130,6 +135,7 @@ impl MonitorController {
                 current.insert(problem);
             }
         }
+
         match monitors.is_empty() {
             true => self.reported.lock().remove(namespace),
             false => self.reported.lock().insert(namespace.to_owned(), current),
@@ -140,6 +146,7 @@ impl MonitorController {
     fn plan(&self, key: &ObjectKey) -> Vec<Change> {
         let mut monitors = self.monitors.list();
         monitors.retain(|parsed| parsed.reference.namespace.as_ref() == Some(&key.namespace));
+
         let mut names: BTreeMap<&'static str, BTreeSet<String>> = BTreeMap::new();
         let mut nodes = BTreeSet::new();
         for monitor in monitors.iter().flat_map(|parsed| &parsed.result) {
@@ -152,6 +159,7 @@ impl MonitorController {
                 nodes.extend(self.nodes_with_targets(monitor));
             }
         }
+
         let mut changes = self.plan_events(&key.namespace, &monitors);
         changes.extend(plan_role(key, self.roles.get_by_key(key).as_deref(), &["get"], names));
         let subjects = nodes.iter().map(|node| node_subject(node)).collect();
@@ -189,9 +197,11 @@ impl Controller for MonitorController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let [for_monitor, for_role, for_binding, for_pod, for_service] =
             [(); 5].map(|()| queue.clone());
-        let (roles, controller) = (self.roles.clone(), self.clone());
+        let roles = self.roles.clone();
+        let controller = self.clone();
         let on_monitor = move |namespace: &str| for_monitor.add(grant_key(namespace));
         let mut all = self.monitors.subscribe(Arc::new(on_monitor));
+
         all.push(self.roles.subscribe(move |event| {
             event.newest().into_iter().for_each(|role| for_role.add(role.key()));
         }));
@@ -217,7 +227,8 @@ impl Controller for MonitorController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let (controller, key) = (self.clone(), key.clone());
+        let controller = self.clone();
+        let key = key.clone();
         let changes = tokio::task::spawn_blocking(move || controller.plan(&key)).await;
         match pass.apply_all(changes.map_err(|error| Status::internal(error.to_string()))?).await {
             Err(status) if is_namespace_terminating(&status) => Ok(Action::Await),

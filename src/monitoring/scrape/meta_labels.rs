@@ -28,12 +28,14 @@ fn add_metadata(labels: &mut LabelMap, role: &str, metadata: &ObjectMeta) {
 }
 
 pub(super) fn add_all(port: Candidate<'_>, labels: &mut LabelMap) {
-    let (pod, status) = (port.pod, port.pod.status.as_ref());
+    let pod = port.pod;
+    let status = port.pod.status.as_ref();
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
     let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True").to_string();
     let (container, declared) = port.container.unzip();
     let number = declared.map(|declared| declared.container_port.to_string());
+
     add_metadata(labels, "pod", &pod.metadata);
     for (name, value) in [
         ("namespace", Some(pod.namespace())),
@@ -57,6 +59,7 @@ pub(super) fn add_all(port: Candidate<'_>, labels: &mut LabelMap) {
     ] {
         add(labels, name, value);
     }
+
     let Some(service) = port.service else { return };
     add_metadata(labels, "service", &service.metadata);
     let port_name = port.service_port.and_then(|port| port.name.as_deref());
@@ -69,6 +72,7 @@ pub(super) fn add_all(port: Candidate<'_>, labels: &mut LabelMap) {
     ] {
         add(labels, name, value);
     }
+
     for role in ["endpoint", "endpointslice"] {
         add(labels, &format!("{role}_port_name"), port_name);
         add(labels, &format!("{role}_port_protocol"), Some("TCP"));

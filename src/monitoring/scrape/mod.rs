@@ -96,7 +96,8 @@ struct Shared {
 impl Scraper {
     /// Creates a scraper whose only target is the storage's own metrics.
     pub(crate) fn new(context: NodeContext, tasks: &Tasks) -> Self {
-        let (storage, node) = (context.storage.clone(), context.node_name.as_str());
+        let storage = context.storage.clone();
+        let node = context.node_name.as_str();
         let labels =
             Labels::from_iter([("job", "clusterd-monitoring"), ("instance", node), ("node", node)]);
         let collect: Collect = Arc::new(move || {
@@ -104,6 +105,7 @@ impl Scraper {
             storage.write_metrics(&mut text);
             std::future::ready(Ok(text.into())).boxed()
         });
+
         let shared = Shared {
             context,
             targets: Mutex::default(),

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::ScrapeConfig;
 use super::credentials::{Authorization, CredentialsSpec, KeyReference};
+use super::custom::TooManyValues;
 use super::duration::parse_duration;
 use super::fetch::BODY_BYTES_MAX;
 use super::ingest::IngestRules;
@@ -31,6 +32,10 @@ const ENDPOINT_BYTES: usize = KIB;
 pub(super) enum MonitorError {
     #[error("{0}")]
     Invalid(String),
+    #[error(transparent)]
+    TooManyValues(#[from] TooManyValues),
+    #[error("the namespace's other monitors take too long to read; this one is read later")]
+    Postponed,
     #[error(transparent)]
     TooLarge(#[from] Exceeded),
 }
@@ -108,6 +113,7 @@ impl Fields {
             Value::Null => Map::new(),
             _ => return Err(format!("{path}: must be an object")),
         };
+
         unread.retain(|_, value| !value.is_null());
         Ok(Self { path, unread })
     }
@@ -130,6 +136,7 @@ impl Fields {
         if items.len() > items_max {
             return Err(self.error(name, format!("may have at most {items_max} items")));
         }
+
         let item = |(index, item)| Self::new(format!("{}.{name}[{index}]", self.path), item);
         items.into_iter().enumerate().map(item).collect()
     }
@@ -213,6 +220,7 @@ impl Monitor {
         let is_trusted = config.trusts(&key.namespace);
         let selector = spec.unread.remove("selector").ok_or("spec.selector: is required")?;
         let selector = Selector::from_label_selector(&selector);
+
         let mut monitor = Self {
             selector: selector.map_err(|error| spec.error("selector", error))?,
             namespaces: Some(vec![key.namespace.clone()]),
@@ -225,6 +233,7 @@ impl Monitor {
             key,
         };
         monitor.read_namespaces(spec.object("namespaceSelector")?, is_trusted)?;
+
         let rules = IngestRules {
             enforces_namespace: !is_trusted,
             is_series_limited: true,
@@ -240,6 +249,7 @@ impl Monitor {
         if kind == MonitorKind::Service {
             monitor.service_target_labels = spec.take("targetLabels")?;
         }
+
         let field = if kind == MonitorKind::Service { "endpoints" } else { "podMetricsEndpoints" };
         for mut fields in spec.list(field, ENDPOINTS_MAX)? {
             compiler.charge.add(ENDPOINT_BYTES)?;
@@ -247,6 +257,7 @@ impl Monitor {
             monitor.endpoints.push(Endpoint { body_bytes_max, ..endpoint });
             fields.warn_about_unread(&mut monitor.warnings);
         }
+
         if monitor.endpoints.is_empty() {
             return Err(spec.error(field, "needs at least one item").into());
         }
@@ -287,6 +298,7 @@ impl Monitor {
         compiler: &mut Compiler,
     ) -> Result<Endpoint, MonitorError> {
         fields.refuse(&["oauth2", "proxyUrl", "proxyFromEnvironment"], "not supported")?;
+
         let rules = IngestRules {
             honor_labels: fields.take("honorLabels")?,
             honor_timestamps: fields.take::<Option<bool>>("honorTimestamps")?.unwrap_or(true),
@@ -297,6 +309,7 @@ impl Monitor {
             self.warnings
                 .push(fields.error("filterRunning", "pods that have ended are never scraped"));
         }
+
         let endpoint = Endpoint {
             port: fields.take("port")?,
             port_number: if self.kind == MonitorKind::Pod {
@@ -316,6 +329,7 @@ impl Monitor {
             rules: Arc::new(rules),
             credentials: Arc::new(self.read_credentials(fields)?),
         };
+
         if !matches!(endpoint.scheme.as_str(), "" | "http" | "https") {
             return Err(fields.error("scheme", "must be http or https").into());
         }
@@ -340,13 +354,16 @@ impl Monitor {
     fn read_credentials(&mut self, fields: &mut Fields) -> Result<CredentialsSpec, String> {
         let no_files = |instead: &str| format!("files of the node are not read: use {instead}");
         fields.refuse(&["bearerTokenFile"], &no_files("authorization.credentials"))?;
+
         let mut tls = fields.object("tlsConfig")?;
         tls.refuse(&["caFile", "certFile", "keyFile"], &no_files("ca, cert and keySecret"))?;
+
         let identity = match (tls.secret_or_config_map("cert")?, tls.key("keySecret", "secrets")?) {
             (Some(chain), Some(key)) => Some((chain, key)),
             (None, None) => None,
             _ => return Err(tls.error("cert", "must be set together with keySecret")),
         };
+
         let spec = CredentialsSpec {
             namespace: self.key.namespace.clone(),
             authorization: read_authorization(fields)?,
@@ -361,10 +378,12 @@ impl Monitor {
 }
 
 fn read_authorization(fields: &mut Fields) -> Result<Option<Authorization>, String> {
-    let (mut basic, mut custom) = (fields.object("basicAuth")?, fields.object("authorization")?);
-    let (username, password) =
-        (basic.key("username", "secrets")?, basic.key("password", "secrets")?);
+    let mut basic = fields.object("basicAuth")?;
+    let mut custom = fields.object("authorization")?;
+    let username = basic.key("username", "secrets")?;
+    let password = basic.key("password", "secrets")?;
     let scheme = Some(custom.take::<String>("type")?).filter(|scheme| !scheme.is_empty());
+
     let mut all = Vec::new();
     if username.is_some() || password.is_some() {
         all.push(Authorization::Basic { username, password });
@@ -376,6 +395,7 @@ fn read_authorization(fields: &mut Fields) -> Result<Option<Authorization>, Stri
         let scheme = scheme.unwrap_or_else(|| "Bearer".to_owned());
         all.extend(token.map(|token| Authorization::Token { scheme, token }));
     }
+
     if all.len() > 1 {
         let names = "basicAuth, authorization and bearerTokenSecret";
         return Err(format!("{}: set only one of {names}", fields.path));

@@ -34,7 +34,7 @@ const NAMESPACE_TIME_MAX: Duration = Duration::from_secs(3);
 /// One version of a monitor.
 pub(super) struct ParsedMonitor {
     pub(super) reference: ObjectReference,
-    pub(super) result: Result<Monitor, String>,
+    pub(super) result: Result<Monitor, MonitorError>,
     /// Set if the error is a limit.
     pub(super) refusal: Option<Refusal>,
     _charge: Option<Charge>,
@@ -174,7 +174,6 @@ impl MonitorCache {
             _ => None,
         };
 
-        let result = result.map_err(|error| error.to_string());
         ParsedMonitor { reference: source.reference.clone(), result, refusal, _charge: charge }
     }
 
@@ -184,16 +183,15 @@ impl MonitorCache {
         compiler: &mut Compiler,
     ) -> Result<Monitor, MonitorError> {
         compiler.charge.add(MONITOR_BYTES + source.spec.byte_len() * BYTES_PER_SPEC_BYTE)?;
-        let spec = source.spec.decode(SPEC_VALUES_MAX).map_err(|error| error.to_string())?;
+        let spec = source.spec.decode(SPEC_VALUES_MAX)?;
         Monitor::new(source.kind, source.key.clone(), spec, &self.config, compiler)
     }
 }
 
 fn postponed(source: &Source<'_>) -> ParsedMonitor {
-    let error = "the namespace's other monitors take too long to read; this one is read later";
     ParsedMonitor {
         reference: source.reference.clone(),
-        result: Err(error.to_owned()),
+        result: Err(MonitorError::Postponed),
         refusal: Some(Refusal::for_a_while()),
         _charge: None,
     }

@@ -79,12 +79,14 @@ impl Rule {
             "labeldrop" => (Action::LabelDrop, false),
             _ => return Err(format!("unknown action {:?}", spec.action).into()),
         };
+
         if needs_target && spec.target_label.is_empty() {
             return Err(format!("the action {action:?} needs a targetLabel").into());
         }
         if spec.source_labels.len() > 64 {
             return Err("a rule may have at most 64 sourceLabels".into());
         }
+
         let regex = compiler.regex(if spec.regex.is_empty() { "(.*)" } else { &spec.regex })?;
         Ok(Self { spec, action, regex })
     }

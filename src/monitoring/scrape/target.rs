@@ -14,7 +14,7 @@ use super::Shared;
 use super::budgets::Account;
 use super::duration::format_duration;
 use super::fetch::{Fetcher, HttpSource};
-use super::ingest::{Exposition, IngestRules, Ingester};
+use super::ingest::{Exposition, IngestRules, Ingester, ScrapeError};
 use crate::monitoring::deadline::Deadline;
 use crate::monitoring::storage::Labels;
 use crate::stdx::budget::KIB;
@@ -146,14 +146,20 @@ impl Target {
             comments: Mutex::new("".into()),
             removed: CancellationToken::new(),
         });
+
         let mut listed = shared.targets.lock();
         listed.retain(|other| other.strong_count() > 0);
         listed.push(Arc::downgrade(&target));
-        let (shared, own, group) = (shared.clone(), target.clone(), tasks.child());
+
+        let shared = shared.clone();
+        let own = target.clone();
+        let group = tasks.child();
         let account = account.clone();
         let stop = group.stop_token();
         group.spawn_loop(name, RESTART, move || {
-            let (shared, target, stop) = (shared.clone(), own.clone(), stop.clone());
+            let shared = shared.clone();
+            let target = own.clone();
+            let stop = stop.clone();
             let account = account.clone();
             async move {
                 target.run(&shared, &account).await?;
@@ -161,6 +167,7 @@ impl Target {
                 Ok(())
             }
         });
+
         target
     }
 
@@ -186,13 +193,15 @@ impl Target {
     }
 
     pub(super) fn status(&self) -> TargetStatus {
-        let (spec, last) = (self.spec(), self.last_scrape.lock().clone());
+        let spec = self.spec();
+        let last = self.last_scrape.lock().clone();
         let (health, last_error) = match last.as_ref().map(|last| &last.result) {
             None => ("unknown", String::new()),
             Some(Ok(())) => ("up", String::new()),
             Some(Err(error)) => ("down", error.clone()),
         };
         let start = last.as_ref().map(|last| last.start.to_string());
+
         TargetStatus {
             discovered_labels: spec.discovered_labels.clone(),
             labels: spec.labels.clone(),
@@ -250,15 +259,20 @@ impl Target {
                 *self.comments.lock() = comments;
             }
             *self.last_scrape.lock() = Some(LastScrape { start, seconds, result });
+
             let now = context.clock.now().as_millisecond();
             delay = delay_until_next_scrape(now, started.elapsed(), spec.interval, phase);
         }
+
         let now = context.clock.now().as_millisecond();
         Ok(tokio::task::spawn_blocking(move || ingester.finish(now)).await?)
     }
 }
 
-async fn request_metrics(spec: &TargetSpec, fetcher: &mut Fetcher) -> Result<Exposition, String> {
+async fn request_metrics(
+    spec: &TargetSpec,
+    fetcher: &mut Fetcher,
+) -> Result<Exposition, ScrapeError> {
     let request = async {
         match &spec.source {
             Source::Http(source) => fetcher.fetch(source, spec.timeout).await,
@@ -266,9 +280,10 @@ async fn request_metrics(spec: &TargetSpec, fetcher: &mut Fetcher) -> Result<Exp
             Source::Invalid(reason) => Err(anyhow::anyhow!("{reason}")),
         }
     };
+
     match tokio::time::timeout(spec.timeout, request).await {
-        Ok(result) => result.map_err(|error| format!("{error:#}")),
-        Err(_) => Err(format!("the scrape timed out after {}", format_duration(spec.timeout))),
+        Ok(result) => result.map_err(ScrapeError::Request),
+        Err(_) => Err(ScrapeError::TimedOut(spec.timeout)),
     }
 }
 

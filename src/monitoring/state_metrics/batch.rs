@@ -83,6 +83,7 @@ fn next_run(cron: &CronJob) -> Option<i64> {
     if cron.spec.suspend == Some(true) {
         return None;
     }
+
     let zone = cron.spec.time_zone.as_deref().map_or(Ok(TimeZone::UTC), TimeZone::get).ok()?;
     let last_run = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
     let after = last_run.or(cron.metadata.creation_timestamp.as_ref())?.0;

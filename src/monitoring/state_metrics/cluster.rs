@@ -41,7 +41,8 @@ pub(super) static NODES: Kind<Node> = Kind {
 };
 
 fn add_node_info(node: &Node, samples: &mut Samples<'_>) {
-    let (spec, status) = (node.spec.as_ref(), node.status.as_ref());
+    let spec = node.spec.as_ref();
+    let status = node.status.as_ref();
     let info = status.and_then(|status| status.node_info.clone()).unwrap_or_default();
     let mut addresses = status.into_iter().flat_map(|status| status.addresses.iter().flatten());
     let internal = addresses.find(|address| address.type_ == "InternalIP");

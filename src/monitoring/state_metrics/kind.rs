@@ -92,6 +92,7 @@ impl<T: Object> Kind<T> {
         visit("created", "Unix time of the creation.", &|index, samples| {
             samples.add_if_set(&[], unix_seconds(&objects[index].metadata().creation_timestamp));
         });
+
         for (name, help, count) in self.counts {
             visit(name, help, &|index, samples| {
                 samples.add(&[], count(objects[index]).unwrap_or(0));
@@ -189,12 +190,14 @@ impl Samples<'_> {
         let mut owners: Vec<(&str, &str, &str)> = owners
             .map(|owner| (&*owner.kind, &*owner.name, bool_label(owner.controller)))
             .collect();
+
         // Two owners may differ only in their group or uid.
         owners.sort_unstable();
         owners.dedup();
         if owners.is_empty() {
             owners.push(("", "", ""));
         }
+
         for (kind, name, is_controller) in owners {
             let labels = [
                 ("owner_kind", kind),
@@ -218,6 +221,7 @@ impl Samples<'_> {
                 name if name.starts_with("hugepages-") => "byte",
                 _ => "integer",
             };
+
             let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             if let Some(value) = amount(quantity) {
                 self.add(&[labels, &[("resource", name.as_str()), ("unit", unit)]].concat(), value);

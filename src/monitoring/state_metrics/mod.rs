@@ -57,6 +57,7 @@ pub(super) fn target(informers: &Informers, series_max: usize) -> LocalTarget {
         watch(informers, &storage::VOLUMES, |_| Priority::Normal),
         watch(informers, &storage::CLAIMS, |_| Priority::Normal),
     ];
+
     let collector =
         Arc::new(Collector { caches, partition: Mutex::new(Partition::new(series_max)) });
     let labels = Labels::from_iter([("job", JOB), ("instance", JOB)]);
@@ -89,6 +90,7 @@ impl Collector {
         for (informer, _) in &self.caches {
             informer.synced().await;
         }
+
         let render = move || {
             let kinds = self.caches.iter().map(|(_, list)| list()).collect();
             expose(kinds, &mut self.partition.lock())
@@ -99,14 +101,17 @@ impl Collector {
 
 fn expose(kinds: Arc<[Box<dyn Objects>]>, partition: &mut Partition) -> Exposition {
     let mut parts = partition.divide(&kinds);
+
     let help = "Number of objects without series, because of --monitoring-max-series.";
     let mut omitted = ScrapeTimeFamily::new("clusterd_state_metrics_omitted_objects", help);
     for (kind, objects) in kinds.iter().enumerate() {
         let reported: usize = parts.iter().map(|members| members[kind].len()).sum();
         omitted.add_sample(&[("kind", objects.kind())], (objects.count() - reported) as f64);
     }
+
     let mut text = render_part(&kinds, &parts.remove(0));
     omitted.write(&mut text);
+
     let defer = |members: Members| -> Part {
         let kinds = kinds.clone();
         Box::new(move || render_part(&kinds, &members))

@@ -45,9 +45,12 @@ impl Partition {
                 sizes[part] += object.series;
             }
         }
+
         // The order of the caches keeps the order of the lines the same from scrape to scrape.
         chosen.sort_unstable_by_key(|object| (object.kind, object.position));
-        let (mut parts, mut open) = (vec![vec![Vec::new(); kinds.len()]; sizes.len()], 0);
+
+        let mut parts = vec![vec![Vec::new(); kinds.len()]; sizes.len()];
+        let mut open = 0;
         self.placements.clear();
         for Chosen { kind, position, key, part, series, version } in chosen {
             let part = part.unwrap_or_else(|| {
@@ -61,9 +64,11 @@ impl Partition {
                 sizes[open] += series;
                 open
             });
+
             parts[part][kind].push(position);
             self.placements.insert(key, Placement { part, series, version });
         }
+
         parts
     }
 
@@ -77,15 +82,18 @@ impl Partition {
             }));
         }
         candidates.sort_unstable();
+
         let mut series_left = self.series_max;
         let take = |(_, _, kind, position): (_, _, usize, usize)| {
             let objects = &*kinds[kind];
             let metadata = objects.metadata(position);
             let key = self.hasher.hash_one((kind, metadata.key()));
             let version = self.hasher.hash_one(text(metadata.resource_version));
+
             let known = self.placements.get(&key);
             let unchanged = known.filter(|known| known.version == version);
             let series = unchanged.map_or_else(|| count_series(objects, position), |it| it.series);
+
             series_left = series_left.checked_sub(series)?;
             Some(Chosen { kind, position, key, part: known.map(|it| it.part), series, version })
         };

@@ -244,7 +244,9 @@ fn add_reasons(
 }
 
 fn add_info(pod: &Pod, samples: &mut Samples<'_>) {
-    let (spec, status, controller) = (pod.spec.as_ref(), pod.status.as_ref(), pod.controller());
+    let spec = pod.spec.as_ref();
+    let status = pod.status.as_ref();
+    let controller = pod.controller();
     let labels = [
         ("host_ip", status.map_or("", |status| text(&status.host_ip))),
         ("pod_ip", status.map_or("", |status| text(&status.pod_ip))),

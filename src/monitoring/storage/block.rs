@@ -9,9 +9,10 @@ use std::os::unix::fs::FileExt;
 
 use zstd::bulk::{Compressor, Decompressor};
 
+use super::encoding::{Reader, TimeDeltas};
 use super::frame::{Frame, FrameHeader, LabelReader, NameFilter, TimeRange};
 use super::labels::pairs;
-use super::varint::{Reader, TimeDeltas, put_bytes, put_unsigned};
+use crate::stdx::varint;
 
 /// The magic number and the format version.
 const SIGNATURE: [u8; 5] = *b"CDMB\x01";
@@ -22,27 +23,30 @@ const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 const SEARCH_BYTES: usize = 64 * 1024;
 
 pub(super) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
-    let (mut index, mut pages) = (Vec::new(), Vec::new());
-    put_bytes(&mut index, frame.header.common.encoded().as_bytes());
+    let mut index = Vec::new();
+    let mut pages = Vec::new();
+    varint::write_bytes(&mut index, frame.header.common.encoded().as_bytes());
     index.push(frame.header.has_overrides.into());
-    put_unsigned(&mut index, frame.header.row_times.len() as u64);
+    varint::write(&mut index, frame.header.row_times.len() as u64);
     let mut times = TimeDeltas::default();
     frame.header.row_times.iter().for_each(|time| times.put(&mut index, *time));
-    put_unsigned(&mut index, frame.stripes.len() as u64);
+
+    varint::write(&mut index, frame.stripes.len() as u64);
     let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
     let mut reader = LabelReader::default();
     for stripe in &frame.stripes {
         let labels = reader.read(stripe);
-        put_unsigned(&mut index, stripe.first_row as u64);
+        varint::write(&mut index, stripe.first_row as u64);
         index.extend_from_slice(&stripe.names.0.to_le_bytes());
         for plain in [labels.as_bytes(), stripe.rows.as_slice()] {
             let page = compressor.compress(plain)?;
-            put_unsigned(&mut index, page.len() as u64);
-            put_unsigned(&mut index, plain.len() as u64);
+            varint::write(&mut index, page.len() as u64);
+            varint::write(&mut index, plain.len() as u64);
             index.extend_from_slice(&crc32fast::hash(&page).to_le_bytes());
             pages.extend_from_slice(&page);
         }
     }
+
     let mut block = Vec::with_capacity(HEADER_BYTES + index.len() + pages.len());
     block.extend_from_slice(&SIGNATURE);
     block.extend([frame.range.min, frame.range.max].into_iter().flat_map(i64::to_le_bytes));
@@ -50,6 +54,7 @@ pub(super) fn encode(frame: &Frame) -> io::Result<Vec<u8>> {
     block.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
     let header_checksum = crc32fast::hash(&block);
     block.extend_from_slice(&header_checksum.to_le_bytes());
+
     block.append(&mut index);
     block.append(&mut pages);
     Ok(block)
@@ -117,10 +122,12 @@ impl BlockHeader {
         if crc32fast::hash(fields) != u32::from_le_bytes(*checksum) {
             return None;
         }
+
         let mut reader = Reader(fields.strip_prefix(&SIGNATURE)?);
         let [min, max] = [reader.array()?, reader.array()?].map(i64::from_le_bytes);
         let [index_length, pages_length, index_checksum] =
             [reader.array()?, reader.array()?, reader.array()?].map(u32::from_le_bytes);
+
         let index_position = position + HEADER_BYTES as u64;
         Some(Self {
             range: TimeRange { min, max },
@@ -141,9 +148,11 @@ impl BlockHeader {
         let mut reader = Reader(bytes);
         let common = pairs(reader.text()?).collect();
         let has_overrides = reader.byte()? != 0;
+
         let mut times = TimeDeltas::default();
         let row_times =
             (0..reader.count()?).map(|_| times.take(&mut reader)).collect::<Option<_>>()?;
+
         let mut position = self.index_position + self.index_length as u64;
         let mut stripes = Vec::new();
         for _ in 0..reader.count()? {
@@ -154,6 +163,7 @@ impl BlockHeader {
                 rows: Page::take(&mut reader, &mut position)?,
             });
         }
+
         Some(BlockIndex { header: FrameHeader { common, has_overrides, row_times }, stripes })
     }
 }

@@ -4,8 +4,9 @@
 //! change of that integer. The series of a target are encoded in stripes of 64. A row holds one scrape of
 //! a stripe: two bit masks say which series are present and which changed, and only those have a cell.
 
+use super::encoding::Reader;
 use super::series::{STALE_NAN, Sample};
-use super::varint::{Reader, put_signed, put_unsigned, unzigzag, zigzag};
+use crate::stdx::varint::{self, unzigzag, zigzag};
 
 /// The number of series in a stripe.
 pub(super) const STRIPE_SERIES: usize = 64;
@@ -49,21 +50,24 @@ impl CellState {
 
     pub(super) fn encode(&mut self, value: f64, offset: i32, out: &mut Vec<u8>) {
         if offset != self.offset {
-            put_unsigned(out, TOKEN_OFFSET);
-            put_signed(out, offset.into());
+            varint::write(out, TOKEN_OFFSET);
+            varint::write_signed(out, offset.into());
         }
+
         let (mantissa, scale) = exact_mantissa(value, self.scale)
             .map(|mantissa| (mantissa, self.scale))
             .or_else(|| shortest_decimal(value))
             .unwrap_or((value.to_bits() as i64, RAW_SCALE));
+
         match zigzag(mantissa.wrapping_sub(self.mantissa)).checked_add(TOKEN_DELTA) {
-            Some(token) if scale == self.scale => put_unsigned(out, token),
+            Some(token) if scale == self.scale => varint::write(out, token),
             _ => {
-                put_unsigned(out, TOKEN_SCALE);
+                varint::write(out, TOKEN_SCALE);
                 out.push(scale);
-                put_signed(out, mantissa);
+                varint::write_signed(out, mantissa);
             }
         }
+
         *self = Self { mantissa, offset, scale };
     }
 
@@ -72,7 +76,8 @@ impl CellState {
             match reader.unsigned()? {
                 TOKEN_OFFSET => self.offset = i32::try_from(reader.signed()?).ok()?,
                 TOKEN_SCALE => {
-                    (self.scale, self.mantissa) = (reader.byte()?, reader.signed()?);
+                    self.scale = reader.byte()?;
+                    self.mantissa = reader.signed()?;
                     return Some(());
                 }
                 token => {
@@ -96,11 +101,13 @@ fn shortest_decimal(value: f64) -> Option<(i64, u8)> {
     if let Some(whole) = exact_mantissa(value, 0) {
         return Some((whole, 0));
     }
+
     let fits = |power: &f64| value.abs() * power < FRACTION_MANTISSA_MAX;
     let mut scale = POWERS_OF_TEN.iter().rposition(fits)? as u8;
     let mut mantissa = exact_mantissa(value, scale)?;
     while scale > 0 && mantissa % 10 == 0 {
-        (mantissa, scale) = (mantissa / 10, scale - 1);
+        mantissa = mantissa / 10;
+        scale = scale - 1;
     }
     Some((mantissa, scale))
 }
@@ -159,6 +166,7 @@ impl StripeState {
                 || cell.offset != row.offsets[index];
             changed |= u64::from(is_changed) << index;
         }
+
         let flags_position = out.len();
         out.push(0);
         for (flag, old, new) in [
@@ -170,6 +178,7 @@ impl StripeState {
                 out.extend_from_slice(&new.to_le_bytes());
             }
         }
+
         for index in set_bits(changed) {
             self.cells[index].encode(row.values[index], row.offsets[index], out);
         }
@@ -184,6 +193,7 @@ impl StripeState {
         if flags & HAS_CHANGED_MASK != 0 {
             self.changed = u64::from_le_bytes(reader.array()?);
         }
+
         for index in set_bits(self.changed) {
             self.cells[index].decode(reader)?;
         }
@@ -218,9 +228,11 @@ mod tests {
         fn every_value_keeps_its_bits(
             cells in proptest::collection::vec((any_value(), -1..2_i32), 1..50)
         ) {
-            let (mut bytes, mut state) = (Vec::new(), CellState::default());
+            let mut bytes = Vec::new();
+            let mut state = CellState::default();
             cells.iter().for_each(|(value, offset)| state.encode(*value, *offset, &mut bytes));
-            let (mut reader, mut state) = (Reader(&bytes), CellState::default());
+            let mut reader = Reader(&bytes);
+            let mut state = CellState::default();
             for (value, offset) in cells {
                 state.decode(&mut reader).unwrap();
                 prop_assert_eq!((state.value().to_bits(), state.offset), (value.to_bits(), offset));
@@ -230,8 +242,10 @@ mod tests {
 
     #[test]
     fn an_unchanged_row_takes_one_byte_and_a_small_step_one_more() {
-        let (mut state, mut row) = (StripeState::default(), RowInput::EMPTY);
-        (row.present, row.values) = (u64::MAX, [1234.56; STRIPE_SERIES]);
+        let mut state = StripeState::default();
+        let mut row = RowInput::EMPTY;
+        row.present = u64::MAX;
+        row.values = [1234.56; STRIPE_SERIES];
         let sizes = [1234.56, 1234.56, 1234.56, 1234.6, 1234.75].map(|first| {
             let mut bytes = Vec::new();
             row.values[0] = first;

@@ -56,8 +56,10 @@ impl Shared {
         self.create_directory()?;
         for entry in fs::read_dir(&self.config.dir)? {
             let entry = entry?;
-            let (path, name) = (entry.path(), entry.file_name());
-            let length = entry.metadata().map_or(0, |metadata| metadata.len());
+            let path = entry.path();
+            let name = entry.file_name();
+            let length = entry.metadata().map(|metadata| metadata.len()).unwrap_or_else(|error| { tracing::warn!(path = %path.display(), %error, "failed to read the size of a metrics file"); 0 });
+
             if let Some(segment) = Segment::from_file_name(&name.to_string_lossy(), length) {
                 self.segments.insert(segment);
             } else if path.extension().is_some_and(|extension| extension == wal::EXTENSION) {
@@ -84,6 +86,7 @@ impl Shared {
                 return tracing::warn!(path = %path.display(), "skipped metrics that a newer release wrote");
             }
         };
+
         let head = self.add_frame(frame, path);
         head.log_bytes.store(length, Relaxed);
         self.log_bytes.fetch_add(length, Relaxed);
@@ -92,25 +95,32 @@ impl Shared {
 
     /// Appends to the log of a frame, and returns whether that succeeded.
     pub(super) fn append_to_log(&self, head: &HeadFrame, bytes: &[u8]) -> bool {
-        let (length, is_new) = (bytes.len() as u64, head.log_bytes.load(Relaxed) == 0);
-        let append = || -> io::Result<()> {
-            if self.log_bytes.load(Relaxed) + length > self.config.max_bytes / 2 {
-                let message = "recent samples take half of --monitoring-max-size: raise it";
-                return Err(io::Error::other(message));
-            }
-            if is_new {
-                self.create_directory()?;
-            }
-            let second = self.clock.monotonic().as_secs();
-            if length > UNCHECKED_APPEND_BYTES_MAX || self.had_space_at.load(Relaxed) != second {
-                self.check_free_space(length)?;
-                self.had_space_at.store(second, Relaxed);
-            }
-            head.log_bytes.fetch_add(length, Relaxed);
-            self.log_bytes.fetch_add(length, Relaxed);
-            wal::append(&head.log_path, is_new, bytes)
-        };
-        append().inspect_err(|error| self.report_write_failure(error)).is_ok()
+        self.try_append_to_log(head, bytes)
+            .inspect_err(|error| self.report_write_failure(error))
+            .is_ok()
+    }
+
+    fn try_append_to_log(&self, head: &HeadFrame, bytes: &[u8]) -> io::Result<()> {
+        let length = bytes.len() as u64;
+        let is_new = head.log_bytes.load(Relaxed) == 0;
+        if self.log_bytes.load(Relaxed) + length > self.config.max_bytes / 2 {
+            let message = "recent samples take half of --monitoring-max-size: raise it";
+            return Err(io::Error::other(message));
+        }
+
+        if is_new {
+            self.create_directory()?;
+        }
+
+        let second = self.clock.monotonic().as_secs();
+        if length > UNCHECKED_APPEND_BYTES_MAX || self.had_space_at.load(Relaxed) != second {
+            self.check_free_space(length)?;
+            self.had_space_at.store(second, Relaxed);
+        }
+
+        head.log_bytes.fetch_add(length, Relaxed);
+        self.log_bytes.fetch_add(length, Relaxed);
+        wal::append(&head.log_path, is_new, bytes)
     }
 
     fn check_free_space(&self, needed: u64) -> io::Result<()> {
@@ -126,9 +136,11 @@ impl Shared {
     /// Writes the finished frames as blocks, and deletes the segments that exceed the limits.
     pub(super) fn maintain(&self) {
         self.recover();
+
         let mut open = self.open_segment.lock();
         let mut finished = self.frames.lock().clone();
         finished.retain(|head| head.is_finished.load(Acquire));
+
         let mut unwritten = finished.as_slice();
         while !unwritten.is_empty() {
             match self.write_blocks(unwritten, &mut open) {
@@ -143,6 +155,7 @@ impl Shared {
                 }
             }
         }
+
         if let Err(error) = self.delete_old_segments() {
             self.report_write_failure(&error);
         }
@@ -156,8 +169,11 @@ impl Shared {
     ) -> io::Result<usize> {
         self.create_directory()?;
         self.check_free_space(0)?;
+
         let bytes_max = APPEND_BYTES_MAX.min(self.config.max_bytes / u64::from(SEGMENTS_MIN));
-        let (mut bytes, mut range, mut count) = (Vec::new(), TimeRange::EMPTY, 0);
+        let mut bytes = Vec::new();
+        let mut range = TimeRange::EMPTY;
+        let mut count = 0;
         while count < frames.len() && bytes.len() as u64 <= bytes_max {
             let frame = frames[count].frame.read();
             if frame.range.max >= self.oldest_retained_time() {
@@ -166,6 +182,7 @@ impl Shared {
             }
             count += 1;
         }
+
         if !bytes.is_empty() {
             self.append_blocks(&bytes, range, open)?;
         }
@@ -185,6 +202,7 @@ impl Shared {
                 (OpenSegment { number, created: self.clock.monotonic() }, true)
             }
         };
+
         match self.segments.append(segment.number, bytes, range) {
             Ok(()) => *open = Some(segment),
             Err(error) if is_new => return self.segments.delete(segment.number).and(Err(error)),
@@ -218,20 +236,28 @@ impl Shared {
     fn remove_frame(&self, head: &Arc<HeadFrame>) {
         self.frames.lock().retain(|other| !Arc::ptr_eq(other, head));
         self.log_bytes.fetch_sub(head.log_bytes.load(Relaxed), Relaxed);
+
         // A log that stays is replayed at the next start, and queries ignore the duplicate samples.
-        let _ = fs::remove_file(&head.log_path);
+        if let Err(error) = fs::remove_file(&head.log_path)
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::debug!(path = %head.log_path.display(), %error, "failed to remove a metrics log");
+        }
     }
 
     fn delete_old_segments(&self) -> io::Result<()> {
-        let (segments, oldest_time) = (self.segments.list(), self.oldest_retained_time());
+        let segments = self.segments.list();
+        let oldest_time = self.oldest_retained_time();
         let mut bytes = segments.iter().map(|segment| segment.length).sum::<u64>();
         let bytes_max = self.config.max_bytes.saturating_sub(self.log_bytes.load(Relaxed));
+
         for segment in segments {
             let counter = match segment.range.max < oldest_time {
                 true => &self.counters.deleted_by_age,
                 false if bytes > bytes_max => &self.counters.deleted_by_size,
                 false => continue,
             };
+
             self.segments.delete(segment.number)?;
             counter.fetch_add(1, Relaxed);
             bytes -= segment.length;
@@ -266,7 +292,8 @@ impl Shared {
     }
 
     fn is_warning_due(&self) -> bool {
-        let (now, mut last) = (self.clock.monotonic(), self.last_warning.lock());
+        let now = self.clock.monotonic();
+        let mut last = self.last_warning.lock();
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= WARNING_INTERVAL);
         if is_due {
             *last = Some(now);

@@ -8,8 +8,8 @@ use std::borrow::Cow;
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::cells::STRIPE_SERIES;
+use super::encoding::Reader;
 use super::labels::{Labels, METRIC_NAME, pairs, push_string, strings};
-use super::varint::Reader;
 
 /// The record with the labels of new series, as strings of their differences from the common labels.
 pub(super) const RECORD_SERIES: u8 = 1;
@@ -134,6 +134,7 @@ impl Frame {
             self.stripes
                 .push(Stripe { first_row: self.header.row_times.len(), ..Stripe::default() });
         }
+
         let stripe = &mut self.stripes[self.series / STRIPE_SERIES];
         let mut metric = self.header.common.metric_name();
         for (name, value) in pairs(own) {
@@ -142,6 +143,7 @@ impl Frame {
                 metric = value;
             }
         }
+
         stripe.names.0 |= NameFilter::for_name(metric).0;
         push_string(&mut stripe.labels, own);
         self.series += 1;
@@ -167,6 +169,7 @@ impl Frame {
         let range = TimeRange { min: reader.signed()?, max: reader.signed()? };
         let parts: Vec<&[u8]> =
             self.stripes.iter().map(|_| reader.bytes()).collect::<Option<_>>()?;
+
         for (Stripe { rows, .. }, part) in self.stripes.iter_mut().zip(parts) {
             // Doubling would leave a quarter of the storage's memory unused.
             if rows.capacity() - rows.len() < part.len() {
@@ -174,6 +177,7 @@ impl Frame {
             }
             rows.extend_from_slice(part);
         }
+
         self.header.row_times.push(time);
         self.range = self.range.union(range);
         Some(())

@@ -84,6 +84,7 @@ impl Labels {
                 push_pair(out, name, value);
             }
         }
+
         for (removed, _) in inherited {
             push_pair(out, removed, "");
         }
@@ -91,6 +92,7 @@ impl Labels {
 
     fn from_unsorted(mut all: Vec<(&str, &str)>) -> Self {
         all.sort_by_key(|(name, _)| *name);
+
         let size = all.iter().map(|(name, value)| name.len() + value.len() + 3).sum();
         let mut text = String::with_capacity(size);
         for equal_names in all.chunk_by(|a, b| a.0 == b.0) {

@@ -8,6 +8,7 @@
 mod block;
 mod cells;
 mod disk;
+mod encoding;
 mod frame;
 mod labels;
 mod matcher;
@@ -19,7 +20,6 @@ mod series;
 mod series_limit;
 #[cfg(test)]
 mod tests;
-mod varint;
 mod wal;
 mod writer;
 
@@ -40,10 +40,10 @@ pub(crate) use self::selection::{
     Restrictions, SelectError, SelectLimits, Selected, Selection, Windows, WriterFilter,
 };
 pub(crate) use self::series::{
-    STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
+    DecodeError, STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
 };
 use self::series_limit::ActiveSeries;
-pub(crate) use self::writer::{Batch, Slot, Writer};
+pub(crate) use self::writer::{Batch, Slot, WriteError, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
@@ -180,12 +180,14 @@ impl Storage {
         let mut write = |name: &str, help: &str, value: u64| {
             ScrapeTimeFamily::new(name, help).with_sample(&[], value as f64).write(out);
         };
+
         let block_bytes = segments.list().iter().map(|segment| segment.length).sum();
         let series = active_series.lock().total as u64;
         write("prometheus_tsdb_head_series", "Active series.", series);
         write("prometheus_tsdb_storage_blocks_bytes", "Size of the blocks.", block_bytes);
         write("prometheus_tsdb_retention_limit_bytes", "Size limit.", config.max_bytes);
         write("prometheus_tsdb_retention_limit_seconds", "Age limit.", config.retention.as_secs());
+
         for (name, help, number) in [
             ("prometheus_tsdb_wal_storage_size_bytes", "Size of the write-ahead logs.", log_bytes),
             ("prometheus_tsdb_head_samples_appended_total", "Samples written.", &counters.samples),

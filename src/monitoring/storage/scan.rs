@@ -11,11 +11,11 @@ use zstd::bulk::Decompressor;
 use super::Shared;
 use super::block::{self, BlockHeader, BlockIndex, ReadError};
 use super::cells::{STRIPE_SERIES, StripeState, set_bits};
+use super::encoding::Reader;
 use super::frame::{Frame, FrameHeader, LabelReader, NameFilter, TimeRange};
 use super::labels::{Labels, METRIC_NAME, NAMESPACE, find_value, strings};
 use super::matcher::{MatchOp, Matcher};
 use super::selection::{Restrictions, SelectError, SelectLimits, Selection};
-use super::varint::Reader;
 use crate::monitoring::deadline::{Deadline, TooSlow};
 
 /// A selected series.
@@ -85,6 +85,7 @@ impl<'a> Scan<'a> {
     pub(super) fn run(mut self, shared: &Shared) -> Result<Vec<String>, SelectError> {
         shared.recover();
         self.range.min = self.range.min.max(shared.oldest_retained_time());
+
         // The frames are listed first, so that one that becomes a block meanwhile is not missed.
         let frames = shared.frames.lock().clone();
         let mut warnings = Vec::new();
@@ -92,18 +93,21 @@ impl<'a> Scan<'a> {
             if !self.overlaps(segment.range) {
                 continue;
             }
+
             let start = shared.segments.skip_older(segment.number, self.range.min);
             match shared.segments.open(segment.number) {
                 Some(Ok(file)) => self.scan_segment(&file, start, segment.length)?,
                 Some(Err(error)) => self.skip(ReadError::Io(error)),
                 None => {}
             }
+
             if let Some(error) = self.skipped.take() {
                 let name = segment.file_name();
                 shared.report_unread(&shared.config.dir.join(&name), &error);
                 warnings.push(format!("samples may be missing: the file {name} {error}"));
             }
         }
+
         for head in frames {
             self.scan_frame(&head.frame.read())?;
         }
@@ -139,6 +143,7 @@ impl<'a> Scan<'a> {
                     self.or_skip(block::find_next(file, position)).flatten().unwrap_or(length);
                 continue;
             };
+
             if self.overlaps(header.range)
                 && let Some(index) = self.or_skip(header.read_index(file))
             {

@@ -85,6 +85,7 @@ impl Segments {
         let number = self.list().last().map_or(1, |last| last.number + 1);
         let segment = Segment { number, range, length: 0 };
         OpenOptions::new().write(true).create_new(true).mode(0o600).open(self.path(&segment))?;
+
         *self.last_appends.lock() = Appends { number, ends: Vec::new() };
         self.insert(segment);
         Ok(number)
@@ -101,12 +102,14 @@ impl Segments {
             *segment = extended;
             extended
         };
+
         let file = OpenOptions::new().write(true).open(self.path(&segment))?;
         let written = file.write_all_at(blocks, segment.length).and_then(|()| file.sync_data());
         if let Err(error) = written.and_then(|()| File::open(&self.dir)?.sync_all()) {
             file.set_len(segment.length)?;
             return Err(error);
         }
+
         segment.length += blocks.len() as u64;
         self.insert(segment);
         self.last_appends.lock().ends.push((segment.length, segment.range.max));

@@ -6,12 +6,12 @@ use std::collections::hash_map::Entry;
 use foldhash::{HashMap, HashSet};
 
 use super::cells::{STRIPE_SERIES, StripeState, set_bits};
+use super::encoding::Reader;
 use super::frame::TimeRange;
 use super::labels::{Labels, NAMESPACE, find_value, pairs};
 use super::scan::{Found, Member, Scan};
 use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows, WriterFilter};
 use super::series::{Sample, Series, sort_samples};
-use super::varint::Reader;
 use super::{BYTES_PER_COUNTED_SERIES, Storage};
 
 impl Storage {
@@ -49,6 +49,7 @@ impl Storage {
             check_result_size(all.len(), label_bytes, limits)
         };
         let warnings = Scan::new(selection, limits, true, &mut visit).run(&self.shared)?;
+
         let mut items: Vec<Series> =
             all.into_iter().map(|(labels, samples)| Series { labels, samples }).collect();
         items.iter_mut().for_each(|series| sort_samples(&mut series.samples));
@@ -63,7 +64,8 @@ impl Storage {
         selection: &Selection,
         limits: &SelectLimits,
     ) -> Result<Selected<Labels>, SelectError> {
-        let (mut all, mut label_bytes) = (HashSet::<Labels>::default(), 0);
+        let mut all = HashSet::<Labels>::default();
+        let mut label_bytes = 0;
         let mut visit = |found: &Found<'_>| {
             for labels in found.series.iter().map(|member| found.common.overlaid(member.own)) {
                 let size = labels.byte_len();
@@ -71,6 +73,7 @@ impl Storage {
             }
             check_result_size(all.len(), label_bytes, limits)
         };
+
         let warnings = Scan::new(selection, limits, false, &mut visit).run(&self.shared)?;
         let mut items: Vec<Labels> = all.into_iter().collect();
         items.sort_unstable();
@@ -173,15 +176,18 @@ fn decode_columns(found: &Found<'_>, windows: Option<Windows>, columns: &mut [Ve
         first_times[member.index] = member.first_time.max(found.range.min);
     }
 
-    let (mut state, mut reader) = (StripeState::default(), Reader(found.rows));
+    let mut state = StripeState::default();
+    let mut reader = Reader(found.rows);
     let mut last_window_ends = [None; STRIPE_SERIES];
     for row_time in found.row_times {
         let Some(present) = state.decode_row(&mut reader) else { return };
         for index in set_bits(present & selected) {
-            let (sample, column) = (state.sample(index, *row_time), &mut columns[index]);
+            let sample = state.sample(index, *row_time);
+            let column = &mut columns[index];
             if !(first_times[index]..=found.range.max).contains(&sample.time) {
                 continue;
             }
+
             if let Some(windows) = windows {
                 let instant = TimeRange { min: sample.time, max: sample.time };
                 let Some(end) = windows.first_overlap(instant) else { continue };

@@ -1,8 +1,10 @@
 //! Samples and series, how they are merged, and their encoding between nodes.
 
 use super::cells::CellState;
+use super::encoding::{Reader, TimeDeltas};
 use super::labels::{Labels, pairs};
-use super::varint::{Reader, TimeDeltas, put_bytes, put_unsigned};
+use super::selection::SelectError;
+use crate::stdx::varint;
 
 /// The NaN with which Prometheus marks the end of a series.
 pub(crate) const STALE_NAN: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -53,11 +55,14 @@ pub(crate) fn merge_series(mut all: Vec<Series>) -> Vec<Series> {
 
 pub(crate) fn encode_series(series: &[Series], out: &mut Vec<u8>) {
     out.push(WIRE_VERSION);
-    put_unsigned(out, series.len() as u64);
+    varint::write(out, series.len() as u64);
+
     for Series { labels, samples } in series {
-        put_bytes(out, labels.encoded().as_bytes());
-        put_unsigned(out, samples.len() as u64);
-        let (mut times, mut state) = (TimeDeltas::default(), CellState::default());
+        varint::write_bytes(out, labels.encoded().as_bytes());
+        varint::write(out, samples.len() as u64);
+
+        let mut times = TimeDeltas::default();
+        let mut state = CellState::default();
         for sample in samples {
             times.put(out, sample.time);
             state.encode(sample.value, 0, out);
@@ -65,28 +70,39 @@ pub(crate) fn encode_series(series: &[Series], out: &mut Vec<u8>) {
     }
 }
 
+/// Why the series in a node's response cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("the series are damaged or in the format of another release")]
+    Malformed,
+    #[error("{}", SelectError::TooManySamples(*.0))]
+    TooManySamples(usize),
+}
+
 /// Decodes what [`encode_series`] wrote. Bytes after its end are ignored.
-pub(crate) fn decode_series(bytes: &[u8], samples_max: usize) -> Result<Vec<Series>, String> {
-    let invalid = || "the series are damaged or in the format of another release".to_owned();
+pub(crate) fn decode_series(bytes: &[u8], samples_max: usize) -> Result<Vec<Series>, DecodeError> {
+    use DecodeError::{Malformed, TooManySamples};
+
     let mut reader = Reader(bytes);
-    reader.byte().filter(|version| *version == WIRE_VERSION).ok_or_else(invalid)?;
-    let (mut all, mut samples_left) = (Vec::new(), samples_max);
-    for _ in 0..reader.count().ok_or_else(invalid)? {
-        let labels = pairs(reader.text().ok_or_else(invalid)?).collect();
-        let count = reader.count().ok_or_else(invalid)?;
-        samples_left = samples_left
-            .checked_sub(count)
-            .ok_or_else(|| super::SelectError::TooManySamples(samples_max).to_string())?;
-        all.push(Series {
-            labels,
-            samples: decode_samples(&mut reader, count).ok_or_else(invalid)?,
-        });
+    reader.byte().filter(|version| *version == WIRE_VERSION).ok_or(Malformed)?;
+
+    let mut all = Vec::new();
+    let mut samples_left = samples_max;
+    for _ in 0..reader.count().ok_or(Malformed)? {
+        let labels = pairs(reader.text().ok_or(Malformed)?).collect();
+        let count = reader.count().ok_or(Malformed)?;
+        samples_left = samples_left.checked_sub(count).ok_or(TooManySamples(samples_max))?;
+
+        let samples = decode_samples(&mut reader, count).ok_or(Malformed)?;
+        all.push(Series { labels, samples });
     }
+
     Ok(all)
 }
 
 fn decode_samples(reader: &mut Reader<'_>, count: usize) -> Option<Vec<Sample>> {
-    let (mut times, mut state) = (TimeDeltas::default(), CellState::default());
+    let mut times = TimeDeltas::default();
+    let mut state = CellState::default();
     let mut samples = Vec::with_capacity(count);
     for _ in 0..count {
         let time = times.take(reader)?;
@@ -122,7 +138,7 @@ mod tests {
         let mut bytes = Vec::new();
         encode_series(&all, &mut bytes);
         assert_eq!(decode_series(&bytes, 3).unwrap(), all);
-        assert!(decode_series(&bytes, 2).unwrap_err().contains("more than 2 samples"));
+        assert!(decode_series(&bytes, 2).unwrap_err().to_string().contains("more than 2 samples"));
         crate::stdx::fuzz::run(&[bytes], &["\u{1}"], |input| decode_series(input, 100).is_ok());
     }
 }

@@ -8,9 +8,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use super::encoding::Reader;
 use super::frame::Frame;
 use super::labels::{Labels, pairs};
-use super::varint::{Reader, put_bytes};
+use crate::stdx::varint;
 
 pub(super) const EXTENSION: &str = "wal";
 const MAGIC: &[u8] = b"CDMW";
@@ -23,7 +24,7 @@ pub(super) fn put_file_header(out: &mut Vec<u8>, common: &Labels) {
 }
 
 pub(super) fn put_record(out: &mut Vec<u8>, record: &[u8]) {
-    put_bytes(out, record);
+    varint::write_bytes(out, record);
     out.extend_from_slice(&crc32fast::hash(record).to_le_bytes());
 }
 
@@ -50,14 +51,17 @@ pub(super) fn replay(bytes: &[u8]) -> Replay {
     if reader.byte().is_some_and(|version| version > VERSION) {
         return Replay::UnknownVersion;
     }
+
     let Some(Ok(common)) = take_record(&mut reader).map(std::str::from_utf8) else {
         return Replay::Damaged(Frame::new(Labels::default()));
     };
+
     let mut frame = Frame::new(pairs(common).collect());
     while !reader.0.is_empty() {
         if take_record(&mut reader).and_then(|record| frame.apply(record)).is_none() {
             return Replay::Damaged(frame);
         }
     }
+
     Replay::Complete(frame)
 }

@@ -12,8 +12,8 @@ use super::cells::{RowInput, STRIPE_SERIES, StripeState, set_bits};
 use super::frame::{Frame, RECORD_ROW, RECORD_SERIES};
 use super::labels::{Labels, NAMESPACE, push_string, strings};
 use super::series::Sample;
-use super::varint::{put_bytes, put_signed};
 use super::{BYTES_PER_COUNTED_SERIES, HeadFrame, Shared, wal};
+use crate::stdx::varint;
 
 /// A frame is finished after this many rows. The first is shorter by chance, so that the frames of all
 /// targets are not full at the same time.
@@ -117,6 +117,7 @@ impl Writer {
             let slot = batch.slot(&labels)?;
             batch.set(slot, value, time);
         }
+
         batch.check_series_limit_with(batch.writer.shared.config.max_series / 10)?;
         batch.commit();
         Ok(())
@@ -134,6 +135,7 @@ impl Writer {
         if self.is_frame_full(time) {
             self.start_next_frame();
         }
+
         Batch {
             time,
             rows: vec![RowInput::EMPTY; self.states.len()],
@@ -162,7 +164,9 @@ impl Writer {
     /// Finishes the frame and carries its active series over. Their slots change if a series has ended.
     fn start_next_frame(&mut self) {
         let Some(head) = self.head.take() else { return };
-        let (mut carried, mut slots) = (String::new(), 0);
+
+        let mut carried = String::new();
+        let mut slots = 0;
         head.frame.read().visit_series(0, &mut |slot, own| {
             if self.active[slot / STRIPE_SERIES] & (1 << (slot % STRIPE_SERIES)) != 0 {
                 push_string(&mut carried, own);
@@ -170,10 +174,12 @@ impl Writer {
             }
         });
         self.finish_frame(&head);
+
         if slots != self.slots {
             self.generation += 1;
             self.observed_labels = Vec::new();
         }
+
         self.slots = slots;
         self.states = vec![StripeState::default(); slots.div_ceil(STRIPE_SERIES)];
         let sizes = (0..slots).step_by(STRIPE_SERIES).map(|first| STRIPE_SERIES.min(slots - first));
@@ -211,8 +217,10 @@ impl Writer {
             self.shared
                 .add_frame(Frame::new(self.common.clone()), self.shared.config.dir.join(name))
         });
+
         let applied = head.frame.write().apply(record);
         debug_assert!(applied.is_some());
+
         if self.is_logged {
             wal::put_record(&mut bytes, record);
             self.is_logged = self.shared.append_to_log(head, &bytes);
@@ -222,18 +230,22 @@ impl Writer {
     fn add_row(&mut self, time: i64, rows: &mut [RowInput]) {
         let offsets = rows.iter().flat_map(|row| row.offsets);
         let (min, max) = offsets.fold((0_i32, 0_i32), |(min, max), it| (it.min(min), it.max(max)));
-        let (mut record, mut part) = (vec![RECORD_ROW], Vec::new());
+
+        let mut record = vec![RECORD_ROW];
+        let mut part = Vec::new();
         for offset in [0, min, max] {
-            put_signed(&mut record, time.saturating_add(i64::from(offset)));
+            varint::write_signed(&mut record, time.saturating_add(i64::from(offset)));
         }
+
         for ((state, active), row) in self.states.iter_mut().zip(&mut self.active).zip(rows) {
             let ended = std::mem::replace(active, row.present) & !row.present;
             state.add_stale_markers(ended, row);
             part.clear();
             state.encode_row(row, &mut part);
-            put_bytes(&mut record, &part);
+            varint::write_bytes(&mut record, &part);
         }
         self.apply(&record);
+
         if self.progress.rows == 0 {
             self.progress.first_time = time;
         }
@@ -249,12 +261,14 @@ impl Writer {
                 self.observed_labels.push(self.common.overlaid(own));
             });
         }
+
         let mut samples: Vec<(Labels, Sample)> = Vec::with_capacity(self.slots);
         let stripes = self.states.iter().zip(self.observed_labels.chunks(STRIPE_SERIES));
         for (row, (state, labels)) in rows.iter().zip(stripes) {
             let present = set_bits(row.present);
             samples.extend(present.map(|index| (labels[index].clone(), state.sample(index, time))));
         }
+
         observer.observe(&samples);
     }
 
@@ -302,6 +316,7 @@ impl Batch<'_> {
         if self.new_series.len() > NEW_SERIES_BYTES_MAX {
             return Err(WriteError::TooManyLabels);
         }
+
         let slots = self.slot_by_hash.get_or_insert_with(|| {
             let Some(head) = &self.writer.head else { return HashMap::default() };
             let mut slots = HashMap::with_capacity_and_hasher(self.slots, Default::default());
@@ -310,6 +325,7 @@ impl Batch<'_> {
             });
             slots
         });
+
         let mut own = String::with_capacity(labels.byte_len());
         labels.push_difference(&self.writer.common, &mut own);
         Ok(*slots.entry(self.hasher.hash_one(own.as_str())).or_insert_with(|| {
@@ -322,12 +338,14 @@ impl Batch<'_> {
 
     /// Adds a sample. Returns false if the series already has one, or if `time` is too far from the row's.
     pub(crate) fn set(&mut self, slot: Slot, value: f64, time: i64) -> bool {
-        let (index, offset) = (slot as usize % STRIPE_SERIES, time.saturating_sub(self.time));
+        let index = slot as usize % STRIPE_SERIES;
+        let offset = time.saturating_sub(self.time);
         let row = &mut self.rows[slot as usize / STRIPE_SERIES];
         let is_accepted = row.present & (1 << index) == 0 && OFFSETS.contains(&offset);
         if is_accepted {
             row.present |= 1 << index;
-            (row.values[index], row.offsets[index]) = (value, offset as i32);
+            row.values[index] = value;
+            row.offsets[index] = offset as i32;
         }
         is_accepted
     }
@@ -362,14 +380,17 @@ impl Batch<'_> {
 
     /// Writes the row. Series of the previous row that it lacks get a stale marker.
     pub(crate) fn commit(mut self) {
-        let (samples, counted_series) = (self.samples(), self.counted_series());
+        let samples = self.samples();
+        let counted_series = self.counted_series();
         let writer = self.writer;
         writer.slots = self.slots;
         writer.states.reserve_exact(self.rows.len() - writer.states.len());
         writer.states.resize(self.rows.len(), StripeState::default());
         writer.active.resize(self.rows.len(), 0);
+
         writer.add_series(&self.new_series);
         writer.set_counted_series(counted_series);
+
         if samples > 0 || writer.active.iter().any(|mask| *mask != 0) {
             writer.add_row(self.time, &mut self.rows);
             writer.shared.counters.samples.fetch_add(samples as u64, Relaxed);

@@ -119,16 +119,21 @@ struct TroubledQuerier;
 
 #[async_trait]
 impl Querier for TroubledQuerier {
-    async fn instant(&self, _: Arc<Query>, _: i64, scope: &Scope) -> Result<(Value, bool), String> {
+    async fn instant(
+        &self,
+        _: Arc<Query>,
+        _: i64,
+        scope: &Scope,
+    ) -> Result<InstantResult, QueryError> {
         if matches!(&scope.tenant, Tenant::Namespace(name) if name.starts_with("slow")) {
             tokio::time::sleep(scope.timeout).await;
-            return Err("timed out".to_owned());
+            return Err(QueryError::Execution("timed out".to_owned()));
         }
 
         let reads_alike = scope.writers.admitted.as_ref().is_none_or(|it| it.contains("alike"));
         match reads_alike && !scope.is_confined {
-            true => Err("same labelset".to_owned()),
-            false => Ok((Value::Scalar(1.0), false)),
+            true => Err(QueryError::Execution("same labelset".to_owned())),
+            false => Ok(InstantResult { value: Value::Scalar(1.0), is_partial: false }),
         }
     }
 }

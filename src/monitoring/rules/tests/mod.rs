@@ -34,12 +34,12 @@ impl Querier for ScriptedQuerier {
         query: Arc<Query>,
         time: i64,
         scope: &Scope,
-    ) -> Result<(Value, bool), String> {
+    ) -> Result<InstantResult, QueryError> {
         let output = self.data.evaluate(&query, Steps::instant(time - START), &scope.visibility);
-        Ok((
-            output.map_err(|error| error.to_string())?.value,
-            self.is_partial.load(Ordering::Relaxed),
-        ))
+        Ok(InstantResult {
+            value: output?.value,
+            is_partial: self.is_partial.load(Ordering::Relaxed),
+        })
     }
 }
 
