@@ -112,11 +112,16 @@ pub(crate) fn pod_warning(key: &str, value: &str) -> Option<&'static str> {
     }
 }
 
+fn is_valid_alias(alias: &str) -> bool {
+    alias.trim().split('.').all(|label| (1..=63).contains(&label.len()) && !label.contains(' '))
+}
+
 /// Warns about the annotations of a Service that have no effect.
 pub(crate) fn service_warnings(service: &Value) -> Vec<String> {
     let annotation = |key: &str| meta::at(service, &["metadata", "annotations", key])?.as_str();
     let spec = &service["spec"];
     let is_external_name = spec["type"] == "ExternalName";
+
     let all_ports = annotation(ALL_PORTS).and_then(|value| match value {
         "true" if is_external_name || spec["clusterIP"] == "None" => {
             Some("ignored, because the Service has no cluster IP")
@@ -127,19 +132,18 @@ pub(crate) fn service_warnings(service: &Value) -> Vec<String> {
         "true" | "false" => None,
         _ => Some("ignored, because it is neither \"true\" nor \"false\""),
     });
+
     let aliases = annotation(DNS_ALIASES).filter(|text| !text.is_empty()).and_then(|text| {
-        let is_valid = |alias: &str| {
-            alias.trim().split('.').all(|it| (1..=63).contains(&it.len()) && !it.contains(' '))
-        };
         if is_external_name {
             Some("ignored when spec.type is \"ExternalName\"".to_owned())
         } else if text.split(',').count() > DNS_ALIASES_MAX {
             Some(format!("only the first {DNS_ALIASES_MAX} names are used"))
         } else {
-            let invalid = text.split(',').find(|alias| !is_valid(alias))?;
+            let invalid = text.split(',').find(|alias| !is_valid_alias(alias))?;
             Some(format!("{invalid:?} is not a DNS name; separate the names by commas"))
         }
     });
+
     [(ALL_PORTS, all_ports), (DNS_ALIASES, aliases.as_deref())]
         .into_iter()
         .filter_map(|(key, warning)| Some(format!("metadata.annotations[{key}]: {}", warning?)))

@@ -36,14 +36,17 @@ impl SigningRequest {
         if pem.label != "CERTIFICATE REQUEST" {
             return Err(malformed());
         }
+
         let (_, parsed) =
             X509CertificationRequest::from_der(&pem.contents).map_err(|error| error.to_string())?;
         parsed.verify_signature().map_err(|error| error.to_string())?;
+
         let info = &parsed.certification_request_info;
         // With two common names, consumers of the certificate could disagree on its identity.
         if info.subject.iter_common_name().count() > 1 {
             return Err("the subject has more than one common name; ask for one".to_owned());
         }
+
         let text = |name: &x509_parser::x509::AttributeTypeAndValue<'_>| {
             name.as_str().ok().map(str::to_owned)
         };
@@ -54,6 +57,7 @@ impl SigningRequest {
             public_key: info.subject_pki.raw.to_vec(),
             ..Self::default()
         };
+
         for attribute in info.iter_attributes() {
             let ParsedCriAttribute::ExtensionRequest(requested) = attribute.parsed_attribute()
             else {

@@ -54,6 +54,7 @@ fn parse_stub_domains(value: &Value) -> Result<BTreeMap<String, Vec<SocketAddr>>
     if !value.is_object() && !value.is_null() {
         return Err(r#"must look like {"corp.example": ["10.0.0.53"]}"#.to_owned());
     }
+
     let mut stub_domains = BTreeMap::new();
     for (domain, servers) in value.as_object().into_iter().flatten() {
         let servers = parse_servers(servers).map_err(|error| format!("{domain}: {error}"))?;
@@ -76,30 +77,37 @@ fn parse_servers(value: &Value) -> Result<Vec<SocketAddr>, String> {
     if items.len() > SERVERS_MAX {
         return Err(format!("may have at most {SERVERS_MAX} name servers"));
     }
-    let parse = |text: &str| {
-        let with_default_port = text.parse().map(|address| SocketAddr::new(address, 53));
-        let server = with_default_port.or_else(|_| text.parse()).ok()?;
-        (server.port() != 0 && !server.ip().is_unspecified()).then_some(server)
-    };
-    let parse_item = |item: &Value| {
-        let server = item.as_str().and_then(parse);
-        server.ok_or_else(|| format!("the name server {item} must be an IP address or IP:PORT"))
-    };
-    items.iter().map(parse_item).collect()
+
+    items
+        .iter()
+        .map(|item| {
+            let server = item.as_str().and_then(parse_server);
+            server.ok_or_else(|| format!("the name server {item} must be an IP address or IP:PORT"))
+        })
+        .collect()
+}
+
+fn parse_server(text: &str) -> Option<SocketAddr> {
+    let with_default_port = text.parse().map(|address| SocketAddr::new(address, 53));
+    let server = with_default_port.or_else(|_| text.parse()).ok()?;
+    (server.port() != 0 && !server.ip().is_unspecified()).then_some(server)
 }
 
 /// Parses the format of /etc/hosts.
 fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, String> {
     let mut hosts = Vec::new();
     let mut seen = BTreeSet::new();
+
     for (index, line) in text.lines().enumerate() {
         let invalid = |reason: String| format!("line {}: {reason}", index + 1);
         let mut words = line.split('#').next().unwrap_or("").split_whitespace().peekable();
         let Some(first) = words.next() else { continue };
+
         let address = first.parse::<IpAddr>().ok().filter(|_| words.peek().is_some());
         let address = address.ok_or_else(|| {
             invalid("must be an IP address and names, as in \"10.0.0.5 db.example\"".to_owned())
         })?;
+
         for word in words {
             let name = match word.strip_prefix("*.") {
                 Some(parent) => parse_name(parent).map(|parent| format!("*.{parent}")),

@@ -13,7 +13,7 @@ pub(crate) const CLASS_NAME: &str = "clusterd";
 /// The annotation of the built-in IngressClass that, if "false", leaves the class name `nginx` to others.
 pub(crate) const NGINX_CLASS_ANNOTATION: &str = "clusterd.io/serve-nginx-class";
 /// The Node label that selects the serving nodes. They may read TLS Secrets, so a node may not set it.
-pub(crate) const SERVING_LABEL: &str = "clusterd.io/ingress";
+pub(crate) const SERVING_LABEL: &str = CONTROLLER_NAME;
 /// The Node annotation with the host ports that stand for 80 and 443, such as "8080,8443".
 pub(crate) const NODE_PORTS_ANNOTATION: &str = "clusterd.io/ingress-ports";
 /// The annotation of the built-in IngressClass that lists the ports which load balancers must leave free.

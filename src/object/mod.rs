@@ -7,6 +7,7 @@
 
 pub(crate) mod annotations;
 pub(crate) mod cel;
+mod compat;
 pub(crate) mod csr;
 pub(crate) mod dns_config;
 pub(crate) mod federation;

@@ -39,6 +39,7 @@ pub(crate) fn validate_dns_label(text: &str) -> Vec<String> {
     if is_dns_label(text) {
         return Vec::new();
     }
+
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
         errors.push(too_long_message(LABEL_MAX));
@@ -65,6 +66,7 @@ fn subdomain_errors(text: &str, unit: &str) -> Vec<String> {
     if is_dns_subdomain(text) {
         return Vec::new();
     }
+
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
         errors.push(format!("must be no more than {SUBDOMAIN_MAX} {unit}"));
@@ -87,6 +89,7 @@ pub(crate) fn dns_subdomain_with_underscore(text: &str) -> Vec<String> {
         let part = part.strip_prefix('_').unwrap_or(part);
         is_label_shape(&part.replace('_', "-"))
     };
+
     let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX {
         errors.push(too_long_message(SUBDOMAIN_MAX));
@@ -153,19 +156,17 @@ fn is_name_part(text: &str) -> bool {
 
 /// Validates a qualified name such as a label key: `[prefix/]name`.
 pub(crate) fn validate_qualified_name(text: &str) -> Vec<String> {
-    let mut errors = Vec::new();
     let mut parts = text.split('/');
     let first = parts.next().unwrap_or("");
     let second = parts.next();
-    let third = parts.next();
-    if third.is_some() {
-        errors.push(format!(
+    if parts.next().is_some() {
+        return vec![format!(
             "a valid label key {NAME_PART} with an optional DNS subdomain prefix and '/' (e.g. \
              'example.com/MyName')"
-        ));
-        return errors;
+        )];
     }
-    let name = second.unwrap_or(first);
+
+    let mut errors = Vec::new();
     if second.is_some() {
         if first.is_empty() {
             errors.push("prefix part must be non-empty".to_owned());
@@ -174,6 +175,8 @@ pub(crate) fn validate_qualified_name(text: &str) -> Vec<String> {
             errors.extend(prefix.map(|message| format!("prefix part {message}")));
         }
     }
+
+    let name = second.unwrap_or(first);
     if name.is_empty() {
         errors.push("name part must be non-empty".to_owned());
     } else if name.len() > LABEL_MAX {
@@ -189,6 +192,7 @@ pub(crate) fn validate_label_value(text: &str) -> Vec<String> {
     if is_label_value(text) {
         return Vec::new();
     }
+
     let mut errors = Vec::new();
     if text.len() > LABEL_MAX {
         errors.push(format!("must be no more than {LABEL_MAX} bytes"));
@@ -214,6 +218,7 @@ pub(crate) fn validate_port_name(text: &str) -> Vec<String> {
         }
     };
     let allowed = |byte: u8| is_lowercase_alphanumeric(byte) || byte == b'-';
+
     error_if(text.len() > 15, "must be no more than 15 characters");
     error_if(
         text.is_empty() || !text.bytes().all(allowed),

@@ -1,8 +1,10 @@
 //! Names shared by a node that requests certificates and the controllers that approve them.
 
+use super::well_known::signer;
+
 /// The Node annotation that holds the hash of the node's public key, for which its certificates are
 /// issued.
 pub const IDENTITY_KEY: &str = "clusterd.io/identity-key";
 
 /// The signer of kubelet serving certificates.
-pub(crate) const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
+pub(crate) const SERVING_SIGNER: &str = signer::KUBELET_SERVING;

@@ -53,6 +53,7 @@ pub(crate) fn peak_of_containers(containers: impl Iterator<Item = ContainerAmoun
             add_amounts(&mut running, amounts);
         }
     }
+
     merge_max(&mut running, init_peak);
     running
 }
@@ -115,6 +116,7 @@ pub(crate) fn reserved_amounts(pod: &Value, field: ResourceField) -> Amounts {
     let status = &pod["status"];
     let is_infeasible = items(status, "conditions")
         .any(|one| one["type"] == "PodResizePending" && one["reason"] == "Infeasible");
+
     let mut total = peak_in_spec(spec, |container| {
         let found = items(status, "containerStatuses")
             .chain(items(status, "initContainerStatuses"))
@@ -125,6 +127,7 @@ pub(crate) fn reserved_amounts(pod: &Value, field: ResourceField) -> Amounts {
         let reported = [own_amounts(found, field), amounts(allocated)];
         larger_of_spec_and_status(own_amounts(container, field), reported, is_infeasible)
     });
+
     let reported = [own_amounts(status, field), Amounts::new()];
     total.extend(larger_of_spec_and_status(own_amounts(spec, field), reported, is_infeasible));
     add_overhead(&mut total, field, amounts(spec.get("overhead")));

@@ -42,12 +42,14 @@ impl Quantity {
             Some(_) => (false, text),
             None => return Err(format_error()),
         };
+
         let digits_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, suffix) = rest.split_at(digits_end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(format_error());
         }
+
         let (multiplier, exponent, format) = parse_suffix(suffix).ok_or_else(format_error)?;
         let nanos = to_nanos(whole, fraction, multiplier, exponent);
         Ok(Self { nanos: if negative { -nanos } else { nanos }, format })
@@ -157,9 +159,12 @@ fn parse_suffix(suffix: &str) -> Option<(i128, i32, Format)> {
 /// upstream's maximum quantity, 2^63-1.
 fn to_nanos(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i128 {
     const CAP: i128 = i64::MAX as i128 * NANOS;
+
     let mut mantissa: i128 = 0;
     let mut power = i64::from(exponent) + 9;
     let mut inexact = false;
+
+    // Digits that no longer fit into the mantissa only shift the power and affect rounding.
     let digits = whole.bytes().map(|d| (d, false)).chain(fraction.bytes().map(|d| (d, true)));
     for (digit, fractional) in digits {
         if mantissa < i128::MAX / 1_000 / multiplier.max(1) / 10 {
@@ -170,6 +175,7 @@ fn to_nanos(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i12
             power += i64::from(!fractional);
         }
     }
+
     mantissa *= multiplier;
     while power > 0 && mantissa != 0 {
         if mantissa > CAP {
@@ -183,6 +189,7 @@ fn to_nanos(whole: &str, fraction: &str, multiplier: i128, exponent: i32) -> i12
         mantissa /= 10;
         power += 1;
     }
+
     (mantissa + i128::from(inexact)).min(CAP)
 }
 
@@ -212,6 +219,7 @@ impl fmt::Display for Quantity {
         if self.nanos == 0 {
             return out.write_str("0");
         }
+
         let whole = self.nanos % NANOS == 0;
         if self.format == Format::BinarySi && whole && self.nanos.abs() / NANOS >= 1024 {
             let mut number = self.nanos / NANOS;
@@ -225,12 +233,14 @@ impl fmt::Display for Quantity {
             }
             return write!(out, "{number}{suffix}");
         }
+
         let mut number = self.nanos;
         let mut power = -9;
         while number % 1000 == 0 && power < 18 {
             number /= 1000;
             power += 3;
         }
+
         if self.format == Format::DecimalExponent {
             return match power {
                 0 => write!(out, "{number}"),

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::well_known::annotation;
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
@@ -53,6 +54,7 @@ fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
             used.insert(format!("requests.{name}"), *amount);
         }
     }
+
     for name in ["cpu", "memory", "ephemeral-storage"] {
         if let Some(amount) = limits.get(name) {
             used.insert(format!("limits.{name}"), *amount);
@@ -74,6 +76,7 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
     if !group.is_empty() || !LEGACY_COUNT_NAMES.contains(&resource) {
         return used;
     }
+
     let spec = object.get("spec").unwrap_or(&Value::Null);
     match resource {
         "pods" => {
@@ -94,23 +97,28 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
                 "LoadBalancer" | "NodePort" => ports.len(),
                 _ => 0,
             };
+
             let count = |number| Quantity::from_units(i64::try_from(number).unwrap_or(i64::MAX));
             used.insert("services.nodeports".to_owned(), count(node_ports));
             let load_balancers = usize::from(kind == "LoadBalancer");
             used.insert("services.loadbalancers".to_owned(), count(load_balancers));
         }
         "persistentvolumeclaims" => {
-            let old = "volume.beta.kubernetes.io/storage-class";
-            let class = match meta::text(object, &["metadata", "annotations", old]) {
+            let class = match meta::text(
+                object,
+                &["metadata", "annotations", annotation::BETA_STORAGE_CLASS],
+            ) {
                 "" => meta::text(spec, &["storageClassName"]),
                 class => class,
             };
+
             let requested = amounts(meta::at(spec, &["resources", "requests"]));
             let allocated = amounts(meta::at(object, &["status", "allocatedResources"]));
             let storage = requested.get("storage").copied();
             let storage = storage.map(|requested| {
                 requested.max(allocated.get("storage").copied().unwrap_or(requested))
             });
+
             let mut own = vec![("persistentvolumeclaims", one)];
             own.extend(storage.map(|storage| ("requests.storage", storage)));
             for (name, amount) in own {
@@ -122,6 +130,7 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
         }
         _ => {}
     }
+
     used.insert(resource.to_owned(), one);
     used
 }
@@ -134,6 +143,7 @@ pub fn consumes_quota_resource(group: &str, resource: &str, name: &str) -> bool 
     if !group.is_empty() {
         return false;
     }
+
     let by_class = name.split_once(STORAGE_CLASS_INFIX).map(|(_, name)| name);
     match resource {
         "pods" => {
@@ -180,13 +190,13 @@ fn scope_operator_matches(operator: &str, values: &[&str], current: &str) -> boo
 
 /// Returns whether a pod affinity term sets `namespaces` or `namespaceSelector`.
 fn has_cross_namespace_affinity(spec: &Value) -> bool {
-    let terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| {
+    let mut terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| {
         let at = |when| array_at_path(spec, &["affinity", kind, when]).iter();
         let soft = at("preferredDuringSchedulingIgnoredDuringExecution");
         at("requiredDuringSchedulingIgnoredDuringExecution")
             .chain(soft.filter_map(|one| one.get("podAffinityTerm")))
     });
-    let mut terms = terms;
+
     terms.any(|term| {
         !array_at_path(term, &["namespaces"]).is_empty()
             || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())
@@ -237,6 +247,7 @@ pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
     if is_set_for_pod("requests") || is_set_for_pod("limits") {
         return String::new();
     }
+
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     let containers =
         array_at_path(spec, &["containers"]).iter().chain(array_at_path(spec, &["initContainers"]));
@@ -249,6 +260,7 @@ pub fn missing_resources(pod: &Value, limited: &BTreeSet<&str>) -> String {
             }
         }
     }
+
     let parts = missing.into_iter().map(|(name, containers)| {
         let containers: Vec<&str> = containers.into_iter().collect();
         format!("{name} for: {}", containers.join(","))

@@ -9,11 +9,13 @@ const SHORT_STRING_BYTES: usize = 32;
 /// Returns the length of the string that starts `text`, with its quotes.
 fn string_length(text: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
+
     // The lowest set bit is in the first byte of `word` that equals `byte`.
     let find = |word: u64, byte: u8| {
         let difference = word ^ (ONES * u64::from(byte));
         difference.wrapping_sub(ONES) & !difference & (ONES << 7)
     };
+
     let mut at = 1;
     loop {
         while let Some(chunk) = text.get(at..)?.first_chunk() {
@@ -28,6 +30,7 @@ fn string_length(text: &[u8]) -> Option<usize> {
                 break;
             }
         }
+
         match *text.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at += 2,

@@ -72,6 +72,7 @@ impl Schedule {
         if expression.is_empty() {
             return Err("empty spec string".to_owned());
         }
+
         if let Some(every) = expression.strip_prefix("@every ") {
             let delay = parse_go_duration(every).ok_or_else(|| {
                 format!("failed to parse duration {expression}: time: invalid duration {every:?}")
@@ -80,17 +81,20 @@ impl Schedule {
             let delay = Duration::from_secs(delay.as_secs().max(1));
             return Ok(Self { times: ScheduleKind::Every(delay), zone });
         }
+
         if expression.starts_with('@') {
             let known = DESCRIPTORS.iter().find(|(name, _)| *name == expression);
             let unknown = || format!("unrecognized descriptor: {expression}");
             expression = known.ok_or_else(unknown)?.1;
         }
+
         let fields: Vec<&str> = expression.split_whitespace().collect();
         if fields.len() != FIELDS.len() {
             let count = fields.len();
             let list = fields.join(" ");
             return Err(format!("expected exactly 5 fields, found {count}: [{list}]"));
         }
+
         let mut parsed = [CronField::default(); 5];
         for (into, (field, (low, high, names))) in parsed.iter_mut().zip(fields.iter().zip(FIELDS))
         {
@@ -110,10 +114,12 @@ impl Schedule {
             ScheduleKind::Every(delay) => return second.checked_add(*delay).ok(),
             ScheduleKind::Fields(fields) => fields,
         };
+
         let [minute, hour, _, month, _] = fields;
         let zone = self.zone.as_ref().unwrap_or(zone).clone();
         let mut at = second.checked_add(SignedDuration::from_secs(1)).ok()?.to_zoned(zone);
         let last_year = at.year() + YEARS_MAX;
+
         while at.year() <= last_year {
             at = if !month.has(at.month()) {
                 let first = at.first_of_month().ok()?.checked_add(jiff::Span::new().months(1));
@@ -156,6 +162,7 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
         Some((span, step)) => (span, Some(step)),
         None => (part, None),
     };
+
     let number = |text: &str| {
         let name = names.iter().position(|name| *name == text.to_lowercase());
         match name {
@@ -168,6 +175,7 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
             }),
         }
     };
+
     let star = matches!(span, "*" | "?");
     let (from, to) = match span {
         _ if star => (low, high),
@@ -181,6 +189,7 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
         },
     };
     let step = step.map_or(Ok(1), number)?;
+
     if from < low {
         return Err(format!("beginning of range ({from}) below minimum ({low}): {part}"));
     }
@@ -193,6 +202,7 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
     if step == 0 {
         return Err(format!("step of range should be a positive number: {part}"));
     }
+
     let values = (from..=to).step_by(usize::try_from(step).unwrap_or(usize::MAX));
     let bits = values.fold(0, |bits, value| bits | 1 << value);
     Ok(CronField { bits, star: star && step == 1 })

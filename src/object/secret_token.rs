@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::well_known::secret_type;
+
 /// The type of a Secret that holds a service account's token.
-pub(crate) const SECRET_TYPE: &str = "kubernetes.io/service-account-token";
+pub(crate) const SECRET_TYPE: &str = secret_type::SERVICE_ACCOUNT_TOKEN;
 /// The issuer of all such tokens, in every cluster.
 pub(crate) const ISSUER: &str = "kubernetes/serviceaccount";
 

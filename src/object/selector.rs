@@ -7,6 +7,40 @@ use std::collections::BTreeSet;
 
 use super::{Map, Value};
 
+/// The reason that a selector in a query string is malformed.
+#[derive(Debug, thiserror::Error)]
+enum ParseError {
+    #[error("unable to parse requirement: found {0:?}, expected: ')'")]
+    UnclosedList(String),
+    #[error("unable to parse requirement: found '{0}' expected: '('")]
+    WordBeforeList(String),
+    #[error("unable to parse requirement: found '{0}', expected: in, notin, =, ==, !=, gt, lt")]
+    UnknownOperator(String),
+    #[error(
+        "unable to parse requirement: values[0]: Invalid value: {0:?}: for 'Gt', 'Lt' operators, \
+         the value must be an integer"
+    )]
+    NotAnInteger(String),
+    #[error(
+        "key: Invalid value: {0:?}: name part must consist of alphanumeric characters, '-', '_' \
+         or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or \
+         'my.name',  or '123-abc', regex used for validation is \
+         '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
+    )]
+    InvalidKey(String),
+    #[error(
+        "values[0][{key}]: Invalid value: {value:?}: a valid label must be an empty string or \
+         consist of alphanumeric characters, '-', '_' or '.', and must start and end with an \
+         alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for \
+         validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
+    )]
+    InvalidValue { key: String, value: String },
+    #[error("invalid field selector: invalid escape sequence: \\{0}")]
+    InvalidEscape(String),
+    #[error("invalid field selector: unescaped character in value: 61")]
+    UnescapedEquals,
+}
+
 /// The operator of a label selector requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operator {
@@ -109,11 +143,13 @@ impl Selector {
         if selector.is_null() {
             return Ok(Self::nothing());
         }
+
         let mut result = Self::everything();
         if let Some(labels) = selector.get("matchLabels").and_then(Value::as_object) {
             let pairs = labels.iter().filter_map(|(key, value)| Some((key, value.as_str()?)));
             result = Self::from_pairs(pairs);
         }
+
         let expressions = selector.get("matchExpressions").and_then(Value::as_array);
         for expression in expressions.into_iter().flatten() {
             let key = expression.get("key").and_then(Value::as_str).unwrap_or("");
@@ -147,8 +183,9 @@ impl Selector {
                 }
                 return Err("found ',', expected: identifier".to_owned());
             }
-            requirements.push(parse_requirement(part)?);
+            requirements.push(parse_requirement(part).map_err(|error| error.to_string())?);
         }
+
         requirements.sort_by(|a: &Requirement, b| a.key.cmp(&b.key));
         Ok(Self { requirements, nothing: false })
     }
@@ -174,15 +211,13 @@ impl Selector {
 
 impl std::fmt::Display for Selector {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let list = |values: &BTreeSet<String>| {
-            values.iter().map(String::as_str).collect::<Vec<_>>().join(",")
-        };
         for (at, term) in self.requirements.iter().enumerate() {
             if at > 0 {
                 out.write_str(",")?;
             }
+
             let key = &term.key;
-            let values = list(&term.values);
+            let values = term.values.iter().map(String::as_str).collect::<Vec<_>>().join(",");
             match term.operator {
                 Operator::In if term.values.len() == 1 => write!(out, "{key}={values}")?,
                 Operator::In => write!(out, "{key} in ({values})")?,
@@ -217,38 +252,30 @@ fn split_outside_parentheses(text: &str) -> Vec<&str> {
     parts
 }
 
-fn parse_requirement(part: &str) -> Result<Requirement, String> {
-    let build = |key: &str, operator, values: BTreeSet<String>| {
-        let key = key.trim();
-        check_key(key)?;
-        for value in &values {
-            check_value(key, value)?;
-        }
-        Ok(Requirement { key: key.to_owned(), operator, values })
-    };
-    let one = |value: &str| BTreeSet::from([value.trim().to_owned()]);
+fn parse_requirement(part: &str) -> Result<Requirement, ParseError> {
     if let Some(key) = part.strip_prefix('!') {
-        return build(key, Operator::DoesNotExist, BTreeSet::new());
+        return checked_requirement(key, Operator::DoesNotExist, BTreeSet::new());
     }
+
     if let Some((head, list)) = part.split_once('(') {
-        let list = list
-            .strip_suffix(')')
-            .ok_or_else(|| format!("unable to parse requirement: found {part:?}, expected: ')'"))?;
+        let list =
+            list.strip_suffix(')').ok_or_else(|| ParseError::UnclosedList(part.to_owned()))?;
         let values = list.split(',').map(|value| value.trim().to_owned()).collect();
+
         let mut words = head.split_whitespace();
         let key = words.next().unwrap_or("");
         let operator = words.next().unwrap_or("");
         if let Some(extra) = words.next() {
-            return Err(format!("unable to parse requirement: found '{extra}' expected: '('"));
+            return Err(ParseError::WordBeforeList(extra.to_owned()));
         }
         return match operator {
-            "in" => build(key, Operator::In, values),
-            "notin" => build(key, Operator::NotIn, values),
-            other => Err(format!(
-                "unable to parse requirement: found '{other}', expected: in, notin, =, ==, !=, gt, lt"
-            )),
+            "in" => checked_requirement(key, Operator::In, values),
+            "notin" => checked_requirement(key, Operator::NotIn, values),
+            other => Err(ParseError::UnknownOperator(other.to_owned())),
         };
     }
+
+    // The operators of two characters come first, because they contain `=`.
     for (symbol, operator) in [
         ("!=", Operator::NotIn),
         ("==", Operator::In),
@@ -258,21 +285,33 @@ fn parse_requirement(part: &str) -> Result<Requirement, String> {
     ] {
         if let Some((key, value)) = part.split_once(symbol) {
             if matches!(symbol, ">" | "<") && value.trim().parse::<i64>().is_err() {
-                return Err(format!(
-                    "unable to parse requirement: values[0]: Invalid value: {value:?}: for 'Gt', \
-                     'Lt' operators, the value must be an integer"
-                ));
+                return Err(ParseError::NotAnInteger(value.to_owned()));
             }
-            return build(key, operator, one(value));
+            return checked_requirement(key, operator, BTreeSet::from([value.trim().to_owned()]));
         }
     }
-    if part.split_whitespace().count() > 1 {
-        let second = part.split_whitespace().nth(1).unwrap_or("");
-        return Err(format!(
-            "unable to parse requirement: found '{second}', expected: in, notin, =, ==, !=, gt, lt"
-        ));
+
+    if let Some(second) = part.split_whitespace().nth(1) {
+        return Err(ParseError::UnknownOperator(second.to_owned()));
     }
-    build(part, Operator::Exists, BTreeSet::new())
+    checked_requirement(part, Operator::Exists, BTreeSet::new())
+}
+
+/// Builds a requirement whose key and values are valid for a label.
+fn checked_requirement(
+    key: &str,
+    operator: Operator,
+    values: BTreeSet<String>,
+) -> Result<Requirement, ParseError> {
+    let key = key.trim().to_owned();
+    if !is_qualified_name(&key) {
+        return Err(ParseError::InvalidKey(key));
+    }
+    if let Some(value) = values.iter().find(|value| !is_label_value(value)) {
+        return Err(ParseError::InvalidValue { key, value: value.clone() });
+    }
+
+    Ok(Requirement { key, operator, values })
 }
 
 fn name_part_is_valid(text: &str, max: usize) -> bool {
@@ -315,30 +354,6 @@ fn is_dns_part(label: &str) -> bool {
         && bytes.iter().all(|byte| alnum(byte) || *byte == b'-')
 }
 
-fn check_key(key: &str) -> Result<(), String> {
-    if is_qualified_name(key) {
-        return Ok(());
-    }
-    Err(format!(
-        "key: Invalid value: {key:?}: name part must consist of alphanumeric characters, '-', '_' \
-         or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or \
-         'my.name',  or '123-abc', regex used for validation is \
-         '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')"
-    ))
-}
-
-fn check_value(key: &str, value: &str) -> Result<(), String> {
-    if is_label_value(value) {
-        return Ok(());
-    }
-    Err(format!(
-        "values[0][{key}]: Invalid value: {value:?}: a valid label must be an empty string or \
-         consist of alphanumeric characters, '-', '_' or '.', and must start and end with an \
-         alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for \
-         validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')"
-    ))
-}
-
 /// One requirement of a field selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldRequirement {
@@ -357,6 +372,7 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
         if part.is_empty() {
             continue;
         }
+
         let found = ["!=", "==", "="]
             .iter()
             .filter_map(|symbol| part.find(symbol).map(|at| (at, *symbol)))
@@ -364,9 +380,10 @@ pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, String> {
         let Some((at, symbol)) = found else {
             return Err(format!("invalid selector: '{text}'; can't understand '{part}'"));
         };
+
         requirements.push(FieldRequirement {
             field: part[..at].to_owned(),
-            value: unescape(&part[at + symbol.len()..])?,
+            value: unescape(&part[at + symbol.len()..]).map_err(|error| error.to_string())?,
             negated: symbol == "!=",
         });
     }
@@ -392,21 +409,16 @@ fn split_on_unescaped_commas(text: &str) -> Vec<&str> {
     parts
 }
 
-fn unescape(text: &str) -> Result<String, String> {
+fn unescape(text: &str) -> Result<String, ParseError> {
     let mut result = String::with_capacity(text.len());
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match character {
             '\\' => match characters.next() {
                 Some(escaped @ ('\\' | ',' | '=')) => result.push(escaped),
-                other => {
-                    let rest = String::from_iter(other);
-                    return Err(format!(
-                        "invalid field selector: invalid escape sequence: \\{rest}"
-                    ));
-                }
+                other => return Err(ParseError::InvalidEscape(String::from_iter(other))),
             },
-            '=' => return Err("invalid field selector: unescaped character in value: 61".into()),
+            '=' => return Err(ParseError::UnescapedEquals),
             other => result.push(other),
         }
     }

@@ -223,6 +223,7 @@ impl Status {
                 }
             }
         };
+
         let full = if group.is_empty() { kind.to_owned() } else { format!("{kind}.{group}") };
         let message = format!("{full} {name:?} is invalid: {summary}");
         let mut status = Self::failure(422, "Invalid", message);
@@ -354,10 +355,12 @@ impl FieldError {
     ) -> Self {
         Self { field: field.into(), fault, value: value.into(), detail: detail.into() }
     }
+
     /// A required value is missing.
     pub fn required(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(ErrorType::Required, field, Value::Null, detail)
     }
+
     /// The value is malformed or not allowed.
     pub fn invalid(
         field: impl Into<String>,
@@ -366,18 +369,22 @@ impl FieldError {
     ) -> Self {
         Self::new(ErrorType::Invalid, field, value, detail)
     }
+
     /// The value is invalid and is omitted from the message (upstream's `OmitValueType`).
     pub fn invalid_omitting_value(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(ErrorType::InvalidOmittingValue, field, Value::Null, detail)
     }
+
     /// The value must be unique, but is repeated.
     pub fn duplicate(field: impl Into<String>, value: impl Into<Value>) -> Self {
         Self::new(ErrorType::Duplicate, field, value, "")
     }
+
     /// The value refers to something that does not exist.
     pub fn not_found(field: impl Into<String>, value: impl Into<Value>) -> Self {
         Self::new(ErrorType::NotFound, field, value, "")
     }
+
     /// The value is not one of `allowed`. The message lists them sorted, as upstream does.
     pub fn not_supported(
         field: impl Into<String>,
@@ -389,20 +396,24 @@ impl FieldError {
         let detail = format!("supported values: {}", names.join(", "));
         Self::new(ErrorType::NotSupported, field, value, detail)
     }
+
     /// The value is not allowed here.
     pub fn forbidden(field: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::new(ErrorType::Forbidden, field, Value::Null, detail)
     }
+
     /// The string has more than `max` bytes.
     pub fn too_long(field: impl Into<String>, max: usize) -> Self {
         let detail = format!("may not be more than {max} bytes");
         Self::new(ErrorType::TooLong, field, Value::Null, detail)
     }
+
     /// The list has more than `max` items.
     pub fn too_many(field: impl Into<String>, actual: usize, max: usize) -> Self {
         let detail = format!("must have at most {max} items");
         Self::new(ErrorType::TooMany, field, actual, detail)
     }
+
     /// The value has the wrong type.
     pub fn type_invalid(
         field: impl Into<String>,
@@ -434,6 +445,7 @@ impl FieldError {
                 | ErrorType::Internal
                 | ErrorType::InvalidOmittingValue
         );
+
         let mut text = name.to_owned();
         if shows_value {
             let value = match &self.value {
@@ -444,6 +456,7 @@ impl FieldError {
             text.push_str(": ");
             text.push_str(&value);
         }
+
         if !self.detail.is_empty() {
             text.push_str(": ");
             text.push_str(&self.detail);

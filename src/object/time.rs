@@ -30,6 +30,7 @@ pub fn human_duration(seconds: i64) -> String {
     let pair = |big: i64, unit: &str, small: i64, small_unit: &str| {
         if small == 0 { format!("{big}{unit}") } else { format!("{big}{unit}{small}{small_unit}") }
     };
+
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = seconds / 86_400;

@@ -40,10 +40,12 @@ pub(super) fn type_check_expression(
         depth: 0,
         in_format: false,
     };
+
     let root = checker.check_expression(ast);
     if checker.issues.is_empty() {
         return Ok(Expression { root, used: checker.used });
     }
+
     let offset = |id: u64| positions.offset_for(id).map_or(0, |(start, _)| start as usize);
     checker.issues.sort_by_key(|(id, _)| offset(*id));
     let issues = checker
@@ -76,6 +78,7 @@ impl<'a> TypeChecker<'a> {
         if let Some(node) = self.resolve_name(ast) {
             return node;
         }
+
         self.depth += 1;
         let node = match &ast.expr {
             Expr::Literal(value) => literal_to_node(value),
@@ -104,10 +107,12 @@ impl<'a> TypeChecker<'a> {
     /// Resolves an identifier or a qualified name to the variable or type that it refers to.
     fn resolve_name(&mut self, ast: &IdedExpr) -> Option<Node> {
         let name = dotted_name(ast, 3)?;
+
         let mut locals = self.locals.iter().rev().enumerate();
         if let Some((at, (_, ty))) = locals.find(|(_, local)| local.0 == name) {
             return Some(Node { op: ExpressionKind::Local(at), ty: ty.clone() });
         }
+
         let name = name.trim_start_matches('.');
         if let Some(at) = self.env.globals.iter().position(|global| global.0 == name) {
             self.used |= 1 << at;
@@ -116,6 +121,7 @@ impl<'a> TypeChecker<'a> {
                 ty: self.env.globals[at].1.clone()?,
             });
         }
+
         if name == "variables" && self.env.variables.is_some() {
             return Some(Node { op: ExpressionKind::Variables, ty: Type::Opaque(VARIABLES) });
         }
@@ -196,6 +202,7 @@ impl<'a> TypeChecker<'a> {
 
     fn check_call(&mut self, id: u64, call: &'a CallExpr) -> Node {
         let (function, receiver) = self.resolve_function(call);
+
         let outer = self.in_format;
         self.in_format |= call.func_name == "format";
         let mut args = Vec::new();
@@ -205,6 +212,7 @@ impl<'a> TypeChecker<'a> {
             ids.push(arg.id);
         }
         self.in_format = outer;
+
         let Some(function) = function else {
             return self.report_undeclared_name(id, &call.func_name);
         };
@@ -237,12 +245,14 @@ impl<'a> TypeChecker<'a> {
                 ty,
             };
         }
+
         if matches!(function.name, "_&&_" | "_||_") {
             args.iter()
                 .zip(ids)
                 .for_each(|(arg, id)| self.require_compatible_type(*id, &Type::Bool, &arg.ty));
             return Node::ERROR;
         }
+
         let mut types: Vec<String> = args.iter().map(|arg| arg.ty.to_string()).collect();
         let receiver = if member { types.remove(0) + "." } else { String::new() };
         let name = function.name;
@@ -268,6 +278,7 @@ impl<'a> TypeChecker<'a> {
         {
             self.report_error(ids[0], format!("invalid {function} argument"));
         }
+
         let at = usize::from(matches!(function, "matches" | "find" | "findAll"));
         let Some(text) = args.get(at).and_then(|arg| arg.as_constant()?.as_str()) else { return };
         let valid = match function {
@@ -282,6 +293,7 @@ impl<'a> TypeChecker<'a> {
             }
             _ => true,
         };
+
         if !valid {
             self.report_error(ids[at], format!("invalid {function} argument"));
         }
@@ -326,6 +338,7 @@ impl<'a> TypeChecker<'a> {
                 &mut item,
             ));
         }
+
         let scalar =
             |entry: &LiteralElement| entry.value.as_constant().filter(|it| !it.is_array()).cloned();
         let op = match entries.iter().map(scalar).collect() {
@@ -352,12 +365,14 @@ impl<'a> TypeChecker<'a> {
         let Some(ty) = self.resolve_mutation_type(name) else {
             return self.report_undeclared_name(id, name);
         };
+
         let mut entries = Vec::new();
         for entry in written {
             let EntryExpr::StructField(field) = &entry.expr else { continue };
             let name = field.field.as_str();
             let mut found = Type::Free;
             let value = self.check_literal_element(&field.value, field.optional, &mut found);
+
             let expected = self.field_type(entry.id, &ty, name);
             if expected.common_supertype(&found).is_none() {
                 self.report_error(entry.id, format!("expected type of field '{name}' is '{expected}' but provided type is '{found}'"));

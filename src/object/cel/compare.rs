@@ -186,6 +186,7 @@ fn flatten_to_scalars<'a>(
         into.push(MapKey(value));
         return Ok(());
     }
+
     into.push(MapKey(Val::Uint(value.length_or_one() as u64)));
     value.entries()?.try_for_each(|entry| {
         let (key, value) = entry?;
@@ -205,6 +206,7 @@ pub(super) fn concatenate_lists<'a>(
     let Some((ty, keys)) = list_keys(a) else {
         return Val::list(a.items()?.chain(b.items()?).collect::<Result<_>>()?);
     };
+
     let mut index = ItemIndex::new(a, keys, meter)?;
     let mut items: Vec<Val> = a.items()?.collect::<Result<_>>()?;
     for item in b.items()? {
@@ -229,6 +231,7 @@ pub(super) fn values_sorted_by_key<'a>(mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Re
             return Err(evaluation_error("list elements must have the same type"));
         }
     }
+
     pairs.sort_by(|a, b| partial_order(&a.0, &b.0).unwrap_or(Ordering::Equal));
     Val::list(pairs.into_iter().map(|(_, item)| item).collect())
 }

@@ -179,6 +179,7 @@ impl<'a> CostEstimator<'a> {
             }
             ExpressionKind::Loop(it) => self.estimate_comprehension(it),
         };
+
         it.size = it.size.or(it.origin.size()).or(is_scalar(&node.ty).then_some(1));
         it
     }
@@ -187,6 +188,7 @@ impl<'a> CostEstimator<'a> {
         let range = self.estimate_node(&it.range);
         let (once, each) = it.kind.macro_expansion_cost();
         let outer = self.locals.len();
+
         if matches!(it.kind, ComprehensionKind::OptMap | ComprehensionKind::OptFlatMap) {
             self.locals.push(CostEstimate::new(1, None));
             let body = self.estimate_node(&it.body);
@@ -196,6 +198,7 @@ impl<'a> CostEstimator<'a> {
                 None,
             );
         }
+
         let is_list = matches!(it.range.ty, Type::List(_));
         for (step, bound) in [(SchemaPathStep::Key, !is_list), (SchemaPathStep::Item, is_list)] {
             if bound || it.two_variables {
@@ -203,9 +206,11 @@ impl<'a> CostEstimator<'a> {
                 self.locals.push(CostEstimate { origin, ..CostEstimate::new(1, origin.size()) });
             }
         }
+
         let filter = it.filter.as_ref().map_or(0, |filter| self.estimate_node(filter).cost);
         let body = self.estimate_node(&it.body);
         self.locals.truncate(outer);
+
         let cost = saturating_sum([
             range.cost,
             once,
@@ -252,6 +257,7 @@ impl<'a> CostEstimator<'a> {
                 CostEstimate::new(self.call_cost(function.cost, nodes, args, size), size)
             }
         };
+
         if let ("_+_", [a, b]) = (function.name, args) {
             it.item_size = a.item_size.zip(b.item_size).map(|(a, b)| a.max(b));
         }
@@ -279,6 +285,7 @@ impl<'a> CostEstimator<'a> {
         let first = args[0].size();
         let second = args.get(1).map_or(0, CostEstimate::size);
         let all_text = nodes.iter().all(|node| may_be_text(&node.ty));
+
         match (cost, &nodes[0].ty) {
             (FunctionCostModel::Equal, Type::Opaque(name)) if *name != "type" => 1,
             (FunctionCostModel::Order | FunctionCostModel::Add, _) if !all_text => 1,
@@ -308,6 +315,7 @@ impl<'a> CostEstimator<'a> {
         let first = args[0].size();
         let second = args.get(1).map_or(0, CostEstimate::size);
         let number = |at: usize| nodes.get(at)?.as_constant()?.as_u64();
+
         Some(match (function, &nodes[0].ty) {
             ("_+_", _) if !nodes.iter().any(|node| is_scalar(&node.ty)) => {
                 first.saturating_add(second)

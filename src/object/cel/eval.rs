@@ -49,9 +49,11 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates one expression and subtracts its cost from the budget.
     pub(crate) fn run(&mut self, expression: &'a Expression) -> Result<Val<'a>> {
+        // A policy variable is evaluated in the middle of an expression, but has a cost of its own.
         let outer = std::mem::take(&mut self.meter.cost);
         let work = self.meter.work;
         let result = self.eval(&expression.root);
+
         let work = ((self.meter.work - work) / WORK_PER_COST).min(super::CALL_COST_LIMIT);
         let cost = std::mem::replace(&mut self.meter.cost, outer).max(work);
         let left = self.budget.checked_sub(cost);
@@ -70,6 +72,7 @@ impl<'a> Evaluator<'a> {
         if self.depth > DEPTH_MAX {
             return Err(evaluation_error(super::parse::nesting_too_deep_message()));
         }
+
         // Literals and logical operators have no CEL cost but take CPU time, so count every node as work.
         self.meter.work += 4;
         self.depth += 1;
@@ -126,12 +129,14 @@ impl<'a> Evaluator<'a> {
         how: FieldSelectionKind,
     ) -> Result<Val<'a>> {
         self.meter.charge(u64::from(how != FieldSelectionKind::Presence))?;
+
         let key = Val::Str(StringValue::Borrowed(field));
         let found = match of {
             Val::Variables => self.eval_composited_variable(field),
             Val::Optional(Some(inner)) => inner.get(&key),
             _ => of.get(&key),
         };
+
         let found = found?.map(|value| self.charge_if_bytes(value)).transpose()?;
         match (how, of) {
             (FieldSelectionKind::Presence, _) => Ok(found.is_some().into()),
@@ -145,6 +150,7 @@ impl<'a> Evaluator<'a> {
             return result.clone().map(Some);
         }
         let Some(variable) = self.variables.and_then(|all| all.get(name)) else { return Ok(None) };
+
         let fails = |what: &str, cause: &str| {
             evaluation_error(format!("composited variable {name:?} fails to {what}: {cause}"))
         };
@@ -155,6 +161,7 @@ impl<'a> Evaluator<'a> {
             }),
             Err(cause) => Err(fails("compile", cause)),
         };
+
         self.evaluated.insert(name, result.clone());
         result.map(Some)
     }
@@ -213,6 +220,7 @@ impl<'a> Evaluator<'a> {
             let value = self.eval(arg).inspect_err(|_| self.arguments.truncate(start))?;
             self.arguments.push(value);
         }
+
         // cel-go turns `x in [constants]` into a set lookup, so its cost ignores the list's size.
         let lookup = function.cost == FunctionCostModel::In && args[1].as_constant().is_some();
         let result = self.invoke_function(function, start, ambiguous || lookup);
@@ -228,6 +236,7 @@ impl<'a> Evaluator<'a> {
     ) -> Result<Val<'a>> {
         let args = &self.arguments[start..];
         self.meter.charge_function_call(function.cost, args, ambiguous)?;
+
         let value = match (function.body, args, self.authorize) {
             (FunctionImplementation::Strict(body), ..) => body(args, &mut self.meter)?,
             (_, [Val::Access(access), Val::Str(verb)], Some(authorize)) => Val::Verdict(
@@ -236,6 +245,7 @@ impl<'a> Evaluator<'a> {
             ),
             _ => return Err(no_such_overload_error()),
         };
+
         if let Val::Str(StringValue::Shared(text)) = &value
             && Rc::strong_count(text) == 1
         {
@@ -268,6 +278,7 @@ impl<'a> Evaluator<'a> {
         self.meter
             .charge(if constant { 0 } else { 30 })
             .and(self.meter.charge_value_allocation(16 + 2 * entries.len()))?;
+
         let mut map = BTreeMap::new();
         for (key, entry) in entries {
             let key = self.eval(key).and_then(MapKey::new)?;
@@ -312,6 +323,7 @@ impl<'a> Evaluator<'a> {
         } else {
             8
         })?;
+
         let outer = self.stack.len();
         if it.two_variables || !range.is_list() {
             self.stack.push(entry.0.clone());
@@ -319,6 +331,7 @@ impl<'a> Evaluator<'a> {
         if it.two_variables || range.is_list() {
             self.stack.push(entry.1.clone());
         }
+
         let result = self.eval_filter_and_body(it);
         self.stack.truncate(outer);
         result

@@ -63,6 +63,7 @@ impl<'a> TypeChecker<'a> {
     ) -> Node {
         let range_id = range.id;
         let range = self.check_expression(range);
+
         let outer = self.locals.len();
         let key = self.declare_loop_variables(kind, range_id, &range.ty, variables);
         let filter = filter.map(|ast| {
@@ -73,6 +74,7 @@ impl<'a> TypeChecker<'a> {
         let body_id = body.id;
         let body = self.check_expression(body);
         self.locals.truncate(outer);
+
         let it = Box::new(Comprehension {
             kind,
             range,
@@ -104,6 +106,7 @@ impl<'a> TypeChecker<'a> {
                 [Type::Error, Type::Error]
             }
         };
+
         for (at, variable) in variables.iter().enumerate() {
             let Expr::Ident(name) = &variable.expr else {
                 self.report_error(variable.id, "argument must be a simple name");
@@ -130,6 +133,7 @@ impl<'a> TypeChecker<'a> {
             ComprehensionKind::OptMap => (Type::DYN, body.optional()),
             ComprehensionKind::OptFlatMap => (Type::DYN.optional(), body),
         };
+
         self.require_compatible_type(body_id, &expected, &it.body.ty);
         result
     }

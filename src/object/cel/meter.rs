@@ -46,6 +46,7 @@ impl CostMeter {
         if is_text {
             self.charge_bytes(size(0) as usize / 8)?;
         }
+
         self.charge(match cost {
             // cel-go's costs are per overload. It charges 1 if the type checker could not select a single
             // overload.

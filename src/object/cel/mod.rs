@@ -100,11 +100,12 @@ pub(crate) struct Expression {
 impl Expression {
     /// Parses and type-checks `source`. The error lists each problem with its position, as cel-go does.
     pub(crate) fn compile(source: &str, env: Env) -> Result<Self, String> {
-        let compile = || -> Result<Self, String> {
+        let compile = || {
             let (ast, positions) = parse::parse(source)?;
             check::type_check_expression(&ast, &positions, env)
         };
-        std::thread::scope(|scope| -> Result<Self, String> {
+
+        std::thread::scope(|scope| {
             let thread = std::thread::Builder::new()
                 .name("cel-compile".to_owned())
                 .stack_size(COMPILE_STACK_BYTES)
@@ -151,17 +152,20 @@ pub(crate) fn compile_rule(
 ) -> Result<Program, String> {
     let old = if optional_old_self { self_type.clone().optional() } else { self_type.clone() };
     let globals = [("self", Some(self_type.clone())), ("oldSelf", Some(old))];
+
     let (prefix, wanted, mismatch) = match expected {
         ValidationRuleField::Bool => ("", Type::Bool, "cel expression must evaluate to a bool"),
         ValidationRuleField::String => {
             ("messageExpression ", Type::STRING, "messageExpression must evaluate to a string")
         }
     };
+
     let expression = Expression::compile(source, Env { globals: &globals, ..Env::default() })
         .map_err(|issues| format!("{prefix}compilation failed: {issues}"))?;
     if !expression.result_type().is_same_type(&wanted) {
         return Err(mismatch.to_owned());
     }
+
     Ok(Program { expression, self_type: self_type.clone(), optional_old_self })
 }
 
@@ -210,6 +214,7 @@ impl Program {
             }
             old => old.unwrap_or(Val::Null),
         };
+
         let mut evaluator =
             Evaluator::new(vec![Val::from_typed_json(this, &self.self_type)?, old], *budget);
         let result = evaluator.run(&self.expression);

@@ -22,6 +22,7 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
         ));
     }
     check_tokens(source)?;
+
     let parser = ::cel::Env::default().parser().max_recursion_depth(DEPTH_MAX as u16);
     parser.parse_with_source_info(source).map_err(|failure| {
         let issues = failure.errors.iter().take(ISSUES_MAX).map(|error| {
@@ -60,6 +61,7 @@ fn check_tokens(source: &str) -> Result<(), String> {
     let mut outer = Vec::new();
     let mut level = BracketDepth::default();
     let mut previous = TokComma;
+
     loop {
         let token = lexer.lex();
         match token.kind {
@@ -100,8 +102,13 @@ fn check_tokens(source: &str) -> Result<(), String> {
             TokDot => level.selections += 1,
             TokNull | TokFalse | TokTrue | TokReservedWord | TokInt | TokUint | TokFloat
             | TokString | TokBytes | TokIdent => {}
-            _ => (level.operators, level.selections, level.inner) = (level.operators + 1, 0, 0),
+            _ => {
+                level.operators += 1;
+                level.selections = 0;
+                level.inner = 0;
+            }
         }
+
         previous = token.kind;
         level.operand = level.operand.max(level.selections + level.inner);
         level.deepest = level.deepest.max(level.conditionals + level.operators + level.operand);

@@ -91,10 +91,12 @@ pub(crate) fn is_identifier(name: &str) -> bool {
 fn unescape(identifier: &str) -> Option<String> {
     const ESCAPES: [(&str, &str); 4] =
         [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
+
     let word = identifier.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"));
     if let Some(word) = RESERVED.split(' ').find(|reserved| Some(*reserved) == word) {
         return Some(word.to_owned());
     }
+
     let mut name = String::new();
     let mut rest = identifier;
     while !rest.is_empty() {
@@ -165,6 +167,7 @@ impl Type {
         if node["x-kubernetes-int-or-string"] == true {
             return Some(Self::Dyn(text_bytes().unwrap_or(UNBOUNDED)));
         }
+
         let resource = resource_root || node["x-kubernetes-embedded-resource"] == true;
         Some(match (node["type"].as_str()?, node["format"].as_str()) {
             ("boolean", _) => Self::Bool,
@@ -207,6 +210,8 @@ impl Type {
         let mut fields: Vec<(&str, Self)> = (properties.as_object().into_iter().flatten())
             .filter_map(|(name, schema)| Some((name.as_str(), Self::from_schema(schema, false)?)))
             .collect();
+
+        // Rules can read a resource's kind, API version and name even if its schema omits them.
         let metadata = &properties["metadata"]["properties"];
         let standard = [
             &properties["kind"],
@@ -220,6 +225,7 @@ impl Type {
             fields.extend([("apiVersion", Self::STRING), ("kind", Self::STRING)]);
             fields.push(("metadata", Self::object("", names)));
         }
+
         let required: std::collections::BTreeSet<&str> =
             string_array_items(&node["required"]).collect();
         let min_bytes: u64 = (fields.iter())

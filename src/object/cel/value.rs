@@ -343,6 +343,7 @@ impl<'a> Val<'a> {
                 "type mismatch: unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
             )));
         }
+
         let mut map = Map::new();
         for entry in self.entries()? {
             let (key, value) = entry?;

@@ -18,7 +18,7 @@ pub(crate) const PLACEMENT: &str = "federation.clusterd.io/placement";
 /// The annotations of a workload that its users do not write.
 pub(crate) const ANNOTATIONS: [&str; 3] = [HUB_COPY, HUB_STATUS, PLACEMENT];
 /// The scheduling gate that keeps a bare Pod from running on the hub.
-pub(crate) const GATE: &str = "federation.clusterd.io/placement";
+pub(crate) const GATE: &str = PLACEMENT;
 
 /// Follows the object's template and not the copy's, so it cannot tell which of the hub's pods are current.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
@@ -127,10 +127,12 @@ pub(crate) fn hub_view(kind: &str, object: &Value, copy: &HubCopy) -> Value {
         "DaemonSet" => {}
         _ => meta::set(&mut view, &["spec", "replicas"], 0),
     }
+
     view["status"] = hub_status(object);
     if kind == "Job" {
         copy_admission(&object["status"], &mut view["status"]);
     }
+
     meta::set(&mut view, &["metadata", "generation"], copy.generation);
     for key in ANNOTATIONS.into_iter().chain([TEMPLATE_GENERATION]) {
         meta::remove(&mut view, &["metadata", "annotations", key]);

@@ -5,21 +5,33 @@ use super::typed::SchemaWalker;
 use crate::object::Value;
 use crate::object::schema::{ListKind, Root, Schemas, Type};
 
+/// The reason that an apply configuration was not merged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// Holds the violations of the schema.
+    #[error("failed to convert patch object to typed object: {}", .0.join(", "))]
+    Invalid(Vec<String>),
+    /// Holds the paths of the atomic values.
+    #[error(
+        "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
+        .0.join(", ")
+    )]
+    Atomic(Vec<String>),
+}
+
 /// Merges `configuration` into `object`. Atomic values are rejected, because setting one would silently
 /// replace the object's existing contents.
 pub(crate) fn merge_apply_configuration(
     root: Root,
     object: &Value,
     configuration: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, Error> {
     let walker = SchemaWalker::new(root);
     let errors = walker.validate(configuration);
     if !errors.is_empty() {
-        return Err(format!(
-            "failed to convert patch object to typed object: {}",
-            errors.join(", ")
-        ));
+        return Err(Error::Invalid(errors));
     }
+
     let mut atomic = Vec::new();
     collect_atomic_paths(
         root.schemas,
@@ -30,11 +42,9 @@ pub(crate) fn merge_apply_configuration(
         &mut atomic,
     );
     if !atomic.is_empty() {
-        let paths = atomic.join(", ");
-        return Err(format!(
-            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {paths}"
-        ));
+        return Err(Error::Atomic(atomic));
     }
+
     Ok(walker.merge(object, configuration))
 }
 

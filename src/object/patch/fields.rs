@@ -170,18 +170,15 @@ impl Set {
         let Some((first, rest)) = path.split_first() else { return };
         let step = field(first);
         let Some(node) = self.0.get_mut(&step) else { return };
+
         match rest {
             [] => node.member = false,
             rest => node.children.remove_member(rest),
         }
+
         if !node.member && node.children.0.is_empty() {
             self.0.remove(&step);
         }
-    }
-
-    #[doc(hidden)]
-    pub fn forget(&mut self, path: &[&str]) {
-        self.remove_member(path);
     }
 
     /// Returns the set without `path` and its descendants.

@@ -25,13 +25,66 @@ pub(crate) enum Error {
     #[error("testing value {0} failed: test failed")]
     TestFailed(String),
     /// An operation other than `test` failed.
-    #[error("{0}")]
-    Operation(String),
+    #[error(transparent)]
+    Operation(#[from] OperationError),
 }
 
-impl From<String> for Error {
-    fn from(message: String) -> Self {
-        Self::Operation(message)
+/// The reason that one operation failed, in the words of upstream's JSON patch library. `kind` is the
+/// operation's `op`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OperationError {
+    #[error("Unexpected kind: {0}")]
+    UnknownKind(String),
+    #[error("{kind} operation failed to decode path: operation missing path field: missing value")]
+    NoPathField { kind: String },
+    #[error("{kind} operation failed to decode from: operation, missing from field: missing value")]
+    NoFromField { kind: String },
+    #[error("{kind} operation does not apply: doc is missing path: {path:?}: missing value")]
+    MissingPath { kind: String, path: String },
+    #[error("{kind} operation does not apply: doc is missing from path: {path}: missing value")]
+    MissingSource { kind: String, path: String },
+    #[error(
+        "{kind} operation does not apply: doc is missing destination path: {path}: missing value"
+    )]
+    MissingDestination { kind: String, path: String },
+    #[error("replace operation does not apply: doc is missing {what}: {path}: missing value")]
+    MissingReplaced { what: &'static str, path: String },
+    #[error("test operation does not apply: is missing path: {0}: missing value")]
+    MissingTested(String),
+    #[error("error in {kind} for path: '{path}': {source}")]
+    PathSegment { kind: String, path: String, source: SegmentError },
+    #[error("error in copy for from: '{path}': {source}")]
+    SourceSegment { path: String, source: SegmentError },
+    #[error("replace operation value must be object or array")]
+    ScalarRoot,
+    #[error("path: '{0}': exceeded max depth")]
+    TooDeep(String),
+    #[error(
+        "Unable to complete the {kind}, the accumulated size is {total} values, exceeding the \
+         limit {limit}"
+    )]
+    TooManyValues { kind: String, total: usize, limit: usize },
+    #[error(
+        "Unable to complete the copy, the accumulated size increase of copy is {0}, exceeding the \
+         limit {JSON_PATCH_COPY_BYTES_MAX}"
+    )]
+    TooManyBytes(usize),
+}
+
+/// The reason that the last segment of a JSON pointer selects nothing.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SegmentError {
+    #[error("strconv.Atoi: parsing {0:?}: invalid syntax")]
+    NotAnIndex(String),
+    #[error("Unable to access invalid index: {0}: invalid index referenced")]
+    OutOfBounds(i64),
+    #[error("Unable to remove nonexistent key: {0}: missing value")]
+    NoSuchKey(String),
+}
+
+impl SegmentError {
+    fn in_operation(self, kind: &str, path: &str) -> OperationError {
+        OperationError::PathSegment { kind: kind.to_owned(), path: path.to_owned(), source: self }
     }
 }
 
@@ -58,13 +111,10 @@ fn count_against_limit(
     value: &Value,
     limit: usize,
     kind: &str,
-) -> Result<(), String> {
+) -> Result<(), OperationError> {
     *total += count_values(value);
     if *total > limit {
-        return Err(format!(
-            "Unable to complete the {kind}, the accumulated size is {total} values, exceeding the \
-             limit {limit}"
-        ));
+        return Err(OperationError::TooManyValues { kind: kind.to_owned(), total: *total, limit });
     }
     Ok(())
 }
@@ -91,6 +141,7 @@ pub(crate) fn try_apply(current: &Value, ops: &Value) -> Result<Value, Error> {
             ops.len()
         ))));
     }
+
     let mut document = current.clone();
     let mut cost = PatchLimitCounters::default();
     for op in ops {
@@ -124,53 +175,57 @@ fn apply_operation(
     cost: &mut PatchLimitCounters,
 ) -> Result<(), Error> {
     let kind = op.get("op").and_then(Value::as_str).unwrap_or("unknown");
-    let text = |name: &str, missing: &str| match op.get(name) {
-        Some(Value::String(text)) => Ok(text.as_str()),
-        _ => Err(format!("{kind} operation failed to decode {name}: {missing}")),
-    };
-    let path = || text("path", "operation missing path field: missing value");
-    let from = || text("from", "operation, missing from field: missing value");
+    let text = |name: &str| op.get(name).and_then(Value::as_str);
+    // Fields are read where they are needed, so that the first error is the same as upstream's.
+    let path = || text("path").ok_or_else(|| OperationError::NoPathField { kind: kind.to_owned() });
+    let from = || text("from").ok_or_else(|| OperationError::NoFromField { kind: kind.to_owned() });
     let value = || op.get("value").cloned().unwrap_or_default();
-    let result = match kind {
-        "add" => add(document, path()?, value(), kind),
-        "remove" => remove_at_pointer(document, path()?, kind).map(drop),
-        "replace" => replace(document, path()?, value()),
+
+    match kind {
+        "add" => add(document, path()?, value(), kind)?,
+        "remove" => drop(remove_at_pointer(document, path()?, kind)?),
+        "replace" => replace(document, path()?, value())?,
         "move" => {
             let value = remove_at_pointer(document, from()?, kind)?;
             count_against_limit(&mut cost.moved_values, &value, MOVED_VALUES_MAX, kind)?;
-            add(document, path()?, value, kind)
+            add(document, path()?, value, kind)?;
         }
         "copy" => {
-            let from = from()?;
-            let value = get(document, from).map_err(|cause| match cause {
-                None => format!(
-                    "copy operation does not apply: doc is missing from path: {from}: missing value"
-                ),
-                Some(error) => format!("error in copy for from: '{from}': {error}"),
-            })?;
-            let value = value.unwrap_or(&Value::Null);
-            count_against_limit(&mut cost.copied_values, value, COPIED_VALUES_MAX, kind)?;
-            let value = value.clone();
-            let copied = &mut cost.copied_bytes;
-            *copied += value.to_string().len();
-            if *copied > JSON_PATCH_COPY_BYTES_MAX {
-                return Err(Error::Operation(format!(
-                    "Unable to complete the copy, the accumulated size increase of copy is \
-                     {copied}, exceeding the limit {JSON_PATCH_COPY_BYTES_MAX}"
-                )));
-            }
-            add(document, path()?, value, kind)
+            let value = copy_at_pointer(document, from()?, cost)?;
+            add(document, path()?, value, kind)?;
         }
-        "test" => return apply_test_operation(document, path()?, &value()),
-        other => Err(format!("Unexpected kind: {other}")),
-    };
-    result.map_err(Error::Operation)
+        "test" => apply_test_operation(document, path()?, &value())?,
+        other => return Err(OperationError::UnknownKind(other.to_owned()).into()),
+    }
+    Ok(())
+}
+
+/// Clones the source of a `copy` operation, within the patch's limits.
+fn copy_at_pointer(
+    document: &mut Value,
+    from: &str,
+    cost: &mut PatchLimitCounters,
+) -> Result<Value, OperationError> {
+    let value = get(document, from).map_err(|cause| match cause {
+        None => OperationError::MissingSource { kind: "copy".to_owned(), path: from.to_owned() },
+        Some(source) => OperationError::SourceSegment { path: from.to_owned(), source },
+    })?;
+    let value = value.unwrap_or(&Value::Null);
+
+    count_against_limit(&mut cost.copied_values, value, COPIED_VALUES_MAX, "copy")?;
+    cost.copied_bytes += value.to_string().len();
+    if cost.copied_bytes > JSON_PATCH_COPY_BYTES_MAX {
+        return Err(OperationError::TooManyBytes(cost.copied_bytes));
+    }
+
+    Ok(value.clone())
 }
 
 /// Resolves a JSON pointer to its parent container and last segment.
 fn resolve_parent<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)> {
     let mut steps = path.strip_prefix('/')?.split('/').map(unescape_pointer_segment);
     let last = steps.next_back()?;
+
     let mut target = document;
     for step in steps {
         target = match target {
@@ -182,6 +237,7 @@ fn resolve_parent<'d>(document: &'d mut Value, path: &str) -> Option<(&'d mut Va
             _ => return None,
         };
     }
+
     matches!(target, Value::Object(_) | Value::Array(_)).then_some((target, last))
 }
 
@@ -190,32 +246,32 @@ fn unescape_pointer_segment(step: &str) -> String {
 }
 
 /// Parses an index into a list of `length` items. Negative indices count from the end.
-fn parse_list_index(step: &str, length: usize) -> Result<usize, String> {
-    let number: i64 =
-        step.parse().map_err(|_| format!("strconv.Atoi: parsing {step:?}: invalid syntax"))?;
-    let invalid = || format!("Unable to access invalid index: {number}: invalid index referenced");
+fn parse_list_index(step: &str, length: usize) -> Result<usize, SegmentError> {
+    let number: i64 = step.parse().map_err(|_| SegmentError::NotAnIndex(step.to_owned()))?;
     let target = if number < 0 { number + length as i64 } else { number };
-    usize::try_from(target).ok().filter(|target| *target < length).ok_or_else(invalid)
+    usize::try_from(target)
+        .ok()
+        .filter(|target| *target < length)
+        .ok_or(SegmentError::OutOfBounds(number))
 }
 
 /// Enforces the request body's depth limit. Many small operations could otherwise build a value deep
 /// enough to overflow the stack.
-fn check_depth(path: &str, value: &Value) -> Result<(), String> {
+fn check_depth(path: &str, value: &Value) -> Result<(), OperationError> {
     let steps = path.matches('/').count();
     if steps > BODY_DEPTH_MAX || steps + depth(value) > BODY_DEPTH_MAX {
-        return Err(format!("path: '{path}': exceeded max depth"));
+        return Err(OperationError::TooDeep(path.to_owned()));
     }
     Ok(())
 }
 
-fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(), String> {
+fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(), OperationError> {
     check_depth(path, &value)?;
-    let missing = match kind {
-        "add" => format!("add operation does not apply: doc is missing path: {path:?}"),
-        _ => format!("{kind} operation does not apply: doc is missing destination path: {path}"),
-    };
-    let (target, step) =
-        resolve_parent(document, path).ok_or_else(|| format!("{missing}: missing value"))?;
+    let (target, step) = resolve_parent(document, path).ok_or_else(|| match kind {
+        "add" => OperationError::MissingPath { kind: kind.to_owned(), path: path.to_owned() },
+        _ => OperationError::MissingDestination { kind: kind.to_owned(), path: path.to_owned() },
+    })?;
+
     match target {
         Value::Object(map) => {
             map.insert(step, value);
@@ -223,7 +279,7 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
         Value::Array(items) if step == "-" => items.push(value),
         Value::Array(items) => {
             let at = parse_list_index(&step, items.len() + 1)
-                .map_err(|error| format!("error in {kind} for path: '{path}': {error}"))?;
+                .map_err(|error| error.in_operation(kind, path))?;
             items.insert(at, value);
         }
         _ => {}
@@ -231,26 +287,25 @@ fn add(document: &mut Value, path: &str, value: Value, kind: &str) -> Result<(),
     Ok(())
 }
 
-fn remove_at_pointer(document: &mut Value, path: &str, kind: &str) -> Result<Value, String> {
+fn remove_at_pointer(
+    document: &mut Value,
+    path: &str,
+    kind: &str,
+) -> Result<Value, OperationError> {
     let (target, step) = resolve_parent(document, path).ok_or_else(|| match kind {
-        "move" => format!(
-            "move operation does not apply: doc is missing from path: {path}: missing value"
-        ),
-        _ => {
-            format!("{kind} operation does not apply: doc is missing path: {path:?}: missing value")
-        }
+        "move" => OperationError::MissingSource { kind: kind.to_owned(), path: path.to_owned() },
+        _ => OperationError::MissingPath { kind: kind.to_owned(), path: path.to_owned() },
     })?;
+
     let taken = match target {
-        Value::Object(map) => map
-            .remove(&step)
-            .ok_or_else(|| format!("Unable to remove nonexistent key: {step}: missing value")),
+        Value::Object(map) => map.remove(&step).ok_or(SegmentError::NoSuchKey(step)),
         Value::Array(items) => parse_list_index(&step, items.len()).map(|at| items.remove(at)),
         _ => Ok(Value::Null),
     };
-    taken.map_err(|error| format!("error in {kind} for path: '{path}': {error}"))
+    taken.map_err(|error| error.in_operation(kind, path))
 }
 
-fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String> {
+fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), OperationError> {
     check_depth(path, &value)?;
     if path.is_empty() {
         return match value {
@@ -258,12 +313,11 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
                 *document = value;
                 Ok(())
             }
-            _ => Err("replace operation value must be object or array".to_owned()),
+            _ => Err(OperationError::ScalarRoot),
         };
     }
-    let missing = |what: &str| {
-        format!("replace operation does not apply: doc is missing {what}: {path}: missing value")
-    };
+
+    let missing = |what| OperationError::MissingReplaced { what, path: path.to_owned() };
     let (target, step) = resolve_parent(document, path).ok_or_else(|| missing("path"))?;
     match target {
         // `replace` adds a missing field, as in the JSON patch library that upstream uses.
@@ -281,7 +335,7 @@ fn replace(document: &mut Value, path: &str, value: Value) -> Result<(), String>
 
 /// Returns the value at `path`, or `None` if the parent map lacks the key. Fails with `Err(None)` if the
 /// parent is missing.
-fn get<'d>(document: &'d mut Value, path: &str) -> Result<Option<&'d Value>, Option<String>> {
+fn get<'d>(document: &'d mut Value, path: &str) -> Result<Option<&'d Value>, Option<SegmentError>> {
     let (target, step) = resolve_parent(document, path).ok_or(None)?;
     match target {
         Value::Object(map) => Ok(map.get(&step)),
@@ -298,12 +352,10 @@ fn apply_test_operation(document: &mut Value, path: &str, value: &Value) -> Resu
     if path.is_empty() {
         return if document == value { Ok(()) } else { failed() };
     }
+
     match get(document, path) {
-        Err(None) => {
-            Err(format!("test operation does not apply: is missing path: {path}: missing value")
-                .into())
-        }
-        Err(Some(error)) => Err(format!("error in test for path: '{path}': {error}").into()),
+        Err(None) => Err(OperationError::MissingTested(path.to_owned()).into()),
+        Err(Some(error)) => Err(error.in_operation("test", path).into()),
         Ok(found) if found.unwrap_or(&Value::Null) == value => Ok(()),
         Ok(_) => failed(),
     }

@@ -65,11 +65,6 @@ impl Entry {
         text
     }
 
-    #[doc(hidden)]
-    pub fn shown(&self) -> String {
-        self.display_name()
-    }
-
     /// Merges a newer entry into this one, in a time that depends only on the newer one's size.
     fn absorb(&mut self, newer: Entry) {
         self.manager = OLD_UPDATES_MANAGER.to_owned();
@@ -91,6 +86,7 @@ impl Entry {
             "Update" => Operation::Update,
             _ => return None,
         };
+
         if text("apiVersion").is_empty() || text("fieldsType") != "FieldsV1" {
             return None;
         }
@@ -111,6 +107,7 @@ impl Entry {
                 map.insert(name.to_owned(), text.into());
             }
         };
+
         put("manager", &self.manager);
         put("operation", if self.operation == Operation::Apply { "Apply" } else { "Update" });
         put("apiVersion", &self.api_version);
@@ -147,6 +144,7 @@ pub fn write(object: &mut Value, mut entries: Vec<Entry>) {
     if entries.is_empty() {
         return;
     }
+
     entries.sort_by(|a, b| a.order().cmp(&b.order()));
     let values: Vec<Value> = entries.iter().map(Entry::to_json).collect();
     meta::set(object, &PATH, values);
@@ -210,11 +208,13 @@ impl EncodedEntries {
         let earlier = self.0.iter().position(|entry| {
             identity.iter().all(|(name, text)| meta::text(entry, &[name]) == *text)
         });
+
         let mut owned = match earlier.map(|at| self.0.remove(at)["fieldsV1"].take()) {
             Some(Value::Object(owned)) => owned,
             _ => Map::new(),
         };
         std::mem::take(&mut update.set).add_to(&mut owned);
+
         let mut entry = update.to_json();
         entry["fieldsV1"] = Value::Object(owned);
         self.0.push(entry);
@@ -228,15 +228,18 @@ impl EncodedEntries {
             cap(&mut entries);
             return write(object, entries);
         }
-        fn order(entry: &Value) -> [&str; 5] {
-            ["operation", "time", "manager", "apiVersion", "subresource"]
-                .map(|name| meta::text(entry, &[name]))
-        }
-        self.0.sort_by(|a, b| order(a).cmp(&order(b)));
+
+        self.0.sort_by(|a, b| encoded_order(a).cmp(&encoded_order(b)));
         if !self.0.is_empty() {
             meta::set(object, &PATH, Value::Array(self.0));
         }
     }
+}
+
+/// Like [`Entry::order`], for an entry in JSON.
+fn encoded_order(entry: &Value) -> [&str; 5] {
+    ["operation", "time", "manager", "apiVersion", "subresource"]
+        .map(|name| meta::text(entry, &[name]))
 }
 
 /// Returns whether an entry is valid and exactly as [`Entry::to_json`] writes it.

@@ -17,6 +17,7 @@ pub(crate) fn enforce(namespace_labels: Option<&Map>, pod: &Value) -> Result<(),
     if violations.is_empty() {
         return Ok(());
     }
+
     let standard = standard.to_string();
     let details = policy::format_violations(&violations);
     Err(format!("violates PodSecurity {standard:?}: {details}"))

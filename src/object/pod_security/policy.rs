@@ -83,6 +83,7 @@ pub(crate) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
         let field = format!("metadata.labels[{PREFIX}{mode}]");
         errors.push(FieldError::invalid(field, value, detail));
     };
+
     let mut standard = |mode: &str, on_error: Level| {
         let mut standard = PRIVILEGED;
         if let Some(value) = text(mode) {
@@ -100,10 +101,13 @@ pub(crate) fn parse_namespace_labels(labels: Option<&Map>) -> (Policy, Vec<Field
         }
         standard
     };
+
     // An invalid level means restricted for enforce, and privileged for audit and warn.
     let enforce = standard("enforce", Level::Restricted);
     let audit = standard("audit", Level::Privileged);
     let mut warn = standard("warn", Level::Privileged);
+
+    // Without a level of its own, warn follows enforce.
     let enforced = text("enforce").and_then(parse_level).is_some();
     if text("warn").is_none() && enforced && enforce.level > warn.level {
         warn.level = enforce.level;
@@ -119,6 +123,7 @@ pub(crate) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation
     if standard.level == Level::Privileged {
         return Vec::new();
     }
+
     let minor = standard.minor.unwrap_or(u32::MAX);
     let current = |check: &super::checks::Check| {
         let applies = check.level <= standard.level;
@@ -130,6 +135,7 @@ pub(crate) fn evaluate(standard: VersionedLevel, pod: &Pod<'_>) -> Vec<Violation
             .filter(|_| applies)
             .map(|(_, function)| *function)
     };
+
     let replaced: Vec<&str> = CHECKS
         .iter()
         .filter(|check| current(check).is_some())

@@ -24,6 +24,7 @@ pub(crate) fn build_crd_merge_schemas(gvk: &Gvk, open_api: &Value, preserve: boo
         builder.import_builtin_structs(&mut metadata);
         builder.metadata = metadata;
     }
+
     let root = builder.struct_from_schema(open_api, preserve || open_api[PRESERVE] == true, true);
     builder.add_struct(Struct { kinds: vec![gvk.clone()], ..root });
     builder.structs.shrink_to_fit();
@@ -59,6 +60,7 @@ impl CrdSchemaBuilder {
     fn type_from_schema(&mut self, schema: &Value, preserve: bool) -> Type {
         let preserve = preserve || schema[PRESERVE] == true;
         let embedded = schema["x-kubernetes-embedded-resource"] == true;
+
         match meta::text(schema, &["type"]) {
             _ if schema["x-kubernetes-int-or-string"] == true => Type::IntOrString,
             "boolean" => Type::Bool,
@@ -91,12 +93,14 @@ impl CrdSchemaBuilder {
             one.nullable = property["nullable"] == true;
             fields.insert(name.as_str(), one);
         }
+
         if embedded {
             fields.extend(
                 ["apiVersion", "kind"].map(|name| (name, new_struct_field(name, Type::String("")))),
             );
             fields.insert("metadata", new_struct_field("metadata", self.metadata.clone()));
         }
+
         Struct {
             preserve: preserve || fields.is_empty() || schema["additionalProperties"] == true,
             fields: fields.into_values().collect(),

@@ -29,11 +29,13 @@ pub(super) fn descriptions() -> BTreeMap<String, TypeDescriptions> {
     if const { TABLE.is_empty() } {
         return descriptions_from_schemas();
     }
+
     let mut all: BTreeMap<String, TypeDescriptions> = BTreeMap::new();
     for line in TABLE.lines() {
         let Some((name, rest)) = line.split_once('\t') else { continue };
         let Some((field, text)) = rest.split_once('\t') else { continue };
         let Ok(text) = serde_json::from_str::<String>(text) else { continue };
+
         let entry = all.entry(name.to_owned()).or_default();
         if field.is_empty() {
             entry.text = Some(text);

@@ -31,10 +31,14 @@ pub(crate) fn encode_builtin_list(
     metadata: &Value,
     items: &mut dyn Iterator<Item = Value>,
 ) -> Option<Vec<u8>> {
+    // An empty list must also fail if its item kind has no schema.
     encode_builtin_message(item, &Value::Null)?;
+
+    // The `PartialObjectMetadataList` of v1beta1 numbers its two fields the other way round.
     let is_swapped = item.group == META_GROUP && item.version == "v1beta1";
     let (metadata_number, items_number) = if is_swapped { (2, 1) } else { (1, 2) };
     let list_meta = super::builtin().root_by_name("meta.v1.ListMeta")?;
+
     let mut raw = Vec::new();
     put_bytes(&mut raw, metadata_number, &encode_root_message(metadata, list_meta));
     for value in items {
@@ -50,6 +54,7 @@ pub(crate) fn encode_watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
     put_bytes(&mut extension, 1, object);
     put_bytes(&mut frame, 1, event_type.as_bytes());
     put_bytes(&mut frame, 2, &extension);
+
     let length = (frame.len() - 4) as u32;
     frame[..4].copy_from_slice(&length.to_be_bytes());
     frame
@@ -60,6 +65,7 @@ fn encode_builtin_message(gvk: &Gvk, value: &Value) -> Option<Vec<u8>> {
     if gvk.group != META_GROUP || gvk.kind != "PartialObjectMetadata" {
         return Some(encode_root_message(value, schemas.root(gvk)?));
     }
+
     let metadata =
         encode_root_message(&value["metadata"], schemas.root_by_name("meta.v1.ObjectMeta")?);
     let mut raw = Vec::new();
@@ -79,6 +85,7 @@ fn wrap_in_envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
     let mut kind = Vec::new();
     put_bytes(&mut kind, 1, gvk.api_version().as_bytes());
     put_bytes(&mut kind, 2, gvk.kind.as_bytes());
+
     let mut out = Vec::with_capacity(raw.len() + kind.len() + 32);
     out.extend_from_slice(MAGIC);
     put_bytes(&mut out, 1, &kind);
@@ -121,6 +128,7 @@ impl ProtobufWriter<'_> {
                 }
             }
         }
+
         let mut outermost: BTreeMap<u16, Vec<u8>> = BTreeMap::new();
         for ([outer, inner], bytes) in inlined {
             let buffer = outermost.entry(outer).or_default();
@@ -196,6 +204,7 @@ impl ProtobufWriter<'_> {
             // `JSONSchemaPropsOrBool.allows` is also true when a schema is given, as upstream.
             put_varint_field(&mut out, 1, u64::from(*value != Value::Bool(false)));
         }
+
         match value {
             Value::Object(_) => self.write_value(&Type::Struct(id), schema, value, &mut out),
             Value::Array(items) => {

@@ -64,6 +64,7 @@ pub fn v3_schemas<'g>(group: &str, version: &str, served: impl Iterator<Item = &
     let is_included =
         |gvk: &Gvk| (gvk.group == group && gvk.version == version) || served.contains(&gvk);
     let kinds: Vec<&Gvk> = schemas.kinds().filter(|gvk| is_included(gvk)).collect();
+
     let writer = SchemaWriter { schemas, docs: docs::descriptions(), style: OpenApiVersion::V3 };
     let roots = kinds.into_iter().filter_map(|gvk| schemas.root(gvk));
     let common = COMMON.iter().filter_map(|name| schemas.root_by_name(name));
@@ -99,6 +100,7 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
             Some(subresource) => format!("{collection}/{{name}}/{subresource}"),
             None => format!("{collection}/{{name}}"),
         };
+
         for verb in resource.verbs {
             let (path, method) = match *verb {
                 "list" => (&collection, "get"),
@@ -111,6 +113,7 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
                 "delete" => (&item, "delete"),
                 _ => continue,
             };
+
             let target = all.entry(path.clone()).or_default();
             target.insert(method.to_owned(), operation_for_verb(resource, verb, method));
             if resource.namespaced && *verb == "list" {
@@ -119,6 +122,7 @@ pub fn paths(prefix: &str, served: &[Resource]) -> Value {
             }
         }
     }
+
     for (path, operations) in &mut all {
         let names =
             ["namespace", "name"].iter().filter(|name| path.contains(&format!("{{{name}}}")));
@@ -143,12 +147,14 @@ fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
         ("delete" | "deletecollection", _) => Some(STATUS.to_owned()),
         (_, name) => name,
     };
+
     let schema = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
     let mut responses =
         json!({"200": {"description": "OK"}, "401": {"description": "Unauthorized"}});
     if let Some(name) = &name {
         responses["200"]["content"] = json!({"application/json": {"schema": schema(name)}});
     }
+
     let writes = matches!(method, "post" | "put" | "patch");
     let mut parameters = vec!["pretty"];
     if writes {
@@ -164,6 +170,7 @@ fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
             json!({"name": name, "in": "query", "schema": {"type": ty, "uniqueItems": true}})
         })
         .collect();
+
     let action = match (verb, method) {
         ("create", _) => "post",
         ("update", _) => "put",
@@ -176,6 +183,7 @@ fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
         "x-kubernetes-group-version-kind":
             {"group": kind.group, "version": kind.version, "kind": kind.kind},
     });
+
     if writes {
         let (types, name): (&[&str], _) = match method {
             "patch" => (&PATCH_TYPES, Some(PATCH.to_owned())),
@@ -189,31 +197,37 @@ fn operation_for_verb(resource: &Resource, verb: &str, method: &str) -> Value {
     out
 }
 
-/// Converts an OpenAPI v3 path item to OpenAPI v2.
-pub(crate) fn path_item_to_v2(mut item: Value) -> Value {
-    fn inline_schemas(holder: &mut Value) {
-        let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
-        for parameter in parameters.into_iter().flatten().filter_map(Value::as_object_mut) {
-            if let Some(Value::Object(schema)) = parameter.remove("schema") {
-                parameter.extend(schema);
-            }
+/// Merges the `schema` of each parameter into the parameter, as OpenAPI v2 has it.
+fn inline_schemas(holder: &mut Value) {
+    let parameters = holder.get_mut("parameters").and_then(Value::as_array_mut);
+    for parameter in parameters.into_iter().flatten().filter_map(Value::as_object_mut) {
+        if let Some(Value::Object(schema)) = parameter.remove("schema") {
+            parameter.extend(schema);
         }
     }
-    /// Returns the media types of a `content` map, and the schema that they share.
-    fn media_types_and_schema(content: &Value) -> (Value, Value) {
-        let entries = || content.as_object().into_iter().flatten();
-        let target = entries().find_map(|(_, media)| media["schema"]["$ref"].as_str());
-        let target = target.map(|it| it.replacen("components/schemas", "definitions", 1));
-        let schema = target.map_or_else(|| json!({}), |target| json!({ "$ref": target }));
-        (entries().map(|(name, _)| name.as_str()).collect(), schema)
-    }
+}
+
+/// Returns the media types of a `content` map, and the schema that they share.
+fn media_types_and_schema(content: &Value) -> (Value, Value) {
+    let entries = || content.as_object().into_iter().flatten();
+    let target = entries().find_map(|(_, media)| media["schema"]["$ref"].as_str());
+    let target = target.map(|it| it.replacen("components/schemas", "definitions", 1));
+    let schema = target.map_or_else(|| json!({}), |target| json!({ "$ref": target }));
+    (entries().map(|(name, _)| name.as_str()).collect(), schema)
+}
+
+/// Converts an OpenAPI v3 path item to OpenAPI v2.
+pub(crate) fn path_item_to_v2(mut item: Value) -> Value {
     inline_schemas(&mut item);
+
     for operation in item.as_object_mut().into_iter().flat_map(Map::values_mut) {
         inline_schemas(operation);
         if let Some(content) = meta::remove(operation, &["responses", "200", "content"]) {
-            (operation["produces"], operation["responses"]["200"]["schema"]) =
-                media_types_and_schema(&content);
+            let (types, schema) = media_types_and_schema(&content);
+            operation["produces"] = types;
+            operation["responses"]["200"]["schema"] = schema;
         }
+
         if let Some(body) = meta::remove(operation, &["requestBody"]) {
             let (types, schema) = media_types_and_schema(&body["content"]);
             operation["consumes"] = types;
@@ -291,6 +305,7 @@ impl SchemaWriter<'_> {
         let docs = self.docs.get(parent.name.as_ref());
         let mut out = Map::new();
         let mut put = |name: &str, value: Value| out.insert(name.to_owned(), value);
+
         let text = docs.and_then(|docs| docs.text.clone()).or_else(|| {
             let item = parent.go_name().strip_suffix("List")?;
             (!parent.kinds.is_empty()).then(|| format!("{item}List is a list of {item}."))
@@ -298,6 +313,7 @@ impl SchemaWriter<'_> {
         if let Some(text) = text {
             put("description", text.into());
         }
+
         put("type", "object".into());
         if !parent.fields.is_empty() {
             let fields = parent.fields.iter().map(|field| {
@@ -310,11 +326,13 @@ impl SchemaWriter<'_> {
             });
             put("properties", Value::Object(fields.collect()));
         }
+
         let required: Vec<&str> =
             parent.fields.iter().filter(|field| field.required).map(|f| f.name.as_ref()).collect();
         if !required.is_empty() {
             put("required", required.into());
         }
+
         let kinds: Vec<Value> = parent
             .kinds
             .iter()
@@ -324,6 +342,7 @@ impl SchemaWriter<'_> {
         if !kinds.is_empty() {
             put("x-kubernetes-group-version-kind", kinds.into());
         }
+
         if parent.atomic {
             put("x-kubernetes-map-type", "atomic".into());
         }
@@ -349,6 +368,7 @@ impl SchemaWriter<'_> {
             // OpenAPI v3 allows no siblings next to `$ref`.
             schema = json!({"allOf": [schema]});
         }
+
         let Value::Object(map) = &mut schema else { return schema };
         let mut put = |name: &str, value: Value| map.insert(name.to_owned(), value);
         if let Some(text) = text {
@@ -360,6 +380,7 @@ impl SchemaWriter<'_> {
         if let Some(atomic) = field.atomic {
             put("x-kubernetes-map-type", if atomic { "atomic" } else { "granular" }.into());
         }
+
         if let Some(strategy) = &field.strategy {
             let flags = [
                 (strategy.merge, "merge"),
@@ -388,6 +409,7 @@ impl SchemaWriter<'_> {
         if let Some(name) = primitive_name(ty, parent) {
             return self.ref_schema(&name);
         }
+
         match ty {
             Type::Bool => json!({"type": "boolean"}),
             Type::Int32 => json!({"type": "integer", "format": "int32"}),
@@ -441,6 +463,7 @@ impl SchemaWriter<'_> {
             ("RawExtension" | "FieldsV1" | "Patch", _) => json!({"type": "object"}),
             _ => json!({}),
         };
+
         if let Some(text) = self.docs.get(name).and_then(|docs| docs.text.clone()) {
             schema["description"] = text.into();
         }

@@ -183,6 +183,7 @@ fn write_field(out: &mut Vec<u8>, number: u16, form: &Encoding, value: &Value) {
         }
         (Plain | Double | Named(..), _) => return,
     }
+
     put_bytes(out, number, &inner);
 }
 

@@ -42,6 +42,7 @@ fn apply_struct_defaults(schemas: &Schemas, definition: &Struct, value: &mut Val
             }
         }
     }
+
     map.retain(|name, inner| {
         let Some(field) = definition.field(name) else { return true };
         for_each_struct_value(schemas, &field.ty, inner, apply_struct_defaults);
@@ -66,6 +67,7 @@ fn preserve_old_zero_values(schemas: &Schemas, definition: &Struct, new: &mut Va
         definition.field(name).is_some_and(|field| field.is_unset(value))
     };
     new.retain(|name, value| old.contains_key(name) || !is_unset(name, value));
+
     for (name, before) in old {
         let Some(field) = definition.field(name) else { continue };
         match new.get_mut(name) {
@@ -108,6 +110,7 @@ fn prune_struct(schemas: &Schemas, definition: &Struct, value: &mut Value) {
                     && matches!(name.as_str(), "apiVersion" | "kind" | "metadata"))
         });
     }
+
     for (name, inner) in map.iter_mut() {
         if let Some(field) = definition.field(name) {
             for_each_struct_value(schemas, &field.ty, inner, prune_struct);

@@ -40,6 +40,7 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
     let headers = text.lines().filter(|line| !line.starts_with(' '));
     let ids: HashMap<&str, u32> =
         headers.filter_map(|line| line.split(' ').next()).zip(0u32..).collect();
+
     let mut all: Vec<Struct> = Vec::with_capacity(ids.len());
     let mut package = "";
     for line in text.lines() {
@@ -58,6 +59,7 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
             }
         }
     }
+
     for definition in &mut all {
         definition.fields.shrink_to_fit();
     }
@@ -92,6 +94,7 @@ impl Parser<'_> {
             Some((line, json)) => (line, Some(Box::new(serde_json::from_str(json).ok()?))),
             None => (line, None),
         };
+
         let mut words = line.split(' ');
         let name = words.next()?;
         let mut ty = self.parse_type(words.next()?)?;
@@ -99,12 +102,14 @@ impl Parser<'_> {
             let word = words.next()?;
             word.split_once(':').unwrap_or((word, ""))
         };
+
         let mut numbers = [0; 3];
         if path != "-" {
             for (slot, number) in numbers.iter_mut().zip(path.split('.')) {
                 *slot = number.parse().ok()?;
             }
         }
+
         let mut strategy: Option<Box<Strategy>> = None;
         let mut atomic = None;
         for word in words {
@@ -123,7 +128,10 @@ impl Parser<'_> {
                 (word, _) => {
                     let strategy = strategy.get_or_insert_default();
                     match word {
-                        "merge" => (strategy.merge, strategy.key) = (true, inner.into()),
+                        "merge" => {
+                            strategy.merge = true;
+                            strategy.key = inner.into();
+                        }
                         "retainKeys" => strategy.retain_keys = true,
                         "replace" => strategy.replace = true,
                         _ => return None,
@@ -131,6 +139,7 @@ impl Parser<'_> {
                 }
             }
         }
+
         Some(Field {
             name: name.trim_end_matches(['!', '?']).into(),
             ty,

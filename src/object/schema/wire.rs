@@ -3,8 +3,25 @@
 //! The schema table supplies the field numbers, so this small codec serves every kind without generated
 //! structs.
 
+use crate::stdx::varint;
+
 /// The prefix of every protobuf-encoded Kubernetes object.
 pub(super) const MAGIC: &[u8] = b"k8s\0";
+
+/// The reason that bytes are not a valid protobuf message. The texts are those of Go's decoder.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("unexpected EOF")]
+    UnexpectedEnd,
+    #[error("proto: integer overflow")]
+    IntegerOverflow,
+    #[error("proto: illegal wireType {0}")]
+    IllegalWireType(u64),
+    #[error("proto: illegal tag 0")]
+    IllegalTag,
+    #[error("proto: wrong wireType for {expected}: {found}")]
+    WrongWireType { expected: &'static str, found: String },
+}
 
 /// The payload of one protobuf field.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -16,22 +33,33 @@ pub(super) enum FieldPayload<'a> {
 }
 
 impl<'a> FieldPayload<'a> {
-    pub(super) fn bytes(self) -> Result<&'a [u8], String> {
+    pub(super) fn bytes(self) -> Result<&'a [u8], Error> {
         match self {
             FieldPayload::Bytes(bytes) => Ok(bytes),
-            other => Err(format!("proto: wrong wireType for a length-delimited field: {other:?}")),
+            other => Err(other.wrong_type("a length-delimited field")),
         }
     }
 
-    pub(super) fn text(self) -> Result<String, String> {
+    pub(super) fn text(self) -> Result<String, Error> {
         Ok(String::from_utf8_lossy(self.bytes()?).into_owned())
     }
 
-    pub(super) fn varint(self) -> Result<u64, String> {
+    pub(super) fn varint(self) -> Result<u64, Error> {
         match self {
             FieldPayload::Varint(number) => Ok(number),
-            other => Err(format!("proto: wrong wireType for an integer: {other:?}")),
+            other => Err(other.wrong_type("an integer")),
         }
+    }
+
+    pub(super) fn double(self) -> Result<f64, Error> {
+        match self {
+            FieldPayload::Fixed64(bits) => Ok(f64::from_bits(bits)),
+            other => Err(other.wrong_type("a double")),
+        }
+    }
+
+    fn wrong_type(self, expected: &'static str) -> Error {
+        Error::WrongWireType { expected, found: format!("{self:?}") }
     }
 }
 
@@ -39,30 +67,23 @@ impl<'a> FieldPayload<'a> {
 pub(super) struct FieldReader<'a>(pub &'a [u8]);
 
 impl<'a> FieldReader<'a> {
-    fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], String> {
-        if length > self.0.len() {
-            return Err("unexpected EOF".to_owned());
-        }
-        let (taken, rest) = self.0.split_at(length);
+    fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], Error> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(Error::UnexpectedEnd)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    pub(super) fn read_varint(&mut self) -> Result<u64, String> {
-        let mut number = 0u64;
-        for shift in (0..70).step_by(7) {
-            let byte = self.read_bytes(1)?[0];
-            number |= u64::from(byte & 0x7f).checked_shl(shift).unwrap_or(0);
-            if byte < 0x80 {
-                return Ok(number);
-            }
-        }
-        Err("proto: integer overflow".to_owned())
+    pub(super) fn read_varint(&mut self) -> Result<u64, Error> {
+        varint::read(&mut self.0).map_err(|error| match error {
+            varint::Error::Truncated => Error::UnexpectedEnd,
+            varint::Error::TooLong => Error::IntegerOverflow,
+        })
     }
 
-    fn read_field(&mut self) -> Result<(u16, FieldPayload<'a>), String> {
+    fn read_field(&mut self) -> Result<(u16, FieldPayload<'a>), Error> {
         let key = self.read_varint()?;
         let number = u16::try_from(key >> 3).unwrap_or(u16::MAX);
+
         let payload = match key & 7 {
             0 => FieldPayload::Varint(self.read_varint()?),
             1 => {
@@ -79,22 +100,24 @@ impl<'a> FieldReader<'a> {
                 bytes.copy_from_slice(self.read_bytes(4)?);
                 FieldPayload::Fixed32(u32::from_le_bytes(bytes))
             }
-            other => return Err(format!("proto: illegal wireType {other}")),
+            other => return Err(Error::IllegalWireType(other)),
         };
+
         if number == 0 {
-            return Err("proto: illegal tag 0".to_owned());
+            return Err(Error::IllegalTag);
         }
         Ok((number, payload))
     }
 }
 
 impl<'a> Iterator for FieldReader<'a> {
-    type Item = Result<(u16, FieldPayload<'a>), String>;
+    type Item = Result<(u16, FieldPayload<'a>), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
             return None;
         }
+
         let field = self.read_field();
         if field.is_err() {
             self.0 = &[];
@@ -103,29 +126,20 @@ impl<'a> Iterator for FieldReader<'a> {
     }
 }
 
-pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push((number as u8) | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
 /// Appends a field that holds a varint.
 pub(super) fn put_varint_field(out: &mut Vec<u8>, field: u16, number: u64) {
-    put_varint(out, u64::from(field) << 3);
-    put_varint(out, number);
+    varint::write(out, u64::from(field) << 3);
+    varint::write(out, number);
 }
 
 /// Appends a field that holds eight bytes.
 pub(super) fn put_fixed64(out: &mut Vec<u8>, field: u16, number: u64) {
-    put_varint(out, u64::from(field) << 3 | 1);
+    varint::write(out, u64::from(field) << 3 | 1);
     out.extend_from_slice(&number.to_le_bytes());
 }
 
 /// Appends a length-delimited field.
 pub(super) fn put_bytes(out: &mut Vec<u8>, field: u16, bytes: &[u8]) {
-    put_varint(out, u64::from(field) << 3 | 2);
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
+    varint::write(out, u64::from(field) << 3 | 2);
+    varint::write_bytes(out, bytes);
 }

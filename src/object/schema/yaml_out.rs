@@ -27,6 +27,7 @@ fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
             out.extend(std::iter::repeat_n(' ', indent));
         }
     };
+
     match value {
         Value::Object(map) => {
             for (name, value) in map {
@@ -36,6 +37,7 @@ fn write_block_collection(value: &Value, indent: usize, out: &mut String) {
                     false => write_string_scalar(name, 0, out),
                 }
                 out.push(':');
+
                 match value {
                     Value::Object(map) if !map.is_empty() => {
                         write_nested_block(value, indent + 2, out)
@@ -113,6 +115,7 @@ fn write_string_scalar(value: &str, indent: usize, out: &mut String) {
     if value.contains('\n') && !special {
         return write_literal_block(value, indent, out);
     }
+
     if special || value.is_empty() || parses_as_non_string(value) {
         out.push_str(&double_quote(value));
     } else if needs_quotes(value) {
@@ -136,6 +139,7 @@ fn write_literal_block(value: &str, indent: usize, out: &mut String) {
         Some(body) if body.ends_with('\n') => "|+",
         Some(_) => "|",
     });
+
     for line in body.unwrap_or(value).split('\n') {
         out.push('\n');
         if !line.is_empty() {
@@ -172,10 +176,12 @@ fn parses_as_non_string(value: &str) -> bool {
     if WORDS.iter().any(|word| value.eq_ignore_ascii_case(word)) {
         return true;
     }
+
     let rest = value.trim_start_matches(['+', '-']);
     if !rest.starts_with(|first: char| first.is_ascii_digit() || first == '.') {
         return false;
     }
+
     let plain = rest.replace('_', "");
     let has_radix = plain.len() > 2
         && plain.starts_with('0')
@@ -185,6 +191,7 @@ fn parses_as_non_string(value: &str) -> bool {
         && plain.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b':' | b'.'));
     let bytes = value.as_bytes();
     let date = bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-';
+
     plain.eq_ignore_ascii_case(".inf")
         || plain.parse::<f64>().is_ok()
         || has_radix

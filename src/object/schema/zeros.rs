@@ -44,6 +44,7 @@ fn normalize_struct(schemas: &Schemas, definition: &Struct, map: &mut Map) {
         }
         None => true,
     });
+
     for field in &definition.fields {
         if let Some(value) = default(owner, field).or_else(|| serialized_zero_value(owner, field))
             && !map.contains_key(field.name.as_ref())
@@ -98,6 +99,7 @@ pub(crate) fn serialized_zero_value<'a>(owner: &str, field: &'a Field) -> Option
     static NULL: Value = Value::Null;
     static NUMBER: LazyLock<Value> = LazyLock::new(|| 0.into());
     static QUANTITY: LazyLock<Value> = LazyLock::new(|| "0".into());
+
     match (owner, field.name.as_ref()) {
         // These fields are `omitempty` in Go, although OpenAPI gives them a zero default.
         ("ScaleSpec", "replicas")

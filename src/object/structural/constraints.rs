@@ -77,6 +77,7 @@ impl Constraint {
         let schemas =
             || Some(items?.iter().map(|one| Schema::compile_node(one, false, None)).collect());
         let exclusive = |keyword: &str| source[keyword] == true;
+
         Some(match keyword {
             "required" => Self::Required(keyword_strings(source, keyword)),
             "enum" => {
@@ -221,6 +222,7 @@ impl Constraint {
             validate::validate_value(schema, value, None, path, &mut errors);
             errors
         };
+
         match self {
             Self::Not(schema) => {
                 check(schema).is_empty().then(|| "not validate the schema (not)".to_owned())

@@ -70,6 +70,7 @@ impl Schema {
             None if !rules.is_empty() => cel::Type::from_schema(source, is_root),
             inherited => inherited,
         };
+
         let element = |name: &str| {
             let source = source.get(name).filter(|source| !source.is_null())?;
             let cel_type = cel_type.as_ref().and_then(cel::Type::element_type);
@@ -83,12 +84,14 @@ impl Schema {
             source["properties"].as_object().into_iter().flatten().map(property).collect();
         let additional = element("additionalProperties");
         let items = element("items");
+
         let children = || {
             let named = properties.iter().map(|(_, schema)| schema);
             named.chain(additional.as_deref()).chain(items.as_deref())
         };
         let has_defaults = children().any(|child| child.has_defaults || child.default.is_some());
         let has_rules = !rules.is_empty() || children().any(|child| child.has_rules);
+
         Self {
             type_name: type_name(source),
             nullable: source["nullable"] == true || source.is_boolean(),

@@ -24,6 +24,7 @@ pub(super) fn prune(
                 }
                 return true;
             }
+
             let Some(member) = schema.property_schema(name) else {
                 if !preserve {
                     unknown.push(path.to_string());
@@ -80,10 +81,12 @@ fn fill_missing_defaults(schema: &Schema, value: &mut Value, added: &mut usize) 
     if *added > DEFAULT_BYTES_MAX {
         return;
     }
+
     if let (Value::Null, false, Some(default)) = (&*value, schema.nullable, &schema.default) {
         *added += min_json_size(default);
         *value = Value::clone(default);
     }
+
     match value {
         Value::Object(map) if schema.has_defaults => {
             for (name, property) in &schema.properties {
@@ -94,6 +97,7 @@ fn fill_missing_defaults(schema: &Schema, value: &mut Value, added: &mut usize) 
                     map.insert(name.to_string(), Value::clone(default));
                 }
             }
+
             for (name, value) in map {
                 if let Some(member) = schema.property_schema(name) {
                     fill_missing_defaults(member, value, added);

@@ -69,6 +69,7 @@ fn next_segment(path: &str) -> Result<(String, &str), &'static str> {
             Ok((name.into(), rest))
         };
     }
+
     let mut characters = path.strip_prefix("['").ok_or("expected [ or .")?.chars();
     let mut name = String::new();
     loop {

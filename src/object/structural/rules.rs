@@ -63,6 +63,7 @@ impl Rule {
         let compile = || self.compile(&self.message_expression, ValidationRuleField::String).ok();
         let program = self.message_program.get_or_init(compile).as_ref();
         let computed = program.and_then(|one| one.eval_message(at.new, at.old, budget).ok());
+
         let is_usable =
             |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
         let detail = match computed.as_deref().map(str::trim).filter(is_usable) {
@@ -71,6 +72,7 @@ impl Rule {
             None if self.message.is_empty() => format!("failed rule: {}", self.expression),
             None => self.message.to_string(),
         };
+
         let field = match &*self.field_path {
             "" => path.to_field_path(),
             relative => Path::Field(path, relative).to_field_path(),
@@ -115,6 +117,7 @@ pub(super) fn validate(
         errors.push(FieldError::invalid(ROOT_FIELD, Value::Null, detail));
         return;
     }
+
     let values = NewAndOld { new, old, unchanged: old == Some(new) };
     let _ = RuleEvaluator { budget, errors }.evaluate_subtree(schema, values, &Path::Root);
 }
@@ -152,9 +155,11 @@ impl RuleEvaluator<'_> {
         if at.new.is_null() || self.errors.len() >= ERRORS_MAX {
             return ControlFlow::Continue(());
         }
+
         for rule in &schema.rules {
             self.evaluate(rule, schema, at, path)?;
         }
+
         for (name, new) in at.new.as_object().into_iter().flatten() {
             let Some(member) = schema.property_schema(name).filter(|one| one.has_rules) else {
                 continue;
@@ -167,6 +172,7 @@ impl RuleEvaluator<'_> {
                 &path,
             )?;
         }
+
         if let Some(item) = schema.item_schema().filter(|item| item.has_rules) {
             let old_items = OldItems::new(schema, at.old);
             for (index, new) in at.new.as_array().into_iter().flatten().enumerate() {
@@ -196,6 +202,7 @@ impl RuleEvaluator<'_> {
                 return ControlFlow::Continue(());
             }
         };
+
         // Validation ratcheting never applies to transition rules, which use `oldSelf`.
         let applies = match program.uses_old_self() {
             true => at.old.is_some() || rule.optional_old_self,

@@ -21,10 +21,12 @@ pub(super) fn validate_value(
     if errors.len() >= ERRORS_MAX || old == Some(new) || (new.is_null() && schema.nullable) {
         return;
     }
+
     check_type(schema.type_name, new, path, errors);
     if let Some(constraints) = &schema.constraints {
         constraints.check(new, path, errors);
     }
+
     match new {
         Value::Object(map) => {
             for (name, member) in map {
@@ -49,6 +51,8 @@ pub(super) fn validate_value(
                     errors,
                 );
             }
+
+            // Ratcheting: a list that already had duplicates may keep them.
             let found = find_duplicate_items(schema, new);
             if !found.is_empty()
                 && old.is_none_or(|old| find_duplicate_items(schema, old).is_empty())
@@ -97,6 +101,7 @@ fn find_duplicate_items(schema: &Schema, list: &Value) -> Vec<(usize, Value)> {
         ListType::Set => None,
         ListType::Map(keys) => Some(keys),
     };
+
     let mut counts = HashMap::new();
     let mut found = Vec::new();
     for (index, item) in list.as_array().into_iter().flatten().enumerate() {
@@ -154,22 +159,26 @@ fn check_embedded_resource(object: &Value, path: &Path<'_>, errors: &mut Vec<Fie
         };
         errors.push(FieldError::invalid(field(name), value.clone(), detail));
     }
+
     let Some(metadata) = object.get("metadata").filter(|one| !one.is_null()) else { return };
     if let Err(detail) = normalize::decode_metadata(metadata) {
         errors.push(FieldError::invalid(field("metadata"), metadata.clone(), detail));
         return;
     }
+
     let mut require = |valid: bool, name, text: &str, detail: &str| {
         if !valid && errors.len() < ERRORS_MAX {
             errors.push(FieldError::invalid(field(name), text, detail));
         }
     };
+
     let name = meta::name(object);
     let namespace = meta::namespace(object);
     let valid = !name.contains(['/', '%']) && name != "." && name != "..";
     require(valid, "metadata.name", name, "may not be '.' or '..', or contain '/' or '%'");
     let valid = namespace.is_empty() || is_dns_label(namespace);
     require(valid, "metadata.namespace", namespace, "must be a lowercase RFC 1123 label");
+
     for (key, value) in meta::labels(object).into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
         require(is_qualified_name(key), "metadata.labels", key, "must be a qualified name");

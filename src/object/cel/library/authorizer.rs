@@ -108,6 +108,7 @@ fn with_attribute<'a>(
     let Val::Access(access) = &args[0] else { return Err(no_such_overload_error()) };
     let mut it = (**access).clone();
     *field(&mut it) = args[1].try_as_str()?.to_owned();
+
     let texts = [&it.path, &it.group, &it.resource, &it.subresource, &it.namespace, &it.name];
     let texts = texts.into_iter().chain([&it.field_selector, &it.label_selector]);
     meter.charge_bytes(
@@ -126,6 +127,7 @@ fn service_account_authorizer<'a>(args: &[Val<'a>], _: &mut CostMeter) -> Result
     if !is_dns_label(namespace) {
         return Err(evaluation_error("Invalid service account namespace"));
     }
+
     let service_account = Some(((**namespace).to_owned(), (**name).to_owned()));
     Ok(Val::Access(Rc::new(AuthorizationAttributes {
         service_account,

@@ -56,12 +56,14 @@ fn find_format_by_name(wanted: &str) -> Option<&'static str> {
 
 fn format_validation_errors(format: &str, text: &str) -> Vec<String> {
     if let Some(format) = format.strip_suffix("Prefix") {
+        // A suffix is generated after a prefix, so the prefix may end in a dash.
         let stem = text.strip_suffix('-').filter(|stem| !stem.is_empty());
         return format_validation_errors(
             format,
             &stem.map_or_else(|| text.to_owned(), |stem| format!("{stem}a")),
         );
     }
+
     let (valid, cause) = match format {
         "dns1123Label" => return names::validate_dns_label(text),
         "dns1123Subdomain" => return names::validate_dns_subdomain(text),

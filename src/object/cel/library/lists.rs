@@ -115,6 +115,7 @@ fn list_index_of<'a>(args: &[Val<'a>], last: bool, meter: &mut CostMeter) -> Res
     if !args[0].is_list() {
         return Ok(Val::Int(strings::string_index_of(args, last)?.map_or(-1, |at| at as i64)));
     }
+
     let length = args[0].length_or_one();
     for at in (0..length).map(|at| if last { length - 1 - at } else { at }) {
         if equal(&args[0].item(at)?, &args[1], meter)? {
@@ -128,6 +129,7 @@ fn slice_list<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
     let length = args[0].items()?.len() as i64;
     let start = args[1].try_as_int()?;
     let end = args[2].try_as_int()?;
+
     let cause = if start < 0 || end < 0 {
         "negative indexes not supported".to_owned()
     } else if start > end {

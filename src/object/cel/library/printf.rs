@@ -8,6 +8,7 @@ pub(super) fn format<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<
     let mut rest = args[0].try_as_str()?;
     let mut values = args[1].items()?;
     let mut out = String::new();
+
     while let Some((plain, clause)) = rest.split_once('%') {
         out.push_str(plain);
         let (precision, verb, after) = parse_format_specifier(clause).ok_or_else(|| {
@@ -18,6 +19,7 @@ pub(super) fn format<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<
             out.push('%');
             continue;
         }
+
         let missing =
             || evaluation_error(format!("index {} out of range", args[1].length_or_one()));
         let text = format_argument(&values.next().ok_or_else(missing)??, verb, precision, meter)?;
@@ -43,7 +45,6 @@ fn format_argument(
     precision: usize,
     meter: &mut CostMeter,
 ) -> Result<String> {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     Ok(match (verb, value, compare::numeric_value(value)) {
         ('s', ..) => format_as_string(value, false, meter)?,
         ('X', ..) => format_argument(value, 'x', precision, meter)?.to_ascii_uppercase(),
@@ -60,10 +61,10 @@ fn format_argument(
         ('x', Val::Uint(number), _) => format!("{number:x}"),
         ('b', Val::Bool(value), _) => u8::from(*value).to_string(),
         ('x', Val::Str(text), _) => {
-            meter.charge_value_allocation(text.len()).map(|()| hex(text.as_bytes()))?
+            meter.charge_value_allocation(text.len()).map(|()| to_hex(text.as_bytes()))?
         }
         ('x', Val::Bytes(bytes), _) => {
-            meter.charge_value_allocation(bytes.len()).map(|()| hex(bytes))?
+            meter.charge_value_allocation(bytes.len()).map(|()| to_hex(bytes))?
         }
         _ => {
             let ty = value.type_name();
@@ -72,6 +73,10 @@ fn format_argument(
             )));
         }
     })
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Formats a number in scientific notation as upstream does (`3.140000×10⁰⁰`), ignoring the requested
@@ -122,6 +127,7 @@ fn format_as_string(value: &Val, nested: bool, meter: &mut CostMeter) -> Result<
         }
         _ => convert::convert_to_string(value)?,
     };
+
     meter.charge_bytes(64 + text.len())?;
     Ok(text)
 }

@@ -34,19 +34,24 @@ static OVERLOADS: LazyLock<HashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
 });
 
 fn parse_overloads(signatures: &str) -> Vec<Overload> {
-    let expand = |text: &str| match FAMILIES.iter().find(|(family, _)| text.contains(family)) {
+    signatures.split(';').flat_map(expand_family).map(|text| parse_overload(&text)).collect()
+}
+
+/// Returns one signature for each type of the family, such as `NUM`, that `text` mentions.
+fn expand_family(text: &str) -> Vec<String> {
+    match FAMILIES.iter().find(|(family, _)| text.contains(family)) {
         Some((family, types)) => types.split(' ').map(|ty| text.replace(family, ty)).collect(),
         None => vec![text.to_owned()],
-    };
-    let overload = |text: String| {
-        let (args, result) = text.trim().split_once('>').expect("a signature has a result");
-        Overload {
-            member: args.starts_with('.'),
-            args: args.trim_start_matches('.').split_whitespace().map(parse).collect(),
-            result: parse(result.trim()),
-        }
-    };
-    signatures.split(';').flat_map(expand).map(overload).collect()
+    }
+}
+
+fn parse_overload(text: &str) -> Overload {
+    let (args, result) = text.trim().split_once('>').expect("a signature has a result");
+    Overload {
+        member: args.starts_with('.'),
+        args: args.trim_start_matches('.').split_whitespace().map(parse).collect(),
+        result: parse(result.trim()),
+    }
 }
 
 fn parse(text: &str) -> Type {
@@ -94,6 +99,7 @@ pub(in crate::object::cel) fn resolve_overload(
                 .all(|(wanted, arg)| bind_type_parameters(wanted, &arg.ty, &mut bound));
         fits.then(|| substitute_type_parameters(&overload.result, &bound))
     });
+
     let first = results.next()?;
     Some(results.fold((first, false), |(ty, _), other| {
         (if !ty.is_unknown() && ty.is_same_type(&other) { ty } else { Type::DYN }, true)

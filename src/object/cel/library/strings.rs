@@ -116,6 +116,7 @@ pub(super) fn string_index_of(args: &[Val], last: bool) -> Result<Option<usize>>
         None if last => text.len(),
         None => 0,
     };
+
     let found = if wanted.len() > text.len() {
         None
     } else if last {
@@ -132,6 +133,7 @@ fn split<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
     let separator = args[1].try_as_str()?;
     let limit = parse_limit_argument(args.get(2))?;
     meter.charge_bytes(separator.len())?;
+
     if separator.is_empty() {
         // Unlike Go, Rust yields an empty first and last part when the separator is empty, so drop them.
         let parts = text.splitn(limit.saturating_add(1), "").skip(1);

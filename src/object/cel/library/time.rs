@@ -139,6 +139,7 @@ pub(in crate::object::cel) fn parse_openapi_duration(text: &str) -> Option<i64> 
     if let Some(nanos) = parse_nanos(text) {
         return Some(nanos);
     }
+
     let text = text.to_lowercase();
     let mut rest = text.as_str();
     let mut total = None;
@@ -146,6 +147,7 @@ pub(in crate::object::cel) fn parse_openapi_duration(text: &str) -> Option<i64> 
         let (number, after) = split_while(&rest[start..], |character| character.is_ascii_digit());
         let (name, after) = split_while(after.trim_start(), char::is_alphabetic);
         rest = after;
+
         for (go, more, prefix, unit) in UNITS {
             if go.contains(&name) || more.contains(&name) || name.starts_with(prefix) {
                 total =

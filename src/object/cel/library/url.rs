@@ -68,10 +68,7 @@ impl Url {
         if text.contains(|character: char| character.is_ascii_control()) {
             return Err("net/url: invalid control character in URL");
         }
-        let is_scheme = |it: &str| {
-            it.starts_with(|c: char| c.is_ascii_alphabetic())
-                && is_alphanumeric_or_allowed(it, "+-.")
-        };
+
         let (scheme, rest) =
             text.split_once(':').filter(|it| is_scheme(it.0)).unwrap_or(("", text));
         let (target, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -82,12 +79,14 @@ impl Url {
             None => ("", ""),
         };
         let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+
         if !scheme.is_empty() {
             check_authority(user, host)?;
         }
         if !escapes_are_valid(path) || !escapes_are_valid(authority) {
             return Err("invalid URL escape");
         }
+
         let (path, query) = match path.split_once('#') {
             Some((path, _)) => (path, ""),
             None => (path, query.split('#').next().unwrap_or("")),
@@ -100,6 +99,10 @@ impl Url {
             rest: rest.to_owned(),
         })
     }
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic()) && is_alphanumeric_or_allowed(text, "+-.")
 }
 
 fn check_authority(user: &str, host: &str) -> Result<(), &'static str> {
@@ -131,6 +134,7 @@ fn escaped_path(path: &str) -> String {
     if is_alphanumeric_or_allowed(path, "-_.~$&+,/:;=@!'()*[]%") {
         return path.to_owned();
     }
+
     let mut escaped = String::new();
     for byte in percent_decode_str(path) {
         if byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte) {
@@ -154,6 +158,7 @@ fn url_component<'a>(value: &Val, read: fn(&Url) -> &str) -> Result<Val<'a>> {
 fn query_parameters<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'a>> {
     let Val::Url(url) = &args[0] else { return Err(no_such_overload_error()) };
     meter.charge_value_allocation(url.query.len())?;
+
     let decode =
         |text: &str| Val::string(percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy());
     let mut values: BTreeMap<MapKey, Vec<Val>> = BTreeMap::new();
@@ -163,6 +168,7 @@ fn query_parameters<'a>(args: &[Val<'a>], meter: &mut CostMeter) -> Result<Val<'
             values.entry(MapKey(decode(key))).or_default().push(decode(value));
         }
     }
+
     let entries = values.into_iter().map(|(key, values)| Ok((key, Val::list(values)?)));
     Val::map(entries.collect::<Result<_>>()?, &DYN)
 }

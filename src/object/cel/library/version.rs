@@ -47,6 +47,7 @@ fn version_text(args: &[Val]) -> Result<String> {
     if !args.get(1).map_or(Ok(false), Val::try_as_bool)? {
         return Ok(text.to_owned());
     }
+
     let mut parts: Vec<&str> = text.strip_prefix('v').unwrap_or(text).splitn(3, '.').collect();
     for part in &mut parts {
         while matches!(part.as_bytes(), [b'0', b'0'..=b'9', ..]) {

@@ -11,11 +11,12 @@ use super::managed::{self, EncodedEntries, Entry, Operation};
 use super::typed::{Changes, SchemaWalker};
 use crate::object::schema::{Root, decode};
 use crate::object::status::{Cause, Details};
+use crate::object::well_known::annotation;
 use crate::object::{Gvk, Map, Status, Value, meta, time};
 use crate::stdx::limits::ANNOTATIONS_BYTES_MAX;
 
 /// The annotation in which client-side apply stores the last applied configuration.
-pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub const LAST_APPLIED: &str = annotation::LAST_APPLIED;
 
 /// The limit of the fields and managers that a 409 lists.
 const CONFLICT_BYTES_MAX: usize = 1024 * 1024;
@@ -102,19 +103,23 @@ pub fn apply(
     let sent = config;
     let config = validate_config(root, config, writer)?;
     let walker = SchemaWalker::new(root);
+
     let empty = Value::Object(Map::new());
     let mut before = live.cloned().unwrap_or_else(|| empty.clone());
     let mut entries = managed::read(&before).ok_or_else(|| {
         Status::failure(500, "", "failed to decode managed fields: an entry is malformed")
     })?;
     meta::remove(&mut before, &["metadata", "managedFields"]);
+
     if entries.is_empty() && live.is_some() {
         let first = Manager { name: BEFORE_FIRST_APPLY.to_owned(), ..writer.clone() };
         entries = record_update(walker, &empty, &before, Vec::new(), &first);
         managed::cap(&mut entries);
     }
+
     let attempt = |force| merge_and_prune(walker, &before, &config, entries.clone(), writer, force);
     let result = match attempt(force) {
+        // kubectl may take over the fields that its client-side apply has set.
         Err(conflicts) if writer.name == "kubectl" => {
             let allowed = allowed_by_last_applied(root, walker, &before, writer);
             let mut rest = conflicts;
@@ -125,6 +130,7 @@ pub fn apply(
         other => other,
     };
     let (mut object, entries) = result.map_err(field_conflict_status)?;
+
     if writer.name == "kubectl" && !last_applied_annotation(&object).is_empty() {
         sync_last_applied(&mut object, sent);
     }
@@ -140,12 +146,14 @@ pub fn track(root: Root, live: Option<&Value>, new: &mut Value, writer: &Manager
     let stored = live.and_then(|live| meta::at(live, &managed::PATH));
     // Through a subresource, the sent entries only save cloning the stored ones.
     let sent = meta::remove(new, &managed::PATH).filter(|sent| may_set || Some(sent) == stored);
+
     let entries = match is_reset {
         true => None,
         false => {
             sent.and_then(EncodedEntries::new).or_else(|| EncodedEntries::new(stored?.clone()))
         }
     };
+
     // After its managed fields were reset, an object is not tracked until the next apply.
     if entries.is_none() && live.is_some() {
         return;
@@ -177,6 +185,7 @@ fn record_changes(
     changes.removed.remove_member(&managed::PATH);
     entries.remove_fields(&changes.set);
     entries.remove_fields(&changes.removed);
+
     let set = strip_unownable_fields(changes.set);
     if !set.is_empty() {
         entries.add_update(writer.managed_fields_entry(Operation::Update, set));
@@ -190,10 +199,12 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
     if root.kind.is_some_and(|kind| *kind != actual) || actual.api_version() != writer.api_version {
         return Err(Status::bad_request(format!("invalid object type: {actual}")));
     }
+
     let managed_fields = meta::at(config, &["metadata", "managedFields"]);
     if managed_fields.is_some_and(|value| !value.is_null()) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
+
     let errors = SchemaWalker::new(root).validate(config);
     if !errors.is_empty() {
         let text = match errors.as_slice() {
@@ -210,6 +221,7 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
             ),
         ));
     }
+
     if root.is_custom() {
         return Ok(config.clone());
     }
@@ -230,11 +242,13 @@ fn merge_and_prune(
         .managed_fields_entry(Operation::Apply, writer.without_reset_fields(walker.fields(config)));
     let position = entries.iter().position(|entry| entry.same_manager(&own_entry));
     let last = position.map(|at| entries.remove(at));
+
     let merged = walker.merge(live, config);
     let last_set = last.as_ref().map(|entry| entry.set.clone()).unwrap_or_default();
     let mut owned = own_entry.set.clone();
     entries.iter().for_each(|entry| owned.add_all(&entry.set));
     let object = prune_unapplied(walker, merged, &last_set, &owned);
+
     let changes = writer.changed_fields(walker, live, &object);
     transfer_ownership(&mut entries, &changes, force)?;
     own_entry.set = strip_unownable_fields(own_entry.set);
@@ -242,6 +256,7 @@ fn merge_and_prune(
         // The object's content is unchanged, so keep the timestamp of the previous `managedFields` entry.
         own_entry.time = last.and_then(|entry| entry.time);
     }
+
     entries.push(own_entry);
     Ok((object, entries))
 }
@@ -258,6 +273,7 @@ fn record_update(
     // Upstream first treats the update as coming from a separate field manager. So the changed fields are
     // removed from this manager's existing entry too, and added back below.
     let _ = transfer_ownership(&mut entries, &changes, true);
+
     let set = strip_unownable_fields(changes.set);
     if set.is_empty() {
         return entries;
@@ -289,6 +305,7 @@ fn transfer_ownership(
             return Err(conflicts);
         }
     }
+
     for entry in entries.iter_mut() {
         entry.set = entry.set.difference(&changes.set).difference(&changes.removed);
     }
@@ -301,12 +318,15 @@ fn prune_unapplied(walker: SchemaWalker, merged: Value, last: &Set, owned: &Set)
     if last.is_empty() {
         return merged;
     }
+
     let last = walker.with_named(last);
     let all = walker.with_named(&walker.fields(&merged));
     let pruned = walker.remove(&merged, &last);
+
     // Add back fields that are still owned, and their parents.
     let retained = walker.with_named(&walker.fields(&pruned)).union(&walker.with_named(owned));
     let restored = walker.remove(&merged, &all.difference(&retained));
+
     // Prune only fields that this manager applied last time. This keeps fields that it never owned, such
     // as a container's defaulted fields.
     let retained = walker.with_named(&walker.fields(&restored));
@@ -344,6 +364,7 @@ fn allowed_by_last_applied(
     {
         return Set::default();
     }
+
     let Ok(last) = decode::value(last, root, decode::Validation::Ignore) else {
         return Set::default();
     };
@@ -355,11 +376,13 @@ fn allowed_by_last_applied(
 fn sync_last_applied(object: &mut Value, config: &Value) {
     let mut record = config.clone();
     meta::remove(&mut record, &["metadata", "annotations", LAST_APPLIED]);
+
     let Some(Value::Object(annotations)) = meta::at_mut(object, &["metadata", "annotations"])
     else {
         return;
     };
     annotations.insert(LAST_APPLIED.to_owned(), format!("{record}\n").into());
+
     let size: usize = annotations
         .iter()
         .map(|(name, value)| name.len() + value.as_str().map_or(0, str::len))
@@ -412,6 +435,7 @@ fn field_conflict_status(mut conflicts: Vec<Conflict>) -> Status {
             format!("Apply failed with {} conflicts: {}", many.len(), lines.join("\n"))
         }
     };
+
     let mut status = Status::failure(409, "Conflict", message);
     let causes = conflicts.iter().map(|item| Cause {
         reason: "FieldManagerConflict".to_owned(),

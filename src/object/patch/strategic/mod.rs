@@ -90,8 +90,10 @@ impl<'s> StrategicMerger<'s> {
                 ))),
             };
         }
+
         retain_keys(&mut original, &mut patch)?;
         self.merge_ordered_lists(&mut original, &mut patch, shape)?;
+
         for (key, change) in patch {
             let (name, deletes) = match key.strip_prefix(DELETE) {
                 Some(name) => (name, true),
@@ -100,6 +102,7 @@ impl<'s> StrategicMerger<'s> {
                 }
                 None => (key.as_str(), false),
             };
+
             if change.is_null() {
                 original.remove(name);
                 continue;
@@ -108,6 +111,7 @@ impl<'s> StrategicMerger<'s> {
                 insert_unmerged(&mut original, name, change, deletes);
                 continue;
             };
+
             let (inner, strategy) = self.field_type_and_strategy(shape, name);
             let after = match (before, change) {
                 (Value::Object(before), Value::Object(change)) => {
@@ -154,10 +158,12 @@ impl<'s> StrategicMerger<'s> {
             let Some(Value::Array(order)) = patch.remove(&key) else {
                 return Err(Status::bad_request(BAD_ORDER));
             };
+
             let (inner, strategy) = self.field_type_and_strategy(shape, name);
             let before = as_optional_list(original.get(name))?;
             let change = as_optional_list(patch.get(name))?;
             check_order(change.unwrap_or_default(), &order, &strategy.key)?;
+
             let merged = match (before, change) {
                 (None, None) => continue,
                 (Some(before), None) => before.to_vec(),
@@ -174,6 +180,7 @@ impl<'s> StrategicMerger<'s> {
                 }
                 (Some(_), Some(change)) => change.to_vec(),
             };
+
             let before = before.unwrap_or_default().to_vec();
             let merged = sort_merged(merged, &order, &before, &strategy.key)?;
             original.insert(name.to_owned(), Value::Array(merged));
@@ -203,6 +210,7 @@ impl<'s> StrategicMerger<'s> {
             let merged = both.filter(|item| seen.insert(item.to_string())).cloned().collect();
             return sort_merged(merged, &change, &before, "");
         }
+
         let key = strategy.key.as_ref();
         if key.is_empty() {
             return Err(Status::bad_request("cannot merge lists without merge key"));
@@ -211,10 +219,13 @@ impl<'s> StrategicMerger<'s> {
             OptionalSchemaType::Typed(Type::List(list)) => OptionalSchemaType::Typed(&list.item),
             _ => OptionalSchemaType::Unknown,
         };
+
         let (mut merged, change) = apply_item_directives(before, change, key)?;
         // Only the keys are copied, so that the items can move.
         let keys_of = |list: &[Value]| list.iter().map(|item| item.get(key).cloned()).collect();
-        let (live, order): (Vec<_>, Vec<_>) = (keys_of(&merged), keys_of(&change));
+        let live: Vec<_> = keys_of(&merged);
+        let order: Vec<_> = keys_of(&change);
+
         let mut positions = MergeKeyIndex::of_keys(&live, key);
         for (patch_item, value) in change.into_iter().zip(&order) {
             let Some(value) = value else { return Err(missing_key_error(&patch_item, key)) };
@@ -230,6 +241,7 @@ impl<'s> StrategicMerger<'s> {
                 }
             }
         }
+
         for item in &merged {
             merge_key_value(item, key)?;
         }
@@ -259,12 +271,14 @@ fn retain_keys(original: &mut Map, patch: &mut Map) -> Result<(), Status> {
         }
         Some(_) => return Err(Status::bad_request(BAD_RETAIN)),
     };
+
     for (name, value) in patch.iter() {
         let directive = name.starts_with(DELETE) || name.starts_with(ORDER);
         if !value.is_null() && !directive && !keys.contains(name) {
             return Err(Status::bad_request(BAD_RETAIN));
         }
     }
+
     original.retain(|name, _| keys.contains(name));
     Ok(())
 }
@@ -329,6 +343,7 @@ fn apply_item_directives(
             }
         }
     }
+
     if !deleted.is_empty() {
         let is_deleted =
             |existing: &Value| existing.get(key).is_some_and(|k| deleted.contains(&k.to_string()));
@@ -342,6 +357,7 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
     if order.is_empty() || change.is_empty() {
         return Ok(());
     }
+
     let mut rest = order.iter();
     for item in change.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
         let mut found = false;
@@ -355,6 +371,7 @@ fn check_order(change: &[Value], order: &[Value], key: &str) -> Result<(), Statu
                 break;
             }
         }
+
         if !found {
             return Err(Status::bad_request(format!(
                 "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
@@ -421,6 +438,7 @@ fn interleave(merged: Vec<Value>, order: &MergeKeyIndex, live: &MergeKeyIndex) -
         merged.into_iter().partition(|item| order.position(item).is_some());
     named.sort_by_cached_key(|item| order.position(item));
     rest.sort_by_cached_key(|item| live.position(item));
+
     let mut out = Vec::with_capacity(named.len() + rest.len());
     let mut named = named.into_iter().peekable();
     let mut rest = rest.into_iter().peekable();

@@ -13,6 +13,28 @@ use crate::object::schema::zeros::serialized_zero_value;
 use crate::object::schema::{Field, List, ListKind, Root, Schemas, Struct, Type};
 use crate::object::{Map, Value};
 
+/// The reason that an item of an associative list has no path element.
+#[derive(Debug, thiserror::Error)]
+enum ItemError {
+    #[error("associative list without keys has an element that's a map type")]
+    MapInSet,
+    #[error("not supported: associative list with lists as elements")]
+    ListInSet,
+    #[error("associative list without keys has an element that's an explicit null")]
+    NullInSet,
+    #[error("associative list with keys may not have a null element")]
+    NullWithKeys,
+    #[error("associative list with keys may not have non-map elements")]
+    NotAMap,
+    /// Holds the quoted names of the key fields.
+    #[error(
+        "associative list with keys has an element that omits all key fields [{}] (and doesn't \
+         have default values for any key fields)",
+        .0.join(" ")
+    )]
+    NoKeyFields(Vec<String>),
+}
+
 /// The merge semantics of a value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind<'s> {
@@ -58,18 +80,25 @@ pub struct Changes {
     pub removed: Set,
 }
 
-/// The diff at one field. Each pair holds whether the field itself changed, and the set of its changed
-/// descendants.
-#[derive(Debug, Default)]
+/// The diff at one field.
+#[derive(Default)]
 struct NodeChanges {
-    set: (bool, Set),
-    removed: (bool, Set),
+    set: Subtree,
+    removed: Subtree,
+}
+
+/// The part of a field set at and below one field.
+#[derive(Default)]
+struct Subtree {
+    /// Whether the field itself is in the set.
+    is_member: bool,
+    children: Set,
 }
 
 impl NodeChanges {
     fn add_child_changes(&mut self, step: impl Fn() -> String, below: NodeChanges) {
-        self.set.1.put(&step, below.set.0, below.set.1);
-        self.removed.1.put(&step, below.removed.0, below.removed.1);
+        self.set.children.put(&step, below.set.is_member, below.set.children);
+        self.removed.children.put(&step, below.removed.is_member, below.removed.children);
     }
 }
 
@@ -114,30 +143,27 @@ impl<'s> SchemaWalker<'s> {
 
     /// Returns the `FieldsV1` path element that identifies a list item. Missing key fields use their
     /// defaults.
-    fn list_item_path_element(&self, list: &List, value: &Value) -> Result<String, String> {
+    fn list_item_path_element(&self, list: &List, value: &Value) -> Result<String, ItemError> {
         let ListKind::Map(keys) = &list.kind else {
             return match value {
-                Value::Object(_) => Err("associative list without keys has an element that's a \
-                                         map type"
-                    .to_owned()),
-                Value::Array(_) => {
-                    Err("not supported: associative list with lists as elements".to_owned())
-                }
-                Value::Null => Err("associative list without keys has an element that's an \
-                                    explicit null"
-                    .to_owned()),
+                Value::Object(_) => Err(ItemError::MapInSet),
+                Value::Array(_) => Err(ItemError::ListInSet),
+                Value::Null => Err(ItemError::NullInSet),
                 scalar => Ok(item(scalar)),
             };
         };
+
         let Value::Object(map) = value else {
-            let what = if value.is_null() { "a null element" } else { "non-map elements" };
-            return Err(format!("associative list with keys may not have {what}"));
+            return Err(if value.is_null() { ItemError::NullWithKeys } else { ItemError::NotAMap });
         };
+
+        // The common case of one key field needs no map.
         if let [name] = keys.as_slice()
             && let Some(value) = map.get(name.as_ref())
         {
             return Ok(single_key(name, value));
         }
+
         let mut fields = Map::new();
         for name in keys {
             let default = || match &list.item {
@@ -148,13 +174,10 @@ impl<'s> SchemaWalker<'s> {
                 fields.insert(name.clone().into_owned(), value);
             }
         }
+
         if fields.is_empty() {
-            let names: Vec<_> = keys.iter().map(|name| format!("{name:?}")).collect();
-            return Err(format!(
-                "associative list with keys has an element that omits all key fields [{}] (and \
-                 doesn't have default values for any key fields)",
-                names.join(" ")
-            ));
+            let names = keys.iter().map(|name| format!("{name:?}")).collect();
+            return Err(ItemError::NoKeyFields(names));
         }
         Ok(key(fields))
     }
@@ -194,6 +217,7 @@ impl<'s> SchemaWalker<'s> {
     fn collect_field_set(&self, value: &Value, kind: Kind<'s>) -> (bool, Set) {
         let kind = kind.resolve(&[Some(value)]);
         let mut set = Set::default();
+
         match (kind, value) {
             (Kind::Leaf, _) => return (true, set),
             (Kind::Struct(_) | Kind::Map(_), Value::Object(map)) => {
@@ -222,7 +246,7 @@ impl<'s> SchemaWalker<'s> {
     /// Returns the fields that differ between `old` and `new`.
     pub fn compare(&self, old: &Value, new: &Value) -> Changes {
         let delta = self.diff(Some(old), Some(new), self.root);
-        Changes { set: delta.set.1, removed: delta.removed.1 }
+        Changes { set: delta.set.children, removed: delta.removed.children }
     }
 
     fn diff(&self, old: Option<&Value>, new: Option<&Value>, kind: Kind<'s>) -> NodeChanges {
@@ -230,12 +254,14 @@ impl<'s> SchemaWalker<'s> {
         if old.is_some() && old == new {
             return out;
         }
+
         let kind = kind.resolve(&[old, new]);
         if matches!(kind, Kind::Leaf) || (is_empty_value(old) && is_empty_value(new)) {
             let side = if new.is_none() { &mut out.removed } else { &mut out.set };
-            side.0 = true;
+            side.is_member = true;
             return out;
         }
+
         match kind {
             Kind::List(list) => self.diff_items(old, new, list, &mut out),
             kind => {
@@ -253,9 +279,10 @@ impl<'s> SchemaWalker<'s> {
                 }
             }
         }
+
         match (old, new) {
-            (None, _) => out.set.0 = true,
-            (_, None) => out.removed.0 = true,
+            (None, _) => out.set.is_member = true,
+            (_, None) => out.removed.is_member = true,
             _ => {}
         }
         out
@@ -271,6 +298,7 @@ impl<'s> SchemaWalker<'s> {
         let old = self.group_by_step(list, old);
         let mut new = self.group_by_step(list, new);
         let child_kind = self.merge_kind_of_type(&list.item, None);
+
         let pairs: Vec<_> = old
             .into_iter()
             .map(|(step, before)| {
@@ -279,6 +307,7 @@ impl<'s> SchemaWalker<'s> {
             })
             .collect();
         let added = new.into_iter().map(|(step, after)| (step, Vec::new(), after));
+
         for (step, before, after) in pairs.into_iter().chain(added) {
             let delta = match (before.as_slice(), after.as_slice()) {
                 ([] | [_], [] | [_]) => {
@@ -286,14 +315,15 @@ impl<'s> SchemaWalker<'s> {
                 }
                 // Items with duplicate keys are compared as one atomic value.
                 ([_, _, ..], [_, _, ..]) => {
-                    NodeChanges { set: (before != after, Set::default()), ..NodeChanges::default() }
+                    let set = Subtree { is_member: before != after, children: Set::default() };
+                    NodeChanges { set, ..NodeChanges::default() }
                 }
                 ([_, _, ..], after) => {
                     let mut delta = match after {
                         [only] => self.diff(None, Some(only), child_kind),
                         _ => NodeChanges::default(),
                     };
-                    delta.removed.0 = true;
+                    delta.removed.is_member = true;
                     delta
                 }
                 (before, _) => {
@@ -301,7 +331,7 @@ impl<'s> SchemaWalker<'s> {
                         [only] => self.diff(Some(only), None, child_kind),
                         _ => NodeChanges::default(),
                     };
-                    delta.set.0 = true;
+                    delta.set.is_member = true;
                     delta
                 }
             };
@@ -328,6 +358,7 @@ impl<'s> SchemaWalker<'s> {
             let items = self.merge_items(live, config, list);
             return (!items.is_empty()).then_some(Value::Array(items));
         }
+
         let mut out = Map::new();
         let empty = Map::new();
         let live = live.and_then(Value::as_object).unwrap_or(&empty);
@@ -352,6 +383,7 @@ impl<'s> SchemaWalker<'s> {
         let live = self.items_with_path_elements(list, live);
         let config = self.items_with_path_elements(list, config);
         let child_kind = self.merge_kind_of_type(&list.item, None);
+
         let mut live_by_step: HashMap<&str, Vec<&Value>> = HashMap::new();
         for (step, value) in &live {
             live_by_step.entry(step).or_default().push(value);
@@ -364,11 +396,13 @@ impl<'s> SchemaWalker<'s> {
             };
             self.merge_values(before, Some(value), child_kind)
         };
+
         let shared: Vec<&str> = config
             .iter()
             .map(|(step, _)| step.as_str())
             .filter(|step| live_by_step.contains_key(step))
             .collect();
+
         let mut out = Vec::new();
         let mut merged = HashSet::<&str>::new();
         let mut live_index = 0;
@@ -381,16 +415,20 @@ impl<'s> SchemaWalker<'s> {
                 if step == expected {
                     out.extend(merge(expected, value));
                     merged.insert(expected);
-                    (live_index, config_index, shared_index) =
-                        (live_index + 1, config_index + 1, shared_index + 1);
+                    live_index += 1;
+                    config_index += 1;
+                    shared_index += 1;
                     continue;
                 }
+
+                // A shared item that is out of order is merged when `config` reaches it.
                 let next = shared.get(shared_index);
                 if config_steps.contains(step.as_str()) && next.is_some_and(|next| next != step) {
                     live_index += 1;
                     continue;
                 }
             }
+
             if let Some((step, value)) = live.get(live_index) {
                 if !config_steps.contains(step.as_str()) {
                     out.extend(self.merge_values(Some(value), None, child_kind));
@@ -401,6 +439,7 @@ impl<'s> SchemaWalker<'s> {
                     live_index += 1;
                 }
             }
+
             if let Some((step, value)) = config.get(config_index) {
                 out.extend(merge(step, value));
                 merged.insert(step);

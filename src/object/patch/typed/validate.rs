@@ -11,6 +11,11 @@ fn has_enough(errors: &[String]) -> bool {
         || errors.last().is_some_and(|error| error.len() > ORDINARY_ERROR_BYTES_MAX)
 }
 
+/// Returns the start of a message about the field at `path`, which is empty for the root.
+fn path_prefix(path: &str) -> String {
+    if path.is_empty() { String::new() } else { format!("{path}: ") }
+}
+
 impl<'s> SchemaWalker<'s> {
     /// Checks an apply configuration against the schema and returns upstream's error messages.
     pub fn validate(&self, config: &Value) -> Vec<String> {
@@ -26,7 +31,6 @@ impl<'s> SchemaWalker<'s> {
         path: &mut String,
         errors: &mut Vec<String>,
     ) {
-        let colon = |path: &str| if path.is_empty() { String::new() } else { format!("{path}: ") };
         let length = path.len();
         match (kind, value) {
             (_, Value::Null) | (Kind::Leaf | Kind::Deduced, _) => {}
@@ -35,6 +39,7 @@ impl<'s> SchemaWalker<'s> {
                     if has_enough(errors) {
                         return;
                     }
+
                     path.push_str(&show_step(&field(name)));
                     let unknown = match kind {
                         Kind::Struct(definition) => {
@@ -56,18 +61,20 @@ impl<'s> SchemaWalker<'s> {
                     if has_enough(errors) {
                         return;
                     }
+
                     match self.list_item_path_element(list, value) {
                         Err(error) => {
-                            errors.push(format!("{}element {index}: {error}", colon(path)))
+                            errors.push(format!("{}element {index}: {error}", path_prefix(path)))
                         }
                         Ok(step) => {
                             let element = show_step(&step);
                             if !seen.insert(step) {
                                 errors.push(format!(
                                     "{}duplicate entries for key {element}",
-                                    colon(path)
+                                    path_prefix(path)
                                 ));
                             }
+
                             path.push_str(&element);
                             self.validate_against_schema(
                                 value,
@@ -82,7 +89,7 @@ impl<'s> SchemaWalker<'s> {
             }
             (kind, value) => {
                 let expected = if matches!(kind, Kind::List(_)) { "list" } else { "map" };
-                errors.push(format!("{}expected {expected}, got {value}", colon(path)));
+                errors.push(format!("{}expected {expected}, got {value}", path_prefix(path)));
             }
         }
     }
@@ -152,6 +159,7 @@ impl<'s> SchemaWalker<'s> {
             (Type::List(_), _) => "list",
             _ => return,
         };
+
         errors.push(format!("{path}: expected {expected}, got {value}"));
     }
 }

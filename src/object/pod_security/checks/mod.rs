@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use super::list_at_path;
 use super::policy::Level;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 use messages::{container_list, describe_violators, join_quoted, pluralize};
 use sysctls::{sysctls_1_0, sysctls_1_27, sysctls_1_29, sysctls_1_32};
@@ -142,6 +143,7 @@ fn check_app_armor(pod: &Pod<'_>) -> Outcome {
     let pod_violates = violates(pod.spec);
     let names = violating_containers(pod, &mut violates);
     let mut subject: Vec<String> = describe_violators(pod_violates, &names).into_iter().collect();
+
     let mut annotations = BTreeSet::new();
     for (key, value) in pod.annotations.into_iter().flatten() {
         let value = value.as_str().unwrap_or("");
@@ -154,9 +156,11 @@ fn check_app_armor(pod: &Pod<'_>) -> Outcome {
     if !annotations.is_empty() {
         subject.push(pluralize("annotation", "annotations", annotations.len()).to_owned());
     }
+
     if subject.is_empty() {
         return None;
     }
+
     let values: Vec<String> = values.into_iter().chain(annotations).collect();
     let reason =
         pluralize("forbidden AppArmor profile", "forbidden AppArmor profiles", values.len());
@@ -199,10 +203,12 @@ fn check_baseline_capabilities(pod: &Pod<'_>) -> Outcome {
         "SETUID",
         "SYS_CHROOT",
     ];
+
     let (names, banned) = disallowed_capabilities(pod, &ALLOWED);
     if names.is_empty() {
         return None;
     }
+
     let subject = container_list(&names);
     let banned = join_quoted(banned);
     let detail = format!("{subject} must not include {banned} in securityContext.capabilities.add");
@@ -215,6 +221,7 @@ fn capabilities_1_22(pod: &Pod<'_>) -> Outcome {
         !dropped.iter().any(|name| name == "ALL")
     });
     let (names, banned) = disallowed_capabilities(pod, &["NET_BIND_SERVICE"]);
+
     let mut details = Vec::new();
     if !missing_drop_all.is_empty() {
         let subject = container_list(&missing_drop_all);
@@ -227,6 +234,7 @@ fn capabilities_1_22(pod: &Pod<'_>) -> Outcome {
             "{subject} must not include {banned} in securityContext.capabilities.add"
         ));
     }
+
     if details.is_empty() {
         None
     } else {
@@ -273,6 +281,7 @@ fn check_host_ports(pod: &Pod<'_>) -> Outcome {
         ports.extend(own);
         any
     });
+
     if names.is_empty() {
         return None;
     }
@@ -290,6 +299,7 @@ fn check_probe_hosts(pod: &Pod<'_>) -> Outcome {
         &["lifecycle", "postStart"],
         &["lifecycle", "preStop"],
     ];
+
     let mut hosts = BTreeSet::new();
     let mut names = violating_containers(pod, |container| {
         let mut any = false;
@@ -304,9 +314,11 @@ fn check_probe_hosts(pod: &Pod<'_>) -> Outcome {
         }
         any
     });
+
     if names.is_empty() {
         return None;
     }
+
     names.sort_unstable();
     names.dedup();
     let uses = pluralize("uses", "use", names.len());
@@ -350,6 +362,7 @@ fn check_se_linux_options(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
     let mut kinds = BTreeSet::new();
     let mut user = false;
     let mut role = false;
+
     let mut violates = |value: &Value| {
         let Some(options) = meta::at(value, &["securityContext", "seLinuxOptions"]) else {
             return false;
@@ -365,9 +378,11 @@ fn check_se_linux_options(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
         role |= !text("role").is_empty();
         !allowed || !text("user").is_empty() || !text("role").is_empty()
     };
+
     let pod_violates = violates(pod.spec);
     let names = violating_containers(pod, &mut violates);
     let subject = describe_violators(pod_violates, &names)?;
+
     let mut what = Vec::new();
     if !kinds.is_empty() {
         what.push(format!("{} {}", pluralize("type", "types", kinds.len()), join_quoted(kinds)));
@@ -378,6 +393,7 @@ fn check_se_linux_options(pod: &Pod<'_>, extra_types: &[&str]) -> Outcome {
     if role {
         what.push("role may not be set".to_owned());
     }
+
     let what = what.join("; ");
     let detail = format!("{subject} set forbidden securityContext.seLinuxOptions: {what}");
     violation("seLinuxOptions", detail)
@@ -392,11 +408,11 @@ fn se_linux_1_31(pod: &Pod<'_>) -> Outcome {
 }
 
 fn seccomp_1_0(pod: &Pod<'_>) -> Outcome {
-    const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-    let keys = std::iter::once(POD.to_owned()).chain(
+    let keys = std::iter::once(annotation::POD_SECCOMP_PROFILE.to_owned()).chain(
         containers(pod).map(|container| format!("{CONTAINER}{}", meta::text(container, &["name"]))),
     );
+
     let mut banned = BTreeSet::new();
     for key in keys {
         let value = pod.annotations.and_then(|all| all.get(&key)).and_then(Value::as_str);
@@ -406,6 +422,7 @@ fn seccomp_1_0(pod: &Pod<'_>) -> Outcome {
             banned.insert(format!("{key}={value:?}"));
         }
     }
+
     if banned.is_empty() {
         return None;
     }
@@ -443,6 +460,7 @@ fn seccomp_set_1_19(pod: &Pod<'_>) -> Outcome {
     if let Some(found) = seccomp_1_19(pod) {
         return Some(found);
     }
+
     let pod_is_set = seccomp_profile_type(pod.spec).is_some();
     let names = violating_containers(pod, |container| {
         !pod_is_set && seccomp_profile_type(container).is_none()
@@ -450,6 +468,7 @@ fn seccomp_set_1_19(pod: &Pod<'_>) -> Outcome {
     if names.is_empty() {
         return None;
     }
+
     violation(
         "seccompProfile",
         format!(
@@ -503,6 +522,7 @@ fn check_volume_types(pod: &Pod<'_>) -> Outcome {
         "projected",
         "secret",
     ];
+
     let mut names = Vec::new();
     let mut kinds = BTreeSet::new();
     for volume in list_at_path(pod.spec, &["volumes"]) {
@@ -519,9 +539,11 @@ fn check_volume_types(pod: &Pod<'_>) -> Outcome {
         names.push(meta::text(volume, &["name"]));
         kinds.insert(sources.first().copied().unwrap_or("unknown"));
     }
+
     if names.is_empty() {
         return None;
     }
+
     let detail = format!(
         "{} {} {} {} {}",
         pluralize("volume", "volumes", names.len()),
@@ -543,6 +565,7 @@ fn non_root_1_0(pod: &Pod<'_>) -> Outcome {
         let detail = format!("{subject} must not set securityContext.runAsNonRoot=false");
         return violation(REASON, detail);
     }
+
     let pod_is_set = run_as_non_root(pod.spec) == Some(true);
     let names =
         violating_containers(pod, |container| !pod_is_set && run_as_non_root(container).is_none());

@@ -16,11 +16,24 @@ use crate::object::{Map, Value};
 /// Maximum number of strict decoding errors to collect (upstream's limit).
 const STRICT_ERRORS_MAX: usize = 100;
 
+/// The reason that a value does not have its schema type. The texts are those of Go's decoder.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Scalar(#[from] scalars::Error),
+    #[error("json: cannot unmarshal {found} into Go value of type {expected}")]
+    ValueType { found: String, expected: String },
+    #[error("json: cannot unmarshal {found} into Go struct field {field} of type {expected}")]
+    FieldType { found: String, field: String, expected: String },
+    #[error("boolean or JSON schema expected")]
+    NeitherBoolNorSchema,
+}
+
 /// The errors collected while decoding.
 #[derive(Default)]
 pub(super) struct DecodeErrors {
     /// The first type mismatch between a value and its schema.
-    pub error: Option<String>,
+    pub error: Option<Error>,
     /// The strict decoding errors: unknown and duplicate fields.
     pub strict: Vec<String>,
 }
@@ -103,8 +116,8 @@ impl<'s> TypedDecoder<'s> {
         Self { schemas, strict, errors: DecodeErrors::default() }
     }
 
-    fn record_error(&mut self, text: impl Into<String>) -> Option<Value> {
-        self.errors.error.get_or_insert_with(|| text.into());
+    fn record_error(&mut self, error: impl Into<Error>) -> Option<Value> {
+        self.errors.error.get_or_insert_with(|| error.into());
         None
     }
 
@@ -114,29 +127,28 @@ impl<'s> TypedDecoder<'s> {
         ty: &Type,
         at: Option<&FieldPath>,
     ) -> Option<Value> {
-        if self.errors.error.is_none() {
-            let go_type = go_type_name(self.schemas, ty);
-            let text = match at.and_then(|path| Some((path, path.enclosing_struct()?))) {
-                None => format!("json: cannot unmarshal {what} into Go value of type {go_type}"),
-                Some((path, definition)) => {
-                    let mut field = String::new();
-                    path.write_go_path(&mut field);
-                    format!(
-                        "json: cannot unmarshal {what} into Go struct field {}.{field} of type \
-                         {go_type}",
-                        definition.go_name()
-                    )
-                }
-            };
-            self.errors.error = Some(text);
+        if self.errors.error.is_some() {
+            return None;
         }
-        None
+
+        let found = what.to_owned();
+        let expected = go_type_name(self.schemas, ty);
+        let Some((path, definition)) = at.and_then(|path| Some((path, path.enclosing_struct()?)))
+        else {
+            return self.record_error(Error::ValueType { found, expected });
+        };
+
+        let mut go_path = String::new();
+        path.write_go_path(&mut go_path);
+        let field = format!("{}.{go_path}", definition.go_name());
+        self.record_error(Error::FieldType { found, field, expected })
     }
 
     fn record_strict_error(&mut self, what: &str, name: &str, at: Option<&FieldPath>) {
         if !self.strict || self.errors.strict.len() >= STRICT_ERRORS_MAX {
             return;
         }
+
         let text = format!("{what} field {:?}", FieldPath::of_child(at, name));
         if !self.errors.strict.contains(&text) {
             self.errors.strict.push(text);
@@ -156,6 +168,7 @@ impl<'s> TypedDecoder<'s> {
             Node::Plain(text) => scalars::coerce_yaml11_scalar(text, ty),
             other => other,
         };
+
         match (ty, node) {
             (Type::Bool, Node::Bool(value)) => Some(Value::Bool(value)),
             (Type::String(_), Node::String(text)) => Some(Value::String(text.into_owned())),
@@ -185,7 +198,7 @@ impl<'s> TypedDecoder<'s> {
             }
             (Type::Any | Type::Fields, node) => match decode_without_schema(node, &mut |_, _| {}) {
                 Ok(value) => Some(value),
-                Err(text) => self.record_error(text),
+                Err(error) => self.record_error(error),
             },
             (Type::SchemaOr(or, id), node) => self.decode_schema_union(*or, *id, node),
             (ty, node) => self.decode_formatted_scalar(node, ty, at),
@@ -198,6 +211,7 @@ impl<'s> TypedDecoder<'s> {
         if is_canonical_leaf(value, ty) {
             return true;
         }
+
         match (ty, value) {
             (Type::Struct(id), Value::Object(map)) => {
                 self.conform_struct(map, self.schemas.get(*id), at);
@@ -267,10 +281,7 @@ impl<'s> TypedDecoder<'s> {
                     Err(error) => self.record_error(error),
                 }
             }
-            (Type::Quantity, _) => {
-                let error = scalars::canonical_quantity("").err().unwrap_or_default();
-                self.record_error(error)
-            }
+            (Type::Quantity, _) => self.record_error(scalars::Error::Quantity),
             (Type::IntOrString, Node::String(text)) => Some(Value::String(text.into_owned())),
             (Type::IntOrString, Node::Number(text)) => match scalars::parse_integer(&text, true) {
                 Some(number) => Some(number.into()),
@@ -294,7 +305,9 @@ impl<'s> TypedDecoder<'s> {
         at: Option<&FieldPath>,
     ) -> Value {
         let mut map = Map::new();
+        // A null field is left out of the map, but a second occurrence is still a duplicate.
         let mut nulls: Vec<&str> = Vec::new();
+
         for (name, node) in fields {
             let Some(field) = definition.field(&name) else {
                 if definition.preserve {
@@ -305,9 +318,11 @@ impl<'s> TypedDecoder<'s> {
                 }
                 continue;
             };
+
             if map.contains_key(name.as_ref()) || nulls.contains(&field.name.as_ref()) {
                 self.record_strict_error("duplicate", &name, at);
             }
+
             let path = FieldPath { parent: at, step: FieldPathStep::Field(definition, field) };
             match self.decode_value(node, &field.ty, Some(&path)) {
                 Some(value) => {
@@ -334,6 +349,7 @@ impl<'s> TypedDecoder<'s> {
             if map.contains_key(name.as_ref()) {
                 self.record_strict_error("duplicate", &name, at);
             }
+
             let path = FieldPath { parent: at, step: FieldPathStep::Key(&name) };
             let value =
                 self.decode_value(node, item, Some(&path)).unwrap_or_else(|| go_zero_value(item));
@@ -349,6 +365,7 @@ impl<'s> TypedDecoder<'s> {
             Or::Strings => Type::String(""),
             _ => Type::Struct(id),
         };
+
         let value = match node {
             Node::Object(_) => self.decode_value(node, &Type::Struct(id), None),
             Node::Bool(value) if or == Or::Bool => Some(Value::Bool(value)),
@@ -358,9 +375,10 @@ impl<'s> TypedDecoder<'s> {
                 });
                 Some(Value::Array(items.collect()))
             }
-            _ if or == Or::Bool => self.record_error("boolean or JSON schema expected"),
+            _ if or == Or::Bool => self.record_error(Error::NeitherBoolNorSchema),
             node => self.record_type_mismatch(type_name(&node), &Type::Struct(id), None),
         };
+
         self.strict = strict;
         value
     }
@@ -419,59 +437,59 @@ fn go_zero_value(ty: &Type) -> Value {
 pub(super) fn decode_without_schema(
     node: Node,
     duplicate: &mut dyn FnMut(Option<&FieldPath>, &str),
-) -> Result<Value, String> {
-    fn convert_untyped_node(
-        node: Node,
-        at: Option<&FieldPath>,
-        duplicate: &mut dyn FnMut(Option<&FieldPath>, &str),
-    ) -> Result<Value, String> {
-        Ok(match node {
-            Node::Null => Value::Null,
-            Node::Bool(value) => Value::Bool(value),
-            Node::String(text) | Node::Plain(text) => Value::String(text.into_owned()),
-            Node::Number(text) => scalars::parse_untyped_number(&text).ok_or_else(|| {
-                format!("json: cannot unmarshal number {text} into Go value of type float64")
-            })?,
-            Node::Array(items) => {
-                let mut list = Vec::with_capacity(items.len());
-                for (index, item) in items.into_iter().enumerate() {
-                    let path = FieldPath { parent: at, step: FieldPathStep::Index(index) };
-                    list.push(convert_untyped_node(item, Some(&path), duplicate)?);
-                }
-                Value::Array(list)
-            }
-            Node::Object(fields) => {
-                let mut map = Map::new();
-                for (name, item) in fields {
-                    if map.contains_key(name.as_ref()) {
-                        duplicate(at, &name);
-                    }
-                    let path = FieldPath { parent: at, step: FieldPathStep::Key(&name) };
-                    let value = convert_untyped_node(item, Some(&path), duplicate)?;
-                    map.insert(name.into_owned(), value);
-                }
-                Value::Object(map)
-            }
-        })
-    }
+) -> Result<Value, scalars::Error> {
     convert_untyped_node(node, None, duplicate)
 }
 
-fn normalize_base64(text: &str) -> Result<String, String> {
+fn convert_untyped_node(
+    node: Node,
+    at: Option<&FieldPath>,
+    duplicate: &mut dyn FnMut(Option<&FieldPath>, &str),
+) -> Result<Value, scalars::Error> {
+    Ok(match node {
+        Node::Null => Value::Null,
+        Node::Bool(value) => Value::Bool(value),
+        Node::String(text) | Node::Plain(text) => Value::String(text.into_owned()),
+        Node::Number(text) => scalars::parse_untyped_number(&text)?,
+        Node::Array(items) => {
+            let mut list = Vec::with_capacity(items.len());
+            for (index, item) in items.into_iter().enumerate() {
+                let path = FieldPath { parent: at, step: FieldPathStep::Index(index) };
+                list.push(convert_untyped_node(item, Some(&path), duplicate)?);
+            }
+            Value::Array(list)
+        }
+        Node::Object(fields) => {
+            let mut map = Map::new();
+            for (name, item) in fields {
+                if map.contains_key(name.as_ref()) {
+                    duplicate(at, &name);
+                }
+                let path = FieldPath { parent: at, step: FieldPathStep::Key(&name) };
+                let value = convert_untyped_node(item, Some(&path), duplicate)?;
+                map.insert(name.into_owned(), value);
+            }
+            Value::Object(map)
+        }
+    })
+}
+
+fn normalize_base64(text: &str) -> Result<String, scalars::Error> {
     let engine = base64::engine::general_purpose::STANDARD;
     let clean: Cow<str> = match text.contains(['\r', '\n']) {
         true => text.replace(['\r', '\n'], "").into(),
         false => text.into(),
     };
+
     match engine.decode(clean.as_ref()) {
         Ok(_) => Ok(clean.into_owned()),
         Err(error) => {
-            let at = match error {
+            let offset = match error {
                 base64::DecodeError::InvalidByte(at, _)
                 | base64::DecodeError::InvalidLastSymbol(at, _) => at,
                 _ => clean.len(),
             };
-            Err(format!("illegal base64 data at input byte {at}"))
+            Err(scalars::Error::Base64 { offset })
         }
     }
 }

@@ -28,6 +28,43 @@ const STORED_DEPTH_MAX: usize = 2 * BODY_DEPTH_MAX;
 /// Maximum number of duplicate keys reported for a body without a schema.
 const DUPLICATES_MAX: usize = 100;
 
+/// The reason that a body is not an object of the expected type. The texts are those of upstream.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Json(#[from] scan::Error),
+    #[error(transparent)]
+    Yaml(#[from] yaml::Error),
+    #[error(transparent)]
+    Scalar(#[from] scalars::Error),
+    #[error(transparent)]
+    Conform(#[from] conform::Error),
+    /// The unknown and duplicate fields, under [`Validation::Strict`].
+    #[error("strict decoding error: {}", .0.join(", "))]
+    Strict(Vec<String>),
+    #[error("json: cannot unmarshal {found} into Go value of type map[string]interface {{}}")]
+    NotACollection { found: &'static str },
+    #[error(
+        "couldn't get version/kind; json parse error: json: cannot unmarshal {found} into Go value \
+         of type struct {{ APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \
+         \"json:\\\"kind,omitempty\\\"\" }}"
+    )]
+    NoTypeMeta { found: &'static str },
+    #[error(
+        "couldn't get version/kind; json parse error: json: cannot unmarshal {found} into Go \
+         struct field .{key} of type string"
+    )]
+    TypeMetaNotAString { key: &'static str, found: &'static str },
+    #[error("unexpected GroupVersion string: {0}")]
+    GroupVersion(String),
+}
+
+/// The `apiVersion` and `kind` of a body, each "" if absent.
+struct TypeMeta<'n> {
+    api_version: &'n str,
+    kind: &'n str,
+}
+
 /// How to handle unknown and duplicate fields (`?fieldValidation=`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validation {
@@ -76,23 +113,32 @@ pub(crate) fn check_patch_weight(body: &[u8], is_built_in: bool) -> Result<(), S
 
     let node = yaml::parse(body)
         .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
-    Weight::new(is_built_in).add_tree(&node).map_err(Status::too_large)
+    check_weight(&node, is_built_in)
+}
+
+fn check_weight(node: &Node, is_built_in: bool) -> Result<(), Status> {
+    Weight::new(is_built_in).add_tree(node).map_err(|error| Status::too_large(error.to_string()))
 }
 
 /// Decodes all non-empty documents of a YAML stream, such as a manifest file, without a schema.
 pub fn yaml_documents(body: &[u8]) -> Result<Vec<Value>, String> {
-    let mut all = Vec::new();
-    for node in yaml::parse_all(body)? {
-        if node != Node::Null {
-            all.push(conform::decode_without_schema(node, &mut |_, _| {})?);
-        }
-    }
-    Ok(all)
+    decode_yaml_documents(body).map_err(|error| error.to_string())
+}
+
+fn decode_yaml_documents(body: &[u8]) -> Result<Vec<Value>, Error> {
+    let documents = yaml::parse_all(body)?.into_iter().filter(|node| *node != Node::Null);
+    documents.map(to_untyped_value).collect()
+}
+
+/// Converts a parsed node without a schema. Of duplicate keys, the last one counts.
+fn to_untyped_value(node: Node) -> Result<Value, Error> {
+    Ok(conform::decode_without_schema(node, &mut |_, _| {})?)
 }
 
 /// Decodes a file with one document and at most `tokens_max` tokens, without a schema.
 pub(crate) fn small_yaml_document(body: &[u8], tokens_max: usize) -> Result<Value, String> {
-    conform::decode_without_schema(yaml::parse_single(body, tokens_max)?, &mut |_, _| {})
+    let node = yaml::parse_single(body, tokens_max).map_err(Error::from);
+    node.and_then(to_untyped_value).map_err(|error| error.to_string())
 }
 
 /// Checks the types and fields of an in-memory object, such as a patch result, and canonicalizes its
@@ -101,15 +147,14 @@ pub fn value(mut value: Value, root: Root, validation: Validation) -> Result<Dec
     let mut decoder = TypedDecoder::new(root.schemas, validation != Validation::Ignore);
     let is_present = decoder.conform(&mut value, &Type::Struct(root.id), None);
     finish_typed(decoder, is_present.then_some(value), validation)
+        .map_err(|error| error.to_string())
 }
 
 /// Parses a stored object that exceeds the request body depth limit. Other parsers reject such an object,
 /// but users must still be able to repair or delete it.
 pub fn deep_json(text: &[u8]) -> Result<Value, String> {
-    conform::decode_without_schema(
-        scan::json_with_max_depth(text, STORED_DEPTH_MAX)?,
-        &mut |_, _| {},
-    )
+    let node = scan::json_with_max_depth(text, STORED_DEPTH_MAX).map_err(Error::from);
+    node.and_then(to_untyped_value).map_err(|error| error.to_string())
 }
 
 /// Returns the nesting depth of lists and maps in `value`; 0 for a scalar.
@@ -156,13 +201,15 @@ fn decode_object(
     validation: Validation,
     body: &[u8],
 ) -> Result<Decoded, Status> {
-    Weight::new(root.is_some()).add_tree(&node).map_err(Status::too_large)?;
+    check_weight(&node, root.is_some())?;
 
     let Some(root) = root else {
-        return decode_untyped(node, validation).map_err(Status::bad_request);
+        return decode_untyped(node, validation)
+            .map_err(|error| Status::bad_request(error.to_string()));
     };
-    let named =
-        type_meta(&node).map_err(|error| unrecognized_kind_error(Some(root), &error, body))?;
+
+    let named = type_meta(&node)
+        .map_err(|error| unrecognized_kind_error(Some(root), &error.to_string(), body))?;
     let actual = actual_kind(named, root);
     let cannot_handle = |error: &str| {
         Status::bad_request(match &actual {
@@ -175,14 +222,16 @@ fn decode_object(
             None => error.to_owned(),
         })
     };
+
     if let (Some(actual), Some(expected)) = (&actual, root.kind) {
         check_kind(root.schemas, actual, expected).map_err(|error| match error {
             GvkMismatch::Kind(text) => cannot_handle(&text),
             GvkMismatch::Version(text) => Status::bad_request(text),
         })?;
     }
+
     let mut decoded =
-        decode_typed(node, root, validation).map_err(|error| cannot_handle(&error))?;
+        decode_typed(node, root, validation).map_err(|error| cannot_handle(&error.to_string()))?;
     if let (Some(expected), Value::Object(map)) = (root.kind, &mut decoded.value) {
         map.insert("apiVersion".to_owned(), expected.api_version().into());
         map.insert("kind".to_owned(), expected.kind.clone().into());
@@ -190,7 +239,7 @@ fn decode_object(
     Ok(decoded)
 }
 
-fn decode_typed(node: Node, root: Root, validation: Validation) -> Result<Decoded, String> {
+fn decode_typed(node: Node, root: Root, validation: Validation) -> Result<Decoded, Error> {
     let mut decoder = TypedDecoder::new(root.schemas, validation != Validation::Ignore);
     let value = decoder.decode_value(node, &Type::Struct(root.id), None);
     finish_typed(decoder, value, validation)
@@ -200,11 +249,12 @@ fn finish_typed(
     decoder: TypedDecoder,
     value: Option<Value>,
     validation: Validation,
-) -> Result<Decoded, String> {
+) -> Result<Decoded, Error> {
     let errors = decoder.errors;
     if let Some(error) = errors.error {
-        return Err(error);
+        return Err(error.into());
     }
+
     enforce_field_validation(
         value.unwrap_or_else(|| Value::Object(Default::default())),
         errors.strict,
@@ -216,20 +266,18 @@ fn enforce_field_validation(
     value: Value,
     strict: Vec<String>,
     validation: Validation,
-) -> Result<Decoded, String> {
+) -> Result<Decoded, Error> {
     if validation == Validation::Strict && !strict.is_empty() {
-        return Err(format!("strict decoding error: {}", strict.join(", ")));
+        return Err(Error::Strict(strict));
     }
     Ok(Decoded { value, warnings: strict })
 }
 
-fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String> {
+fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, Error> {
     if !matches!(node, Node::Object(_) | Node::Array(_)) {
-        let what = conform::type_name(&node);
-        return Err(format!(
-            "json: cannot unmarshal {what} into Go value of type map[string]interface {{}}"
-        ));
+        return Err(Error::NotACollection { found: conform::type_name(&node) });
     }
+
     let mut strict = Vec::new();
     let value = conform::decode_without_schema(node, &mut |path, name| {
         if strict.len() >= DUPLICATES_MAX {
@@ -243,21 +291,13 @@ fn decode_untyped(node: Node, validation: Validation) -> Result<Decoded, String>
     enforce_field_validation(value, strict, validation)
 }
 
-/// Returns the body's `apiVersion` and `kind`, each "" if absent.
-fn type_meta<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
+fn type_meta<'n>(node: &'n Node) -> Result<TypeMeta<'n>, Error> {
     let fields = match node {
         Node::Object(fields) => fields.as_slice(),
         Node::Null => &[],
-        other => {
-            let what = conform::type_name(other);
-            return Err(format!(
-                "couldn't get version/kind; json parse error: json: cannot unmarshal {what} into \
-                 Go value of type struct {{ APIVersion string \
-                 \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \
-                 \"json:\\\"kind,omitempty\\\"\" }}"
-            ));
-        }
+        other => return Err(Error::NoTypeMeta { found: conform::type_name(other) }),
     };
+
     let mut found = ["", ""];
     for (slot, key) in found.iter_mut().zip(["apiVersion", "kind"]) {
         for (_, node) in fields.iter().filter(|(name, _)| name == key) {
@@ -265,24 +305,24 @@ fn type_meta<'n>(node: &'n Node) -> Result<(&'n str, &'n str), String> {
                 Node::String(text) | Node::Plain(text) => *slot = text,
                 Node::Null => {}
                 other => {
-                    let what = conform::type_name(other);
-                    return Err(format!(
-                        "couldn't get version/kind; json parse error: json: cannot unmarshal \
-                         {what} into Go struct field .{key} of type string"
-                    ));
+                    return Err(Error::TypeMetaNotAString {
+                        key,
+                        found: conform::type_name(other),
+                    });
                 }
             }
         }
     }
+
     let [api_version, kind] = found;
     if !api_version.is_empty() && GroupVersion::parse(api_version).is_none() {
-        return Err(format!("unexpected GroupVersion string: {api_version}"));
+        return Err(Error::GroupVersion(api_version.to_owned()));
     }
-    Ok((api_version, kind))
+    Ok(TypeMeta { api_version, kind })
 }
 
 /// Returns the body's GVK, taking missing parts from the requested resource.
-fn actual_kind((api_version, kind): (&str, &str), root: Root) -> Option<Gvk> {
+fn actual_kind(TypeMeta { api_version, kind }: TypeMeta, root: Root) -> Option<Gvk> {
     let expected = root.kind;
     let kind = if kind.is_empty() { expected?.kind.as_str() } else { kind };
     let version = match GroupVersion::parse(api_version) {
@@ -302,6 +342,7 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Gvk
     if actual == expected {
         return Ok(());
     }
+
     if schemas.root(actual).is_none() {
         return Err(GvkMismatch::Kind(format!(
             "no kind {:?} is registered for version {:?} in scheme \
@@ -317,6 +358,7 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Gvk
             expected.api_version()
         )));
     }
+
     let group = if expected.group.is_empty() { "core" } else { expected.group.as_str() };
     Err(GvkMismatch::Kind(format!(
         "converting ({}.{}) to ({}.{}): unknown conversion",
@@ -332,6 +374,7 @@ fn check_kind(schemas: &Schemas, actual: &Gvk, expected: &Gvk) -> Result<(), Gvk
 fn unrecognized_kind_error(root: Option<Root>, error: &str, body: &[u8]) -> Status {
     const EXCERPT_BYTES: usize = 30;
     let Some(root) = root else { return Status::bad_request(error) };
+
     let excerpt = &body[..body.len().min(EXCERPT_BYTES)];
     let ellipsis = if body.len() > EXCERPT_BYTES { " ..." } else { "" };
     let summary = match excerpt.first() {
@@ -342,6 +385,7 @@ fn unrecognized_kind_error(root: Option<Root>, error: &str, body: &[u8]) -> Stat
             format!("{hex}{ellipsis}")
         }
     };
+
     Status::bad_request(format!(
         "the object provided is unrecognized (must be of type {}): {error} ({summary})",
         root.kind_name()

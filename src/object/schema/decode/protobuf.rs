@@ -7,9 +7,9 @@ use std::cell::RefCell;
 
 use base64::Engine;
 
-use super::scalars;
-use super::weight::Weight;
-use crate::object::schema::wire::{FieldPayload, FieldReader, MAGIC};
+use super::weight::{TooHeavy, Weight};
+use super::{scalars, scan};
+use crate::object::schema::wire::{self, FieldPayload, FieldReader, MAGIC};
 use crate::object::schema::{Field, MapOf, Or, Root, Schemas, Struct, Type};
 use crate::object::{GroupVersion, Gvk, Map, Status, Value, time};
 use crate::stdx::limits::BODY_DEPTH_MAX;
@@ -17,14 +17,44 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 /// The earliest time that RFC 3339 can express.
 const YEAR_ZERO_SECONDS: i64 = -62_167_219_200;
 
+/// The reason that a protobuf body cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(
+        "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
+    )]
+    MissingPrefix,
+    #[error("unexpected GroupVersion string: {0}")]
+    GroupVersion(String),
+    #[error("exceeded max depth")]
+    TooDeep,
+    #[error("json: unsupported value: NaN or infinite")]
+    NotFinite,
+    #[error("proto: a list inside a list")]
+    NestedList,
+    #[error("a time is outside of the years 0 to 9999")]
+    TimeOutOfRange,
+    #[error(transparent)]
+    Time(#[from] jiff::Error),
+    #[error(transparent)]
+    Wire(#[from] wire::Error),
+    #[error(transparent)]
+    Scalar(#[from] scalars::Error),
+    /// The JSON in a `RawExtension` or `FieldsV1` is malformed.
+    #[error(transparent)]
+    Json(#[from] scan::Error),
+    #[error(transparent)]
+    TooHeavy(#[from] TooHeavy),
+}
+
 /// Decodes a protobuf object and its envelope. `root_of` looks up the schema for the envelope's GVK,
 /// whose parts are empty if the envelope omits them.
 pub fn protobuf<'r>(
     body: &[u8],
     root_of: &dyn Fn(&Gvk) -> Option<Root<'r>>,
 ) -> Result<(Gvk, Value), Status> {
-    let bad_request = |error: String| Status::bad_request(error);
-    let (declared, raw) = parse_unknown_envelope(body).map_err(bad_request)?;
+    let (declared, raw) =
+        parse_unknown_envelope(body).map_err(|error| Status::bad_request(error.to_string()))?;
     let Some(root) = root_of(&declared) else {
         return Err(Status::bad_request(format!(
             "no kind {:?} is registered for version {:?} in scheme \
@@ -37,6 +67,7 @@ pub fn protobuf<'r>(
         Some(kind) if declared.kind.is_empty() => kind.clone(),
         _ => declared,
     };
+
     let mut map = Map::new();
     let reader = ProtobufDecoder { schemas: root.schemas, weight: Weight::new(true).into() };
     reader.decode_message(root.get(), 0, &[], raw, &mut map).map_err(|error| {
@@ -47,17 +78,16 @@ pub fn protobuf<'r>(
             root.kind_name()
         ))
     })?;
+
     map.insert("apiVersion".to_owned(), gvk.api_version().into());
     map.insert("kind".to_owned(), gvk.kind.clone().into());
     Ok((gvk, Value::Object(map)))
 }
 
 /// Parses the `runtime.Unknown` envelope into the GVK and the raw object.
-fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
-    let body = body.strip_prefix(MAGIC).ok_or_else(|| {
-        "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
-            .to_owned()
-    })?;
+fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), Error> {
+    let body = body.strip_prefix(MAGIC).ok_or(Error::MissingPrefix)?;
+
     let mut api_version = String::new();
     let mut kind = String::new();
     let mut raw = &[][..];
@@ -76,10 +106,11 @@ fn parse_unknown_envelope(body: &[u8]) -> Result<(Gvk, &[u8]), String> {
             _ => {}
         }
     }
+
     let version = match GroupVersion::parse(&api_version) {
         Some(version) => version,
         None if api_version.is_empty() => GroupVersion::new("", ""),
-        None => return Err(format!("unexpected GroupVersion string: {api_version}")),
+        None => return Err(Error::GroupVersion(api_version)),
     };
     Ok((Gvk::new(version.group, version.version, kind), raw))
 }
@@ -99,10 +130,11 @@ impl ProtobufDecoder<'_> {
         prefix: &[u16],
         bytes: &[u8],
         map: &mut Map,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         if depth > BODY_DEPTH_MAX {
-            return Err("exceeded max depth".to_owned());
+            return Err(Error::TooDeep);
         }
+
         let level = prefix.len();
         for item in FieldReader(bytes) {
             let (number, payload) = item?;
@@ -110,6 +142,7 @@ impl ProtobufDecoder<'_> {
                 field.numbers.get(level) == Some(&number) && field.numbers.starts_with(prefix)
             });
             let Some(field) = known else { continue };
+
             if field.numbers.get(level + 1).is_some_and(|inner| *inner != 0) {
                 let mut inner = prefix.to_vec();
                 inner.push(number);
@@ -127,7 +160,7 @@ impl ProtobufDecoder<'_> {
         depth: usize,
         payload: FieldPayload,
         map: &mut Map,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         let name = field.name.as_ref();
         match &field.ty {
             Type::List(list) => {
@@ -175,7 +208,7 @@ impl ProtobufDecoder<'_> {
         definition: &MapOf,
         depth: usize,
         bytes: &[u8],
-    ) -> Result<(String, Value), String> {
+    ) -> Result<(String, Value), Error> {
         let mut key = String::new();
         let mut value = None;
         for field in FieldReader(bytes) {
@@ -196,6 +229,7 @@ impl ProtobufDecoder<'_> {
                 _ => {}
             }
         }
+
         let value = match value {
             Some(value) => value,
             None => match &definition.item {
@@ -209,12 +243,7 @@ impl ProtobufDecoder<'_> {
         Ok((key, value))
     }
 
-    fn decode_value(
-        &self,
-        ty: &Type,
-        depth: usize,
-        payload: FieldPayload,
-    ) -> Result<Value, String> {
+    fn decode_value(&self, ty: &Type, depth: usize, payload: FieldPayload) -> Result<Value, Error> {
         // Go also encodes the fields that are unset, and those are dropped again.
         if !matches!(payload, FieldPayload::Bytes([]) | FieldPayload::Varint(0)) {
             self.weight.borrow_mut().add_scalar()?;
@@ -224,13 +253,8 @@ impl ProtobufDecoder<'_> {
             Type::Bool => Value::Bool(payload.varint()? != 0),
             Type::Int32 => Value::from(payload.varint()? as i32),
             Type::Int64 => Value::from(payload.varint()? as i64),
-            Type::Double => match payload {
-                FieldPayload::Fixed64(bits) => {
-                    scalars::parse_finite_float(&f64::from_bits(bits).to_string())
-                        .ok_or("json: unsupported value: NaN or infinite")?
-                }
-                other => return Err(format!("proto: wrong wireType for a double: {other:?}")),
-            },
+            Type::Double => scalars::parse_finite_float(&payload.double()?.to_string())
+                .ok_or(Error::NotFinite)?,
             Type::String(_) => Value::String(payload.text()?),
             Type::Bytes => {
                 let engine = base64::engine::general_purpose::STANDARD;
@@ -246,7 +270,7 @@ impl ProtobufDecoder<'_> {
             Type::Any | Type::Fields => match first_field_bytes(payload.bytes()?)? {
                 [] => Value::Null,
                 raw => {
-                    let node = super::scan::parse_json(raw)?;
+                    let node = scan::parse_json(raw)?;
                     self.weight.borrow_mut().add_tree(&node)?;
                     super::conform::decode_without_schema(node, &mut |_, _| {})?
                 }
@@ -255,11 +279,11 @@ impl ProtobufDecoder<'_> {
             Type::SchemaOr(or, id) => {
                 self.decode_schema_union(*or, *id, depth, payload.bytes()?)?
             }
-            Type::List(_) | Type::Map(_) => return Err("proto: a list inside a list".to_owned()),
+            Type::List(_) | Type::Map(_) => return Err(Error::NestedList),
         })
     }
 
-    fn decode_struct(&self, id: u32, depth: usize, bytes: &[u8]) -> Result<Value, String> {
+    fn decode_struct(&self, id: u32, depth: usize, bytes: &[u8]) -> Result<Value, Error> {
         let mut map = Map::new();
         self.decode_message(self.schemas.get(id), depth + 1, &[], bytes, &mut map)?;
         Ok(Value::Object(map))
@@ -271,7 +295,7 @@ impl ProtobufDecoder<'_> {
         id: u32,
         depth: usize,
         bytes: &[u8],
-    ) -> Result<Value, String> {
+    ) -> Result<Value, Error> {
         let mut allows = false;
         let mut schema = None;
         let mut items = Vec::new();
@@ -288,6 +312,7 @@ impl ProtobufDecoder<'_> {
                 _ => {}
             }
         }
+
         Ok(match (or, schema) {
             (_, Some(schema)) if items.is_empty() => schema,
             (Or::Bool, _) => Value::Bool(allows),
@@ -297,7 +322,7 @@ impl ProtobufDecoder<'_> {
 }
 
 /// Returns the payload of a protobuf message's field number 1, or an empty slice if it is absent.
-fn first_field_bytes(bytes: &[u8]) -> Result<&[u8], String> {
+fn first_field_bytes(bytes: &[u8]) -> Result<&[u8], wire::Error> {
     for field in FieldReader(bytes) {
         if let (1, payload) = field? {
             return payload.bytes();
@@ -306,11 +331,11 @@ fn first_field_bytes(bytes: &[u8]) -> Result<&[u8], String> {
     Ok(&[])
 }
 
-fn first_field_string(bytes: &[u8]) -> Result<String, String> {
+fn first_field_string(bytes: &[u8]) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(first_field_bytes(bytes)?).into_owned())
 }
 
-fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
+fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, Error> {
     let mut seconds = 0i64;
     let mut nanos = 0i32;
     for field in FieldReader(bytes) {
@@ -320,17 +345,19 @@ fn decode_timestamp(ty: &Type, bytes: &[u8]) -> Result<Value, String> {
             _ => {}
         }
     }
+
     if bytes.is_empty() {
         return Ok(Value::Null);
     }
     if seconds < YEAR_ZERO_SECONDS || nanos < 0 {
-        return Err("a time is outside of the years 0 to 9999".to_owned());
+        return Err(Error::TimeOutOfRange);
     }
-    let at = jiff::Timestamp::new(seconds, nanos).map_err(|error| error.to_string())?;
+
+    let at = jiff::Timestamp::new(seconds, nanos)?;
     Ok(Value::String(if *ty == Type::MicroTime { time::micros(at) } else { time::seconds(at) }))
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value, String> {
+fn int_or_string(bytes: &[u8]) -> Result<Value, Error> {
     let mut is_text = false;
     let mut number = 0;
     let mut text = String::new();

@@ -6,9 +6,22 @@
 use std::borrow::Cow;
 
 use super::scan::Node;
-use crate::object::quantity::Quantity;
+use crate::object::quantity::{ERROR_FORMAT, Quantity};
 use crate::object::schema::Type;
 use crate::object::{Value, time};
+
+/// The reason that a text is not a scalar of its type. The texts are those of upstream.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("{ERROR_FORMAT}")]
+    Quantity,
+    #[error("parsing time {text:?} as {layout:?}: {}", time_parse_error(.text))]
+    Timestamp { text: String, layout: &'static str },
+    #[error("illegal base64 data at input byte {offset}")]
+    Base64 { offset: usize },
+    #[error("json: cannot unmarshal number {0} into Go value of type float64")]
+    NumberOutOfRange(String),
+}
 
 /// Parses a 64-bit integer, or a 32-bit one if `narrow` is set.
 pub(super) fn parse_integer(text: &str, narrow: bool) -> Option<i64> {
@@ -26,25 +39,26 @@ pub(super) fn parse_finite_float(text: &str) -> Option<Value> {
 }
 
 /// Parses an untyped number: an integer if it is written as one and fits, otherwise a float.
-pub(super) fn parse_untyped_number(text: &str) -> Option<Value> {
-    parse_finite_float(text)
+pub(super) fn parse_untyped_number(text: &str) -> Result<Value, Error> {
+    parse_finite_float(text).ok_or_else(|| Error::NumberOutOfRange(text.to_owned()))
 }
 
 /// Returns the canonical form of a quantity, or upstream's error.
-pub(super) fn canonical_quantity(text: &str) -> Result<String, String> {
-    Quantity::parse(text).map(|quantity| quantity.to_string())
+pub(super) fn canonical_quantity(text: &str) -> Result<String, Error> {
+    Quantity::canonical(text).ok_or(Error::Quantity)
 }
 
 /// Returns the canonical form of a timestamp, or Go's error.
-pub(super) fn canonical_timestamp(text: &str, ty: &Type) -> Result<String, String> {
+pub(super) fn canonical_timestamp(text: &str, ty: &Type) -> Result<String, Error> {
     let layout = match ty {
         Type::MicroTime => "2006-01-02T15:04:05.000000Z07:00",
         _ => "2006-01-02T15:04:05Z07:00",
     };
+
     match time::parse(text) {
         Some(at) if *ty == Type::MicroTime => Ok(time::micros(at)),
         Some(at) => Ok(time::seconds(at)),
-        None => Err(format!("parsing time {text:?} as {layout:?}: {}", time_parse_error(text))),
+        None => Err(Error::Timestamp { text: text.to_owned(), layout }),
     }
 }
 
@@ -61,6 +75,7 @@ fn time_parse_error(text: &str) -> String {
         }
         rest = &rest[part.len()..];
     }
+
     match rest.is_empty() || !rest.ends_with('Z') {
         true => format!("cannot parse {rest:?} as \"Z07:00\""),
         false => "value out of range".to_owned(),
@@ -95,6 +110,7 @@ fn parse_yaml_integer(text: &str) -> Option<i64> {
     if !digits.starts_with(|first: char| first.is_ascii_digit()) {
         return None;
     }
+
     let (digits, radix) = match digits.get(..2) {
         Some("0x" | "0X") => (&digits[2..], 16),
         Some("0b" | "0B") => (&digits[2..], 2),
@@ -116,7 +132,7 @@ mod tests {
             "2026-01-02T02:04:05Z"
         );
         assert_eq!(
-            canonical_timestamp("2026-01-x", &Type::Time).unwrap_err(),
+            canonical_timestamp("2026-01-x", &Type::Time).unwrap_err().to_string(),
             "parsing time \"2026-01-x\" as \"2006-01-02T15:04:05Z07:00\": cannot parse \"x\" as \
              \"02\""
         );

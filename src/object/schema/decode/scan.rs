@@ -29,17 +29,30 @@ enum OpenContainer<'a> {
     Object(Vec<(Cow<'a, str>, Node<'a>)>, Cow<'a, str>),
 }
 
+/// The reason that a text is not JSON. The texts are those of Go's decoder.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum Error {
+    #[error("unexpected end of JSON input")]
+    UnexpectedEnd,
+    #[error("invalid character '{}' {context}", escape(*.byte))]
+    InvalidCharacter { byte: u8, context: &'static str },
+    #[error("invalid character '{}' in literal {literal} (expecting '{expected}')", escape(*.byte))]
+    InvalidLiteral { byte: u8, literal: &'static str, expected: char },
+    #[error("more than {0} values")]
+    TooManyValues(usize),
+}
+
 /// Parses exactly one JSON value. Trailing data is an error.
-pub(super) fn parse_json(text: &[u8]) -> Result<Node<'_>, String> {
+pub(super) fn parse_json(text: &[u8]) -> Result<Node<'_>, Error> {
     parse_all(Scanner { text, offset: 0, depth_max: BODY_DEPTH_MAX, values_max: BODY_VALUES_MAX })
 }
 
 /// Like [`parse_json`], with a custom nesting limit and no limit on the number of values.
-pub(super) fn json_with_max_depth(text: &[u8], depth_max: usize) -> Result<Node<'_>, String> {
+pub(super) fn json_with_max_depth(text: &[u8], depth_max: usize) -> Result<Node<'_>, Error> {
     parse_all(Scanner { text, offset: 0, depth_max, values_max: usize::MAX })
 }
 
-fn parse_all(mut scanner: Scanner<'_>) -> Result<Node<'_>, String> {
+fn parse_all(mut scanner: Scanner<'_>) -> Result<Node<'_>, Error> {
     let node = scanner.parse_value()?;
     match scanner.peek() {
         None => Ok(node),
@@ -47,10 +60,13 @@ fn parse_all(mut scanner: Scanner<'_>) -> Result<Node<'_>, String> {
     }
 }
 
-const UNEXPECTED_END: &str = "unexpected end of JSON input";
+fn invalid_character_error(byte: u8, context: &'static str) -> Error {
+    Error::InvalidCharacter { byte, context }
+}
 
-fn invalid_character_error(byte: u8, context: &str) -> String {
-    let escaped = match byte {
+/// Writes a byte as Go does between single quotes.
+fn escape(byte: u8) -> String {
+    match byte {
         b'\'' => "\\'".to_owned(),
         b'"' => "\"".to_owned(),
         b'\n' => "\\n".to_owned(),
@@ -59,8 +75,7 @@ fn invalid_character_error(byte: u8, context: &str) -> String {
         b'\\' => "\\\\".to_owned(),
         0..0x20 | 0x7f..0xa0 => format!("\\x{byte:02x}"),
         byte => char::from(byte).to_string(),
-    };
-    format!("invalid character '{escaped}' {context}")
+    }
 }
 
 struct Scanner<'a> {
@@ -79,16 +94,16 @@ impl<'a> Scanner<'a> {
         self.text.get(self.offset).copied()
     }
 
-    fn parse_value(&mut self) -> Result<Node<'a>, String> {
+    fn parse_value(&mut self) -> Result<Node<'a>, Error> {
         let mut stack: Vec<OpenContainer<'a>> = Vec::new();
         let mut values = 0;
         'value: loop {
             values += 1;
             if values > self.values_max {
-                return Err(format!("more than {} values", self.values_max));
+                return Err(Error::TooManyValues(self.values_max));
             }
 
-            let mut done = match self.peek().ok_or(UNEXPECTED_END)? {
+            let mut done = match self.peek().ok_or(Error::UnexpectedEnd)? {
                 open @ (b'{' | b'[') => {
                     self.offset += 1;
                     if stack.len() >= self.depth_max {
@@ -104,12 +119,14 @@ impl<'a> Scanner<'a> {
                 }
                 byte => self.parse_scalar(byte)?,
             };
+
+            // Add the finished value to its container, and close each container that ends here.
             loop {
                 match stack.pop() {
                     None => return Ok(done),
                     Some(OpenContainer::Array(mut items)) => {
                         items.push(done);
-                        match self.peek().ok_or(UNEXPECTED_END)? {
+                        match self.peek().ok_or(Error::UnexpectedEnd)? {
                             b',' => {
                                 self.offset += 1;
                                 stack.push(OpenContainer::Array(items));
@@ -123,7 +140,7 @@ impl<'a> Scanner<'a> {
                     }
                     Some(OpenContainer::Object(mut fields, key)) => {
                         fields.push((key, done));
-                        match self.peek().ok_or(UNEXPECTED_END)? {
+                        match self.peek().ok_or(Error::UnexpectedEnd)? {
                             b',' => {
                                 self.offset += 1;
                                 let key = self.parse_object_key()?;
@@ -147,8 +164,8 @@ impl<'a> Scanner<'a> {
 
     /// Starts parsing an array or object after its opening bracket. Returns the finished value if it is
     /// empty, and otherwise the parser state for its first item.
-    fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, OpenContainer<'a>>, String> {
-        match (open, self.peek().ok_or(UNEXPECTED_END)?) {
+    fn open_container(&mut self, open: u8) -> Result<Result<Node<'a>, OpenContainer<'a>>, Error> {
+        match (open, self.peek().ok_or(Error::UnexpectedEnd)?) {
             (b'{', b'}') => {
                 self.offset += 1;
                 Ok(Ok(Node::Object(Vec::new())))
@@ -162,8 +179,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn parse_object_key(&mut self) -> Result<Cow<'a, str>, String> {
-        match self.peek().ok_or(UNEXPECTED_END)? {
+    fn parse_object_key(&mut self) -> Result<Cow<'a, str>, Error> {
+        match self.peek().ok_or(Error::UnexpectedEnd)? {
             b'"' => {}
             byte => {
                 return Err(invalid_character_error(
@@ -172,15 +189,17 @@ impl<'a> Scanner<'a> {
                 ));
             }
         }
+
         let key = self.parse_string()?;
-        match self.peek().ok_or(UNEXPECTED_END)? {
+        match self.peek().ok_or(Error::UnexpectedEnd)? {
             b':' => self.offset += 1,
             byte => return Err(invalid_character_error(byte, "after object key")),
         }
+
         Ok(key)
     }
 
-    fn parse_scalar(&mut self, first: u8) -> Result<Node<'a>, String> {
+    fn parse_scalar(&mut self, first: u8) -> Result<Node<'a>, Error> {
         match first {
             b'"' => self.parse_string().map(Node::String),
             b't' => self.parse_literal("true", Node::Bool(true)),
@@ -191,47 +210,50 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn parse_literal(&mut self, literal: &str, node: Node<'a>) -> Result<Node<'a>, String> {
+    fn parse_literal(&mut self, literal: &'static str, node: Node<'a>) -> Result<Node<'a>, Error> {
         for expected in literal.bytes() {
-            let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
+            let byte = *self.text.get(self.offset).ok_or(Error::UnexpectedEnd)?;
             if byte != expected {
-                let expected = char::from(expected);
-                return Err(invalid_character_error(
+                return Err(Error::InvalidLiteral {
                     byte,
-                    &format!("in literal {literal} (expecting '{expected}')"),
-                ));
+                    literal,
+                    expected: char::from(expected),
+                });
             }
             self.offset += 1;
         }
         Ok(node)
     }
 
-    fn consume_digits(&mut self, context: &str) -> Result<(), String> {
+    fn consume_digits(&mut self, context: &'static str) -> Result<(), Error> {
         let start = self.offset;
         while self.text.get(self.offset).is_some_and(u8::is_ascii_digit) {
             self.offset += 1;
         }
         match self.text.get(self.offset) {
             _ if self.offset > start => Ok(()),
-            None => Err(UNEXPECTED_END.to_owned()),
+            None => Err(Error::UnexpectedEnd),
             Some(byte) => Err(invalid_character_error(*byte, context)),
         }
     }
 
-    fn parse_number(&mut self) -> Result<Node<'a>, String> {
+    fn parse_number(&mut self) -> Result<Node<'a>, Error> {
         let start = self.offset;
         if self.text[self.offset] == b'-' {
             self.offset += 1;
         }
+
         if self.text.get(self.offset) == Some(&b'0') {
             self.offset += 1;
         } else {
             self.consume_digits("in numeric literal")?;
         }
+
         if self.text.get(self.offset) == Some(&b'.') {
             self.offset += 1;
             self.consume_digits("after decimal point in numeric literal")?;
         }
+
         if matches!(self.text.get(self.offset), Some(b'e' | b'E')) {
             self.offset += 1;
             if matches!(self.text.get(self.offset), Some(b'+' | b'-')) {
@@ -239,16 +261,18 @@ impl<'a> Scanner<'a> {
             }
             self.consume_digits("in exponent of numeric literal")?;
         }
+
         Ok(Node::Number(String::from_utf8_lossy(&self.text[start..self.offset])))
     }
 
     /// Parses the string at the current position. Invalid UTF-8 becomes U+FFFD, as in Go.
-    fn parse_string(&mut self) -> Result<Cow<'a, str>, String> {
+    fn parse_string(&mut self) -> Result<Cow<'a, str>, Error> {
         self.offset += 1;
         let mut start = self.offset;
+        // Only a string with an escape needs a buffer. Any other is borrowed from the input.
         let mut out: Option<String> = None;
         loop {
-            match *self.text.get(self.offset).ok_or(UNEXPECTED_END)? {
+            match *self.text.get(self.offset).ok_or(Error::UnexpectedEnd)? {
                 b'"' => break,
                 b'\\' => {
                     let text = out.get_or_insert_default();
@@ -262,6 +286,7 @@ impl<'a> Scanner<'a> {
                 _ => self.offset += 1,
             }
         }
+
         let tail = String::from_utf8_lossy(&self.text[start..self.offset]);
         self.offset += 1;
         Ok(match out {
@@ -270,9 +295,10 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    fn parse_escape(&mut self) -> Result<char, String> {
-        let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
+    fn parse_escape(&mut self) -> Result<char, Error> {
+        let byte = *self.text.get(self.offset).ok_or(Error::UnexpectedEnd)?;
         self.offset += 1;
+
         Ok(match byte {
             b'"' | b'\\' | b'/' => char::from(byte),
             b'b' => '\u{8}',
@@ -292,6 +318,7 @@ impl<'a> Scanner<'a> {
                         let code = 0x10000 + ((high - 0xd800) << 10) + (low - 0xdc00);
                         return Ok(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
                     }
+                    // The second escape is no low surrogate, so it is a character of its own.
                     self.offset = back;
                 }
                 char::from_u32(high).unwrap_or(char::REPLACEMENT_CHARACTER)
@@ -300,10 +327,10 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    fn parse_hex_escape(&mut self) -> Result<u32, String> {
+    fn parse_hex_escape(&mut self) -> Result<u32, Error> {
         let mut code = 0;
         for _ in 0..4 {
-            let byte = *self.text.get(self.offset).ok_or(UNEXPECTED_END)?;
+            let byte = *self.text.get(self.offset).ok_or(Error::UnexpectedEnd)?;
             let digit = char::from(byte).to_digit(16).ok_or_else(|| {
                 invalid_character_error(byte, "in \\u hexadecimal character escape")
             })?;
@@ -351,12 +378,12 @@ mod tests {
             ("\"\n\"", "invalid character '\\n' in string literal"),
             ("\"\\x\"", "invalid character 'x' in string escape code"),
         ] {
-            assert_eq!(parse_json(text.as_bytes()), Err(error.to_owned()), "{text}");
+            assert_eq!(parse_json(text.as_bytes()).unwrap_err().to_string(), error, "{text}");
         }
         let deep = "[".repeat(100_000);
         assert_eq!(
-            parse_json(deep.as_bytes()),
-            Err("invalid character '[' exceeded max depth".into())
+            parse_json(deep.as_bytes()).unwrap_err().to_string(),
+            "invalid character '[' exceeded max depth"
         );
     }
 }

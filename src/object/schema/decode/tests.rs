@@ -263,7 +263,10 @@ fn checking_in_place_agrees_with_decoding() {
     crate::stdx::fuzz::run(&corpus, &["null", "{}", "[]", "9", ".0", "\"\"", "true"], |input| {
         let Ok(given) = serde_json::from_slice::<Value>(input) else { return false };
         let expected = decode_typed(to_node(given.clone()), pod, Validation::Warn);
-        assert_eq!(value(given, pod, Validation::Warn), expected);
+        assert_eq!(
+            value(given, pod, Validation::Warn),
+            expected.map_err(|error| error.to_string())
+        );
         true
     });
 }

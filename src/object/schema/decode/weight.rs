@@ -4,7 +4,7 @@
 //! a map with defaults, managed fields and validation errors, and a write makes several copies of each.
 
 use super::scan::Node;
-use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The limit of one copy of an object, by the estimates below.
 const BYTES_MAX: usize = 48 * MIB;
@@ -16,6 +16,11 @@ const CHECKED_SCALAR_BYTES: usize = 256;
 const CHECKED_ITEM_BYTES: usize = 768;
 /// A map with more entries is not a struct.
 const STRUCT_FIELDS_MAX: usize = 16;
+
+/// A body whose values would take more memory than one object may.
+#[derive(Debug, thiserror::Error)]
+#[error("the object has too many fields and items: {0}")]
+pub(super) struct TooHeavy(#[source] Exceeded);
 
 /// The estimated memory of the values that one body has had so far.
 pub(super) struct Weight {
@@ -29,31 +34,30 @@ impl Weight {
         Self { charge: Charge::standalone(Resource::Bytes("memory"), BYTES_MAX), is_built_in }
     }
 
-    fn add(&mut self, bytes: usize) -> Result<(), String> {
-        let added = self.charge.add(bytes);
-        added.map_err(|exceeded| format!("the object has too many fields and items: {exceeded}"))
+    fn add(&mut self, bytes: usize) -> Result<(), TooHeavy> {
+        self.charge.add(bytes).map_err(TooHeavy)
     }
 
-    pub(super) fn add_scalar(&mut self) -> Result<(), String> {
+    pub(super) fn add_scalar(&mut self) -> Result<(), TooHeavy> {
         self.add(if self.is_built_in { CHECKED_SCALAR_BYTES } else { VALUE_BYTES })
     }
 
-    pub(super) fn add_map(&mut self) -> Result<(), String> {
+    pub(super) fn add_map(&mut self) -> Result<(), TooHeavy> {
         self.add(MAP_BYTES)
     }
 
     /// Adds what a value costs more as the item of a list.
-    pub(super) fn add_item(&mut self) -> Result<(), String> {
+    pub(super) fn add_item(&mut self) -> Result<(), TooHeavy> {
         self.add(if self.is_built_in { CHECKED_ITEM_BYTES } else { VALUE_BYTES })
     }
 
     /// Adds what a value costs more as this entry of a map. Labels and the like are checked as lists are.
-    pub(super) fn add_entry(&mut self, index: usize) -> Result<(), String> {
+    pub(super) fn add_entry(&mut self, index: usize) -> Result<(), TooHeavy> {
         if index < STRUCT_FIELDS_MAX { Ok(()) } else { self.add_item() }
     }
 
     /// Adds a parsed value. The parsers limit its depth, and so that of this recursion.
-    pub(super) fn add_tree(&mut self, node: &Node) -> Result<(), String> {
+    pub(super) fn add_tree(&mut self, node: &Node) -> Result<(), TooHeavy> {
         match node {
             // Managed fields end in these, which allocate nothing.
             Node::Object(fields) if fields.is_empty() => self.add(VALUE_BYTES),
@@ -74,7 +78,7 @@ impl Weight {
         }
     }
 
-    fn add_list_item(&mut self, item: &Node) -> Result<(), String> {
+    fn add_list_item(&mut self, item: &Node) -> Result<(), TooHeavy> {
         self.add_item()?;
 
         match item {

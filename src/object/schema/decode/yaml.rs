@@ -22,15 +22,30 @@ const TEXT_BYTES_MIN: usize = 2 * REQUEST_BODY_BYTES_MAX;
 /// Maximum number of tokens in a YAML request body. The parser buffers about 100 bytes for each.
 const BODY_TOKENS_MAX: usize = 500_000;
 
+/// The reason that a YAML text was refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Limit(#[from] yaml_guard::LimitExceeded),
+    #[error(transparent)]
+    Parse(#[from] serde_yaml::Error),
+    #[error("it has more than {0} YAML tokens; split it")]
+    TooManyTokens(usize),
+    #[error("the file must have one YAML document")]
+    SeveralDocuments,
+}
+
 /// Parses the first document of a YAML stream.
-pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, String> {
+pub(super) fn parse(text: &[u8]) -> Result<Node<'_>, Error> {
     // Try JSON first: clients send apply patches as JSON, which is far cheaper to parse.
     if let Ok(mut node) = scan::parse_json(text) {
         resolve_as_yaml(&mut node);
         return Ok(node);
     }
+
     let text = &*to_utf8(text);
     yaml_guard::check_depth_and_token_limits(text, BODY_TOKENS_MAX)?;
+
     let text = &*yaml_guard::rename_duplicate_anchors(text);
     match serde_yaml::Deserializer::from_slice(text).next() {
         Some(document) => {
@@ -60,9 +75,10 @@ fn resolve_as_yaml(node: &mut Node<'_>) {
 }
 
 /// Parses every document of a YAML stream.
-pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
+pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, Error> {
     let text = &*to_utf8(text);
     yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
+
     let text = &*yaml_guard::rename_duplicate_anchors(text);
     let budget = ExpansionLimits::for_input(text);
     serde_yaml::Deserializer::from_slice(text)
@@ -72,11 +88,11 @@ pub(super) fn parse_all(text: &[u8]) -> Result<Vec<Node<'static>>, String> {
 
 /// Parses a stream that has at most one document that is not empty. That may have `tokens_max` tokens, and
 /// as many nodes after alias expansion.
-pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'static>, String> {
+pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'static>, Error> {
     let text = &*to_utf8(text);
     if yaml_guard::check_depth_and_token_limits(text, tokens_max).is_err() {
         yaml_guard::check_depth_and_token_limits(text, usize::MAX)?;
-        return Err(format!("it has more than {tokens_max} YAML tokens; split it"));
+        return Err(Error::TooManyTokens(tokens_max));
     }
 
     let text = &*yaml_guard::rename_duplicate_anchors(text);
@@ -86,7 +102,7 @@ pub(super) fn parse_single(text: &[u8], tokens_max: usize) -> Result<Node<'stati
         match parse_document(document, &budget)? {
             Node::Null => {}
             node if single == Node::Null => single = node,
-            _ => return Err("the file must have one YAML document".to_owned()),
+            _ => return Err(Error::SeveralDocuments),
         }
     }
 
@@ -117,11 +133,9 @@ impl ExpansionLimits {
 fn parse_document(
     document: serde_yaml::Deserializer<'_>,
     budget: &ExpansionLimits,
-) -> Result<Node<'static>, String> {
+) -> Result<Node<'static>, Error> {
     let usage = ExpandedSize { nodes: Cell::new(0), bytes: Cell::new(0), budget };
-    NodeDeserializeSeed { usage: &usage, depth: 0 }
-        .deserialize(document)
-        .map_err(|error| error.to_string())
+    Ok(NodeDeserializeSeed { usage: &usage, depth: 0 }.deserialize(document)?)
 }
 
 /// The size of one document so far, with aliases expanded.
@@ -144,6 +158,7 @@ impl NodeDeserializeSeed<'_> {
         let bytes = self.usage.bytes.get() + bytes;
         self.usage.nodes.set(nodes);
         self.usage.bytes.set(bytes);
+
         if nodes > self.usage.budget.nodes || bytes > self.usage.budget.bytes {
             return Err(E::custom("document contains excessive aliasing"));
         }
@@ -229,6 +244,7 @@ impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
         let nested = self.child_seed::<A::Error>()?;
         let mut fields: Vec<(Cow<'static, str>, Node<'static>)> = Vec::new();
         let mut merged = Vec::new();
+
         while let Some(key) = entries.next_key_seed(nested)? {
             let value = entries.next_value_seed(nested)?;
             let name = match key {
@@ -249,6 +265,7 @@ impl<'de> Visitor<'de> for NodeDeserializeSeed<'_> {
                 (_, value) => fields.push((name, value)),
             }
         }
+
         // Merge keys only add missing fields: explicit keys win, then the earliest merged map.
         if !merged.is_empty() {
             let mut known: HashSet<_> = fields.iter().map(|(name, _)| name.clone()).collect();

@@ -12,25 +12,49 @@ use crate::stdx::limits::BODY_DEPTH_MAX;
 /// Maximum total size of a document's `%` directives. The parser copies a `%TAG` prefix into each use.
 const DIRECTIVE_BYTES_MAX: usize = 256;
 
+/// A limit that a YAML text exceeds, with the position of the token that exceeds it.
+#[derive(Debug, thiserror::Error)]
+#[error("{limit} at line {line} column {column}")]
+pub(crate) struct LimitExceeded {
+    limit: Limit,
+    line: usize,
+    column: usize,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Limit {
+    #[error("exceeded max depth of {BODY_DEPTH_MAX}")]
+    Depth,
+    #[error("more than {0} tokens (send a document this large as JSON)")]
+    Tokens(usize),
+    #[error("more than {DIRECTIVE_BYTES_MAX} bytes of % directives")]
+    Directives,
+}
+
 /// Rejects input that is nested too deeply or has more than `tokens_max` tokens.
-pub(crate) fn check_depth_and_token_limits(text: &[u8], tokens_max: usize) -> Result<(), String> {
+pub(crate) fn check_depth_and_token_limits(
+    text: &[u8],
+    tokens_max: usize,
+) -> Result<(), LimitExceeded> {
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut tokens = 0;
+
     while let Some(first) = scanner.skip_to_token() {
         let line = scanner.line + 1;
         let column = scanner.column + 1;
         scanner.scan_token(first);
         tokens += 1;
-        let problem = if scanner.flow_depth + scanner.indents.len() > BODY_DEPTH_MAX {
-            format!("exceeded max depth of {BODY_DEPTH_MAX}")
+
+        let limit = if scanner.flow_depth + scanner.indents.len() > BODY_DEPTH_MAX {
+            Limit::Depth
         } else if tokens > tokens_max {
-            format!("more than {tokens_max} tokens (send a document this large as JSON)")
+            Limit::Tokens(tokens_max)
         } else if scanner.directive_bytes > DIRECTIVE_BYTES_MAX {
-            format!("more than {DIRECTIVE_BYTES_MAX} bytes of % directives")
+            Limit::Directives
         } else {
             continue;
         };
-        return Err(format!("{problem} at line {line} column {column}"));
+        return Err(LimitExceeded { limit, line, column });
     }
     Ok(())
 }
@@ -41,11 +65,13 @@ pub(crate) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
     if !(text.contains(&b'&') && text.contains(&b'*')) {
         return Cow::Borrowed(text);
     }
+
     let mut scanner = Scanner { rest: text, key_allowed: true, ..Scanner::default() };
     let mut numbers: HashMap<&[u8], usize> = HashMap::new();
     let mut renamed: Vec<u8> = Vec::new();
     let mut copied = 0;
     let mut anchors = 0;
+
     while let Some(first) = scanner.skip_to_token() {
         let start = text.len() - scanner.rest.len() + 1;
         scanner.scan_token(first);
@@ -53,17 +79,20 @@ pub(crate) fn rename_duplicate_anchors(text: &[u8]) -> Cow<'_, [u8]> {
         if !matches!(first, b'&' | b'*') || start == end {
             continue;
         }
+
         let name = &text[start..end];
         if first == b'&' {
             anchors += 1;
             numbers.insert(name, anchors);
         }
+
         // Anchors are renamed to 1, 2, …, so an undefined alias becomes `*0` and stays an error.
         let number = numbers.get(name).copied().unwrap_or(0);
         renamed.extend_from_slice(&text[copied..start]);
         renamed.extend_from_slice(number.to_string().as_bytes());
         copied = end;
     }
+
     if anchors == numbers.len() {
         return Cow::Borrowed(text);
     }
@@ -112,7 +141,9 @@ impl Scanner<'_> {
                 self.rest = rest;
             }
             (length, rest) => {
-                (self.rest, self.line, self.column) = (&rest[length..], self.line + 1, 0);
+                self.rest = &rest[length..];
+                self.line += 1;
+                self.column = 0;
             }
         }
     }
@@ -133,7 +164,8 @@ impl Scanner<'_> {
         loop {
             match self.rest {
                 [0xef, 0xbb, 0xbf, rest @ ..] if self.column == 0 => {
-                    (self.rest, self.column) = (rest, 1);
+                    self.rest = rest;
+                    self.column = 1;
                 }
                 [b' ' | b'\t', ..] => self.advance(),
                 [b'#', ..] => self.skip_to_line_end(),
@@ -162,12 +194,16 @@ impl Scanner<'_> {
         while !in_flow && self.indents.last().is_some_and(|indent| *indent > self.column) {
             self.indents.pop();
         }
+
         if self.at_document_marker() {
             self.indents.clear();
-            (self.rest, self.column) = (&self.rest[3..], 3);
-            (self.key_allowed, self.directive_bytes) = (false, 0);
+            self.rest = &self.rest[3..];
+            self.column = 3;
+            self.key_allowed = false;
+            self.directive_bytes = 0;
             return;
         }
+
         match first {
             b'%' if self.column == 0 => {
                 let before = self.rest.len();
@@ -204,6 +240,7 @@ impl Scanner<'_> {
         if std::mem::take(&mut self.key_allowed) && self.flow_depth == 0 {
             self.key = Some((self.line, self.column));
         }
+
         self.advance();
         match first {
             b'[' | b'{' => self.flow_depth += 1,
@@ -242,11 +279,13 @@ impl Scanner<'_> {
             [b',' | b'[' | b']' | b'{' | b'}', ..] => in_flow,
             _ => false,
         };
+
         loop {
             self.skip_until(|rest| is_blank(rest) || ends(rest));
             let line = self.line;
             self.skip_until(|rest| !is_blank(rest));
             self.key_allowed = self.line > line;
+
             let dedented = !in_flow && self.column < self.min_column_in_block();
             let comment = self.rest.starts_with(b"#");
             if ends(self.rest) || dedented || comment || self.at_document_marker() {
@@ -256,13 +295,16 @@ impl Scanner<'_> {
     }
 
     fn scan_block_scalar(&mut self) {
-        (self.key, self.key_allowed) = (None, true);
+        self.key = None;
+        self.key_allowed = true;
+
         let mut indent = match self.rest {
             [_, digit @ b'1'..=b'9', ..] | [_, b'+' | b'-', digit @ b'1'..=b'9', ..] => {
                 Some(self.indents.last().unwrap_or(&0) + usize::from(digit - b'0'))
             }
             _ => None,
         };
+
         // If the block scalar has no indentation indicator, detect its indentation from the first
         // non-empty line and the empty lines before it.
         let mut detected = self.min_column_in_block().max(1);
@@ -272,6 +314,7 @@ impl Scanner<'_> {
             while self.rest.starts_with(b" ") && indent.is_none_or(|indent| self.column < indent) {
                 self.advance();
             }
+
             detected = detected.max(self.column);
             if line_break_length(self.rest) == 0 && self.column != *indent.get_or_insert(detected) {
                 return;
@@ -308,7 +351,9 @@ mod tests {
 
     #[test]
     fn each_limit_is_reported_with_its_position() {
-        let error = |text: String| check_depth_and_token_limits(text.as_bytes(), 200).unwrap_err();
+        let error = |text: String| {
+            check_depth_and_token_limits(text.as_bytes(), 200).unwrap_err().to_string()
+        };
         let deep = format!("x: {}", "[".repeat(300_000));
         assert_eq!(error(deep), "exceeded max depth of 120 at line 1 column 123");
         assert_eq!(error("- ".repeat(999)), "exceeded max depth of 120 at line 1 column 241");

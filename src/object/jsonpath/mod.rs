@@ -3,8 +3,11 @@
 //! `-o jsonpath`, custom columns and CRD printer columns use this template syntax, which general JSONPath
 //! libraries reject or interpret differently.
 
+mod error;
+
 use std::cell::{Cell, OnceCell};
 
+use self::error::{EvalError, ParseError};
 use super::Value;
 
 /// Maximum nesting depth of `{range}` blocks.
@@ -27,12 +30,13 @@ impl<'v> VisitBudget<'v> {
         Self { root, spent: Cell::new(0), limit: OnceCell::new() }
     }
 
-    fn spend(&self, visits: usize) -> Result<(), String> {
+    fn spend(&self, visits: usize) -> Result<(), EvalError> {
         let spent = self.spent.get() + visits;
         self.spent.set(spent);
+
         let limit = || VISITS_MIN + VISITS_PER_VALUE * count_json_values(self.root);
         if spent > VISITS_MIN && spent > *self.limit.get_or_init(limit) {
-            return Err("the path visits too many values: use fewer unions and `..`".to_owned());
+            return Err(EvalError::TooManyVisits);
         }
         Ok(())
     }
@@ -84,10 +88,9 @@ enum FilterOperator {
 pub fn relaxed(text: &str) -> Result<Template, String> {
     let bare = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text);
     if bare.is_empty() || bare.contains(['{', '}']) {
-        let text = "unexpected path string, expected a 'name1.name2' or '.name1.name2' or \
-                    '{name1.name2}' or '{.name1.name2}'";
-        return Err(text.to_owned());
+        return Err(ParseError::NotAPath.to_string());
     }
+
     let dot = if bare.starts_with(['.', '[', '$']) { "" } else { "." };
     Template::parse(&format!("{{{dot}{bare}}}"))
 }
@@ -96,14 +99,15 @@ impl Template {
     /// Parses a template such as `{.metadata.name}`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut parser = Parser { text, at: 0 };
-        let parts = parser.parse_template_parts(0)?;
+        let parts = parser.parse_template_parts(0).map_err(|error| error.to_string())?;
         Ok(Self { parts })
     }
 
     /// Renders the template for `root`. Missing fields print nothing.
     pub fn print(&self, root: &Value) -> Result<String, String> {
         let mut out = String::new();
-        render_template_parts(&self.parts, root, &mut out, &VisitBudget::new(root))?;
+        render_template_parts(&self.parts, root, &mut out, &VisitBudget::new(root))
+            .map_err(|error| error.to_string())?;
         Ok(out)
     }
 
@@ -113,7 +117,8 @@ impl Template {
         let budget = VisitBudget::new(root);
         for part in &self.parts {
             if let TemplatePart::Path(steps) | TemplatePart::Range(steps, _) = part {
-                found.extend(evaluate_path_steps(steps, vec![root], &budget)?);
+                let values = evaluate_path_steps(steps, vec![root], &budget);
+                found.extend(values.map_err(|error| error.to_string())?);
             }
         }
         Ok(found)
@@ -125,7 +130,7 @@ fn render_template_parts(
     at: &Value,
     out: &mut String,
     budget: &VisitBudget,
-) -> Result<(), String> {
+) -> Result<(), EvalError> {
     for part in parts {
         match part {
             TemplatePart::Text(text) => out.push_str(text),
@@ -175,10 +180,9 @@ fn evaluate_path_steps<'v>(
     steps: &'v [PathStep],
     from: Vec<&'v Value>,
     budget: &VisitBudget,
-) -> Result<Vec<&'v Value>, String> {
+) -> Result<Vec<&'v Value>, EvalError> {
     let mut current = from;
     for step in steps {
-        let mut next = Vec::new();
         for value in &current {
             budget.spend(match step {
                 PathStep::Recursive => count_json_values(value),
@@ -188,6 +192,8 @@ fn evaluate_path_steps<'v>(
                 _ => 1,
             })?;
         }
+
+        let mut next = Vec::new();
         match step {
             PathStep::Field(name) => {
                 next.extend(current.iter().filter_map(|value| value.get(name)))
@@ -222,18 +228,18 @@ fn evaluate_path_steps<'v>(
     Ok(current)
 }
 
-fn require_array(value: &Value) -> Result<&[Value], String> {
+fn require_array(value: &Value) -> Result<&[Value], EvalError> {
     let list = value.as_array().map(Vec::as_slice);
-    list.ok_or_else(|| format!("{} is not array or slice", to_text(value)))
+    list.ok_or_else(|| EvalError::NotAnArray(to_text(value)))
 }
 
-fn select_array_slice<'v>(step: &PathStep, list: &'v [Value]) -> Result<Vec<&'v Value>, String> {
+fn select_array_slice<'v>(step: &PathStep, list: &'v [Value]) -> Result<Vec<&'v Value>, EvalError> {
     let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
     let resolve_index = |at: i64| if at < 0 { at + length } else { at };
     let (from, to, by) = match step {
         PathStep::Index(at) => (
             resolve_index(*at),
-            resolve_index(*at).checked_add(1).ok_or("array index too large")?,
+            resolve_index(*at).checked_add(1).ok_or(EvalError::IndexTooLarge)?,
             1,
         ),
         PathStep::Slice(from, to, by) => {
@@ -244,17 +250,18 @@ fn select_array_slice<'v>(step: &PathStep, list: &'v [Value]) -> Result<Vec<&'v 
     if from == to {
         return Ok(Vec::new());
     }
-    let out_of_bounds = |at: i64| format!("array index out of bounds: index {at}, length {length}");
+
     if !(0..length).contains(&from) {
-        return Err(out_of_bounds(from));
+        return Err(EvalError::OutOfBounds { index: from, length });
     }
     if !(0..=length).contains(&to) {
-        return Err(out_of_bounds(to.saturating_sub(1)));
+        return Err(EvalError::OutOfBounds { index: to.saturating_sub(1), length });
     }
     if from > to {
-        return Err(format!("starting index {from} is greater than ending index {to}"));
+        return Err(EvalError::ReversedSlice { from, to });
     }
-    let by = usize::try_from(by).ok().filter(|by| *by > 0).ok_or("step must be > 0")?;
+
+    let by = usize::try_from(by).ok().filter(|by| *by > 0).ok_or(EvalError::StepNotPositive)?;
     let to_usize = |at: i64| usize::try_from(at).unwrap_or(0);
     Ok(list[to_usize(from)..to_usize(to)].iter().step_by(by).collect())
 }
@@ -264,19 +271,21 @@ fn matches_filter(
     left: &[PathStep],
     right: Option<&(FilterOperator, Vec<PathStep>)>,
     budget: &VisitBudget,
-) -> Result<bool, String> {
+) -> Result<bool, EvalError> {
     let lefts = evaluate_path_steps(left, vec![item], budget)?;
     let Some((operator, right)) = right else { return Ok(!lefts.is_empty()) };
+
     let rights = evaluate_path_steps(right, vec![item], budget)?;
     match (lefts.as_slice(), rights.as_slice()) {
         ([], _) | (_, []) => Ok(false),
         ([left], [right]) => compare(*operator, left, right),
-        _ => Err("can only compare one element at a time".to_owned()),
+        _ => Err(EvalError::SeveralOperands),
     }
 }
 
-fn compare(operator: FilterOperator, left: &Value, right: &Value) -> Result<bool, String> {
+fn compare(operator: FilterOperator, left: &Value, right: &Value) -> Result<bool, EvalError> {
     use std::cmp::Ordering;
+
     let order = match (left, right) {
         (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
         (Value::Number(left), Value::Number(right)) => {
@@ -285,7 +294,8 @@ fn compare(operator: FilterOperator, left: &Value, right: &Value) -> Result<bool
         (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
         _ => None,
     };
-    let order = order.ok_or("incompatible types for comparison")?;
+    let order = order.ok_or(EvalError::IncompatibleTypes)?;
+
     Ok(match operator {
         FilterOperator::Equal => order == Ordering::Equal,
         FilterOperator::NotEqual => order != Ordering::Equal,
@@ -320,18 +330,19 @@ impl<'t> Parser<'t> {
     }
 
     /// Consumes input up to and including `end`, and returns the text before it.
-    fn consume_until(&mut self, end: char, what: &str) -> Result<&'t str, String> {
+    fn consume_until(&mut self, end: char, what: &'static str) -> Result<&'t str, ParseError> {
         let rest = self.rest();
-        let at = rest.find(end).ok_or_else(|| format!("unterminated {what}"))?;
+        let at = rest.find(end).ok_or(ParseError::Unterminated(what))?;
         self.at += at + end.len_utf8();
         Ok(&rest[..at])
     }
 
     /// Parses text and `{...}` expressions until the end of input or the `{end}` of a range.
-    fn parse_template_parts(&mut self, depth: usize) -> Result<Vec<TemplatePart>, String> {
+    fn parse_template_parts(&mut self, depth: usize) -> Result<Vec<TemplatePart>, ParseError> {
         if depth > RANGE_DEPTH_MAX {
-            return Err(format!("ranges nest deeper than {RANGE_DEPTH_MAX} levels"));
+            return Err(ParseError::RangesTooDeep(RANGE_DEPTH_MAX));
         }
+
         let mut parts = Vec::new();
         loop {
             let text = self.rest();
@@ -344,6 +355,7 @@ impl<'t> Parser<'t> {
                 // Like kubectl, accept a range without `{end}`.
                 return Ok(parts);
             }
+
             let word = self.rest().trim_start();
             let keyword = |name: &str| {
                 word.strip_prefix(name).is_some_and(|rest| rest.starts_with(ends_name))
@@ -352,9 +364,10 @@ impl<'t> Parser<'t> {
                 self.consume_until('}', "action")?;
                 return match depth > 0 {
                     true => Ok(parts),
-                    false => Err("not in range, nothing to end".to_owned()),
+                    false => Err(ParseError::EndOutsideRange),
                 };
             }
+
             if keyword("range") {
                 self.at = self.text.len() - word.len() + "range".len();
                 let steps = self.parse_path_steps()?;
@@ -366,11 +379,11 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses the path steps of a `{...}` expression up to its closing brace.
-    fn parse_path_steps(&mut self) -> Result<Vec<PathStep>, String> {
+    fn parse_path_steps(&mut self) -> Result<Vec<PathStep>, ParseError> {
         let mut steps = Vec::new();
         loop {
             let Some(next) = self.rest().chars().next() else {
-                return Err("unclosed action".to_owned());
+                return Err(ParseError::UnclosedAction);
             };
             match next {
                 '}' => {
@@ -420,7 +433,7 @@ impl<'t> Parser<'t> {
         if name == "*" { PathStep::All } else { PathStep::Field(name) }
     }
 
-    fn parse_quoted_string(&mut self, quote: char) -> Result<String, String> {
+    fn parse_quoted_string(&mut self, quote: char) -> Result<String, ParseError> {
         let mut text = String::new();
         let mut characters = self.rest().char_indices().skip(1);
         while let Some((at, character)) = characters.next() {
@@ -439,32 +452,33 @@ impl<'t> Parser<'t> {
                 other => text.push(other),
             }
         }
-        Err("unterminated quoted string".to_owned())
+        Err(ParseError::Unterminated("quoted string"))
     }
 
     /// Parses a number or boolean literal.
-    fn parse_literal(&mut self) -> Result<PathStep, String> {
+    fn parse_literal(&mut self) -> Result<PathStep, ParseError> {
         let rest = self.rest();
         let number = rest.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
         let ends = |c: char| if number { ends_name(c) && c != '.' } else { ends_name(c) };
         let end = rest.find(ends).unwrap_or(rest.len());
         self.at += end;
         let word = &rest[..end];
+
         let value = match word.trim_start_matches('+') {
             "true" => Value::Bool(true),
             "false" => Value::Bool(false),
             text if number => {
                 let parsed = text.parse::<i64>().map(Value::from);
                 let parsed = parsed.or_else(|_| text.parse::<f64>().map(Value::from));
-                parsed.map_err(|_| format!("cannot parse number {word}"))?
+                parsed.map_err(|_| ParseError::InvalidNumber(word.to_owned()))?
             }
-            _ => return Err(format!("unrecognized identifier {word}")),
+            _ => return Err(ParseError::UnknownIdentifier(word.to_owned())),
         };
         Ok(PathStep::Literal(value))
     }
 
     /// Parses the rest of a filter, such as `@.a=="b")]`. Quoted strings may contain brackets.
-    fn parse_filter(&mut self) -> Result<PathStep, String> {
+    fn parse_filter(&mut self) -> Result<PathStep, ParseError> {
         let rest = self.rest();
         let mut quote = None;
         let mut escaped = false;
@@ -482,19 +496,18 @@ impl<'t> Parser<'t> {
                 _ => {}
             }
         }
-        let end = end.ok_or("unterminated filter")?;
+
+        let end = end.ok_or(ParseError::Unterminated("filter"))?;
         self.at += end + 1;
         if !self.consume_prefix("]") {
-            return Err("unclosed array expect ]".to_owned());
+            return Err(ParseError::UnclosedFilter);
         }
+
         let text = &rest[..end];
-        let parse = |text: &str| {
-            let action = format!("{}}}", text.trim());
-            Parser { text: &action, at: 0 }.parse_path_steps()
-        };
         let Some(at) = text.find(['=', '!', '<', '>']) else {
-            return Ok(PathStep::Filter(parse(text)?, None));
+            return Ok(PathStep::Filter(parse_operand(text)?, None));
         };
+
         let length = text[at..].find(|c| !matches!(c, '=' | '!' | '<' | '>')).unwrap_or(0);
         let operator = match &text[at..at + length] {
             "==" => FilterOperator::Equal,
@@ -503,15 +516,22 @@ impl<'t> Parser<'t> {
             "<=" => FilterOperator::LessOrEqual,
             ">" => FilterOperator::Greater,
             ">=" => FilterOperator::GreaterOrEqual,
-            other => return Err(format!("unrecognized filter operator {other}")),
+            other => return Err(ParseError::UnknownOperator(other.to_owned())),
         };
-        let right = parse(&text[at + length..])?;
-        Ok(PathStep::Filter(parse(&text[..at])?, Some((operator, right))))
+        let right = parse_operand(&text[at + length..])?;
+        Ok(PathStep::Filter(parse_operand(&text[..at])?, Some((operator, right))))
     }
 }
 
+/// Parses one side of a filter's comparison.
+fn parse_operand(text: &str) -> Result<Vec<PathStep>, ParseError> {
+    // The parser of path steps stops at a closing brace.
+    let action = format!("{}}}", text.trim());
+    Parser { text: &action, at: 0 }.parse_path_steps()
+}
+
 /// Parses the contents of square brackets: a wildcard, union, quoted name, index or slice.
-fn parse_bracket_selector(text: &str) -> Result<PathStep, String> {
+fn parse_bracket_selector(text: &str) -> Result<PathStep, ParseError> {
     if text == "*" {
         return Ok(PathStep::All);
     }
@@ -519,13 +539,15 @@ fn parse_bracket_selector(text: &str) -> Result<PathStep, String> {
         let alternatives = text
             .split(',')
             .map(|alternative| Ok(vec![parse_bracket_selector(alternative.trim())?]));
-        return Ok(PathStep::Union(alternatives.collect::<Result<_, String>>()?));
+        return Ok(PathStep::Union(alternatives.collect::<Result<_, ParseError>>()?));
     }
+
     let quoted = |quote| text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
     if let Some(name) = quoted('\'').or_else(|| quoted('"')) {
         return Ok(PathStep::Field(name.replace('\\', "")));
     }
-    let invalid = || format!("invalid array index {text}");
+
+    let invalid = || ParseError::InvalidIndex(text.to_owned());
     let numbers = text.split(':').map(|part| match part {
         "" => Ok(None),
         number => number.parse::<i64>().map(Some).map_err(|_| invalid()),
