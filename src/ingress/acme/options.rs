@@ -52,18 +52,19 @@ pub(crate) struct AcmeConfig {
 }
 
 fn parse_server(text: &str) -> Result<String, &'static str> {
-    let is_valid = |url: &url::Url| {
-        url.scheme() == "https"
-            && url.username().is_empty()
-            && url.password().is_none()
-            && url.as_str().parse::<http::Uri>().is_ok()
-    };
     match text.trim().to_lowercase().as_str() {
         "letsencrypt" => Ok(LetsEncrypt::Production.url().to_owned()),
         "letsencrypt-staging" => Ok(LetsEncrypt::Staging.url().to_owned()),
-        _ => (text.parse().ok().filter(is_valid).map(String::from))
+        _ => (text.parse().ok().filter(is_directory_url).map(String::from))
             .ok_or("must be letsencrypt, letsencrypt-staging or https://HOST/DIRECTORY"),
     }
+}
+
+fn is_directory_url(url: &url::Url) -> bool {
+    url.scheme() == "https"
+        && url.username().is_empty()
+        && url.password().is_none()
+        && url.as_str().parse::<http::Uri>().is_ok()
 }
 
 fn parse_email(text: &str) -> Result<String, &'static str> {

@@ -15,7 +15,7 @@ use super::port_conflicts::{external_ports, is_requested_by_load_balancer};
 use super::{Caches, GatewayDemand};
 use crate::client::{ListOptions, SharedClient, Target, WriteOptions};
 use crate::ingress::gateway;
-use crate::ingress::node::class_name;
+use crate::ingress::node::{class_name, is_ours};
 use crate::object::ingress::{
     CLASS_NAME, CONTROLLER_NAME, HTTP_PORT, HTTPS_PORT, NGINX_CLASS_ANNOTATION,
     PORTS_IN_USE_ANNOTATION, ports_in_use,
@@ -196,10 +196,6 @@ impl Controller for ClassController {
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let is_ours = |class: &IngressClass| {
-            class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER_NAME)
-        };
-
         let change = match self.caches.classes.get_by_key(key) {
             None => self.is_enabled.then(|| self.plan_creation()),
             Some(class) if !is_ours(&class) || class.is_deleting() => None,

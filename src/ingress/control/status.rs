@@ -19,6 +19,7 @@ use super::{COMPONENT, Caches, ControlContext};
 use crate::client::PatchKind;
 use crate::ingress::acme;
 use crate::ingress::node::try_translation;
+use crate::model::predicates::HostPort;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
@@ -50,6 +51,12 @@ pub(super) struct StatusController {
     hasher: RandomState,
     /// For each Ingress with problems: their hashes, and when each was last reported.
     reported: Mutex<HashMap<ObjectKey, HashMap<u64, Duration>>>,
+}
+
+/// Returns the host ports that a scheduled pod takes, and its node.
+fn taken_ports(pod: &Arc<CachedPod>) -> Option<(Vec<HostPort>, String)> {
+    let ports = Some(host_ports(pod)).filter(|ports| !ports.is_empty())?;
+    Some((ports, node_name(pod)?.to_owned()))
 }
 
 fn current_addresses(ingress: &Ingress) -> Vec<&str> {
@@ -177,11 +184,7 @@ impl Controller for StatusController {
                 }
             }),
             self.caches.pods.subscribe_to_changes(move |event| {
-                let taken = |pod: &Arc<CachedPod>| {
-                    let ports = Some(host_ports(pod)).filter(|ports| !ports.is_empty())?;
-                    Some((ports, node_name(pod)?.to_owned()))
-                };
-                if event.old.and_then(taken) != event.new.and_then(taken) {
+                if event.old.and_then(taken_ports) != event.new.and_then(taken_ports) {
                     for_pod();
                 }
             }),

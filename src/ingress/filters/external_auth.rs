@@ -256,20 +256,23 @@ pub(super) struct ExternalAuth {
     pub(super) always_sets_cookies: bool,
 }
 
+fn with_dashes(name: &HeaderName) -> impl Iterator<Item = u8> {
+    name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
+}
+
 impl ExternalAuth {
     /// Removes what a client sent under the names of the identity headers. Many backends do not tell `_`
     /// from `-` in a name.
     pub(super) fn remove_identity_headers(&self, headers: &mut HeaderMap) {
-        fn unified(name: &HeaderName) -> impl Iterator<Item = u8> {
-            name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
-        }
-        let is_identity = |name: &&HeaderName| {
-            self.identity_headers.iter().any(|identity| unified(identity).eq(unified(name)))
-        };
-        let names: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
+        let names: Vec<HeaderName> =
+            headers.keys().filter(|name| self.is_identity_header(name)).cloned().collect();
         for name in names {
             headers.remove(name);
         }
+    }
+
+    fn is_identity_header(&self, name: &HeaderName) -> bool {
+        self.identity_headers.iter().any(|identity| with_dashes(identity).eq(with_dashes(name)))
     }
 
     pub(super) fn redirect_to_sign_in(

@@ -147,19 +147,27 @@ impl Target {
 /// The groups of a route's regular expression. As in routing, it is matched against the decoded path. The
 /// groups are taken from the encoded path, so the backend gets the client's escapes, such as `%2F`.
 pub(super) fn capture<'a>(matcher: &PathMatch, uri: &'a Uri) -> Vec<&'a str> {
-    let (Some(regex), path) = (matcher.regex(), uri.path()) else { return Vec::new() };
+    let Some(regex) = matcher.regex() else { return Vec::new() };
+
+    let path = uri.path();
     let decoded = path.contains('%').then(|| decode_with_offsets(path));
-    let offset = |index: usize| decoded.as_ref().map_or(index, |(_, offsets)| offsets[index]);
+    let offset = |index: usize| decoded.as_ref().map_or(index, |decoded| decoded.offsets[index]);
 
     let mut groups = regex.create_captures();
-    regex.captures(decoded.as_ref().map_or(path, |(text, _)| text.as_str()), &mut groups);
+    regex.captures(decoded.as_ref().map_or(path, |decoded| decoded.text.as_str()), &mut groups);
 
     let texts = groups.iter().map(|group| path.get(offset(group?.start)..offset(group?.end)));
     texts.map(Option::unwrap_or_default).collect()
 }
 
-/// Decodes a path and merges its slashes. Also returns the offset in `path` of each byte and of the end.
-fn decode_with_offsets(path: &str) -> (String, Vec<usize>) {
+/// A decoded path with merged slashes.
+struct DecodedPath {
+    text: String,
+    /// The offset in the encoded path of each byte, and of the end.
+    offsets: Vec<usize>,
+}
+
+fn decode_with_offsets(path: &str) -> DecodedPath {
     let mut bytes = Vec::new();
     let mut offsets = Vec::new();
     let mut offset = 0;
@@ -180,7 +188,7 @@ fn decode_with_offsets(path: &str) -> (String, Vec<usize>) {
         text += chunk.valid();
         text.extend(chunk.invalid().iter().map(|_| '?'));
     }
-    (text, offsets)
+    DecodedPath { text, offsets }
 }
 
 /// Sets the path and headers from values with variables.

@@ -306,23 +306,27 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
 fn reject_conflicting_listeners(listeners: &mut [ResolvedListener]) {
     let accepted: Vec<_> =
         listeners.iter().filter(|listener| listener.rejection.is_none()).cloned().collect();
+
     for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
-        let conflict = |other: &ResolvedListener| {
-            let (reason, difference) = if other.port != listener.port || other.name == listener.name
-            {
-                return None;
-            } else if other.scheme != listener.scheme {
-                ("ProtocolConflict", "another protocol")
-            } else if other.hostname == listener.hostname {
-                ("HostnameConflict", "the same hostname")
-            } else {
-                return None;
-            };
-            let message = format!("listener {} has the same port and {difference}", other.name);
-            Some(Problem::new(reason, message))
-        };
-        listener.rejection = accepted.iter().find_map(conflict);
+        listener.rejection = accepted.iter().find_map(|other| conflict_with(listener, other));
     }
+}
+
+fn conflict_with(listener: &ResolvedListener, other: &ResolvedListener) -> Option<Problem> {
+    if other.port != listener.port || other.name == listener.name {
+        return None;
+    }
+
+    let (reason, difference) = if other.scheme != listener.scheme {
+        ("ProtocolConflict", "another protocol")
+    } else if other.hostname == listener.hostname {
+        ("HostnameConflict", "the same hostname")
+    } else {
+        return None;
+    };
+
+    let message = format!("listener {} has the same port and {difference}", other.name);
+    Some(Problem::new(reason, message))
 }
 
 /// Rejects the listeners whose port an older Gateway uses with another protocol. A node has one socket

@@ -253,6 +253,14 @@ fn translate_value(spec: &NamedValue, charge: &mut Charge) -> Result<ValueMatch,
     }
 }
 
+/// The service and the method are each matched as a whole, so their anchors are redundant.
+fn as_group(pattern: Option<&str>) -> String {
+    match pattern {
+        Some(pattern) => format!("(?:{})", pattern.trim_start_matches('^').trim_end_matches('$')),
+        None => "[^/]+".to_owned(),
+    }
+}
+
 /// Translates a gRPC method match into a match on the path `/SERVICE/METHOD`.
 fn grpc_path(
     type_: Option<&str>,
@@ -263,12 +271,6 @@ fn grpc_path(
     let service = service.filter(|name| !name.is_empty());
     let method = method.filter(|name| !name.is_empty());
 
-    // The service and the method are each matched as a whole, so their anchors are redundant.
-    let group = |pattern: Option<&str>| match pattern {
-        Some(pattern) => format!("(?:{})", pattern.trim_start_matches('^').trim_end_matches('$')),
-        None => "[^/]+".to_owned(),
-    };
-
     match (type_.unwrap_or("Exact"), service, method) {
         ("Exact", Some(service), Some(method)) => {
             Ok(PathMatch::exact(&format!("/{service}/{method}")))
@@ -277,9 +279,10 @@ fn grpc_path(
         ("Exact", None, Some(method)) => {
             Ok(PathMatch::full_regex(&format!("/[^/]+/{}", regex::escape(method)), charge)?)
         }
-        ("RegularExpression", ..) => {
-            Ok(PathMatch::full_regex(&format!("/{}/{}", group(service), group(method)), charge)?)
-        }
+        ("RegularExpression", ..) => Ok(PathMatch::full_regex(
+            &format!("/{}/{}", as_group(service), as_group(method)),
+            charge,
+        )?),
         (other, ..) => Err(unsupported_type(other)),
     }
 }

@@ -101,7 +101,7 @@ pub(super) fn gateway_status(
     let mut listeners = Vec::new();
     let mut has_valid_listener = false;
     for listener in &gateway.listeners {
-        let (unresolved, invalid) = check_certificates(listener, inputs)?;
+        let ListenerProblems { unresolved, invalid } = check_certificates(listener, inputs)?;
         has_valid_listener |= invalid.is_none();
 
         let pending = unserved.as_ref().map(|problem| {
@@ -144,18 +144,26 @@ fn status_addresses(gateway: &ResolvedGateway, nodes: &[String]) -> Vec<Address>
         Addresses::Nodes | Addresses::Unassigned(_) => Vec::new(),
     };
 
-    let typed = |value: String| {
-        let type_ = if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
-        Address { type_: Some(type_.to_owned()), value }
-    };
-    values.into_iter().map(typed).collect()
+    values.into_iter().map(typed_address).collect()
 }
 
-/// Returns the listener's first unresolved reference, and why the listener cannot be served.
+fn typed_address(value: String) -> Address {
+    let type_ = if value.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
+    Address { type_: Some(type_.to_owned()), value }
+}
+
+struct ListenerProblems {
+    /// The first reference that cannot be resolved.
+    unresolved: Option<Problem>,
+    /// Why the listener cannot be served.
+    invalid: Option<Problem>,
+}
+
+/// Returns `None` while a Secret has not been read yet.
 fn check_certificates(
     listener: &ResolvedListener,
     inputs: &GatewayInputs<'_>,
-) -> Option<(Option<Problem>, Option<Problem>)> {
+) -> Option<ListenerProblems> {
     let mut unresolved = listener.unresolved.clone();
     let mut lacks_certificate = listener.scheme == Some(Scheme::Https);
     for secret in &listener.certificates {
@@ -172,7 +180,8 @@ fn check_certificates(
         Some(problem) => Some(problem.message.as_str()),
         None => lacks_certificate.then_some("the listener has no usable certificate"),
     };
-    Some((unresolved, invalid.map(|message| Problem::new("Invalid", message))))
+    let invalid = invalid.map(|message| Problem::new("Invalid", message));
+    Some(ListenerProblems { unresolved, invalid })
 }
 
 fn listener_conditions(

@@ -21,9 +21,7 @@ pub(crate) struct Classes {
 impl Classes {
     pub(crate) fn new<'a>(classes: impl IntoIterator<Item = &'a IngressClass>) -> Self {
         let (ours, others): (Vec<&IngressClass>, Vec<&IngressClass>) =
-            classes.into_iter().partition(|class| {
-                class.spec.as_ref().and_then(|it| it.controller.as_deref()) == Some(CONTROLLER_NAME)
-            });
+            classes.into_iter().partition(|class| is_ours(class));
 
         // `--disable ingress` deletes this class, and must also disable the classes that users added.
         let Some(built_in) = ours.iter().find(|class| class.name() == CLASS_NAME) else {
@@ -37,9 +35,6 @@ impl Classes {
             names.insert(NGINX_CLASS_NAME.to_owned());
         }
 
-        let has_default = |classes: &[&IngressClass]| {
-            classes.iter().any(|class| class.annotation(IS_DEFAULT_INGRESS_CLASS) == Some("true"))
-        };
         Self { names, serves_without_class: has_default(&ours) && !has_default(&others) }
     }
 
@@ -51,6 +46,15 @@ impl Classes {
     pub(crate) fn serves(&self, ingress: &Ingress) -> bool {
         class_name(ingress).map_or(self.serves_without_class, |name| self.names.contains(name))
     }
+}
+
+/// Whether a class names the built-in controller.
+pub(crate) fn is_ours(class: &IngressClass) -> bool {
+    class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER_NAME)
+}
+
+fn has_default(classes: &[&IngressClass]) -> bool {
+    classes.iter().any(|class| class.annotation(IS_DEFAULT_INGRESS_CLASS) == Some("true"))
 }
 
 /// Returns the class that an Ingress names, in its spec or in the deprecated annotation.

@@ -19,7 +19,7 @@ mod trial;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(crate) use self::classes::{Classes, class_name};
+pub(crate) use self::classes::{Classes, class_name, is_ours};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};

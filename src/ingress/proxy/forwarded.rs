@@ -134,15 +134,18 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// Whether only a proxy may set a header. CGI and WSGI programs cannot tell `_` from `-`.
+/// Whether only a proxy may set a header.
 fn is_forwarding_header(name: &str) -> bool {
-    let starts_with = |prefix: &str| {
-        let is_same =
-            |(expected, byte): (u8, u8)| byte == expected || (byte, expected) == (b'_', b'-');
-        name.len() >= prefix.len() && prefix.bytes().zip(name.bytes()).all(is_same)
-    };
-    name == "forwarded"
-        || ["x-forwarded-", "x-original-forwarded-", REAL_IP].into_iter().any(starts_with)
+    let prefixes = ["x-forwarded-", "x-original-forwarded-", REAL_IP];
+    name == "forwarded" || prefixes.into_iter().any(|prefix| has_prefix(name, prefix))
+}
+
+/// CGI and WSGI programs cannot tell `_` from `-`, so the one counts as the other.
+#[inline]
+fn has_prefix(name: &str, prefix: &str) -> bool {
+    let mut pairs = prefix.bytes().zip(name.bytes());
+    name.len() >= prefix.len()
+        && pairs.all(|(expected, byte)| byte == expected || (byte, expected) == (b'_', b'-'))
 }
 
 /// Parses an item of X-Forwarded-For. Some load balancers include the port.

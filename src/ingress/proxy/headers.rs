@@ -130,20 +130,21 @@ pub(super) fn remove_hop_by_hop(request: &mut Parts) -> Option<HeaderValue> {
         options.extend(connection_option(item));
     }
 
-    // After a switch to HTTP/2, the client could send the backend requests that no route admitted.
-    let is_http = |item: &[u8]| {
-        [&b"h2"[..], b"http"].iter().any(|name| starts_with_ignoring_case(item, name))
-    };
     let upgrade = (asks_for_upgrade && request.version == Version::HTTP_11)
         .then(|| headers.get(UPGRADE).cloned())
         .flatten()
-        .filter(|protocols| !list_items(protocols.as_bytes()).any(is_http));
+        .filter(|protocols| !list_items(protocols.as_bytes()).any(is_http_protocol));
 
     remove_where(headers, |name| is_for_proxy(name) || options.contains(name));
     if request.version == Version::HTTP_2 {
         join_cookies(headers);
     }
     upgrade
+}
+
+/// After a switch to HTTP/2, the client could send the backend requests that no route admitted.
+fn is_http_protocol(item: &[u8]) -> bool {
+    [&b"h2"[..], b"http"].iter().any(|name| starts_with_ignoring_case(item, name))
 }
 
 /// hyper answers Expect. CGI programs take Proxy for their HTTP_PROXY variable (CVE-2016-5385).

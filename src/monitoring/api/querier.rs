@@ -243,16 +243,14 @@ impl ClusterQuerier {
         path: &'static str,
         request: &StatusRequest,
     ) -> Result<Bytes> {
-        let unavailable = |reason: &dyn std::fmt::Display| {
-            QueryError::Other(Status::unavailable(format!("cannot read the rules: {reason}")))
-        };
-        let leader = self.fan_out.leader().ok_or_else(|| unavailable(&"there is no leader"))?;
+        let leader =
+            self.fan_out.leader().ok_or_else(|| rules_unavailable("there is no leader"))?;
 
         let call = self.call(path, request, NODE_TIMEOUT)?;
         let Gathered { mut responses, failures } =
             self.fan_out.gather_from(vec![leader], &call).await?;
         match failures.first() {
-            Some(failure) => Err(unavailable(failure)),
+            Some(failure) => Err(rules_unavailable(failure)),
             None => Ok(responses.pop().unwrap_or_default().1),
         }
     }
@@ -349,6 +347,10 @@ impl rules::Querier for ClusterQuerier {
 
 pub(super) fn rule_result(output: Output) -> InstantResult {
     InstantResult { is_partial: is_partial(&output.warnings), value: output.value }
+}
+
+fn rules_unavailable(reason: impl std::fmt::Display) -> QueryError {
+    QueryError::Other(Status::unavailable(format!("cannot read the rules: {reason}")))
 }
 
 /// What is missing from a result.

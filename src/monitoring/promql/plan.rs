@@ -54,6 +54,22 @@ struct Read<'a> {
     is_last_only: bool,
 }
 
+impl Read<'_> {
+    fn selection(&self, visibility: &Visibility) -> Selection {
+        let Self { ends, length, is_last_only, .. } = *self;
+        let step = if ends.step == 0 { length } else { ends.step };
+        let windows = Windows { first_end: ends.start, step, length, last_only: is_last_only };
+
+        Selection {
+            start: ends.start - length + 1,
+            end: ends.end(),
+            matchers: self.matchers.to_vec(),
+            visibility: visibility.clone(),
+            windows: (is_last_only || step > length).then_some(windows),
+        }
+    }
+}
+
 pub(super) struct Plan<'a> {
     pub(super) steps: Steps,
     reads: Vec<Read<'a>>,
@@ -129,19 +145,7 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn selections(&self, visibility: &Visibility) -> Vec<Selection> {
-        let selection = |read: &Read<'_>| {
-            let Read { ends, length, is_last_only, .. } = *read;
-            let step = if ends.step == 0 { length } else { ends.step };
-            let windows = Windows { first_end: ends.start, step, length, last_only: is_last_only };
-            Selection {
-                start: ends.start - length + 1,
-                end: ends.end(),
-                matchers: read.matchers.to_vec(),
-                visibility: visibility.clone(),
-                windows: (is_last_only || step > length).then_some(windows),
-            }
-        };
-        self.reads.iter().map(selection).collect()
+        self.reads.iter().map(|read| read.selection(visibility)).collect()
     }
 
     fn visit(&mut self, expr: &'a Expr, grid: Grid) -> Result<()> {

@@ -93,10 +93,10 @@ impl RangeFunction {
                 let base = if last.value < previous.value { 0.0 } else { previous.value };
                 (last.value - base) / seconds(last.time - previous.time)
             }
-            Self::Derivative => fit_line(samples, first.time).0,
+            Self::Derivative => fit_line(samples, first.time).slope,
             Self::PredictLinear => {
-                let (slope, now) = fit_line(samples, window.step_time);
-                slope * window.scalar + now
+                let line = fit_line(samples, window.step_time);
+                line.slope * window.scalar + line.at_origin
             }
         }
     }
@@ -130,11 +130,17 @@ impl Window<'_> {
     }
 }
 
-/// Returns the slope per second of the least-squares line, and its value at `origin`.
-fn fit_line(samples: &[Sample], origin: i64) -> (f64, f64) {
+struct Line {
+    /// Per second.
+    slope: f64,
+    at_origin: f64,
+}
+
+/// Returns the least-squares line, with its value at the time `origin`.
+fn fit_line(samples: &[Sample], origin: i64) -> Line {
     let first = samples[0].value;
     if first.is_finite() && samples.iter().all(|sample| sample.value == first) {
-        return (0.0, first);
+        return Line { slope: 0.0, at_origin: first };
     }
 
     let points = || samples.iter().map(|sample| (seconds(sample.time - origin), sample.value));
@@ -144,7 +150,7 @@ fn fit_line(samples: &[Sample], origin: i64) -> (f64, f64) {
 
     let covariance = sum_of(points().map(|(x, y)| (x - mean_x) * (y - mean_y)));
     let slope = covariance / sum_of(points().map(|(x, _)| (x - mean_x).powi(2)));
-    (slope, mean_y - slope * mean_x)
+    Line { slope, at_origin: mean_y - slope * mean_x }
 }
 
 impl Evaluator<'_> {

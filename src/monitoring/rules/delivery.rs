@@ -52,6 +52,12 @@ struct Notification {
     is_announced: bool,
 }
 
+impl Notification {
+    fn is_due(&self, now: i64, repeat: i64) -> bool {
+        self.sent_at.is_none_or(|sent_at| (now - sent_at).abs() >= repeat)
+    }
+}
+
 struct Delivery<'a> {
     shared: &'a Shared,
     receiver: Receiver,
@@ -154,10 +160,7 @@ impl Delivery<'_> {
     fn due_requests(&self, now: i64) -> Vec<Vec<Labels>> {
         let is_webhook = self.receiver.protocol == Protocol::Webhook;
         let repeat = if is_webhook { WEBHOOK_REPEAT } else { ALERTMANAGER_REPEAT };
-        let is_due = |labels: &Labels| {
-            let sent_at = self.notifications[labels].sent_at;
-            sent_at.is_none_or(|sent_at| (now - sent_at).abs() >= repeat)
-        };
+        let is_due = |labels: &Labels| self.notifications[labels].is_due(now, repeat);
 
         let mut groups: BTreeMap<Labels, Vec<Labels>> = BTreeMap::new();
         for labels in self.notifications.keys().filter(|labels| is_webhook || is_due(labels)) {

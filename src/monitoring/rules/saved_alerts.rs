@@ -41,6 +41,17 @@ struct SavedAlert {
     due_at: i64,
 }
 
+impl SavedAlert {
+    /// Compares all but the value and the annotations, which may change at every evaluation.
+    fn is_same_as(&self, other: &Self) -> bool {
+        self.group == other.group
+            && self.rule == other.rule
+            && self.labels == other.labels
+            && self.active_at == other.active_at
+            && self.fired_at == other.fired_at
+    }
+}
+
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(super) struct SavedAlerts(Vec<SavedAlert>);
 
@@ -98,13 +109,8 @@ impl SavedAlerts {
         Self(saved.take_while(fits).collect())
     }
 
-    /// Compares all but values and annotations, which may change at every evaluation.
     fn has_same_alerts(&self, other: &Self) -> bool {
-        let same = |(a, b): (&SavedAlert, &SavedAlert)| {
-            (&a.group, &a.rule, &a.labels, a.active_at, a.fired_at)
-                == (&b.group, &b.rule, &b.labels, b.active_at, b.fired_at)
-        };
-        self.0.len() == other.0.len() && self.0.iter().zip(&other.0).all(same)
+        self.0.len() == other.0.len() && self.0.iter().zip(&other.0).all(|(a, b)| a.is_same_as(b))
     }
 }
 

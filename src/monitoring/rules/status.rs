@@ -202,6 +202,12 @@ impl RuleFilter<'_> {
     }
 }
 
+/// Returns the first value of a parameter in lower case, or "".
+fn lowercase_value(parameters: &[(String, String)], wanted: &str) -> String {
+    let pair = parameters.iter().find(|(name, _)| name == wanted);
+    pair.map(|(_, value)| value.to_lowercase()).unwrap_or_default()
+}
+
 fn is_visible(alert: &Alert, visible: Visible<'_>) -> bool {
     visible(alert.labels.get(NAMESPACE))
 }
@@ -226,22 +232,18 @@ impl RuleStatus {
         parameters: &[(String, String)],
         visible: Visible<'_>,
     ) -> Result<Value, String> {
-        let value = |wanted: &str| {
-            let pair = parameters.iter().find(|(name, _)| name == wanted);
-            pair.map(|(_, value)| value.to_lowercase()).unwrap_or_default()
-        };
-
-        let kind = value("type");
+        let kind = lowercase_value(parameters, "type");
         if !["", "alert", "record"].contains(&kind.as_str()) {
             return Err(format!(
                 "invalid parameter \"type\": {kind:?} is neither alert nor record"
             ));
         }
-        if !value("match[]").is_empty() {
+        if !lowercase_value(parameters, "match[]").is_empty() {
             return Err("the parameter \"match[]\" is not supported for rules".to_owned());
         }
 
-        let excludes_alerts = ["true", "t", "1"].contains(&value("exclude_alerts").as_str());
+        let excludes_alerts =
+            ["true", "t", "1"].contains(&lowercase_value(parameters, "exclude_alerts").as_str());
         let filter = RuleFilter { parameters, kind, excludes_alerts, visible };
         let groups: Value =
             self.groups().iter().filter_map(|group| filter.group_json(group)).collect();

@@ -278,7 +278,9 @@ impl Monitor {
     }
 
     fn read_namespaces(&mut self, mut fields: Fields, is_trusted: bool) -> Result<(), String> {
-        let (any, names): (bool, Vec<String>) = (fields.take("any")?, fields.take("matchNames")?);
+        let any: bool = fields.take("any")?;
+        let names: Vec<String> = fields.take("matchNames")?;
+
         let own = self.key.namespace.clone();
         if !is_trusted && (any || names.iter().any(|name| *name != own)) {
             self.warnings.push(format!("{}: other namespaces are not scraped, because {own} is not in --monitoring-trusted-namespaces", fields.path));
