@@ -5,6 +5,9 @@ use std::io;
 use crate::client::error::ErrorKind;
 use crate::object::status::Status;
 
+/// The exit code of a failed command.
+pub(crate) const EXIT_FAILURE: i32 = 1;
+
 /// An API error about an object from a manifest file.
 #[derive(Debug, thiserror::Error)]
 #[error("error when {verb} {source_name:?}: {status}")]
@@ -23,6 +26,7 @@ pub fn format_error(error: &anyhow::Error) -> Option<String> {
     if error.downcast_ref::<io::Error>().is_some_and(broken) {
         return None;
     }
+
     if let Some(status) = error.downcast_ref::<Status>() {
         return Some(format_status(status, &status.message));
     }
@@ -41,6 +45,7 @@ pub fn format_status(status: &Status, message: &str) -> String {
     if kind == ErrorKind::InvalidRequest {
         return format!("error: {message}");
     }
+
     match status.reason.as_str() {
         "Invalid" if message == status.message => format_invalid(status),
         "Unauthorized" => format!("error: You must be logged in to the server ({message})"),
@@ -59,6 +64,7 @@ fn format_invalid(status: &Status) -> String {
     } else if details.causes.is_empty() {
         return format!("{text}: {}", status.message);
     }
+
     let mut causes: Vec<String> = Vec::new();
     for cause in &details.causes {
         let line = format!("{}: {}", cause.field, cause.message);
@@ -66,6 +72,7 @@ fn format_invalid(status: &Status) -> String {
             causes.push(line);
         }
     }
+
     match causes.as_slice() {
         [] => text,
         [item] => format!("{text}: {item}"),

@@ -15,8 +15,11 @@
 //! | `prometheus` | requests to the built-in monitoring |
 //! | `stack` | converting and deploying Compose projects |
 //! | `streaming` | remote command protocol and terminal handling |
+//! | `view` | typed views of the objects that commands read |
+//! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
 
+mod clusters;
 mod commands;
 mod compose;
 mod errors;
@@ -27,15 +30,14 @@ mod session;
 mod stack;
 mod streaming;
 mod temp_dir;
+mod view;
 
 use clap::Args;
 
 use commands::{Command, dispatch};
+pub(crate) use errors::EXIT_FAILURE;
 use output::notice;
 pub(crate) use session::GlobalFlags;
-
-/// The exit code of a failed command.
-pub(crate) const EXIT_FAILURE: i32 = 1;
 
 /// Command-line arguments of `clusterd ctl`.
 #[derive(Args, Debug)]
@@ -65,6 +67,7 @@ pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
         }
         dispatch(command, &global).await
     };
+
     match running.await {
         Ok(code) => Ok(code),
         Err(error) => {

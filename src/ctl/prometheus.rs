@@ -3,15 +3,27 @@
 use bytes::Bytes;
 use http::{Request, header};
 use http_body_util::{BodyExt, Full};
+use serde::Deserialize;
 
 use crate::client::error::transport_error;
 use crate::client::http::status_from_response;
 use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
+use crate::ctl::view::{self, Strings};
+use crate::object::Value;
 use crate::stdx::percent;
 
 const API: &str = "/clusterd/v1/prometheus/api/v1";
+
+/// What every response has besides its data.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Envelope {
+    status: String,
+    error: String,
+    warnings: Vec<String>,
+    infos: Vec<String>,
+}
 
 /// Calls an endpoint, prints the response's warnings and returns the response. Empty parameters are left
 /// out. Without `--namespace`, the result covers all namespaces that the user may see.
@@ -26,20 +38,25 @@ pub(super) async fn request(
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{name}={}", percent::encode(value)))
         .collect();
+
     let request = Request::post(format!("{API}/{endpoint}"))
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
         .body(Full::new(Bytes::from(pairs.join("&"))))?;
+
     let response = session.http.send(request).await?;
     let code = response.status().as_u16();
     let bytes = response.into_body().collect().await.map_err(transport_error)?.to_bytes();
+
     let body: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    match meta::text(&body, &["status"]) {
+    let envelope: Envelope = view::read(&body);
+    match envelope.status.as_str() {
         "success" => {}
-        "error" => anyhow::bail!("{}", meta::text(&body, &["error"])),
+        "error" => anyhow::bail!("{}", envelope.error),
         _ => return Err(status_from_response(code, &bytes).into()),
     }
-    for (field, label) in [("warnings", "Warning"), ("infos", "Note")] {
-        for text in body[field].as_array().into_iter().flatten().filter_map(Value::as_str) {
+
+    for (texts, label) in [(&envelope.warnings, "Warning"), (&envelope.infos, "Note")] {
+        for text in texts {
             notice!("{label}: {}", printable(text));
         }
     }
@@ -63,13 +80,13 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Formats a label set as a PromQL selector, without the labels in `hidden`.
-pub(super) fn format_labels(labels: &Value, hidden: &[&str]) -> String {
-    let pairs = labels.as_object().into_iter().flatten();
-    let pairs: Vec<String> = pairs
+pub(super) fn format_labels(labels: &Strings, hidden: &[&str]) -> String {
+    let pairs: Vec<String> = labels
+        .iter()
         .filter(|(name, _)| *name != "__name__" && !hidden.contains(&name.as_str()))
-        .map(|(name, value)| format!("{name}={value}"))
+        .map(|(name, value)| format!("{name}={}", Value::from(value.as_str())))
         .collect();
-    match meta::text(labels, &["__name__"]) {
+    match labels.get("__name__").map_or("", String::as_str) {
         name if pairs.is_empty() && !name.is_empty() => printable(name),
         name => printable(&format!("{name}{{{}}}", pairs.join(", "))),
     }

@@ -18,6 +18,8 @@ use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::{Client, ListOptions, Target, kubeconfig};
 use crate::ctl::output::notice;
 use crate::ctl::resource::discovery::{self, Kind};
+use crate::ctl::view;
+use crate::ctl::view::cluster::Cluster;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};
 
@@ -66,12 +68,14 @@ fn kubeconfig_paths(global: &GlobalFlags) -> anyhow::Result<Vec<PathBuf>> {
     if let Some(path) = &global.kubeconfig {
         return Ok(vec![path.clone()]);
     }
+
     let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
     let listed: Vec<PathBuf> =
         std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect();
     if !listed.is_empty() {
         return Ok(listed);
     }
+
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
     let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home];
     let found = candidates.into_iter().flatten().find(|path| path.exists());
@@ -99,7 +103,7 @@ impl GlobalFlags {
     pub(super) async fn select_cluster(&mut self, name: String) -> anyhow::Result<()> {
         let target = Target::object(&federation::resource(federation::CLUSTERS), "", &name);
         let is_hub = match Session::open(self)?.get(&target).await {
-            Ok(cluster) => cluster["spec"]["hub"] == true,
+            Ok(cluster) => view::read::<Cluster>(&cluster).spec.hub,
             // The proxy needs no permission to read Clusters.
             Err(status) if status.code == 403 => false,
             Err(status) if status.is_not_found() => anyhow::bail!(
@@ -114,6 +118,7 @@ impl GlobalFlags {
     /// Resolves the selected context. `--as` replaces the kubeconfig's impersonation.
     fn resolve_context(&self) -> anyhow::Result<(Access, Option<CredentialSource>)> {
         let (mut access, source) = self.read_kubeconfig()?.resolve(self.context.as_deref())?;
+
         if let Some(user) = &self.as_user {
             access.impersonate = vec![("impersonate-user".to_owned(), user.clone())];
         }
@@ -169,15 +174,23 @@ impl Session {
 
     /// Returns all served resources, running discovery on first use.
     pub async fn kinds(&self) -> Result<&[Kind]> {
-        let all = self.kinds.get_or_try_init(|| discovery::discover(self)).await?;
+        let all = self.kinds.get_or_try_init(|| self.discover()).await?;
         Ok(all)
+    }
+
+    /// Fetches all resources of the core and named API groups.
+    async fn discover(&self) -> Result<Vec<Kind>> {
+        let accept = discovery::ACCEPT;
+        let (core, named) =
+            tokio::try_join!(self.json("/api", accept), self.json("/apis", accept))?;
+        Ok([core, named].iter().flat_map(discovery::parse_discovery).collect())
     }
 
     /// Runs API discovery if it has not run yet, and adds the kinds in `declared` (from CRDs in the
     /// manifests) that the server does not serve yet.
     pub(super) async fn discover_with_extra_kinds(&self, mut declared: Vec<Kind>) -> Result<()> {
         let discover = || async move {
-            let mut all = discovery::discover(self).await?;
+            let mut all = self.discover().await?;
             declared.retain(|new| all.iter().all(|served| served.gvr != new.gvr));
             all.append(&mut declared);
             Ok(all)
@@ -236,6 +249,7 @@ impl Session {
                 // The path already has a query string, because `limit` is set.
                 path = format!("{path}&{extra_query}");
             }
+
             let page = self.json(&path, accept).await?;
             options.continue_token = meta::text(&page, &["metadata", "continue"]).to_owned();
             pages.push(page);

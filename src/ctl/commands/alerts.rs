@@ -2,15 +2,53 @@
 
 use clap::Args;
 use jiff::Timestamp;
+use serde::Deserialize;
 
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::prometheus::{self, format_labels, printable};
 use crate::ctl::session::Session;
+use crate::ctl::view::{self, Strings};
 use crate::object::{Value, meta, time};
 
 const HEADER: [&str; 7] = ["NAME", "STATE", "SEVERITY", "NAMESPACE", "AGE", "MESSAGE", "LABELS"];
 /// The labels that have a column of their own.
 const COLUMN_LABELS: [&str; 3] = ["alertname", "severity", "namespace"];
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Response {
+    data: Data,
+}
+
+/// The alerts stay JSON, because `--output` prints all their fields.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Data {
+    alerts: Vec<Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Alert {
+    state: String,
+    active_at: String,
+    labels: Strings,
+    annotations: Annotations,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Annotations {
+    description: String,
+    message: String,
+    summary: String,
+}
+
+impl Alert {
+    fn label(&self, name: &str) -> &str {
+        self.labels.get(name).map_or("", String::as_str)
+    }
+}
 
 /// Arguments of `ctl alerts`.
 #[derive(Args, Clone, Debug)]
@@ -35,21 +73,28 @@ impl Alerts {
             !(self.all_namespaces && session.namespace_is_explicit),
             "--all-namespaces and --namespace cannot be used together"
         );
+
         let mut response = prometheus::request(session, "alerts", &[]).await?;
-        let mut alerts = response["data"]["alerts"].as_array().cloned().unwrap_or_default();
-        alerts.retain(|alert| self.state.as_deref().is_none_or(|state| alert["state"] == state));
-        alerts.sort_by_cached_key(urgency);
+        let mut alerts = view::read::<Response>(&response).data.alerts;
+        if let Some(state) = &self.state {
+            alerts.retain(|alert| view::read::<Alert>(alert).state == *state);
+        }
+        alerts.sort_by_cached_key(|alert| urgency(&view::read(alert)));
+
         let now = Timestamp::now();
-        let mut rows: Vec<Vec<String>> = alerts.iter().map(|alert| row(alert, now)).collect();
+        let mut rows: Vec<_> = alerts.iter().map(|alert| row(&view::read(alert), now)).collect();
         meta::set(&mut response, &["data", "alerts"], alerts);
+
         let format = self.output.unwrap_or_default();
         if prometheus::print_unformatted(&response, format)? {
             return Ok(0);
         }
+
         if rows.is_empty() {
             notice!("No alerts are {}.", self.state.as_deref().unwrap_or("firing or pending"));
             return Ok(0);
         }
+
         if !self.no_headers {
             rows.insert(0, HEADER.map(str::to_owned).into());
         }
@@ -62,26 +107,30 @@ impl Alerts {
 }
 
 /// Returns the sort key of an alert: firing before pending, then by severity, name and labels.
-fn urgency(alert: &Value) -> (bool, usize, String) {
-    let labels = &alert["labels"];
-    let severity = ["critical", "warning", "info"].iter().position(|it| labels["severity"] == *it);
-    let name = format!("{} {labels}", labels["alertname"]);
-    (alert["state"] != "firing", severity.unwrap_or(usize::MAX), name)
+fn urgency(alert: &Alert) -> (bool, usize, String) {
+    let severity =
+        ["critical", "warning", "info"].iter().position(|it| alert.label("severity") == *it);
+    let labels = serde_json::json!(alert.labels);
+    let name = format!("{} {labels}", serde_json::json!(alert.labels.get("alertname")));
+    (alert.state != "firing", severity.unwrap_or(usize::MAX), name)
 }
 
-fn row(alert: &Value, now: Timestamp) -> Vec<String> {
-    let cell = |text: &str| if text.is_empty() { "<none>".to_owned() } else { printable(text) };
-    let label = |name: &str| cell(meta::text(alert, &["labels", name]));
-    let since = time::parse(meta::text(alert, &["activeAt"])).unwrap_or(now);
-    let texts =
-        ["description", "message", "summary"].map(|name| meta::text(alert, &["annotations", name]));
+fn cell(text: &str) -> String {
+    if text.is_empty() { "<none>".to_owned() } else { printable(text) }
+}
+
+fn row(alert: &Alert, now: Timestamp) -> Vec<String> {
+    let since = time::parse(&alert.active_at).unwrap_or(now);
+    let Annotations { description, message, summary } = &alert.annotations;
+    let text = [description, message, summary].into_iter().find(|text| !text.is_empty());
+
     vec![
-        label("alertname"),
-        cell(meta::text(alert, &["state"])),
-        label("severity"),
-        label("namespace"),
+        cell(alert.label("alertname")),
+        cell(&alert.state),
+        cell(alert.label("severity")),
+        cell(alert.label("namespace")),
         time::human_duration((now.as_second() - since.as_second()).max(0)),
-        cell(texts.into_iter().find(|text| !text.is_empty()).unwrap_or("")),
-        format_labels(&alert["labels"], &COLUMN_LABELS),
+        cell(text.map_or("", String::as_str)),
+        format_labels(&alert.labels, &COLUMN_LABELS),
     ]
 }

@@ -43,11 +43,13 @@ impl ApiResources {
             }
         }
         kinds.sort_stable_by_key(|kind| (&kind.gvr.group, &kind.gvr.resource));
+
         if self.output.as_deref() == Some("name") {
             let names = kinds.iter().map(|kind| kind.gvr.group_resource() + "\n");
             output::print(&names.collect::<String>())?;
             return Ok(0);
         }
+
         let wide = self.output.is_some();
         let mut rows = Vec::new();
         if !self.no_headers {
@@ -68,6 +70,7 @@ impl ApiResources {
             }
             rows.push(row);
         }
+
         output::print(&ColumnWidths::default().lines(&rows))?;
         Ok(0)
     }

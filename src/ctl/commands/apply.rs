@@ -44,6 +44,7 @@ impl Apply {
             field_validation: "Strict".to_owned(),
         };
         let suffix = if self.dry_run.is_some() { " (server dry run)" } else { "" };
+
         let mut code = 0;
         for info in resource::from_files(session, &self.files).await? {
             match apply(session, &info, &options).await {
@@ -51,7 +52,7 @@ impl Apply {
                     output::print(&format!("{} serverside-applied{suffix}\n", info.display_name()))?
                 }
                 Err(status) => {
-                    code = crate::ctl::EXIT_FAILURE;
+                    code = errors::EXIT_FAILURE;
                     notice!("{}", error_message(&status));
                 }
             }
@@ -69,9 +70,11 @@ async fn apply(
         let text = "metadata.name is required; use `ctl create` for objects with generateName";
         return Err(Status::bad_request(text));
     }
+
     let mut object = info.object.clone();
     // Manifests saved with `get -o yaml` may contain managedFields, which apply rejects.
     meta::remove(&mut object, &["metadata", "managedFields"]);
+
     crate::ctl::resource::pending_crds::wait_until_served(session, info.kind).await;
     let target = session.target(info.kind, &info.namespace, &info.name);
     session.http.patch(&target, PatchKind::Apply, object, options).await

@@ -10,7 +10,7 @@ use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
 use crate::ctl::streaming::terminal::{self, RawMode};
-use crate::object::{Value, meta};
+use crate::ctl::view::pod::Pod;
 
 /// Ctrl-P, Ctrl-Q: detaches and leaves the process running.
 const DETACH_KEYS: [u8; 2] = [0x10, 0x11];
@@ -41,15 +41,17 @@ impl Attach {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
-        let phase = meta::text(pod, &["status", "phase"]);
+        let phase = &pod.status.phase;
         anyhow::ensure!(
-            !["Succeeded", "Failed"].contains(&phase),
+            !pod.is_finished(),
             "cannot attach a container in a completed pod; current phase is {phase}"
         );
+
         let container = pods::container(pod, &self.container)?;
         if self.tty && !container_has_tty(pod, &container) && !self.quiet {
             notice!("error: Unable to use a TTY - container {container} did not allocate one");
         }
+
         attach(session, pod, &container, self.stdin, self.quiet).await?;
         Ok(0)
     }
@@ -58,7 +60,7 @@ impl Attach {
 /// Attaches to a container until its process exits or the user detaches.
 pub async fn attach(
     session: &Session,
-    pod: &Value,
+    pod: &Pod,
     container: &str,
     stdin: bool,
     quiet: bool,
@@ -66,6 +68,7 @@ pub async fn attach(
     let has_tty = container_has_tty(pod, container);
     // Put the local terminal in raw mode only if stdin is forwarded.
     let raw = has_tty && stdin && terminal::stdin_is_terminal();
+
     if !quiet {
         notice!(
             "All commands and output from this session will be recorded in container logs, \
@@ -73,9 +76,12 @@ pub async fn attach(
         );
         notice!("If you don't see a command prompt, try pressing enter.");
     }
-    let socket = remote_command::connect(session, pod, container, (stdin, has_tty), None).await?;
+
+    let options = remote_command::StreamOptions { stdin, tty: has_tty };
+    let socket = remote_command::connect(session, pod, container, options, None).await?;
     let mut streams = remote_command::Streams::stdio(stdin, raw);
     let guard = if raw { Some(RawMode::new()?) } else { None };
+
     let result = if raw {
         let (writer, input) = tokio::io::duplex(INPUT_BYTES);
         streams.stdin = Some(Box::new(input));
@@ -88,6 +94,7 @@ pub async fn attach(
         Some(remote_command::relay_until_exit(socket, streams).await)
     };
     drop(guard);
+
     if let Some(status) = result {
         remote_command::exit_code(&status?)?;
     }
@@ -95,18 +102,15 @@ pub async fn attach(
         crate::ctl::output::print(&format!(
             "Session ended, resume using 'clusterd ctl attach {} -c {container} -i -t' command \
              when the pod is running\n",
-            meta::name(pod)
+            pod.metadata.name
         ))?;
     }
     Ok(())
 }
 
-fn container_has_tty(pod: &Value, container: &str) -> bool {
-    ["containers", "initContainers", "ephemeralContainers"]
-        .iter()
-        .filter_map(|list| meta::at(pod, &["spec", list])?.as_array())
-        .flatten()
-        .any(|item| meta::text(item, &["name"]) == container && item["tty"] == true)
+fn container_has_tty(pod: &Pod, name: &str) -> bool {
+    let lists = [&pod.spec.containers, &pod.spec.init_containers, &pod.spec.ephemeral_containers];
+    lists.into_iter().flatten().any(|container| container.name == name && container.tty)
 }
 
 /// Forwards stdin until the detach sequence is typed.
@@ -120,6 +124,7 @@ async fn forward_stdin(mut writer: DuplexStream) -> anyhow::Result<()> {
             writer.shutdown().await?;
             std::future::pending::<()>().await;
         }
+
         let (bytes, detached) = strip_detach_keys(&buffer[..read], &mut escape_pending);
         writer.write_all(&bytes).await?;
         if detached {
@@ -136,6 +141,7 @@ fn strip_detach_keys(input: &[u8], escape_pending: &mut bool) -> (Vec<u8>, bool)
         if *escape_pending && byte == DETACH_KEYS[1] {
             return (bytes, true);
         }
+
         if std::mem::take(escape_pending) {
             bytes.push(DETACH_KEYS[0]);
         }

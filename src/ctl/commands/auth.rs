@@ -5,12 +5,15 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::client::{Client, Target, WriteOptions};
+use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::session::Session;
-use crate::object::{Gvr, Value, meta};
+use crate::ctl::view;
+use crate::object::{Gvr, Value};
 use crate::stdx::sort::StableSort;
 
 /// Arguments of `ctl auth`.
@@ -63,6 +66,67 @@ struct CanI {
     no_headers: bool,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct UserReview {
+    status: UserStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct UserStatus {
+    user_info: UserInfo,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct UserInfo {
+    username: String,
+    uid: String,
+    groups: Option<Vec<String>>,
+    extra: BTreeMap<String, Vec<String>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct AccessReview {
+    status: AccessStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AccessStatus {
+    allowed: bool,
+    reason: String,
+    evaluation_error: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct RulesReview {
+    status: RulesStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RulesStatus {
+    incomplete: bool,
+    evaluation_error: String,
+    resource_rules: Vec<Rule>,
+    non_resource_rules: Vec<Rule>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Rule {
+    verbs: Vec<String>,
+    api_groups: Vec<String>,
+    resources: Vec<String>,
+    resource_names: Vec<String>,
+    #[serde(rename = "nonResourceURLs")]
+    non_resource_urls: Vec<String>,
+}
+
 async fn create_self_subject_review(
     session: &Session,
     resource: &str,
@@ -93,33 +157,30 @@ async fn whoami(session: &Session, format: OutputFormat) -> anyhow::Result<i32> 
         output::print_data(&output::object(&response, format)?)?;
         return Ok(0);
     }
-    let user = &response["status"]["userInfo"];
-    let list = |value: &Value| {
-        let strings = value.as_array().into_iter().flatten().filter_map(Value::as_str);
-        format!("[{}]", strings.collect::<Vec<_>>().join(" "))
-    };
+
+    let user = view::read::<UserReview>(&response).status.user_info;
     let mut rows = vec![vec!["ATTRIBUTE".to_owned(), "VALUE".to_owned()]];
-    let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
-    for (name, field) in [("Username", "username"), ("UID", "uid")] {
-        match meta::text(user, &[field]) {
-            "" => {}
-            text => row(name, text.to_owned()),
+    for (name, text) in [("Username", user.username), ("UID", user.uid)] {
+        if !text.is_empty() {
+            rows.push(vec![name.to_owned(), text]);
         }
     }
-    if user.get("groups").is_some() {
-        row("Groups", list(&user["groups"]));
+    if let Some(groups) = user.groups {
+        rows.push(vec!["Groups".to_owned(), format!("[{}]", groups.join(" "))]);
     }
-    for (name, values) in user.get("extra").and_then(Value::as_object).into_iter().flatten() {
-        row(&format!("Extra: {name}"), list(values));
+    for (name, values) in user.extra {
+        rows.push(vec![format!("Extra: {name}"), format!("[{}]", values.join(" "))]);
     }
+
     output::print(&ColumnWidths::default().lines(&rows))?;
     Ok(0)
 }
 
 impl CanI {
     async fn check_access(&self, session: &Session) -> anyhow::Result<i32> {
-        let (verb, target) =
-            (self.verb.as_deref().unwrap_or(""), self.resource.as_deref().unwrap_or(""));
+        let verb = self.verb.as_deref().unwrap_or("");
+        let target = self.resource.as_deref().unwrap_or("");
+
         let spec = if target.starts_with('/') {
             anyhow::ensure!(
                 self.subresource.is_empty(),
@@ -138,6 +199,7 @@ impl CanI {
                     Gvr::new("", "", type_name)
                 }
             };
+
             if kind.is_some_and(|kind| !kind.namespaced) && !self.all_namespaces {
                 let suffix = match gvr.group.as_str() {
                     "" => String::new(),
@@ -145,29 +207,29 @@ impl CanI {
                 };
                 notice!("Warning: resource '{}' is not namespace scoped{suffix}", gvr.resource);
             }
+
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             json!({"resourceAttributes": {"namespace": namespace, "verb": verb,
                 "group": gvr.group, "resource": gvr.resource, "subresource": self.subresource,
                 "name": name}})
         };
+
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectAccessReview", "spec": spec});
         let response =
             create_self_subject_review(session, "selfsubjectaccessreviews", body).await?;
-        let allowed = response["status"]["allowed"] == json!(true);
+        let status = view::read::<AccessReview>(&response).status;
+
         if !self.quiet {
-            let reason = ["reason", "evaluationError"].map(|field| {
-                match meta::text(&response, &["status", field]) {
-                    "" => String::new(),
-                    reason => format!(" - {reason}"),
-                }
-            });
-            match allowed {
+            let reasons =
+                [status.reason, status.evaluation_error].into_iter().filter(|it| !it.is_empty());
+            let reasons: String = reasons.map(|reason| format!(" - {reason}")).collect();
+            match status.allowed {
                 true => output::print("yes\n")?,
-                false => output::print(&format!("no{}\n", reason.concat()))?,
+                false => output::print(&format!("no{reasons}\n"))?,
             }
         }
-        Ok(if allowed { 0 } else { crate::ctl::EXIT_FAILURE })
+        Ok(if status.allowed { 0 } else { EXIT_FAILURE })
     }
 
     async fn list_permissions(&self, session: &Session) -> anyhow::Result<i32> {
@@ -176,15 +238,17 @@ impl CanI {
             "list option can't be specified with neither quiet, all-namespaces nor subresource \
              options"
         );
+
         let body = json!({"apiVersion": "authorization.k8s.io/v1",
             "kind": "SelfSubjectRulesReview", "spec": {"namespace": session.namespace}});
         let response = create_self_subject_review(session, "selfsubjectrulesreviews", body).await?;
-        let status = &response["status"];
-        if status["incomplete"] == json!(true) {
-            let reason = meta::text(status, &["evaluationError"]);
-            notice!("Warning: the list may be incomplete: {reason}");
+        let status = view::read::<RulesReview>(&response).status;
+        if status.incomplete {
+            notice!("Warning: the list may be incomplete: {}", status.evaluation_error);
         }
-        let mut rows = permission_rows(status);
+
+        let mut rows = permission_rows(&status);
+
         if !self.no_headers {
             let header = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
             rows.insert(0, header.map(str::to_owned).into());
@@ -194,46 +258,46 @@ impl CanI {
     }
 }
 
-fn rule_field_values<'a>(rule: &'a Value, field: &str) -> Vec<&'a str> {
-    let list = rule.get(field).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(Value::as_str).collect()
+fn add_verbs<'a>(verbs: &mut Vec<&'a str>, rule: &'a Rule) {
+    for verb in &rule.verbs {
+        if !verbs.contains(&verb.as_str()) {
+            verbs.push(verb);
+        }
+    }
 }
 
 /// Returns one row per resource or URL, with the union of the allowed verbs. Rows are sorted by verbs
 /// first, as in kubectl.
-fn permission_rows(status: &Value) -> Vec<Vec<String>> {
-    let list = |field: &str| status.get(field).and_then(Value::as_array).into_iter().flatten();
+fn permission_rows(status: &RulesStatus) -> Vec<Vec<String>> {
+    // The key is the group, the resource, the name and the URL.
     let mut lines = BTreeMap::<[&str; 4], Vec<&str>>::new();
-    let mut add = |key, rule| {
-        let verbs = lines.entry(key).or_default();
-        rule_field_values(rule, "verbs").into_iter().for_each(|verb| {
-            if !verbs.contains(&verb) {
-                verbs.push(verb);
-            }
-        });
-    };
-    for rule in list("resourceRules") {
-        let mut names = rule_field_values(rule, "resourceNames");
+    for rule in &status.resource_rules {
+        let mut names: Vec<&str> = rule.resource_names.iter().map(String::as_str).collect();
         if names.is_empty() {
             names.push("");
         }
-        for group in rule_field_values(rule, "apiGroups") {
-            for resource in rule_field_values(rule, "resources") {
-                names.iter().for_each(|name| add([group, resource, name, ""], rule));
+        for group in &rule.api_groups {
+            for resource in &rule.resources {
+                for name in &names {
+                    add_verbs(lines.entry([group, resource, name, ""]).or_default(), rule);
+                }
             }
         }
     }
-    for rule in list("nonResourceRules") {
-        rule_field_values(rule, "nonResourceURLs")
-            .into_iter()
-            .for_each(|url| add(["", "", "", url], rule));
+
+    for rule in &status.non_resource_rules {
+        for url in &rule.non_resource_urls {
+            add_verbs(lines.entry(["", "", "", url]).or_default(), rule);
+        }
     }
+
     let mut lines: Vec<_> = lines.into_iter().map(|(key, verbs)| (verbs.join(" "), key)).collect();
     // Match kubectl's row order: it sorts cells formatted as `[a b]`, so the closing `]` affects the
     // comparison.
     lines.sort_stable_by_key(|(verbs, [group, resource, name, url])| {
         [verbs, *group, *resource, *name, *url].map(|part| format!("{part}]"))
     });
+
     let row = |(verbs, [group, resource, name, url]): (String, [&str; 4])| {
         let resource = match group {
             "" => resource.to_owned(),
@@ -257,7 +321,7 @@ mod tests {
         let status = json!({"resourceRules": [rule(json!(["get"])), rule(json!(["list", "get"]))],
             "nonResourceRules": [{"nonResourceURLs": ["/healthz"], "verbs": ["get"]}]});
         assert_eq!(
-            permission_rows(&status),
+            permission_rows(&view::read(&status)),
             [["deployments.apps", "[]", "[]", "[get list]"], ["", "[/healthz]", "[]", "[get]"]]
         );
     }

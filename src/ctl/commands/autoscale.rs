@@ -76,13 +76,16 @@ fn pods_metric(text: &str) -> Result<Value, String> {
 
 impl Autoscale {
     pub(crate) async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        let (min, max) = (self.min.unwrap_or(1), self.max);
+        let min = self.min.unwrap_or(1);
+        let max = self.max;
         anyhow::ensure!(
             min <= max,
             "--max=MAXPODS must be larger or equal to --min=MINPODS, max: {max}, min: {min}"
         );
+
         let found = self.selection.find(session, &self.files, false, false).await?;
         anyhow::ensure!(!found.is_empty(), "no objects passed to autoscale");
+
         let mut code = 0;
         for info in found {
             report_error(&mut code, self.create_autoscaler(session, &info).await)?;
@@ -100,6 +103,7 @@ impl Autoscale {
             "cannot autoscale a {}: it must be namespaced and have a scale subresource",
             info.kind.kind
         );
+
         let reference = json!({"apiVersion": info.kind.gvk().api_version(),
             "kind": info.kind.kind, "name": info.name});
         let mut autoscaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
@@ -115,6 +119,7 @@ impl Autoscale {
         if !metrics.is_empty() {
             autoscaler["spec"]["metrics"] = metrics.into();
         }
+
         let kind = session.kind_of(&autoscaler).await?;
         if self.mutation.dry_run != DryRun::Client {
             let target = session.target(kind, &info.namespace, "");

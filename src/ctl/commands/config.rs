@@ -7,12 +7,38 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 
 use crate::ctl::output::{self, ColumnWidths, OutputFormat};
 use crate::ctl::session::GlobalFlags;
+use crate::ctl::view;
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
+
+/// The fields that the subcommands read. The file is printed and rewritten as JSON.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Kubeconfig {
+    #[serde(rename = "current-context")]
+    current_context: String,
+    contexts: Vec<NamedContext>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct NamedContext {
+    name: String,
+    context: Context,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Context {
+    cluster: String,
+    user: String,
+    namespace: String,
+}
 
 /// Arguments of `ctl config`.
 #[derive(Args, Clone, Debug)]
@@ -60,14 +86,13 @@ impl Config {
     pub async fn run(&self, global: &GlobalFlags) -> anyhow::Result<i32> {
         let files = global.read_kubeconfig()?;
         let mut config = files.merged();
-        let current = match &global.context {
-            Some(name) => name.clone(),
-            None => meta::text(&config, &["current-context"]).to_owned(),
-        };
+        let Kubeconfig { current_context, contexts } = view::read(&config);
+        let current = global.context.clone().unwrap_or(current_context);
+
         match &self.action {
             ConfigSubcommand::View { raw, minify, output } => {
                 if *minify {
-                    minify_config(&mut config, &current)?;
+                    minify_config(&mut config, &contexts, &current)?;
                 }
                 if !raw {
                     redact_credentials(&mut config);
@@ -80,7 +105,7 @@ impl Config {
             ConfigSubcommand::GetContexts { name, no_headers, output } => {
                 let names_only = output.is_some();
                 output::print(&format_context_list(
-                    &config,
+                    contexts,
                     &current,
                     name.as_deref(),
                     *no_headers,
@@ -92,8 +117,9 @@ impl Config {
                 output::print(&format!("{current}\n"))?;
             }
             ConfigSubcommand::UseContext { name } => {
-                let known = named_entries(&config, "contexts").any(|(known, _)| known == name);
+                let known = contexts.iter().any(|context| context.name == *name);
                 anyhow::ensure!(known, "no context exists with the name: {name:?}");
+
                 let (path, mut first) = files.first().clone();
                 meta::set(&mut first, &["current-context"], name.as_str());
                 replace_kubeconfig_file(&path, &encode::yaml(&first))?;
@@ -104,58 +130,46 @@ impl Config {
     }
 }
 
-/// Iterates over the named entries of a kubeconfig list, such as `contexts`.
-fn named_entries<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
-    let list = config.get(list).and_then(Value::as_array).into_iter().flatten();
-    list.map(|entry| (meta::text(entry, &["name"]), entry))
-}
-
 fn format_context_list(
-    config: &Value,
+    mut contexts: Vec<NamedContext>,
     current: &str,
     only: Option<&str>,
     no_headers: bool,
     names_only: bool,
 ) -> anyhow::Result<String> {
-    let mut all: Vec<(&str, &Value)> = named_entries(config, "contexts").collect();
-    all.sort_stable_by_key(|(name, _)| *name);
+    contexts.sort_stable_by(|a, b| a.name.cmp(&b.name));
     if let Some(only) = only {
-        all.retain(|(name, _)| *name == only);
-        anyhow::ensure!(!all.is_empty(), "context {only} not found");
+        contexts.retain(|context| context.name == only);
+        anyhow::ensure!(!contexts.is_empty(), "context {only} not found");
     }
+
     if names_only {
-        return Ok(all.iter().map(|(name, _)| format!("{name}\n")).collect());
+        return Ok(contexts.into_iter().map(|context| context.name + "\n").collect());
     }
+
     let mut rows = Vec::new();
     if !no_headers {
         rows.push(
             ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(str::to_owned).into(),
         );
     }
-    for (name, entry) in all {
-        let text = |field| meta::text(entry, &["context", field]).to_owned();
+    for NamedContext { name, context } in contexts {
         let mark = if name == current { "*" } else { "" };
-        let before = [mark.to_owned(), name.to_owned()];
-        rows.push(
-            [
-                before[0].clone(),
-                before[1].clone(),
-                text("cluster"),
-                text("user"),
-                text("namespace"),
-            ]
-            .into(),
-        );
+        rows.push(vec![mark.to_owned(), name, context.cluster, context.user, context.namespace]);
     }
     Ok(ColumnWidths::default().lines(&rows))
 }
 
-fn minify_config(config: &mut Value, context: &str) -> anyhow::Result<()> {
-    let found = named_entries(config, "contexts").find(|(name, _)| *name == context);
-    let (_, found) = found.ok_or_else(|| anyhow::anyhow!("cannot locate context {context}"))?;
-    let text = |field| meta::text(found, &["context", field]).to_owned();
-    let retained =
-        [("contexts", context.to_owned()), ("clusters", text("cluster")), ("users", text("user"))];
+fn minify_config(
+    config: &mut Value,
+    contexts: &[NamedContext],
+    current: &str,
+) -> anyhow::Result<()> {
+    let found = contexts.iter().find(|context| context.name == current);
+    let found = found.ok_or_else(|| anyhow::anyhow!("cannot locate context {current}"))?;
+
+    let Context { cluster, user, .. } = &found.context;
+    let retained = [("contexts", &found.name), ("clusters", cluster), ("users", user)];
     for (list, name) in retained {
         if let Some(Value::Array(list)) = config.get_mut(list) {
             list.retain(|entry| meta::text(entry, &["name"]) == name);
@@ -187,9 +201,11 @@ fn replace_kubeconfig_file(path: &Path, text: &str) -> anyhow::Result<()> {
     // Write to the target of a symlink instead of replacing the link.
     let path = std::fs::canonicalize(path)?;
     let mode = std::fs::metadata(&path)?.permissions().mode();
+
     let temp_path = path.with_extension("new");
     let mut options = std::fs::OpenOptions::new();
     let mut file = options.write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
+
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     std::fs::rename(&temp_path, &path)?;
@@ -201,6 +217,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn sample_contexts() -> Vec<NamedContext> {
+        view::read::<Kubeconfig>(&sample_kubeconfig()).contexts
+    }
+
     fn sample_kubeconfig() -> Value {
         let context = |name: &str| json!({"name": name, "context": {"cluster": name, "user": "u"}});
         json!({"current-context": "b", "contexts": [context("b"), context("a")],
@@ -210,11 +230,11 @@ mod tests {
 
     #[test]
     fn contexts_are_listed_by_name() {
-        let text = format_context_list(&sample_kubeconfig(), "b", None, false, false).unwrap();
+        let text = format_context_list(sample_contexts(), "b", None, false, false).unwrap();
         let expected = "CURRENT   NAME   CLUSTER   AUTHINFO   NAMESPACE\n          a      a         \
                         u          \n*         b      b         u          \n";
         assert_eq!(text, expected);
-        assert!(format_context_list(&sample_kubeconfig(), "b", Some("c"), false, false).is_err());
+        assert!(format_context_list(sample_contexts(), "b", Some("c"), false, false).is_err());
     }
 
     #[test]
@@ -222,7 +242,7 @@ mod tests {
         let mut config = sample_kubeconfig();
         redact_credentials(&mut config);
         assert!(!config.to_string().contains("secret"), "{config}");
-        minify_config(&mut config, "a").unwrap();
+        minify_config(&mut config, &sample_contexts(), "a").unwrap();
         assert_eq!(config["clusters"], json!([{"name": "a", "cluster": {}}]));
     }
 

@@ -7,7 +7,9 @@ use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
+use crate::ctl::view;
+use crate::ctl::view::node::Node;
+use crate::object::Value;
 
 /// Arguments of `ctl cordon`.
 #[derive(Args, Clone, Debug)]
@@ -87,7 +89,7 @@ pub async fn set_unschedulable(
     mutation: &MutationFlags,
     unschedulable: bool,
 ) -> anyhow::Result<()> {
-    let current = meta::at(&node.object, &["spec", "unschedulable"]) == Some(&Value::Bool(true));
+    let current = view::read::<Node>(&node.object).spec.unschedulable;
     let (verb, operation, already) = match unschedulable {
         true => ("cordon", "cordoned", "already cordoned"),
         false => ("uncordon", "uncordoned", "already uncordoned"),
@@ -95,6 +97,7 @@ pub async fn set_unschedulable(
     if current == unschedulable {
         return mutation.print_result(node.kind, &node.object, already);
     }
+
     let value = if unschedulable { Value::Bool(true) } else { Value::Null };
     let patch = json!({"spec": {"unschedulable": value}});
     let manager = format!("kubectl-{verb}");

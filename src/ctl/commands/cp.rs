@@ -14,7 +14,8 @@ use crate::ctl::output::notice;
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
-use crate::object::Value;
+use crate::ctl::view;
+use crate::ctl::view::pod::Pod;
 use crate::stdx::progress::{self, StderrWriter};
 use crate::stdx::sort::StableSort;
 
@@ -55,6 +56,7 @@ fn parse_file_spec(text: &str) -> anyhow::Result<CopyLocation> {
         Some((namespace, pod)) => (Some(namespace.to_owned()), pod),
         None => (None, pod),
     };
+
     anyhow::ensure!(
         !pod.is_empty() && !pod.contains('/'),
         "filespec must match the canonical format: [[namespace/]pod:]file/path"
@@ -66,7 +68,7 @@ fn parse_file_spec(text: &str) -> anyhow::Result<CopyLocation> {
 /// The container that files are copied to or from.
 struct Container<'a> {
     session: &'a Session,
-    pod: Value,
+    pod: Pod,
     name: String,
 }
 
@@ -74,15 +76,10 @@ impl Container<'_> {
     /// Runs a command in the container and returns its exit code.
     async fn run(&self, command: &[&str], streams: remote_command::Streams) -> anyhow::Result<i32> {
         let command: Vec<String> = command.iter().map(|&arg| arg.to_owned()).collect();
-        let stream_flags = (streams.stdin.is_some(), false);
-        let socket = remote_command::connect(
-            self.session,
-            &self.pod,
-            &self.name,
-            stream_flags,
-            Some(&command),
-        )
-        .await?;
+        let options = remote_command::StreamOptions { stdin: streams.stdin.is_some(), tty: false };
+        let socket =
+            remote_command::connect(self.session, &self.pod, &self.name, options, Some(&command))
+                .await?;
         remote_command::exit_code(&remote_command::relay_until_exit(socket, streams).await?)
     }
 }
@@ -108,6 +105,7 @@ impl Cp {
             }
             _ => anyhow::bail!("one of src or dest must be a local file specification"),
         };
+
         if code != 0 {
             notice!("command terminated with exit code {code}");
         }
@@ -122,7 +120,7 @@ impl Cp {
     ) -> anyhow::Result<Container<'a>> {
         let kind = session.kind("pods").await?;
         let namespace = namespace.as_ref().unwrap_or(&session.namespace);
-        let pod = session.get(&session.target(kind, namespace, pod)).await?;
+        let pod = view::read(&session.get(&session.target(kind, namespace, pod)).await?);
         let name = pods::container(&pod, &self.container)?;
         Ok(Container { session, pod, name })
     }
@@ -140,6 +138,7 @@ impl Cp {
             ..remote_command::Streams::stdio(false, false)
         };
         let is_directory = container.run(&["test", "-d", to], test).await? == 0;
+
         let source_name = fs::canonicalize(&from)?;
         let source_name =
             from.file_name().or(source_name.file_name()).unwrap_or_default().to_owned();
@@ -149,10 +148,12 @@ impl Cp {
             (false, Some((directory, name))) => (directory, name.into()),
             (false, None) => (".", to.into()),
         };
+
         let (archive, input) = tokio::io::duplex(BUFFER_BYTES);
         let bar = progress::byte_progress_bar("Uploading", archive_size(&from).ok());
         let archive = bar.wrap_write(SyncIoBridge::new(archive));
         let packing = tokio::task::spawn_blocking(move || write_tar_archive(&from, &name, archive));
+
         let streams = remote_command::Streams {
             stdin: Some(Box::new(input)),
             stderr: Box::new(StderrWriter::new(&bar)),
@@ -166,6 +167,7 @@ impl Cp {
         // After a connection error, the task that writes the archive may still hold the progress bar.
         bar.finish_and_clear();
         let code = code?;
+
         match packing.await? {
             // The remote tar exited early and has printed its own error.
             Err(error) if code != 0 && error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -183,12 +185,14 @@ async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> anyhow:
     let prefix = normalize_tar_path(from);
     let unpacking =
         tokio::task::spawn_blocking(move || extract_tar_archive(archive, &prefix, &to, &bar));
+
     let streams = remote_command::Streams {
         stdout: Box::new(output),
         stderr,
         ..remote_command::Streams::stdio(false, false)
     };
     let code = container.run(&["tar", "cf", "-", from], streams).await;
+
     let unpacked = unpacking.await?;
     let code = code?;
     unpacked?;
@@ -263,6 +267,7 @@ fn extract_tar_archive(
         let Ok(relative) = name.strip_prefix(prefix) else {
             anyhow::bail!("tar contents corrupted")
         };
+
         let mut target = to.join(relative);
         if relative.as_os_str().is_empty() {
             target = to.to_owned();
@@ -270,6 +275,7 @@ fn extract_tar_archive(
                 target.push(prefix.file_name().unwrap_or_default());
             }
         }
+
         if kind.is_dir() {
             fs::create_dir_all(&target)?;
         } else if kind.is_file() {
@@ -290,6 +296,7 @@ fn extract_tar_archive(
             });
         }
     }
+
     // Drain the padding after the archive, or the remote tar fails with a broken pipe.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok(())

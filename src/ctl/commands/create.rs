@@ -85,10 +85,11 @@ impl Create {
                 found.into_iter().map(|info| (info.file, info.object)).collect()
             }
         };
+
         let mut code = 0;
         for (file, object) in objects {
             if let Err(error) = self.create(session, &file, object).await {
-                code = crate::ctl::EXIT_FAILURE;
+                code = errors::EXIT_FAILURE;
                 match errors::format_error(&error) {
                     Some(text) => notice!("{text}"),
                     None => return Err(error),
@@ -101,6 +102,7 @@ impl Create {
     async fn create(&self, session: &Session, file: &str, mut object: Value) -> anyhow::Result<()> {
         let kind = session.kind_of(&object).await?;
         crate::ctl::resource::pending_crds::wait_until_served(session, kind).await;
+
         let namespace = match meta::namespace(&object) {
             "" => session.namespace.clone(),
             namespace => namespace.to_owned(),
@@ -109,6 +111,7 @@ impl Create {
         if kind.namespaced && (should_send || session.namespace_is_explicit) {
             meta::set(&mut object, &["metadata", "namespace"], namespace.as_str());
         }
+
         let suffix = match self.dry_run.as_deref() {
             Some("client") => " (dry run)",
             Some(_) => " (server dry run)",
@@ -134,6 +137,7 @@ impl Create {
                 }
             })?
         };
+
         let named = kind.display_name(meta::name(&created));
         match self.output {
             OutputFormat::Table | OutputFormat::Wide => {
@@ -176,6 +180,7 @@ fn deployment_manifest(
         image.len() == 1 || command.is_empty(),
         "cannot specify multiple --image options and command"
     );
+
     let container = |image: &String| {
         let mut container = json!({"name": container_name(image), "image": image});
         if !command.is_empty() {
@@ -187,6 +192,7 @@ fn deployment_manifest(
         container
     };
     let containers: Vec<Value> = image.iter().map(container).collect();
+
     let labels = json!({ "app": name });
     Ok(json!({
         "apiVersion": "apps/v1",

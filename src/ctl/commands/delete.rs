@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 
 use crate::client::{Client, DeleteOptions, Propagation};
 use crate::ctl::commands::wait;
-use crate::ctl::errors::ManifestError;
+use crate::ctl::errors::{EXIT_FAILURE, ManifestError};
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource;
 use crate::ctl::resource::manifests::Files;
@@ -76,6 +76,7 @@ impl Delete {
             !(self.force && self.grace_period > 0),
             "--force and --grace-period greater than 0 cannot be specified together"
         );
+
         let grace = match (self.force, self.now, self.grace_period) {
             (true, ..) => Some(0),
             (_, true, _) => Some(1),
@@ -84,6 +85,7 @@ impl Delete {
             (_, _, seconds) if seconds < 0 => None,
             (_, _, seconds) => Some(seconds),
         };
+
         if grace == Some(0) {
             notice!(
                 "Warning: Immediate deletion does not wait for confirmation that the running \
@@ -91,6 +93,7 @@ impl Delete {
                  indefinitely."
             );
         }
+
         Ok(DeleteOptions {
             grace_period_seconds: grace,
             propagation: Some(match self.cascade {
@@ -108,6 +111,7 @@ impl Delete {
         let ignore = self.ignore_not_found.unwrap_or(self.all);
         let mut code = 0;
         let mut deleted = Vec::new();
+
         let mut all = self.resolve_objects(session).await?;
         // Delete CRDs last, because deleting a CRD also deletes its custom resources.
         all.sort_stable_by_key(|info| info.kind.gvr.resource == "customresourcedefinitions");
@@ -120,7 +124,7 @@ impl Delete {
                 }
                 Err(error) if ignore && error.is_not_found() => {}
                 Err(error) => {
-                    code = crate::ctl::EXIT_FAILURE;
+                    code = EXIT_FAILURE;
                     notice!("{}", error_message(&info, error));
                 }
             }
@@ -128,9 +132,11 @@ impl Delete {
         if deleted.is_empty() && code == 0 {
             output::print("No resources found\n")?;
         }
+
         if !self.wait || options.dry_run {
             return Ok(code);
         }
+
         let wait = async {
             for (info, uid) in &deleted {
                 wait::wait_until_deleted(session, info, uid).await?;
@@ -163,10 +169,12 @@ impl Delete {
         if !self.selection.has_names() {
             return self.selection.find(session, &self.files, self.all, self.all_namespaces).await;
         }
+
         anyhow::ensure!(
             self.selection.selector.is_empty() && !self.all,
             "name cannot be provided when a selector or --all is specified"
         );
+
         let parts = resource::parse_args(session, &self.selection.args).await?;
         let named = parts.into_iter().filter_map(|part| match part {
             resource::ResourceRef::One(kind, name) => Some(ObjectInfo {
@@ -188,6 +196,7 @@ impl Delete {
         if self.output.is_some() {
             return output::print(&format!("{}\n", info.display_name()));
         }
+
         let operation = if forced { "force deleted" } else { "deleted" };
         let from = match info.kind.namespaced {
             true => format!(" from {} namespace", info.namespace),

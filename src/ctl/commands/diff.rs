@@ -48,23 +48,30 @@ impl Diff {
 
     async fn diff_against_live(&self, session: &Session) -> anyhow::Result<i32> {
         anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
-        let (live, merged) = (TempDir::new("LIVE")?, TempDir::new("MERGED")?);
+        let live = TempDir::new("LIVE")?;
+        let merged = TempDir::new("MERGED")?;
+
         for info in resource::from_files(session, &self.files).await? {
             let (old, new) = self.live_and_merged(session, &info).await?;
+
             let gvk = info.kind.gvk();
             let parts =
                 [gvk.group, gvk.version, gvk.kind, info.namespace.clone(), info.name.clone()];
             let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
             let name = parts.join(".");
-            let (mut old, mut new) = (old.map(without_managed_fields), without_managed_fields(new));
+
+            let mut old = old.map(without_managed_fields);
+            let mut new = without_managed_fields(new);
             if info.kind.qualified_name() == "secret" {
                 mask_secret(old.as_mut(), &mut new);
             }
+
             if let Some(old) = old {
                 live.write(&name, &encode::yaml(&old))?;
             }
             merged.write(&name, &encode::yaml(&new))?;
         }
+
         let program = std::env::var("KUBECTL_EXTERNAL_DIFF").unwrap_or_default();
         let mut args = program.split_whitespace();
         let mut command = tokio::process::Command::new(args.next().unwrap_or("diff"));
@@ -72,6 +79,7 @@ impl Diff {
             true => command.args(["-u", "-N"]),
             false => command.args(args),
         };
+
         let status = command.args([live.path(), merged.path()]).status().await;
         let status = status.map_err(|error| anyhow::anyhow!("failed to run \"diff\": {error}"))?;
         Ok(status.code().unwrap_or(EXIT_ERROR))
@@ -89,6 +97,7 @@ impl Diff {
             Err(status) if status.is_not_found() => None,
             Err(status) => return Err(status.into()),
         };
+
         let options = WriteOptions {
             dry_run: true,
             force: self.force_conflicts,
@@ -115,6 +124,7 @@ fn mask_secret(mut old: Option<&mut Value>, new: &mut Value) {
     };
     let mut all = keys(old.as_deref());
     all.extend(keys(Some(new)));
+
     for key in all {
         let before = old.as_ref().and_then(|old| old["data"].get(&key).cloned());
         let after = new["data"].get(&key).cloned();
@@ -122,6 +132,7 @@ fn mask_secret(mut old: Option<&mut Value>, new: &mut Value) {
             true => ("*** (before)", "*** (after)"),
             false => ("***", "***"),
         };
+
         if let Some(value) = old.as_mut().and_then(|old| old["data"].get_mut(&key)) {
             *value = old_mask.into();
         }

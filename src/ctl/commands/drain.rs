@@ -16,13 +16,18 @@ use tokio::sync::watch;
 
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::ctl::commands::cordon::{self, NodeSelection};
+use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::ObjectInfo;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::pod::Pod;
 use crate::object::status::Status;
+use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::{Gvr, Value, meta};
+use crate::stdx::retry::Retry;
 use crate::stdx::{duration, progress};
 
 /// Delay before retrying a rejected eviction, such as one blocked by a PodDisruptionBudget.
@@ -82,6 +87,7 @@ impl Drain {
         for node in &nodes {
             cordon::set_unschedulable(session, node, &mutation, true).await?;
         }
+
         let mut pending = Vec::new();
         for node in &nodes {
             match self.drain_node(session, node).await {
@@ -99,6 +105,7 @@ impl Drain {
         if pending.is_empty() {
             return Ok(0);
         }
+
         notice!("There are pending nodes to be drained:");
         pending.iter().for_each(|(name, _)| notice!(" {name}"));
         for (_, error) in &pending {
@@ -107,7 +114,7 @@ impl Drain {
                 None => notice!("{error}"),
             }
         }
-        Ok(crate::ctl::EXIT_FAILURE)
+        Ok(EXIT_FAILURE)
     }
 
     async fn drain_node(&self, session: &Session, node: &ObjectInfo<'_>) -> anyhow::Result<()> {
@@ -121,6 +128,7 @@ impl Drain {
         if pods.is_empty() {
             return Ok(());
         }
+
         let result = self.evict_all(session, &node.name, &pods).await;
         if let Err(error) = &result {
             let pending = self.pods_to_evict(session, &node.name).await.unwrap_or_default();
@@ -144,6 +152,7 @@ impl Drain {
             ..ListOptions::default()
         };
         let (pods, _) = session.list(kind, &Target::all(&kind.gvr, ""), &options).await?;
+
         let mut pods_to_evict = Vec::new();
         let mut warnings = BTreeMap::<String, Vec<String>>::new();
         let mut errors = BTreeMap::<String, Vec<String>>::new();
@@ -162,6 +171,7 @@ impl Drain {
                 PodAction::Block(reason) => errors.entry(reason).or_default().push(pod_key),
             }
         }
+
         let line =
             |(reason, pods): (&String, &Vec<String>)| format!("{reason}: {}", pods.join(", "));
         let errors: Vec<String> =
@@ -169,6 +179,7 @@ impl Drain {
         if !errors.is_empty() {
             return Err(AggregateError(errors).into());
         }
+
         let warnings = warnings.iter().filter(|(reason, _)| !reason.is_empty()).map(line);
         let warnings: Vec<String> = warnings.collect();
         if !warnings.is_empty() {
@@ -184,7 +195,9 @@ impl Drain {
         pod: &Value,
         daemon_set_lookup: Option<Result<(), Status>>,
     ) -> PodAction {
-        let finished = matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed");
+        let pod: Pod = view::read(pod);
+        let finished = pod.is_finished();
+
         let mut warning = String::new();
         match daemon_set_lookup {
             _ if finished => {}
@@ -199,22 +212,23 @@ impl Drain {
                 return PodAction::Block(reason.to_owned());
             }
         }
-        let mirror = "kubernetes.io/config.mirror";
-        if meta::annotations(pod).is_some_and(|all| all.contains_key(mirror)) {
+
+        if pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR_POD)) {
             return PodAction::Skip(String::new());
         }
         if finished {
             return PodAction::Evict(String::new());
         }
-        let volumes = meta::at(pod, &["spec", "volumes"]).and_then(Value::as_array);
-        if volumes.into_iter().flatten().any(|volume| volume.get("emptyDir").is_some()) {
+
+        if pod.spec.volumes.iter().any(|volume| volume.empty_dir.is_some()) {
             if !self.delete_emptydir_data {
                 let reason = "Pods with local storage (use --delete-emptydir-data to override)";
                 return PodAction::Block(reason.to_owned());
             }
             "deleting Pods with local storage".clone_into(&mut warning);
         }
-        if meta::controller_of(pod).is_none() {
+
+        if pod.metadata.controller().is_none() {
             if !self.force {
                 let reason = "Pods that declare no controller (use --force to override)";
                 return PodAction::Block(reason.to_owned());
@@ -232,6 +246,7 @@ impl Drain {
         let (sender, receiver) = watch::channel(None);
         let bar = progress::item_progress_bar(&format!("Draining {node}"), pods.len() as u64);
         let removals = pods.iter().map(|pod| self.remove_pod(session, pod, receiver.clone(), &bar));
+
         let all = async {
             let errors = join_all(removals).await.into_iter().filter_map(Result::err);
             let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
@@ -251,7 +266,8 @@ impl Drain {
         mut pod_uids: watch::Receiver<Option<PodUids>>,
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
-        let (name, namespace) = (meta::name(pod), meta::namespace(pod));
+        let name = meta::name(pod);
+        let namespace = meta::namespace(pod);
         let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
         let timeout_error = || {
             anyhow::anyhow!(
@@ -259,6 +275,7 @@ impl Drain {
                 duration::format(limit)
             )
         };
+
         let work = async {
             if self.disable_eviction {
                 self.delete(session, pod).await?;
@@ -268,11 +285,14 @@ impl Drain {
             if self.dry_run == DryRun::Server {
                 return Ok(());
             }
-            let (key, uid) = (pod_key(pod), meta::uid(pod));
+
+            let key = pod_key(pod);
+            let uid = meta::uid(pod);
             let is_deleted = |current: &Option<PodUids>| {
                 current.as_ref().is_some_and(|all| all.get(&key).is_none_or(|other| other != uid))
             };
             pod_uids.wait_for(is_deleted).await.map(drop)?;
+
             let operation = if self.disable_eviction { "deleted" } else { "evicted" };
             bar.inc(1);
             bar.suspend(|| output::print(&format!("pod/{name} {operation}\n")))
@@ -297,7 +317,8 @@ impl Drain {
 
     /// Evicts a pod, retrying while a disruption budget or a terminating namespace rejects it.
     async fn evict(&self, session: &Session, pod: &Value, bar: &ProgressBar) -> anyhow::Result<()> {
-        let (name, namespace) = (meta::name(pod), meta::namespace(pod));
+        let name = meta::name(pod);
+        let namespace = meta::namespace(pod);
         let mut options = json!({});
         if self.grace_period >= 0 {
             options["gracePeriodSeconds"] = self.grace_period.into();
@@ -308,10 +329,13 @@ impl Drain {
         let body = json!({"apiVersion": "policy/v1", "kind": "Eviction",
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options});
         let target = pod_api_target(pod).sub("eviction");
+
+        let mut retries = Retry::every(RETRY_INTERVAL);
         loop {
             bar.suspend(|| self.print_evicting(pod))?;
             let sent = session.http.create(&target, body.clone(), &WriteOptions::default()).await;
             let Err(status) = sent else { return Ok(()) };
+
             let retry = duration::format(RETRY_INTERVAL);
             if status.is_not_found() {
                 return Ok(());
@@ -340,7 +364,7 @@ impl Drain {
                     status.message
                 );
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            retries.sleep().await;
         }
     }
 }
@@ -365,6 +389,7 @@ async fn watch_node_pods(
     let options =
         ListOptions { field_selector: format!("spec.nodeName={node}"), ..ListOptions::default() };
     let watcher = Watcher { session, kind, target: Target::all(&kind.gvr, ""), options };
+
     let mut current = PodUids::new();
     let mut listed = false;
     let handler = |event: WatcherEvent| {

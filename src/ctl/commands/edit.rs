@@ -42,7 +42,7 @@ impl Edit {
         let all = !self.selection.has_names();
         for info in self.selection.find(session, &self.files, all, false).await? {
             if !self.edit(session, &info).await? {
-                return Ok(crate::ctl::EXIT_FAILURE);
+                return Ok(errors::EXIT_FAILURE);
             }
         }
         Ok(0)
@@ -55,6 +55,7 @@ impl Edit {
         let temp_dir = TempDir::new("clusterd-edit")?;
         let mut text = encode::yaml(&original);
         let mut error_comment = String::new();
+
         loop {
             let path =
                 temp_dir.write("object.yaml", &format!("{EDIT_HEADER}{error_comment}{text}"))?;
@@ -62,6 +63,7 @@ impl Edit {
             let edited = crate::stdx::text::read(&path)?;
             let lines = edited.lines().filter(|line| !line.starts_with('#'));
             let edited: String = lines.map(|line| format!("{line}\n")).collect();
+
             if edited.trim().is_empty() {
                 notice!("Edit cancelled, saved file was empty.");
                 return Ok(error_comment.is_empty());
@@ -70,8 +72,10 @@ impl Edit {
                 notice!("Edit cancelled, no changes made.");
                 return Ok(error_comment.is_empty());
             }
+
             let result = self.submit_edited_object(session, info, &original, &edited).await;
             let Err(error) = result else { return Ok(true) };
+
             let message = errors::format_error(&error).unwrap_or_default();
             notice!("{message}");
             error_comment =
@@ -93,6 +97,7 @@ impl Edit {
     ) -> anyhow::Result<()> {
         let parsed = decode::yaml(edited.as_bytes(), None, Validation::Ignore);
         let edited = parsed.map_err(|status| anyhow::anyhow!("{}", status.message))?.value;
+
         for field in ["apiVersion", "kind"] {
             anyhow::ensure!(
                 edited.get(field) == original.get(field),
@@ -103,6 +108,7 @@ impl Edit {
             meta::name(&edited) == info.name && meta::namespace(&edited) == info.namespace,
             "At least one of apiVersion, kind and name was changed"
         );
+
         let Some(patch) = create_merge_patch(original, &edited) else {
             return self.mutation.print_result(info.kind, original, "skipped");
         };
@@ -126,6 +132,7 @@ impl Edit {
         let mut options = self.mutation.options("kubectl-edit");
         options.field_validation = "Strict".to_owned();
         let lists = replaced_list_paths(original, patch);
+
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -138,6 +145,7 @@ impl Edit {
                 meta::set(&mut patch, &["metadata", "resourceVersion"], revision);
                 ListFieldConflict::check(original, current, &patch, &lists)?;
             }
+
             match session.http.patch(&target, PatchKind::Merge, patch, &options).await {
                 Err(status) if status.is_conflict() && attempts < ATTEMPTS_MAX => {}
                 response => return Ok(response?),
@@ -176,6 +184,7 @@ impl ListFieldConflict {
                 meta::set(&mut theirs, path, now.cloned().unwrap_or_default());
             }
         }
+
         if theirs.is_null() {
             return Ok(());
         }
@@ -205,6 +214,7 @@ fn replaced_list_paths<'a>(old: &Value, patch: &'a Value) -> Vec<Vec<&'a str>> {
 async fn open_editor(path: &std::path::Path) -> anyhow::Result<()> {
     let set = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let editor = set("KUBE_EDITOR").or_else(|| set("EDITOR")).unwrap_or_else(|| "vi".to_owned());
+
     // Run the editor through a shell, because `$KUBE_EDITOR` or `$EDITOR` may contain flags and quotes.
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", &format!("{editor} \"$0\"")]).arg(path);
@@ -218,6 +228,7 @@ fn create_merge_patch(old: &Value, new: &Value) -> Option<Value> {
     let (Value::Object(before), Value::Object(after)) = (old, new) else {
         return (old != new).then(|| new.clone());
     };
+
     let mut patch = Map::new();
     for (name, value) in after {
         let change = match before.get(name) {
@@ -226,6 +237,7 @@ fn create_merge_patch(old: &Value, new: &Value) -> Option<Value> {
         };
         patch.extend(change.map(|change| (name.clone(), change)));
     }
+
     let removed = before.keys().filter(|name| !after.contains_key(*name));
     patch.extend(removed.map(|name| (name.clone(), Value::Null)));
     (!patch.is_empty()).then(|| json!(patch))

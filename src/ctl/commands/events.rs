@@ -3,13 +3,15 @@
 //! The server orders events by name, so they are sorted here by time, oldest first.
 
 use clap::Args;
+use serde::Deserialize;
 
 use crate::client::ListOptions;
 use crate::client::http::list_path;
 use crate::ctl::output::{self, ColumnWidths, TableColumnDefinitions, TableOptions, notice};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
-use crate::stdx::sort::StableSort;
+use crate::ctl::view;
+use crate::ctl::view::event::Event;
+use crate::object::Value;
 
 /// Arguments of `ctl events`.
 #[derive(Args, Clone, Debug)]
@@ -28,16 +30,15 @@ pub struct Events {
     no_headers: bool,
 }
 
-/// Returns the timestamp of an event's most recent occurrence.
-pub fn last_seen(event: &Value) -> &str {
-    let paths: [&[&str]; 4] = [
-        &["series", "lastObservedTime"],
-        &["lastTimestamp"],
-        &["eventTime"],
-        &["metadata", "creationTimestamp"],
-    ];
-    let mut times = paths.into_iter().map(|path| meta::text(event, path));
-    times.find(|time| !time.is_empty()).unwrap_or("")
+/// A row of a Table that includes the objects.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Row {
+    object: Event,
+}
+
+fn event_of(row: &Value) -> Event {
+    view::read::<Row>(row).object
 }
 
 impl Events {
@@ -52,23 +53,26 @@ impl Events {
             options.field_selector =
                 format!("involvedObject.kind={},involvedObject.name={name}", involved.kind);
         }
+
         let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
         let target = session.target(kind, namespace, "");
         let path = list_path(&target, &options, false);
         let separator = if path.contains('?') { '&' } else { '?' };
         let path = format!("{path}{separator}includeObject=Object");
         let mut table = session.json(&path, crate::ctl::commands::get::ACCEPT_TABLE).await?;
+
         let table_options =
             TableOptions { namespace: self.all_namespaces, ..TableOptions::default() };
         if let Some(rows) = table.get_mut("rows").and_then(Value::as_array_mut) {
             let selected = |row: &Value| {
-                let event_type = meta::text(row, &["object", "type"]);
+                let event_type = event_of(row).kind;
                 self.types.is_empty()
-                    || self.types.iter().any(|item| item.eq_ignore_ascii_case(event_type))
+                    || self.types.iter().any(|item| item.eq_ignore_ascii_case(&event_type))
             };
             rows.retain(selected);
-            rows.sort_stable_by(|a, b| last_seen(&a["object"]).cmp(last_seen(&b["object"])));
+            rows.sort_by_cached_key(|row| event_of(row).last_seen().to_owned());
         }
+
         let header = TableColumnDefinitions::from_table(&table, table_options).unwrap_or_default();
         let mut lines = header.rows(&table, kind, table_options);
         if lines.is_empty() {
@@ -78,6 +82,7 @@ impl Events {
             }
             return Ok(0);
         }
+
         if !self.no_headers {
             lines.insert(0, header.cells(table_options));
         }

@@ -9,7 +9,6 @@ use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
 use crate::ctl::streaming::terminal::{self, RawMode};
-use crate::object::meta;
 
 /// Arguments of `ctl exec`.
 #[derive(Args, Clone, Debug)]
@@ -38,20 +37,22 @@ impl Exec {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
-        let phase = meta::text(pod, &["status", "phase"]);
+        let phase = &pod.status.phase;
         anyhow::ensure!(
-            !["Succeeded", "Failed"].contains(&phase),
+            !pod.is_finished(),
             "cannot exec into a container in a completed pod; current phase is {phase}"
         );
         let container = pods::container(pod, &self.container)?;
+
         let tty = self.tty && self.stdin && terminal::stdin_is_terminal();
         if self.tty && !tty && !self.quiet {
             notice!("Unable to use a TTY - input is not a terminal or the right kind of file");
         }
-        let stream_flags = (self.stdin, tty);
+
+        let options = remote_command::StreamOptions { stdin: self.stdin, tty };
         let command = Some(self.command.as_slice());
-        let socket =
-            remote_command::connect(session, pod, &container, stream_flags, command).await?;
+        let socket = remote_command::connect(session, pod, &container, options, command).await?;
+
         let raw = if tty { Some(RawMode::new()?) } else { None };
         let result = remote_command::relay_until_exit(
             socket,
@@ -59,6 +60,7 @@ impl Exec {
         )
         .await;
         drop(raw);
+
         let code = remote_command::exit_code(&result?)?;
         if code != 0 && !self.quiet {
             notice!("command terminated with exit code {code}");

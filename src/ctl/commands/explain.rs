@@ -38,6 +38,7 @@ impl Explain {
             group => format!("apis/{group}/{}", kind.gvr.version),
         };
         let document = session.json(&format!("/openapi/v3/{version}"), "application/json").await?;
+
         let explainer = SchemaRenderer { document: &document, recursive: self.recursive };
         output::print(&explainer.render(&kind, &fields)?)?;
         Ok(0)
@@ -48,6 +49,7 @@ impl Explain {
     async fn parse(&self, session: &Session) -> anyhow::Result<(Kind, Vec<String>)> {
         let parts: Vec<&str> = self.field_path.trim_end_matches('.').split('.').collect();
         let all = session.kinds().await?;
+
         let prefix = (2..=parts.len()).rev().find_map(|end| {
             Some((
                 crate::ctl::resource::discovery::find(all, &parts[..end].join("."))?,
@@ -59,6 +61,7 @@ impl Explain {
             None => (session.kind(parts[0]).await?, &parts[1..]),
         };
         let fields = fields.iter().map(|&part| part.to_owned()).collect();
+
         let Some(version) = &self.api_version else { return Ok((kind.clone(), fields)) };
         let named = all.iter().find(|item| {
             item.gvk().api_version() == *version && item.gvr.resource == kind.gvr.resource
@@ -82,6 +85,7 @@ impl<'d> SchemaRenderer<'d> {
             text += &format!("GROUP:      {}\n", kind.gvr.group);
         }
         text += &format!("KIND:       {}\nVERSION:    {}\n\n", kind.kind, kind.gvr.version);
+
         let schemas =
             meta::at(self.document, &["components", "schemas"]).and_then(Value::as_object);
         let matches_kind = |schema: &&Value| {
@@ -96,6 +100,7 @@ impl<'d> SchemaRenderer<'d> {
         let schema = schemas.into_iter().flat_map(|all| all.values()).find(matches_kind);
         let schema = schema
             .ok_or_else(|| anyhow::anyhow!("GVK {} not found in OpenAPI schema", kind.gvk()))?;
+
         let mut current = schema;
         for (index, field) in fields.iter().enumerate() {
             let missing = || anyhow::anyhow!("field {field:?} does not exist");
@@ -106,6 +111,7 @@ impl<'d> SchemaRenderer<'d> {
                 text += "\n\n";
             }
         }
+
         text += "DESCRIPTION:\n";
         let description = match self.description(current) {
             description if description.is_empty() => "<empty>".to_owned(),
@@ -113,6 +119,7 @@ impl<'d> SchemaRenderer<'d> {
         };
         text += &indent_lines(&wrap_text(&description, COLUMNS - 4), 4);
         text += "\n";
+
         let mut list = String::new();
         self.write_field_list(current, 1, &mut HashSet::new(), &mut list);
         if !list.is_empty() {
@@ -159,16 +166,19 @@ impl<'d> SchemaRenderer<'d> {
             "" | "object" => "Object".to_owned(),
             name => name.to_owned(),
         };
+
         if let Some(items) = schema.get("items") {
             return format!("[]{}", self.schema_type_name(items));
         }
         if let Some(more) = schema.get("additionalProperties").filter(|more| more.is_object()) {
             return format!("map[string]{}", self.schema_type_name(more));
         }
+
         let all = schema.get("allOf").and_then(Value::as_array);
         if let (Some([only]), None) = (all.map(Vec::as_slice), schema.get("properties")) {
             return self.schema_type_name(only);
         }
+
         match meta::text(schema, &["$ref"]) {
             "" => named(schema),
             path => match meta::text(self.resolve_schema_ref(schema), &["type"]) {
@@ -190,11 +200,13 @@ impl<'d> SchemaRenderer<'d> {
         if !path.is_empty() && !ancestors.insert(path.clone()) {
             return;
         }
+
         let schema = self.resolve_schema_ref(schema);
         let required = schema.get("required").and_then(Value::as_array);
         let properties = schema.get("properties").and_then(Value::as_object);
         let mut names: Vec<&String> = properties.into_iter().flat_map(|all| all.keys()).collect();
         names.sort();
+
         for name in names {
             let field = &schema["properties"][name];
             let indent = " ".repeat(level * INDENT);
@@ -204,6 +216,7 @@ impl<'d> SchemaRenderer<'d> {
             }
             *out += &format_enum_summary(field, &indent);
             *out += "\n";
+
             if self.recursive {
                 self.write_field_list(field, level + 1, ancestors, out);
                 continue;
@@ -216,6 +229,7 @@ impl<'d> SchemaRenderer<'d> {
             *out += &indent_lines(&wrap_text(description, width), level * INDENT + 2);
             *out += "\n\n";
         }
+
         for inner in Self::subschemas(schema) {
             self.write_field_list(inner, level, ancestors, out);
         }

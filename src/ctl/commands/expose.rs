@@ -12,6 +12,10 @@ use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{DryRun, MutationFlags, report_error};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::pod::Pod;
+use crate::ctl::view::service::Service;
+use crate::ctl::view::workload::Workload;
 use crate::object::{Value, meta};
 
 /// Maximum length of a Service name, in bytes.
@@ -98,20 +102,21 @@ fn pod_selector_labels(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
                                              introspection: {reason}"
         )
     };
-    let found = match kind {
-        "Pod" => object["metadata"].get("labels"),
-        "Service" | "ReplicationController" => object["spec"].get("selector"),
+
+    let labels = match kind {
+        "Pod" => view::read::<Pod>(object).metadata.labels,
+        "Service" | "ReplicationController" => view::read::<Service>(object).spec.selector,
         "Deployment" | "ReplicaSet" => {
-            let expressions = &object["spec"]["selector"]["matchExpressions"];
-            if expressions.as_array().is_some_and(|list| !list.is_empty()) {
+            let selector = view::read::<Workload>(object).spec.selector;
+            if !selector.match_expressions.is_empty() {
                 return Err(name("couldn't convert expressions to map-based selector format"));
             }
-            object["spec"]["selector"].get("matchLabels")
+            selector.match_labels
         }
         kind => anyhow::bail!("cannot expose a {kind}"),
     };
-    let labels = found.filter(|found| found.as_object().is_some_and(|map| !map.is_empty()));
-    labels.cloned().ok_or_else(|| match kind {
+
+    (!labels.is_empty()).then(|| json!(labels)).ok_or_else(|| match kind {
         "Pod" => name("the pod has no labels and cannot be exposed"),
         _ => name("the object has no pod selector set"),
     })
@@ -119,25 +124,32 @@ fn pod_selector_labels(info: &ObjectInfo<'_>) -> anyhow::Result<Value> {
 
 /// Returns the ports of an object in declaration order, each with its protocols.
 fn declared_ports(info: &ObjectInfo<'_>) -> Vec<(u16, Vec<String>)> {
-    let spec = &info.object["spec"];
-    let (lists, field): (Vec<&Value>, _) = match info.kind.kind.as_str() {
-        "Service" => (vec![&spec["ports"]], "port"),
+    let ports: Vec<(i64, String)> = match info.kind.kind.as_str() {
+        "Service" => {
+            let ports = view::read::<Service>(&info.object).spec.ports;
+            ports.into_iter().map(|port| (port.port, port.protocol)).collect()
+        }
         kind => {
-            let pod = if kind == "Pod" { spec } else { &spec["template"]["spec"] };
-            let containers = pod["containers"].as_array().into_iter().flatten();
-            (containers.map(|container| &container["ports"]).collect(), "containerPort")
+            let pod: Pod = match kind {
+                "Pod" => view::read(&info.object),
+                _ => view::read(&view::read::<Workload>(&info.object).spec.template),
+            };
+            let ports = pod.spec.containers.into_iter().flat_map(|container| container.ports);
+            ports.map(|port| (port.container_port, port.protocol)).collect()
         }
     };
+
     let mut order = Vec::new();
     let mut protocols = BTreeMap::<u16, Vec<String>>::new();
-    for port in lists.into_iter().filter_map(Value::as_array).flatten() {
-        let Some(number) = port[field].as_u64().and_then(|port| u16::try_from(port).ok()) else {
+    for (number, protocol) in ports {
+        let Ok(number) = u16::try_from(number) else {
             continue;
         };
         if !order.contains(&number) {
             order.push(number);
         }
-        let protocol = port["protocol"].as_str().unwrap_or("TCP").to_owned();
+
+        let protocol = if protocol.is_empty() { "TCP".to_owned() } else { protocol };
         let known = protocols.entry(number).or_default();
         if !known.contains(&protocol) {
             known.push(protocol);
@@ -176,6 +188,7 @@ impl Expose {
             "" => derived?,
             text => labels(text)?,
         };
+
         let declared = declared_ports(info);
         let selected = match self.port {
             Some(port) => {
@@ -189,6 +202,7 @@ impl Expose {
             !selected.is_empty() || headless,
             "couldn't find port via --port flag or introspection"
         );
+
         let multiple_ports = selected.len() > 1;
         let mut ports = Vec::new();
         for (index, (port, protocols)) in selected.into_iter().enumerate() {
@@ -209,13 +223,15 @@ impl Expose {
                 ports.push(entry);
             }
         }
+
         let labels = match self.labels.as_str() {
-            "" => info.object["metadata"]["labels"].clone(),
+            "" => json!(meta::labels(&info.object)),
             text => labels(text)?,
         };
         let name =
             self.name.clone().unwrap_or_else(|| info.name.chars().take(NAME_BYTES_MAX).collect());
         let mut service = service(&name, &labels, &selector, ports);
+
         let optional_fields = [
             ("type", &self.kind),
             ("clusterIP", &self.cluster_ip),

@@ -128,6 +128,7 @@ impl MetadataArgs {
         let (args, changes) =
             key_values::split_resources_and_pairs(&self.selection.args, map_field.singular_noun())?;
         let pairs = map_field.parse_changes(&changes)?;
+
         anyhow::ensure!(
             !(self.list && self.mutation.output != OutputFormat::Table),
             "--list and --output may not be specified together"
@@ -141,12 +142,14 @@ impl MetadataArgs {
             !args.is_empty() || !self.files.filename.is_empty(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
+
         let selection = ObjectSelectionArgs { args, ..self.selection.clone() };
         let found = selection.find(session, &self.files, self.all, self.all_namespaces).await?;
         anyhow::ensure!(
             self.resource_version.is_empty() || found.len() == 1,
             "--resource-version may only be used with a single resource"
         );
+
         let mut code = 0;
         for info in &found {
             let result = match self.list {
@@ -167,7 +170,8 @@ impl MetadataArgs {
         let indent = if only { "" } else { " " };
         let mut text = String::new();
         if !only {
-            let (kind, group) = (&info.kind.kind, &info.kind.gvr.group);
+            let kind = &info.kind.kind;
+            let group = &info.kind.gvr.group;
             text = format!("Listing {} for {kind}.{group}/{}:\n", map_field.json_key(), info.name);
         }
         for (key, value) in metadata_entries(info, map_field) {
@@ -199,6 +203,7 @@ impl MetadataArgs {
                 many => anyhow::bail!("[{}]", many.join(", ")),
             }
         }
+
         let sets = pairs
             .set
             .iter()
@@ -211,6 +216,7 @@ impl MetadataArgs {
                 output::print(&format!("label {key:?} not found.\n"))?;
             }
         }
+
         let operation = match (map_field, sets.is_empty(), removed.is_empty()) {
             (MetadataField::Annotations, ..) => "annotated",
             (_, true, true) => "not labeled",
@@ -221,6 +227,7 @@ impl MetadataArgs {
         if sets.is_empty() && removed.is_empty() {
             return self.mutation.print_result(info.kind, &info.object, operation);
         }
+
         let sets = sets.into_iter().map(|(key, value)| (key.clone(), json!(value)));
         let removed = removed.into_iter().map(|key| (key.clone(), Value::Null));
         let map: crate::object::Map = sets.chain(removed).collect();

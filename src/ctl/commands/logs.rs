@@ -12,7 +12,7 @@ use crate::client::http::{object_path, status_from_response, with_query};
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::pods;
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
+use crate::ctl::view::pod::Pod;
 use crate::stdx::duration;
 
 /// Maximum number of concurrent streams with `--follow`, as in kubectl.
@@ -78,7 +78,7 @@ impl Logs {
             (Some(reference), _) => {
                 let mut pods = pods::resolve_pod_reference(session, reference).await?;
                 if pods.len() > 1 {
-                    let first = meta::name(&pods[0]).to_owned();
+                    let first = &pods[0].metadata.name;
                     notice!("Found {} pods, using pod/{first}", pods.len());
                     pods.truncate(1);
                 }
@@ -91,16 +91,19 @@ impl Logs {
             notice!("No resources found in {} namespace.", session.namespace);
             return Ok(0);
         }
+
         let mut streams = Vec::new();
         for pod in &pods {
             streams.extend(self.container_log_sources(session, pod).await?);
         }
+
         if !self.follow {
             for stream in &streams {
                 print_stream(session, stream).await?;
             }
             return Ok(0);
         }
+
         anyhow::ensure!(
             streams.len() <= STREAMS_MAX,
             "you are attempting to follow {} log streams, but maximum allowed concurrency is \
@@ -115,15 +118,16 @@ impl Logs {
     async fn container_log_sources(
         &self,
         session: &Session,
-        pod: &Value,
+        pod: &Pod,
     ) -> anyhow::Result<Vec<ContainerLogSource>> {
         let containers = if self.all_containers {
-            let (init, all) = pods::containers(pod);
-            init.into_iter().chain(all).map(str::to_owned).collect()
+            let all = pod.spec.init_containers.iter().chain(&pod.spec.containers);
+            all.map(|container| container.name.clone()).collect()
         } else {
             let named = self.container_arg.as_deref().unwrap_or(&self.container);
             vec![pods::container(pod, named)?]
         };
+
         let by_label = self.selector.is_some().then_some(TAIL_BY_LABEL);
         let tail = self.tail.or(by_label).filter(|lines| *lines >= 0);
         let text = |number: Option<u64>| number.map(|n| n.to_string()).unwrap_or_default();
@@ -131,9 +135,11 @@ impl Logs {
         let since = text(self.since.map(|since| since.as_secs().max(1)));
         let limit = text(self.limit_bytes);
         let flag = |on: bool| if on { "true" } else { "" };
+
         let kind = session.kind("pods").await?;
-        let target = session.target(kind, meta::namespace(pod), meta::name(pod)).sub("log");
+        let target = session.target(kind, &pod.metadata.namespace, &pod.metadata.name).sub("log");
         let path = object_path(&target)?;
+
         let stream = |container: String| {
             let query = [
                 ("container", container.as_str()),
@@ -146,7 +152,7 @@ impl Logs {
                 ("limitBytes", &limit),
             ];
             let prefix = match self.prefix {
-                true => format!("[pod/{}/{container}] ", meta::name(pod)),
+                true => format!("[pod/{}/{container}] ", pod.metadata.name),
                 false => String::new(),
             };
             ContainerLogSource { path: with_query(path.clone(), &query), prefix }
@@ -164,17 +170,20 @@ async fn print_stream(session: &Session, stream: &ContainerLogSource) -> anyhow:
         let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
         return Err(status_from_response(code, &body).into());
     }
+
     let mut body = response.into_body();
     let mut buffer = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame?;
         let Some(data) = frame.data_ref() else { continue };
         buffer.extend_from_slice(data);
+
         // Print only complete lines, so that concurrent streams do not interleave within a line.
         let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { continue };
         let lines: Vec<u8> = buffer.drain(..=end).collect();
         output::bytes(&prefix_each_line(&stream.prefix, &lines))?;
     }
+
     if !buffer.is_empty() {
         output::bytes(&prefix_each_line(&stream.prefix, &buffer))?;
     }

@@ -58,8 +58,10 @@ impl Patch {
         };
         let patch = decode::yaml(text.as_bytes(), None, Validation::Ignore)
             .map_err(|status| anyhow::anyhow!("unable to parse {text:?}: {}", status.message))?;
+
         let found = self.selection.find(session, &self.files, false, false).await?;
         anyhow::ensure!(!found.is_empty(), "no objects passed to patch");
+
         let mut code = 0;
         for info in &found {
             report_error(&mut code, self.patch(session, info, &patch.value).await)?;
@@ -81,6 +83,7 @@ impl Patch {
         let target = session.target(info.kind, &info.namespace, &info.name).sub(&self.subresource);
         let mut options = self.mutation.options("kubectl-patch");
         options.dry_run = self.mutation.dry_run != DryRun::None;
+
         let old = match self.subresource.as_str() {
             "" => info.object.clone(),
             _ => session.get(&target).await?,

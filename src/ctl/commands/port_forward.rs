@@ -25,7 +25,10 @@ use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::WatchRetry;
 use crate::ctl::session::Session;
 use crate::ctl::streaming::remote_command;
-use crate::object::{Status, Value, meta};
+use crate::ctl::view;
+use crate::ctl::view::pod::Pod;
+use crate::ctl::view::service::Service;
+use crate::object::Status;
 use crate::stdx::spdy::{self, Connection, Headers, Side, Stream};
 
 const PROTOCOL: &str = "portforward.k8s.io";
@@ -59,41 +62,37 @@ fn parse_port(text: &str) -> Option<u16> {
     text.parse().ok()
 }
 
-fn array_items_at<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
-    meta::at(value, path).and_then(Value::as_array).into_iter().flatten()
-}
-
-fn port_number_field(value: &Value, name: &str) -> u16 {
-    value[name].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(0)
+/// Returns 0 for a number that is not a port.
+fn to_port(number: i64) -> u16 {
+    u16::try_from(number).unwrap_or(0)
 }
 
 /// Looks up a named container port.
-fn named_port(pod: &Value, name: &str) -> anyhow::Result<u16> {
-    let mut ports = array_items_at(pod, &["spec", "containers"])
-        .flat_map(|item| array_items_at(item, &["ports"]));
-    let found = ports.find(|port| meta::text(port, &["name"]) == name);
+fn named_port(pod: &Pod, name: &str) -> anyhow::Result<u16> {
+    let mut ports = pod.spec.containers.iter().flat_map(|container| &container.ports);
+    let found = ports.find(|port| port.name == name).map(|port| to_port(port.container_port));
     found
-        .map(|port| port_number_field(port, "containerPort"))
-        .with_context(|| format!("Pod '{}' does not have a named port '{name}'", meta::name(pod)))
+        .with_context(|| format!("Pod '{}' does not have a named port '{name}'", pod.metadata.name))
 }
 
 /// Resolves a Service port, by name or number, to `(pod port, Service port)`.
-fn service_port(service: &Value, pod: &Value, text: &str) -> anyhow::Result<(u16, u16)> {
-    let name = meta::name(service);
-    let mut ports = array_items_at(service, &["spec", "ports"]);
+fn service_port(service: &Service, pod: &Pod, text: &str) -> anyhow::Result<(u16, u16)> {
+    let name = &service.metadata.name;
+    let mut ports = service.spec.ports.iter();
     let found = match parse_port(text) {
         Some(requested) => ports
-            .find(|port| port_number_field(port, "port") == requested)
+            .find(|port| to_port(port.port) == requested)
             .with_context(|| format!("Service {name} does not have a service port {requested}"))?,
         None => ports
-            .find(|port| meta::text(port, &["name"]) == text)
+            .find(|port| port.name == text)
             .with_context(|| format!("Service '{name}' does not have a named port '{text}'"))?,
     };
-    let port_number = port_number_field(found, "port");
-    let target = match &found["targetPort"] {
-        _ if meta::text(service, &["spec", "clusterIP"]) == "None" => port_number,
-        Value::String(name) => named_port(pod, name)?,
-        _ => match port_number_field(found, "targetPort") {
+
+    let port_number = to_port(found.port);
+    let target = match &found.target_port.0 {
+        _ if service.spec.is_headless() => port_number,
+        serde_json::Value::String(name) => named_port(pod, name)?,
+        number => match number.as_i64().map_or(0, to_port) {
             0 => port_number,
             target => target,
         },
@@ -102,9 +101,10 @@ fn service_port(service: &Value, pod: &Value, text: &str) -> anyhow::Result<(u16
 }
 
 /// Parses a port argument: "5000", "8888:5000", ":5000" or "8080:http".
-fn parse_mapping(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Result<PortMapping> {
+fn parse_mapping(text: &str, pod: &Pod, service: Option<&Service>) -> anyhow::Result<PortMapping> {
     let (local, requested) = text.split_once(':').unwrap_or((text, text));
     anyhow::ensure!(!requested.is_empty(), "remote port cannot be empty");
+
     let (remote, port_number) = match (service, parse_port(requested)) {
         (Some(service), _) => service_port(service, pod, requested)?,
         (None, Some(number)) => (number, number),
@@ -114,6 +114,7 @@ fn parse_mapping(text: &str, pod: &Value, service: Option<&Value>) -> anyhow::Re
         }
     };
     anyhow::ensure!(remote > 0, "remote port must be > 0");
+
     let local = match local {
         "" => 0,
         same if same == requested => port_number,
@@ -128,20 +129,24 @@ impl PortForward {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let pods = pods::resolve_pod_reference(session, &self.pod).await?;
         let pod = &pods[0];
-        let phase = meta::text(pod, &["status", "phase"]);
+        let phase = &pod.status.phase;
         anyhow::ensure!(
             phase == "Running",
             "unable to forward port because pod is not running. Current status={phase}"
         );
+
         let service = match self.pod.split_once('/') {
             Some((kind, name)) if session.kind(kind).await?.qualified_name() == "service" => {
                 let kind = session.kind(kind).await?;
-                Some(session.get(&session.target(kind, &session.namespace, name)).await?)
+                Some(view::read(
+                    &session.get(&session.target(kind, &session.namespace, name)).await?,
+                ))
             }
             _ => None,
         };
         let mappings: anyhow::Result<Vec<_>> =
             self.ports.iter().map(|text| parse_mapping(text, pod, service.as_ref())).collect();
+
         let mut upgraded = open_spdy_connection(session, pod).await?;
         let (accepted, mut connections) = mpsc::channel(ACCEPTED_MAX);
         let mut listening = FuturesUnordered::new();
@@ -150,6 +155,7 @@ impl PortForward {
                 listening.push(accept_local_connections(listener, mapping, accepted.clone()));
             }
         }
+
         loop {
             let (reader, writer) = tokio::io::split(upgraded);
             let end = tokio::select! {
@@ -163,6 +169,7 @@ impl PortForward {
                 notice!("{error:#}");
                 anyhow::bail!("lost connection to pod")
             }
+
             let mut retry = WatchRetry::default();
             let mut last_error = Status::unavailable("lost connection to pod");
             upgraded = loop {
@@ -188,7 +195,9 @@ impl PortForward {
                 Err(_) if address == "localhost" => both.to_vec(),
                 Err(_) => anyhow::bail!("{address} is not a valid IP"),
             };
-            let (mut bound, mut local) = (Vec::new(), mapping.local);
+
+            let mut bound = Vec::new();
+            let mut local = mapping.local;
             let mut failed = None;
             for address in addresses {
                 match TcpListener::bind(SocketAddr::new(address, local)).await {
@@ -205,6 +214,7 @@ impl PortForward {
                     Err(error) => failed = Some(error),
                 }
             }
+
             if let Some(error) = failed.filter(|_| bound.is_empty()) {
                 anyhow::bail!("unable to listen on port {}: {error}", mapping.local);
             }
@@ -214,14 +224,16 @@ impl PortForward {
     }
 }
 
-async fn open_spdy_connection(session: &Session, pod: &Value) -> anyhow::Result<TokioIo<Upgraded>> {
+async fn open_spdy_connection(session: &Session, pod: &Pod) -> anyhow::Result<TokioIo<Upgraded>> {
     let kind = session.kind("pods").await?;
-    let target = session.target(kind, meta::namespace(pod), meta::name(pod)).sub("portforward");
+    let target =
+        session.target(kind, &pod.metadata.namespace, &pod.metadata.name).sub("portforward");
     let request = Request::post(object_path(&target)?)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "SPDY/3.1")
         .header("x-stream-protocol-version", PROTOCOL)
         .body(Full::<Bytes>::default())?;
+
     let response = remote_command::ensure_upgraded(session.http.send(request).await?).await?;
     Ok(TokioIo::new(hyper::upgrade::on(response).await.context("upgrading the connection")?))
 }
@@ -265,6 +277,7 @@ async fn forward_connections(
                 continue;
             }
         };
+
         let headers = |kind: &str| -> Headers {
             let id = request.to_string();
             [("streamtype", kind), ("port", &mapping.remote.to_string()), ("requestid", &id)]
@@ -287,6 +300,7 @@ async fn copy_streams(
 ) -> anyhow::Result<()> {
     let Stream { mut receiver, mut sender, .. } = data;
     let (mut reader, mut writer) = socket.split();
+
     let upload = async {
         let mut buffer = BytesMut::new();
         loop {
@@ -299,6 +313,7 @@ async fn copy_streams(
         sender.finish();
         std::future::pending::<std::io::Result<()>>().await
     };
+
     let download = async {
         while let Some(bytes) = receiver.recv().await {
             if writer.write_all(&bytes).await.is_err() {
@@ -307,14 +322,17 @@ async fn copy_streams(
         }
         writer.shutdown().await.ok();
     };
+
     tokio::select! {
         _ = upload => {}
         () = download => {}
     }
+
     // An aborted download leaves an unread data stream, which would block the whole SPDY connection.
     // Reset the data stream before reading the error stream.
     drop(receiver);
     sender.reset();
+
     let mut text = Vec::new();
     while let Some(bytes) = errors.receiver.recv().await {
         text.extend_from_slice(&bytes);
@@ -348,8 +366,8 @@ mod tests {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"ports": ports}]}});
         let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [
             {"name": "web", "port": 80, "targetPort": "http"}, {"port": 81, "targetPort": 9}]}});
-        let pairs = |text: &str, service: Option<&Value>| {
-            parse_mapping(text, &pod, service)
+        let pairs = |text: &str, service: Option<&serde_json::Value>| {
+            parse_mapping(text, &view::read(&pod), service.map(view::read).as_ref())
                 .map(|found| (found.local, found.remote))
                 .map_err(|error| error.to_string())
         };

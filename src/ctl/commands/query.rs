@@ -2,15 +2,40 @@
 
 use clap::Args;
 use jiff::Timestamp;
+use serde::Deserialize;
 
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
 use crate::ctl::prometheus::{self, format_labels, printable};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta, time};
+use crate::ctl::view::{self, Strings};
+use crate::object::{Value, time};
 use crate::stdx::duration::split_while;
 
 /// The number of steps of a range query without `--step`.
 const DEFAULT_STEPS: u64 = 20;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Response {
+    data: Data,
+}
+
+/// The form of the result depends on its type.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Data {
+    result_type: String,
+    result: Value,
+}
+
+/// A series has one point in a vector, and several in a matrix. A point is a time and a value.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Series {
+    metric: Strings,
+    value: Value,
+    values: Vec<Value>,
+}
 
 /// Arguments of `ctl query`.
 #[derive(Args, Clone, Debug)]
@@ -65,9 +90,10 @@ impl Query {
         if prometheus::print_unformatted(&response, self.output.unwrap_or_default())? {
             return Ok(0);
         }
-        let result = &response["data"]["result"];
-        let (header, mut rows): (&[&str], _) = match meta::text(&response, &["data", "resultType"])
-        {
+
+        let data = view::read::<Response>(&response).data;
+        let result = &data.result;
+        let (header, mut rows): (&[&str], _) = match data.result_type.as_str() {
             "vector" => (&["SERIES", "VALUE"], vector_rows(result)),
             "matrix" => (&["SERIES", "TIME", "VALUE"], matrix_rows(result)),
             _ => return output::print(&format!("{}\n", value_of(result))).map(|()| 0),
@@ -76,6 +102,7 @@ impl Query {
             notice!("No series found.");
             return Ok(0);
         }
+
         if !self.no_headers {
             rows.insert(0, header.iter().map(|title| (*title).to_owned()).collect());
         }
@@ -89,11 +116,15 @@ impl Query {
             let time = self.time.map(|time| time.to_string()).unwrap_or_default();
             return prometheus::request(session, "query", &[query, ("time", &time)]).await;
         };
+
         let end = self.time.unwrap_or_else(Timestamp::now).as_second();
         let step = self.step.unwrap_or(length.div_ceil(DEFAULT_STEPS));
         // The last step is at the end of the range, where the newest values are.
         let start = end.saturating_sub_unsigned(length / step * step);
-        let (start, end, step) = (start.to_string(), end.to_string(), step.to_string());
+
+        let start = start.to_string();
+        let end = end.to_string();
+        let step = step.to_string();
         let parameters = [query, ("start", &start), ("end", &end), ("step", &step)];
         prometheus::request(session, "query_range", &parameters).await
     }
@@ -104,15 +135,15 @@ fn value_of(point: &Value) -> String {
 }
 
 fn vector_rows(result: &Value) -> Vec<Vec<String>> {
-    let row = |it: &Value| vec![format_labels(&it["metric"], &[]), value_of(&it["value"])];
-    result.as_array().into_iter().flatten().map(row).collect()
+    let series: Vec<Series> = view::read(result);
+    series.iter().map(|it| vec![format_labels(&it.metric, &[]), value_of(&it.value)]).collect()
 }
 
 fn matrix_rows(result: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for series in result.as_array().into_iter().flatten() {
-        let labels = format_labels(&series["metric"], &[]);
-        for point in series["values"].as_array().into_iter().flatten() {
+    for series in view::read::<Vec<Series>>(result) {
+        let labels = format_labels(&series.metric, &[]);
+        for point in &series.values {
             let time = point[0].as_f64().and_then(from_unix_seconds).map(time::seconds);
             rows.push(vec![labels.clone(), time.unwrap_or_default(), value_of(point)]);
         }

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::client::{Client, ListOptions, PatchKind, WriteOptions};
@@ -18,21 +19,22 @@ use crate::ctl::resource::pods;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
+use crate::ctl::view::workload::Workload;
+use crate::ctl::view::{self, Metadata};
 use crate::object::rollout::ROLLED_BACK;
+use crate::object::well_known::annotation::{self, CHANGE_CAUSE, REVISION};
+use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::object::{Gvr, Map, Value, meta, time};
 use crate::stdx::duration;
 use crate::stdx::sort::StableSort;
 
-const REVISION: &str = "deployment.kubernetes.io/revision";
-const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
-const HASH_LABEL: &str = "pod-template-hash";
 /// Deployment annotations that a rollback preserves instead of copying them from the ReplicaSet.
 const PRESERVED_ANNOTATIONS: [&str; 6] = [
-    "kubectl.kubernetes.io/last-applied-configuration",
+    annotation::LAST_APPLIED,
     REVISION,
-    "deployment.kubernetes.io/revision-history",
-    "deployment.kubernetes.io/desired-replicas",
-    "deployment.kubernetes.io/max-replicas",
+    annotation::REVISION_HISTORY,
+    annotation::DESIRED_REPLICAS,
+    annotation::MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
 
@@ -103,6 +105,7 @@ impl Rollout {
             .selection
             .find(session, &workload.files, !workload.selection.has_names(), false)
             .await?;
+
         for item in &found {
             match &self.action {
                 RolloutSubcommand::Status { timeout, watch, .. } => {
@@ -123,23 +126,31 @@ impl Rollout {
     }
 }
 
-fn integer_at(object: &Value, path: &[&str]) -> i64 {
-    meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
+/// A ReplicaSet, or a ControllerRevision, which has a number and a patch.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Revision {
+    metadata: Metadata,
+    revision: Option<i64>,
+    data: Value,
 }
 
 /// Returns kubectl's status message for a rollout, and whether the rollout is complete.
 fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> {
-    let name = meta::name(object);
-    let status = |field: &str| integer_at(object, &["status", field]);
-    let replicas = meta::at(object, &["spec", "replicas"]).and_then(Value::as_i64).unwrap_or(1);
-    let observed_generation = status("observedGeneration");
-    let observed = meta::generation(object) <= observed_generation && observed_generation > 0;
-    let rolling = meta::text(object, &["spec", "updateStrategy", "type"]) == "RollingUpdate";
+    let workload: Workload = view::read(object);
+    let Workload { metadata, spec, status, .. } = &workload;
+    let name = &metadata.name;
+    let replicas = spec.replicas.unwrap_or(1);
+    let observed =
+        status.observed_generation.is_some_and(|seen| seen >= metadata.generation && seen > 0);
+    let rolling = spec.update_strategy.kind == "RollingUpdate";
+
     let (line, done) = match kind {
         "Deployment" if !observed => {
             ("Waiting for deployment spec update to be observed...".to_owned(), false)
         }
-        "Deployment" => deployment_status(object, replicas)?,
+        "Deployment" => deployment_status(&workload, replicas)?,
+
         "DaemonSet" | "StatefulSet" if !rolling => {
             anyhow::bail!("rollout status is only available for RollingUpdate strategy type")
         }
@@ -148,9 +159,9 @@ fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> 
         }
         "DaemonSet" => {
             let prefix = format!("Waiting for daemon set {name:?} rollout to finish:");
-            let (desired, updated) =
-                (status("desiredNumberScheduled"), status("updatedNumberScheduled"));
-            let available = status("numberAvailable");
+            let desired = status.desired_number_scheduled;
+            let updated = status.updated_number_scheduled;
+            let available = status.number_available;
             if updated < desired {
                 let text = format!("{updated} out of {desired} new pods have been updated...");
                 (format!("{prefix} {text}"), false)
@@ -164,23 +175,24 @@ fn rollout_status(kind: &str, object: &Value) -> anyhow::Result<(String, bool)> 
         "StatefulSet" if !observed => {
             ("Waiting for statefulset spec update to be observed...".to_owned(), false)
         }
-        "StatefulSet" => stateful_set_status(object, replicas),
+        "StatefulSet" => stateful_set_status(&workload, replicas),
         other => anyhow::bail!("no status viewer has been implemented for {other}"),
     };
     Ok((line, done))
 }
 
-fn deployment_status(object: &Value, replicas: i64) -> anyhow::Result<(String, bool)> {
-    let name = meta::name(object);
-    let status = |field: &str| integer_at(object, &["status", field]);
-    let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
-    let deadline_exceeded = conditions.into_iter().flatten().any(|item| {
-        meta::text(item, &["type"]) == "Progressing"
-            && meta::text(item, &["reason"]) == "ProgressDeadlineExceeded"
-    });
+fn deployment_status(deployment: &Workload, replicas: i64) -> anyhow::Result<(String, bool)> {
+    let name = &deployment.metadata.name;
+    let status = &deployment.status;
+    let deadline_exceeded = status
+        .conditions
+        .iter()
+        .any(|it| it.kind == "Progressing" && it.reason == "ProgressDeadlineExceeded");
     anyhow::ensure!(!deadline_exceeded, "deployment {name:?} exceeded its progress deadline");
-    let (updated, all) = (status("updatedReplicas"), status("replicas"));
-    let available = status("availableReplicas");
+
+    let updated = status.updated_replicas;
+    let all = status.replicas;
+    let available = status.available_replicas;
     let text = if updated < replicas {
         format!("{updated} out of {replicas} new replicas have been updated...")
     } else if all > updated {
@@ -193,16 +205,15 @@ fn deployment_status(object: &Value, replicas: i64) -> anyhow::Result<(String, b
     Ok((format!("Waiting for deployment {name:?} rollout to finish: {text}"), false))
 }
 
-fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
-    let status = |field: &str| integer_at(object, &["status", field]);
-    let revision = |field: &str| meta::text(object, &["status", field]).to_owned();
-    let (ready, updated) = (status("readyReplicas"), status("updatedReplicas"));
+fn stateful_set_status(set: &Workload, replicas: i64) -> (String, bool) {
+    let ready = set.status.ready_replicas;
+    let updated = set.status.updated_replicas;
     if ready < replicas {
         return (format!("Waiting for {} pods to be ready...", replicas - ready), false);
     }
-    let rolling = meta::at(object, &["spec", "updateStrategy", "rollingUpdate"]);
-    if let Some(rolling) = rolling {
-        let desired = replicas - integer_at(rolling, &["partition"]);
+
+    if let Some(rolling) = &set.spec.update_strategy.rolling_update {
+        let desired = replicas - rolling.partition;
         let text = format!("{updated} new pods have been updated...");
         if updated < desired {
             let text = format!("{updated} out of {desired} new pods have been updated...");
@@ -210,12 +221,14 @@ fn stateful_set_status(object: &Value, replicas: i64) -> (String, bool) {
         }
         return (format!("partitioned roll out complete: {text}"), true);
     }
-    let (new, old) = (revision("updateRevision"), revision("currentRevision"));
+
+    let new = &set.status.update_revision;
+    let old = &set.status.current_revision;
     if new != old {
         let text = format!("{updated} pods at revision {new}...");
         return (format!("waiting for statefulset rolling update to complete {text}"), false);
     }
-    let text = format!("{} pods at revision {old}...", status("currentReplicas"));
+    let text = format!("{} pods at revision {old}...", set.status.current_replicas);
     (format!("statefulset rolling update complete {text}"), true)
 }
 
@@ -226,6 +239,7 @@ async fn report_rollout_status(
     watch: bool,
 ) -> anyhow::Result<()> {
     let watcher = Watcher::for_object(session, workload.kind, &workload.namespace, &workload.name);
+
     let mut last_line = String::new();
     let handler = |event: WatcherEvent| match event {
         WatcherEvent::Applied(object) => {
@@ -244,6 +258,7 @@ async fn report_rollout_status(
         WatcherEvent::Deleted(_) => anyhow::bail!("object has been deleted"),
         WatcherEvent::InitDone => Ok(ControlFlow::Continue(())),
     };
+
     let watcher = watcher.run(handler);
     if timeout.is_zero() {
         return watcher.await;
@@ -268,18 +283,20 @@ async fn revisions(
         "daemonset.apps" | "statefulset.apps" => "controllerrevisions.apps",
         _ => anyhow::bail!("no history viewer has been implemented for {:?}", workload.kind.kind),
     };
+
     let kind = session.kind(resource).await?;
     let target = session.target(kind, &workload.namespace, "");
-    let selector = pods::selector(&workload.object["spec"]["selector"]);
+    let selector = pods::selector(&view::read::<Workload>(&workload.object).spec.selector);
     let options = ListOptions { label_selector: selector, ..ListOptions::default() };
     let (all, _) = session.list(kind, &target, &options).await?;
-    let owned = all.into_iter().filter(|item| {
-        let owner = meta::controller_of(item);
-        owner.is_some_and(|owner| meta::text(owner, &["uid"]) == meta::uid(&workload.object))
-    });
-    let numbered = owned.filter_map(|item| {
-        let annotated = meta::text(&item, &["metadata", "annotations", REVISION]).parse().ok();
-        let revision = if is_deployment(workload) { annotated } else { item["revision"].as_i64() };
+
+    let numbered = all.into_iter().filter_map(|item| {
+        let Revision { metadata, revision, .. } = view::read(&item);
+        if metadata.controller()?.uid != meta::uid(&workload.object) {
+            return None;
+        }
+        let annotated = metadata.annotation(REVISION).parse().ok();
+        let revision = if is_deployment(workload) { annotated } else { revision };
         Some((revision?, item))
     });
     let mut revisions: Vec<(i64, Value)> = numbered.collect();
@@ -287,10 +304,18 @@ async fn revisions(
     Ok(revisions)
 }
 
+fn template_of(workload: &Value) -> Value {
+    view::read::<Workload>(workload).spec.template
+}
+
+fn is_paused(workload: &ObjectInfo<'_>) -> bool {
+    view::read::<Workload>(&workload.object).spec.paused
+}
+
 /// Returns the pod template of a ReplicaSet or a ControllerRevision.
 fn revision_pod_template(revision: &Value) -> Value {
-    let stored = meta::at(revision, &["data", "spec", "template"]);
-    let mut template = stored.unwrap_or(&revision["spec"]["template"]).clone();
+    let Revision { data: patch, .. } = view::read(revision);
+    let mut template = template_of(if patch.is_null() { revision } else { &patch });
     meta::remove(&mut template, &["$patch"]);
     template
 }
@@ -311,12 +336,14 @@ async fn print_history(
             workload.display_name()
         ));
     }
+
     if revisions.is_empty() {
         return output::print(&format!(
             "{} \nNo rollout history found.\n",
             workload.display_name()
         ));
     }
+
     let mut out = DescribeWriter::default();
     out.write_line(0, "REVISION\tCHANGE-CAUSE");
     for (number, set) in &revisions {
@@ -329,7 +356,7 @@ async fn print_history(
 /// Returns the pod template without the `pod-template-hash` label.
 fn without_template_hash(template: &Value) -> Value {
     let mut template = template.clone();
-    meta::remove(&mut template, &["metadata", "labels", HASH_LABEL]);
+    meta::remove(&mut template, &["metadata", "labels", POD_TEMPLATE_HASH]);
     template
 }
 
@@ -359,11 +386,13 @@ async fn apply_controller_revision(
 ) -> anyhow::Result<()> {
     anyhow::ensure!(desired != 0 || revisions.len() > 1, "no last revision to roll back to");
     let revision = rollback_target(revisions, desired, &workload.name)?;
-    if revision_pod_template(revision) == workload.object["spec"]["template"] {
+    if revision_pod_template(revision) == template_of(&workload.object) {
         let reason = format!("(current template already matches revision {desired})");
         return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }
-    patch_workload(session, workload, PatchKind::Strategic, revision["data"].clone()).await?;
+
+    let Revision { data: patch, .. } = view::read(revision);
+    patch_workload(session, workload, PatchKind::Strategic, patch).await?;
     output::print(&format!("{} rolled back\n", workload.display_name()))
 }
 
@@ -372,17 +401,20 @@ async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> any
     if !is_deployment(workload) {
         return apply_controller_revision(session, workload, &revisions, desired).await;
     }
+
     let set = rollback_target(&revisions, desired, &workload.name)?;
     anyhow::ensure!(
-        workload.object["spec"]["paused"] != json!(true),
+        !is_paused(workload),
         "you cannot rollback a paused deployment; resume it first with 'rollout resume' and try \
          again"
     );
-    let template = without_template_hash(&set["spec"]["template"]);
-    if template == without_template_hash(&workload.object["spec"]["template"]) {
+
+    let template = without_template_hash(&template_of(set));
+    if template == without_template_hash(&template_of(&workload.object)) {
         let reason = format!("(current template already matches revision {desired})");
         return output::print(&format!("{} skipped rollback {reason}\n", workload.display_name()));
     }
+
     let mut annotations = Map::new();
     let current = meta::annotations(&workload.object).into_iter().flatten();
     annotations.extend(
@@ -395,6 +427,7 @@ async fn undo(session: &Session, workload: &ObjectInfo<'_>, desired: i64) -> any
         old.filter(|(name, _)| !PRESERVED_ANNOTATIONS.contains(&name.as_str()))
             .map(|(name, value)| (name.clone(), value.clone())),
     );
+
     let patch = json!([
         {"op": "replace", "path": "/spec/template", "value": template},
         {"op": "add", "path": "/metadata/annotations", "value": annotations},
@@ -418,15 +451,15 @@ async fn patch_workload(
 
 async fn restart(session: &Session, workload: &ObjectInfo<'_>) -> anyhow::Result<()> {
     anyhow::ensure!(
-        meta::at(&workload.object, &["spec", "template"]).is_some()
-            && workload.kind.gvr.group == "apps",
+        !template_of(&workload.object).is_null() && workload.kind.gvr.group == "apps",
         "{} restarting is not supported",
         workload.kind.gvr.group_resource()
     );
     anyhow::ensure!(
-        workload.object["spec"]["paused"] != json!(true),
+        !is_paused(workload),
         "can't restart paused deployment (run rollout resume first)"
     );
+
     let now = time::seconds(jiff::Timestamp::now());
     let annotations = json!({"kubectl.kubernetes.io/restartedAt": now});
     let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
@@ -446,7 +479,8 @@ async fn set_paused(
         "{} {verb} is not supported",
         gvr.group_resource()
     );
-    let paused = workload.object["spec"]["paused"] == json!(true);
+
+    let paused = is_paused(workload);
     let state = if should_pause { "already paused" } else { "not paused" };
     anyhow::ensure!(
         paused != should_pause,
@@ -454,6 +488,7 @@ async fn set_paused(
         gvr.group_resource(),
         workload.name
     );
+
     let patch = json!({"spec": {"paused": should_pause}});
     patch_workload(session, workload, PatchKind::Strategic, patch).await?;
     output::print(&format!(

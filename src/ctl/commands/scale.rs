@@ -10,6 +10,8 @@ use crate::ctl::output;
 use crate::ctl::resource::ObjectSelectionArgs;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::workload::Workload;
 use crate::object::meta;
 
 /// Arguments of `ctl scale`.
@@ -34,19 +36,19 @@ impl Scale {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let found = self.selection.find(session, &self.files, self.all, false).await?;
         anyhow::ensure!(!found.is_empty(), "no objects passed to scale");
+
         for info in found {
             anyhow::ensure!(
                 info.kind.subresources.iter().any(|sub| sub == "scale"),
                 "{} cannot be scaled",
                 info.kind.gvr.group_resource()
             );
+
             let target = session.target(info.kind, &info.namespace, &info.name).sub("scale");
             let mut patch = json!({"spec": {"replicas": self.replicas}});
             if let Some(expected) = self.current_replicas {
                 let scale = session.get(&target).await?;
-                let current =
-                    meta::at(&scale, &["spec", "replicas"]).and_then(|current| current.as_i64());
-                let current = current.unwrap_or(0);
+                let current = view::read::<Workload>(&scale).spec.replicas.unwrap_or(0);
                 anyhow::ensure!(
                     current == expected,
                     "Expected replicas to be {expected}, was {current}"
@@ -59,6 +61,7 @@ impl Scale {
                     meta::resource_version(&scale),
                 );
             }
+
             let options = WriteOptions { field_manager: "kubectl".into(), ..Default::default() };
             session.http.patch(&target, PatchKind::Merge, patch, &options).await?;
             output::print(&format!("{} scaled\n", info.display_name()))?;

@@ -8,13 +8,15 @@ use futures::StreamExt;
 use http::Request;
 use http_body_util::Full;
 use jiff::Timestamp;
+use serde::Deserialize;
 
 use crate::client::http::with_query;
 use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::object::Value;
 use crate::object::selector::{Operator, Selector};
 use crate::object::status::Status;
-use crate::object::{Value, meta};
 
 const API: &str = "/clusterd/v1/logs";
 /// The most entries that the server returns at once.
@@ -80,8 +82,46 @@ fn parse_time(text: &str) -> Result<String, String> {
     Ok(if text.parse::<u32>().is_ok() { format!("{text}s") } else { text.to_owned() })
 }
 
-fn items<'a>(response: &'a Value, key: &str) -> &'a [Value] {
-    response[key].as_array().map_or(&[], Vec::as_slice)
+/// A page of entries, or a histogram. The entries stay JSON, because `--output json` prints them.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Response {
+    warnings: Vec<String>,
+    entries: Vec<Value>,
+    next: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Histogram {
+    start: i64,
+    step: i64,
+    counts: Vec<u64>,
+    total: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Entry {
+    id: String,
+    time: String,
+    level: String,
+    message: String,
+    fields: Origin,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Origin {
+    source: String,
+    node: String,
+    namespace: String,
+    pod: String,
+    container: String,
+}
+
+fn time_of(entry: &Value) -> String {
+    view::read::<Entry>(entry).time
 }
 
 fn explain(status: Status) -> anyhow::Error {
@@ -115,13 +155,15 @@ impl Search {
         if session.namespace_is_explicit && !self.all_namespaces {
             conditions.push(format!("namespace:{:?}", session.namespace));
         }
+
         let selector = Selector::parse(self.selector.as_deref().unwrap_or_default());
         for requirement in
             selector.map_err(|error| anyhow::anyhow!("invalid --selector: {error}"))?.requirements
         {
             let values =
                 Vec::from_iter(requirement.values.iter().map(|value| format!("{value:?}")));
-            let (key, values) = (requirement.key, values.join(" OR "));
+            let key = requirement.key;
+            let values = values.join(" OR ");
             conditions.push(match requirement.operator {
                 Operator::In => format!("label.{key}:({values})"),
                 Operator::NotIn => format!("-label.{key}:({values})"),
@@ -131,6 +173,7 @@ impl Search {
                 Operator::LessThan => format!("label.{key}:<{}", values.trim_matches('"')),
             });
         }
+
         let query = self.query.join(" ");
         let needs_parentheses = !conditions.is_empty() && query.contains("OR");
         conditions.push(if needs_parentheses { format!("({query})") } else { query });
@@ -138,22 +181,19 @@ impl Search {
     }
 
     fn format(&self, entry: &Value, is_terminal: bool) -> String {
-        let field = |name: &str| meta::text(entry, &["fields", name]);
-        let message = meta::text(entry, &["message"]);
+        let Entry { time, level, message, fields, .. } = view::read(entry);
+        let Origin { source, node, namespace, pod, container } = fields;
+
         let text = match self.output {
             Format::Json => entry.to_string(),
-            Format::Raw => message.to_owned(),
+            Format::Raw => message,
             Format::Text => {
-                let origin = match field("source") {
-                    "container" => [field("namespace"), field("pod"), field("container")].join("/"),
-                    "event" => format!("{}/event", field("namespace")),
-                    source => format!(
-                        "{}/{source} {}",
-                        field("node"),
-                        meta::text(entry, &["level"]).to_uppercase()
-                    ),
+                let origin = match source.as_str() {
+                    "container" => format!("{namespace}/{pod}/{container}"),
+                    "event" => format!("{namespace}/event"),
+                    source => format!("{node}/{source} {}", level.to_uppercase()),
                 };
-                let time = meta::text(entry, &["time"]).parse::<Timestamp>().unwrap_or_default();
+                let time = time.parse::<Timestamp>().unwrap_or_default();
                 format!("{time:.3} {origin} {message}")
             }
         };
@@ -193,13 +233,13 @@ impl Run<'_> {
 
     async fn get(&mut self, path: String) -> anyhow::Result<Value> {
         let response = self.session.json(&path, "application/json").await.map_err(explain)?;
-        self.print_warnings(&response);
+        self.print_warnings(&view::read(&response));
         Ok(response)
     }
 
-    fn print_warnings(&mut self, response: &Value) {
-        for warning in items(response, "warnings").iter().filter_map(Value::as_str) {
-            if self.warnings.insert(warning.to_owned()) {
+    fn print_warnings(&mut self, response: &Response) {
+        for warning in &response.warnings {
+            if self.warnings.insert(warning.clone()) {
                 notice!("Warning: {warning}");
             }
         }
@@ -219,24 +259,29 @@ impl Run<'_> {
     /// Prints the newest `limit` matches, or all, oldest first.
     async fn print_matches(&mut self, limit: Option<usize>) -> anyhow::Result<()> {
         let direction = if limit.is_some() { "backward" } else { "forward" };
-        let (mut newest, mut cursor, mut count) = (Vec::new(), String::new(), 0);
+        let mut newest = Vec::new();
+        let mut cursor = String::new();
+        let mut count = 0;
         let mut printed = HashSet::new();
+
         while limit != Some(count) {
             let size = limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - count)).to_string();
             let path = self
                 .path("search", &[("direction", direction), ("limit", &size), ("cursor", &cursor)]);
-            let page = self.get(path).await?;
-            let entries = items(&page, "entries");
+            let page: Response = view::read(&self.get(path).await?);
+            let entries = &page.entries;
+
             count += entries.len();
             match limit {
                 Some(_) => newest.extend_from_slice(entries),
                 None => self.print_with_context(entries, &mut printed).await?,
             }
-            meta::text(&page, &["next"]).clone_into(&mut cursor);
+            cursor = page.next;
             if cursor.is_empty() {
                 break;
             }
         }
+
         newest.reverse();
         self.print_with_context(&newest, &mut printed).await?;
         if count == 0 {
@@ -256,13 +301,17 @@ impl Run<'_> {
         let Some(lines) = self.options.context_lines.map(|lines| lines.to_string()) else {
             return self.print(matches);
         };
+
         for entry in matches {
-            let parameters =
-                [("id", meta::text(entry, &["id"])), ("before", &lines), ("after", &lines)];
+            let id = view::read::<Entry>(entry).id;
+            let parameters = [("id", id.as_str()), ("before", &lines), ("after", &lines)];
             let context = self.get(with_query(format!("{API}/context"), &parameters)).await?;
-            let (is_first, entries) = (printed.is_empty(), items(&context, "entries"));
-            let new =
-                Vec::from_iter(entries.iter().filter(|it| printed.insert(it["id"].to_string())));
+            let entries = view::read::<Response>(&context).entries;
+
+            let is_first = printed.is_empty();
+            let new = Vec::from_iter(
+                entries.iter().filter(|it| printed.insert(view::read::<Entry>(it).id)),
+            );
             if !is_first && new.len() == entries.len() && self.options.output != Format::Json {
                 output::print("--\n")?;
             }
@@ -273,23 +322,23 @@ impl Run<'_> {
 
     /// The server ends a stream after some time to check the credentials again, so it is reopened.
     async fn follow(&mut self, tail: usize) -> anyhow::Result<()> {
-        let (mut tail, mut last_time) = (tail.min(PAGE_SIZE), String::new());
+        let mut tail = tail.min(PAGE_SIZE);
+        let mut last_time = String::new();
         loop {
             let path = self.path("follow", &[("tail", &tail.to_string())]);
             let request = Request::builder().uri(path).body(Full::default())?;
             let mut lines = self.session.http.lines(request).await.map_err(explain)?.boxed();
+
             let mut printed_until = last_time.clone();
             while let Some(line) = lines.next().await {
-                let batch: Value = serde_json::from_slice(&line?)?;
+                let batch: Response = view::read(&serde_json::from_slice(&line?)?);
                 self.print_warnings(&batch);
+
                 // The first line of a reopened stream has the tail, of which only the end is new.
                 let printed_until = std::mem::take(&mut printed_until);
-                let entries = items(&batch, "entries").iter();
-                let new =
-                    entries.filter(|entry| meta::text(entry, &["time"]) > printed_until.as_str());
+                let new = batch.entries.iter().filter(|entry| time_of(entry) > printed_until);
                 self.print(new.clone())?;
-                let newest = new.map(|entry| meta::text(entry, &["time"])).max().unwrap_or("");
-                last_time = last_time.max(newest.to_owned());
+                last_time = last_time.max(new.map(time_of).max().unwrap_or_default());
             }
             tail = if last_time.is_empty() { tail } else { PAGE_SIZE / 5 };
         }
@@ -300,17 +349,18 @@ impl Run<'_> {
         if self.options.output == Format::Json {
             return output::print(&format!("{histogram}\n"));
         }
-        let [start, step] = ["start", "step"].map(|key| histogram[key].as_i64().unwrap_or(0));
-        let counts = Vec::from_iter(items(&histogram, "counts").iter().filter_map(Value::as_u64));
+
+        let Histogram { start, step, counts, total } = view::read(&histogram);
         let highest = counts.iter().copied().max().unwrap_or(0).max(1);
-        let (width, mut text) = (highest.to_string().len(), String::new());
+        let width = highest.to_string().len();
+        let mut text = String::new();
         for (index, count) in (0..).zip(counts) {
             let time = Timestamp::from_millisecond(start + index * step)?;
             let bar = "#".repeat((count * BAR_WIDTH).div_ceil(highest) as usize);
             text.push_str(format!("{time}  {count:>width$}  {bar}").trim_end());
             text.push('\n');
         }
-        output::print(&format!("{text}Total: {}\n", histogram["total"]))
+        output::print(&format!("{text}Total: {total}\n"))
     }
 }
 

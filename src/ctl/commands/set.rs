@@ -12,6 +12,8 @@ use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::mutation::{MutationFlags, report_error};
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::pod::{Container, EnvSource, PodSpec};
 use crate::object::quantity::Quantity;
 use crate::object::{Value, meta};
 
@@ -87,18 +89,16 @@ fn pod_spec_path(info: &ObjectInfo<'_>) -> anyhow::Result<&'static [&'static str
     })
 }
 
-const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
+/// Returns the containers and the init containers, each with the name of their list.
+fn container_lists(info: &ObjectInfo<'_>) -> anyhow::Result<[(&'static str, Vec<Container>); 2]> {
+    let spec = meta::at(&info.object, pod_spec_path(info)?);
+    let spec: PodSpec = spec.map(view::read).unwrap_or_default();
+    Ok([("containers", spec.containers), ("initContainers", spec.init_containers)])
+}
 
-/// Iterates over the name and spec of each container in the pod spec field `list`, such as
-/// `initContainers`.
-fn named_containers<'a>(
-    info: &'a ObjectInfo<'_>,
-    path: &[&str],
-    list: &str,
-) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
-    let spec = meta::at(&info.object, path);
-    let list = spec.and_then(|spec| spec.get(list)).and_then(Value::as_array);
-    list.into_iter().flatten().map(|container| (meta::text(container, &["name"]), container))
+fn matching_containers(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<Vec<Container>> {
+    let all = container_lists(info)?.into_iter().flat_map(|(_, containers)| containers);
+    Ok(all.filter(|container| matches_wildcard(pattern, &container.name)).collect())
 }
 
 /// Matches `name` against a pattern in which `*` is a wildcard.
@@ -118,14 +118,14 @@ fn matches_wildcard(pattern: &str, name: &str) -> bool {
 /// changes.
 fn build_containers_patch(
     info: &ObjectInfo<'_>,
-    mut update: impl FnMut(&str, &Value) -> Option<Value>,
+    mut update: impl FnMut(&str, &Container) -> Option<Value>,
 ) -> anyhow::Result<Option<Value>> {
     let path = pod_spec_path(info)?;
     let mut spec = json!({});
-    for list in CONTAINER_LISTS {
-        let changed = named_containers(info, path, list).filter_map(|(name, container)| {
-            let mut change = update(name, container)?;
-            change["name"] = name.into();
+    for (list, containers) in container_lists(info)? {
+        let changed = containers.iter().filter_map(|container| {
+            let mut change = update(&container.name, container)?;
+            change["name"] = container.name.as_str().into();
             Some(change)
         });
         let changed: Vec<Value> = changed.collect();
@@ -133,6 +133,7 @@ fn build_containers_patch(
             spec[list] = changed.into();
         }
     }
+
     if spec == json!({}) {
         return Ok(None);
     }
@@ -191,18 +192,20 @@ async fn set_images(session: &Session, common: &CommonArgs) -> anyhow::Result<i3
         "all containers are already specified by *, but saw more than one \
          container_name=container_image pairs"
     );
+
     let mut code = 0;
     for info in common.resolve_objects(session, args).await? {
         let mut found = Vec::new();
         let change = build_containers_patch(&info, |name, container| {
             let (requested, image) = images.iter().find(|(key, _)| key == name || key == "*")?;
             found.push(requested.clone());
-            (meta::text(container, &["image"]) != image).then(|| json!({ "image": image }))
+            (container.image != *image).then(|| json!({ "image": image }))
         });
         report_error(
             &mut code,
             async { common.send_patch(session, &info, change?, "image updated").await }.await,
         )?;
+
         for (name, _) in images.iter().filter(|(name, _)| !found.contains(name)) {
             report_error(
                 &mut code,
@@ -226,19 +229,20 @@ async fn set_or_list_env(
         list || !changes.is_empty(),
         "at least one environment variable must be provided"
     );
+
     let mut code = 0;
     for info in common.resolve_objects(session, args).await? {
         if list {
             report_error(&mut code, list_env(&info, pattern))?;
             continue;
         }
-        let path = pod_spec_path(&info)?;
-        if !CONTAINER_LISTS.iter().any(|list| {
-            named_containers(&info, path, list).any(|(n, _)| matches_wildcard(pattern, n))
-        }) {
-            let (kind, name) = (&info.kind.kind, &info.name);
+
+        if matching_containers(&info, pattern)?.is_empty() {
+            let kind = &info.kind.kind;
+            let name = &info.name;
             notice!("Warning: {kind}/{name} does not have any containers matching {pattern:?}");
         }
+
         let change = build_containers_patch(&info, |name, container| {
             matches_wildcard(pattern, name).then(|| container_env_patch(container, &pairs))?
         });
@@ -250,18 +254,18 @@ async fn set_or_list_env(
     Ok(code)
 }
 
-fn container_env_patch(container: &Value, pairs: &KeyValueChanges) -> Option<Value> {
-    let old = container.get("env").and_then(Value::as_array);
-    let existing = |key: &str| old?.iter().find(|info| meta::text(info, &["name"]) == key);
+fn container_env_patch(container: &Container, pairs: &KeyValueChanges) -> Option<Value> {
+    let existing = |key: &str| container.env.iter().find(|variable| variable.name == key);
     let set = pairs.set.iter().filter(|(key, value)| {
         !pairs.remove.contains(key)
-            && existing(key).is_none_or(|info| info["value"] != json!(value))
+            && existing(key).is_none_or(|variable| variable.value.as_ref() != Some(value))
     });
     // Clear an existing `valueFrom`, which is mutually exclusive with `value`.
-    let set = set.map(|(key, value)| match existing(key).and_then(|info| info.get("valueFrom")) {
+    let set = set.map(|(key, value)| match existing(key).and_then(|it| it.value_from.as_ref()) {
         Some(_) => json!({"name": key, "value": value, "valueFrom": null}),
         None => json!({"name": key, "value": value}),
     });
+
     let removed = pairs.remove.iter().filter(|key| existing(key).is_some());
     let removed = removed.map(|key| json!({"name": key, "$patch": "delete"}));
     let changes: Vec<Value> = set.chain(removed).collect();
@@ -269,37 +273,29 @@ fn container_env_patch(container: &Value, pairs: &KeyValueChanges) -> Option<Val
 }
 
 fn list_env(info: &ObjectInfo<'_>, pattern: &str) -> anyhow::Result<()> {
-    let path = pod_spec_path(info)?;
     let mut text = String::new();
-    for list in CONTAINER_LISTS {
-        for (name, container) in named_containers(info, path, list) {
-            if !matches_wildcard(pattern, name) {
-                continue;
-            }
-            text += &format!("# {} {}, container {name}\n", info.kind.kind, info.name);
-            for variable in container.get("env").and_then(Value::as_array).into_iter().flatten() {
-                let key = meta::text(variable, &["name"]);
-                text += &match variable.get("valueFrom") {
-                    None => format!("{key}={}\n", meta::text(variable, &["value"])),
-                    Some(source) => format!("# {key} from {}\n", describe_value_from(source)),
-                };
-            }
+    for container in matching_containers(info, pattern)? {
+        text += &format!("# {} {}, container {}\n", info.kind.kind, info.name, container.name);
+        for variable in container.env {
+            let key = variable.name;
+            text += &match variable.value_from {
+                None => format!("{key}={}\n", variable.value.unwrap_or_default()),
+                Some(source) => format!("# {key} from {}\n", describe_value_from(source)),
+            };
         }
     }
     output::print(&text)
 }
 
-fn describe_value_from(source: &Value) -> String {
-    let text = |path: &[&str]| meta::text(source, path).to_owned();
-    let keyed = [("configMapKeyRef", "configmap"), ("secretKeyRef", "secret")];
-    for (field, noun) in keyed {
-        if source.get(field).is_some() {
-            return format!("{noun} {}, key {}", text(&[field, "name"]), text(&[field, "key"]));
-        }
-    }
-    match source.get("fieldRef") {
-        Some(_) => format!("field path {}", text(&["fieldRef", "fieldPath"])),
-        None => format!("resource {}", text(&["resourceFieldRef", "resource"])),
+fn describe_value_from(source: EnvSource) -> String {
+    if let Some(config) = source.config_map_key_ref {
+        format!("configmap {}, key {}", config.name, config.key)
+    } else if let Some(secret) = source.secret_key_ref {
+        format!("secret {}, key {}", secret.name, secret.key)
+    } else if let Some(field) = source.field_ref {
+        format!("field path {}", field.field_path)
+    } else {
+        format!("resource {}", source.resource_field_ref.unwrap_or_default().resource)
     }
 }
 
@@ -316,6 +312,7 @@ async fn set_resources(
     );
     let requested =
         [("limits", parse_resource_list(limits)?), ("requests", parse_resource_list(requests)?)];
+
     let mut code = 0;
     for info in common.resolve_objects(session, common.selection.args.clone()).await? {
         let mut found = false;
@@ -324,10 +321,12 @@ async fn set_resources(
                 return None;
             }
             found = true;
+
             let mut change = json!({});
-            for (field, quantities) in &requested {
+            let present = [&container.resources.limits, &container.resources.requests];
+            for ((field, quantities), present) in requested.iter().zip(present) {
                 let differs = quantities.iter().filter(|(resource, quantity)| {
-                    meta::text(container, &["resources", field, resource]) != quantity.as_str()
+                    present.get(resource).is_none_or(|old| old.0 != quantity.as_str())
                 });
                 for (resource, quantity) in differs {
                     change[field][resource] = quantity.as_str().into();
@@ -335,6 +334,7 @@ async fn set_resources(
             }
             (change != json!({})).then(|| json!({ "resources": change }))
         });
+
         let operation = "resource requirements updated";
         report_error(
             &mut code,
@@ -386,7 +386,10 @@ mod tests {
             {"name": "C", "value": "3"}]});
         let change = |text: &str| {
             let args: Vec<String> = text.split(' ').map(str::to_owned).collect();
-            container_env_patch(&container, &KeyValueChanges::parse(&args, "environment").unwrap())
+            container_env_patch(
+                &view::read(&container),
+                &KeyValueChanges::parse(&args, "environment").unwrap(),
+            )
         };
         assert_eq!(change("A=1 D-"), None);
         let expected = json!({"env": [{"name": "B", "value": "2", "valueFrom": null},

@@ -14,6 +14,9 @@ use crate::ctl::stack::convert::{Cluster, Inputs, Manifests, convert};
 use crate::ctl::stack::{
     SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, objects, progress,
 };
+use crate::ctl::view;
+use crate::ctl::view::node::Node;
+use crate::ctl::view::pod::Pod;
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
 use crate::stdx::{duration, ids, text};
@@ -147,11 +150,13 @@ impl Stack {
             Action::Config { source, output } => source.print(global, output == "compose")?,
             Action::Ls => list_stacks(global).await?,
             Action::Ps { name } => {
-                let (session, namespace) = (&Session::open(global)?, &namespace_of(global, name));
+                let session = &Session::open(global)?;
+                let namespace = &namespace_of(global, name);
                 list_pods(&objects::Stack { session, name, namespace }).await?;
             }
             Action::Rm { name, volumes, timeout } => {
-                let (session, namespace) = (&Session::open(global)?, &namespace_of(global, name));
+                let session = &Session::open(global)?;
+                let namespace = &namespace_of(global, name);
                 objects::Stack { session, name, namespace }.remove(*volumes, *timeout).await?;
             }
         }
@@ -192,10 +197,12 @@ impl Source {
         if as_compose {
             return output::print_data(&encode::yaml(&project.document));
         }
+
         let mut inputs = self.inputs(global, &project);
         inputs.local_node.get_or_insert_with(hostname);
         let manifests = convert(&project, &inputs)?;
         print_warnings(&manifests.warnings);
+
         let is_own = explicit_namespace(global).is_none();
         let namespace = is_own.then(|| objects::namespace(&inputs.namespace));
         let documents: Vec<_> = namespace.iter().chain(manifests.all()).map(encode::yaml).collect();
@@ -238,6 +245,7 @@ impl Deploy {
             "this machine is not a node, so the cluster cannot run the images that it builds. \
              {SHARE_IMAGES}"
         );
+
         let services = project.services.iter();
         let builds: Vec<_> =
             services.filter_map(|(name, it)| Some((name, it, it.build.as_ref()?))).collect();
@@ -248,6 +256,7 @@ impl Deploy {
                 "{location}: --push needs a name such as `image: registry.example/{name}`"
             );
         }
+
         for (name, service, definition) in builds {
             let image = build::image_name(&inputs.stack, name, service);
             output::print(&format!("{name}: building {image}\n"))?;
@@ -267,23 +276,30 @@ impl Deploy {
 /// Adds to `inputs` which nodes there are, and where the stack and its data are.
 async fn read_cluster(stack: &objects::Stack<'_>, inputs: &mut Inputs) -> Result<()> {
     // A user who may not list nodes can pass --local-node.
-    let nodes = objects::list(stack.session, &["nodes"], "", "").await.unwrap_or_default();
+    let nodes = empty_if_unreadable(objects::list(stack.session, &["nodes"], "", "").await);
     if let Some(name) = &inputs.local_node {
         let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
         ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
     } else {
-        let boot_id = text::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot_id = text::read("/proc/sys/kernel/random/boot_id")
+            .inspect_err(|error| tracing::debug!(%error, "failed to read the boot ID"))
+            .unwrap_or_default();
         inputs.local_node = find_local_node(&nodes, boot_id.trim(), &hostname());
     }
 
     let claims = objects::list(stack.session, &[objects::CLAIMS], stack.namespace, "").await;
     inputs.cluster = Cluster {
         nodes,
-        claims: claims.unwrap_or_default(),
+        claims: empty_if_unreadable(claims),
         deployed: stack.list(&[&objects::WORKLOADS[..], &["pods"]].concat()).await?,
         preferred_node: inputs.local_node.clone(),
     };
     Ok(())
+}
+
+/// For a list that only refines the result, and that the user may not be allowed to read.
+fn empty_if_unreadable(list: Result<Vec<Value>>) -> Vec<Value> {
+    list.inspect_err(|error| tracing::debug!(%error, "failed to list objects")).unwrap_or_default()
 }
 
 fn report_bound_services(manifests: &Manifests, inputs: &Inputs) {
@@ -311,7 +327,10 @@ fn hostname() -> String {
 
 /// Finds the node that runs on this machine. Nodes in containers share the boot ID of their host.
 fn find_local_node(nodes: &[Value], boot_id: &str, hostname: &str) -> Option<String> {
-    let here = nodes.iter().filter(|node| node["status"]["nodeInfo"]["bootID"] == boot_id);
+    let here = nodes.iter().filter(|node| {
+        let own = view::read::<Node>(node).status.node_info.boot_id;
+        !own.is_empty() && own == boot_id
+    });
     match here.map(meta::name).collect::<Vec<_>>()[..] {
         [only] => Some(only.to_owned()),
         ref several => several.contains(&hostname).then(|| hostname.to_owned()),
@@ -324,10 +343,12 @@ fn service_of(object: &Value) -> [&str; 3] {
 }
 
 async fn list_stacks(global: &GlobalFlags) -> Result<()> {
-    let (session, namespace) = (Session::open(global)?, explicit_namespace(global).unwrap_or(""));
+    let session = Session::open(global)?;
+    let namespace = explicit_namespace(global).unwrap_or("");
     let workloads = objects::list(&session, &objects::WORKLOADS, namespace, STACK_LABEL).await?;
-    let pods = objects::list(&session, &["pods"], namespace, STACK_LABEL).await.unwrap_or_default();
-    let completed = pods.iter().filter(|pod| containers::final_exit_code(pod) == Some(0));
+    let pods =
+        empty_if_unreadable(objects::list(&session, &["pods"], namespace, STACK_LABEL).await);
+    let completed = pods.iter().filter(|pod| containers::has_ended_successfully(pod));
     let completed: BTreeSet<_> = completed.map(service_of).collect();
 
     let mut stacks = BTreeMap::new();
@@ -338,6 +359,7 @@ async fn list_stacks(global: &GlobalFlags) -> Result<()> {
             usize::from(progress::is_ready(workload) || completed.contains(&service_of(workload)));
         *all += 1;
     }
+
     let rows = stacks.into_iter().map(|((name, namespace), (ready, all))| {
         vec![name.to_owned(), namespace.to_owned(), format!("{ready}/{all}")]
     });
@@ -345,17 +367,21 @@ async fn list_stacks(global: &GlobalFlags) -> Result<()> {
 }
 
 async fn list_pods(stack: &objects::Stack<'_>) -> Result<()> {
-    let (pods, name, namespace) = (stack.list(&["pods"]).await?, stack.name, stack.namespace);
+    let objects::Stack { name, namespace, .. } = stack;
+    let pods = stack.list(&["pods"]).await?;
     ensure!(!pods.is_empty(), "the stack {name:?} has no pods in the namespace {namespace}");
-    let rows = pods.iter().map(|pod| {
-        let restarts = pod["status"]["containerStatuses"][0]["restartCount"].as_i64().unwrap_or(0);
+
+    let rows = pods.iter().map(|object| {
+        let pod: Pod = view::read(object);
+        let restarts = pod.status.container_statuses.first().map_or(0, |it| it.restart_count);
+        let node = if pod.spec.node_name.is_empty() { "<none>" } else { &pod.spec.node_name };
         vec![
-            meta::name(pod).to_owned(),
-            label(pod, SERVICE_LABEL).to_owned(),
-            meta::text(&pod["spec"]["containers"][0], &["image"]).to_owned(),
-            pod["spec"]["nodeName"].as_str().unwrap_or("<none>").to_owned(),
+            pod.metadata.name.clone(),
+            label(object, SERVICE_LABEL).to_owned(),
+            pod.first_image().to_owned(),
+            node.to_owned(),
             restarts.to_string(),
-            progress::pod_status(pod),
+            progress::pod_status(&pod),
         ]
     });
     print_table(&["NAME", "SERVICE", "IMAGE", "NODE", "RESTARTS", "STATUS"], rows)

@@ -53,11 +53,13 @@ impl TaintSpec {
             }
             _ => return Err(invalid("")),
         };
+
         let (key, value) = match pair.split('=').collect::<Vec<_>>().as_slice() {
             [key, value] if !effect.is_empty() => (*key, *value),
             [key] => (*key, ""),
             _ => return Err(invalid("")),
         };
+
         if !is_qualified_name(key) {
             return Err(invalid(", the key is not a valid qualified name"));
         }
@@ -68,8 +70,8 @@ impl TaintSpec {
     }
 
     fn from_json(taint: &Value) -> Self {
-        let text = |field| meta::text(taint, &[field]).to_owned();
-        Self { key: text("key"), value: text("value"), effect: text("effect") }
+        let crate::ctl::view::node::Taint { key, value, effect } = crate::ctl::view::read(taint);
+        Self { key, value, effect }
     }
 
     /// Returns whether the taint `other` has this taint's key and, if this taint specifies an effect, its
@@ -101,6 +103,7 @@ impl TaintChanges {
                 changes.remove.push(TaintSpec::parse(arg)?);
                 continue;
             }
+
             let spec = TaintSpec::parse(arg)?;
             anyhow::ensure!(!spec.effect.is_empty(), "invalid taint spec: {arg}");
             anyhow::ensure!(
@@ -110,6 +113,7 @@ impl TaintChanges {
             );
             changes.set.push(spec);
         }
+
         let conflicts = changes
             .remove
             .iter()
@@ -144,6 +148,7 @@ impl TaintChanges {
             "node {node} already has {} taint(s) with same effect(s) and --overwrite is false",
             duplicates.join(",")
         );
+
         let missing: Vec<String> = self
             .remove
             .iter()
@@ -155,6 +160,7 @@ impl TaintChanges {
             [item] => anyhow::bail!("{item}"),
             many => anyhow::bail!("[{}]", many.join(", ")),
         }
+
         let mut new: Vec<Value> = self
             .set
             .iter()
@@ -166,11 +172,13 @@ impl TaintChanges {
                 taint
             })
             .collect();
+
         let touched = |existing: &TaintSpec| {
             self.set.iter().chain(&self.remove).any(|spec| spec.matches(existing))
         };
         let unchanged = old.iter().zip(&existing).filter(|(_, existing)| !touched(existing));
         new.extend(unchanged.map(|(taint, _)| taint.clone()));
+
         let operation = match (self.set.is_empty(), self.remove.is_empty()) {
             _ if overwrite => "modified",
             (false, false) => "modified",
@@ -189,17 +197,20 @@ impl Taint {
         if let Some(misplaced) = all[index..].iter().find(|arg| !is_taint(arg)) {
             anyhow::bail!("all resources must be specified before taint changes: {misplaced}");
         }
+
         let (args, taints) = all.split_at(index);
         let first = args.first().ok_or_else(|| {
             anyhow::anyhow!("one or more resources must be specified as <resource> <name>")
         })?;
         anyhow::ensure!(!taints.is_empty(), "at least one taint update is required");
         let changes = TaintChanges::parse(taints)?;
+
         let kind = first.split('/').next().unwrap_or("");
         anyhow::ensure!(
             session.kind(kind).await?.qualified_name() == "node",
             "invalid resource type {kind}, only node types are supported"
         );
+
         let has_selector = self.all || !self.selection.selector.is_empty();
         anyhow::ensure!(
             !self.all || self.selection.selector.is_empty(),
@@ -209,6 +220,7 @@ impl Taint {
             has_selector || args.len() > 1 || first.contains('/'),
             "at least one resource name must be specified since 'all' parameter is not set"
         );
+
         let selection = ObjectSelectionArgs { args: args.to_vec(), ..self.selection.clone() };
         let mut code = 0;
         for item in selection.find(session, &Files::default(), self.all, false).await? {
@@ -226,6 +238,7 @@ impl Taint {
         let old = meta::at(&item.object, &["spec", "taints"]).and_then(Value::as_array);
         let old = old.map(Vec::as_slice).unwrap_or_default();
         let (new, operation) = changes.apply(&item.name, old, self.overwrite)?;
+
         let patch = json!({
             "metadata": {"resourceVersion": meta::resource_version(&item.object)},
             "spec": {"taints": if new.is_empty() { Value::Null } else { new.into() }},

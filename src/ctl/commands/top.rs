@@ -3,12 +3,15 @@
 use std::cmp::Reverse;
 
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 
 use crate::client::{ListOptions, Target};
 use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::Session;
+use crate::ctl::view::node::Node;
+use crate::ctl::view::{self, Metadata, Quantities};
 use crate::object::quantity::Quantity;
-use crate::object::{Gvr, Value, meta};
+use crate::object::{Gvr, Value};
 
 /// Arguments of `ctl top`.
 #[derive(Args, Clone, Debug)]
@@ -63,6 +66,22 @@ struct CommonArgs {
     no_headers: bool,
 }
 
+/// The NodeMetrics of a node, or the PodMetrics of a pod.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Metrics {
+    metadata: Metadata,
+    usage: Quantities,
+    containers: Vec<ContainerMetrics>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ContainerMetrics {
+    name: String,
+    usage: Quantities,
+}
+
 /// CPU usage in millicores and memory usage in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
@@ -71,8 +90,11 @@ struct Usage {
 }
 
 impl Usage {
-    fn from_json(usage: &Value) -> Self {
-        let quantity = |name| Quantity::parse(meta::text(usage, &[name])).unwrap_or(Quantity::ZERO);
+    fn of(usage: &Quantities) -> Self {
+        let quantity = |name: &str| {
+            let parsed = usage.get(name).and_then(|it| Quantity::parse(&it.to_string()).ok());
+            parsed.unwrap_or(Quantity::ZERO)
+        };
         Self { millis: quantity("cpu").millis(), bytes: quantity("memory").units() }
     }
 
@@ -111,19 +133,24 @@ impl CommonArgs {
         resource: &str,
         namespace: &str,
         fields: &str,
-    ) -> anyhow::Result<Vec<Value>> {
+    ) -> anyhow::Result<Vec<Metrics>> {
         let gvr = Gvr::new("metrics.k8s.io", "v1beta1", resource);
         let served = session.kinds().await?.iter().find(|kind| kind.gvr == gvr);
         let kind = served.ok_or_else(|| anyhow::anyhow!("Metrics API not available"))?;
+
         if let Some(name) = &self.name {
-            return Ok(vec![session.get(&Target::object(&gvr, namespace, name)).await?]);
+            return Ok(vec![view::read(
+                &session.get(&Target::object(&gvr, namespace, name)).await?,
+            )]);
         }
+
         let options = ListOptions {
             label_selector: self.selector.clone(),
             field_selector: fields.to_owned(),
             ..ListOptions::default()
         };
-        Ok(session.list(kind, &Target::all(&gvr, namespace), &options).await?.0)
+        let (found, _) = session.list(kind, &Target::all(&gvr, namespace), &options).await?;
+        Ok(view::read_all(&found))
     }
 
     fn print_table(&self, header: &[&str], mut rows: Vec<Vec<String>>) -> anyhow::Result<()> {
@@ -168,8 +195,9 @@ async fn print_node_usage(
     common.check_name_or_selector("")?;
     let mut found = common.fetch_metrics(session, "nodes", "", "").await?;
     anyhow::ensure!(!found.is_empty(), "metrics not available yet");
+
     let kind = session.kind("nodes").await?;
-    let mut all = match &common.name {
+    let nodes: Vec<Value> = match &common.name {
         Some(name) => vec![session.get(&session.target(kind, "", name)).await?],
         None => {
             let options =
@@ -177,48 +205,52 @@ async fn print_node_usage(
             session.list(kind, &Target::all(&kind.gvr, ""), &options).await?.0
         }
     };
+    let mut all: Vec<Node> = view::read_all(&nodes);
+
     let by = common.sort_by.as_deref();
-    found.sort_by_cached_key(|item| {
-        (Usage::from_json(&item["usage"]).sort_key(by), meta::name(item).to_owned())
-    });
+    found.sort_by_cached_key(|it| (Usage::of(&it.usage).sort_key(by), it.metadata.name.clone()));
+
     let mut rows = Vec::new();
-    for item in &found {
-        let usage = Usage::from_json(&item["usage"]);
+    for item in found {
+        let index = all.iter().position(|node| node.metadata.name == item.metadata.name);
+        let status = index.map(|index| all.swap_remove(index).status).unwrap_or_default();
+        let available = if capacity { status.capacity } else { status.allocatable };
+        let available = Usage::of(&available.unwrap_or_default());
+
+        let usage = Usage::of(&item.usage);
         let [cpu, memory] = usage.table_cells();
-        let index = all.iter().position(|node| meta::name(node) == meta::name(item));
-        let node = index.map(|index| all.swap_remove(index)).unwrap_or_default();
-        let field = if capacity { "capacity" } else { "allocatable" };
-        let available = Usage::from_json(&node["status"][field]);
-        let percentage = |usage: i64, total: i64| match total {
-            0 => "0%".to_owned(),
-            total => format!("{}%", (usage as f64 / total as f64 * 100.0) as i64),
-        };
-        let (cpu_percent, memory_percent) =
-            (percentage(usage.millis, available.millis), percentage(usage.bytes, available.bytes));
-        rows.push(vec![meta::name(item).to_owned(), cpu, cpu_percent, memory, memory_percent]);
+        let cpu_percent = percentage(usage.millis, available.millis);
+        let memory_percent = percentage(usage.bytes, available.bytes);
+        rows.push(vec![item.metadata.name, cpu, cpu_percent, memory, memory_percent]);
     }
+
     // Also list the nodes for which the Metrics API returned no usage.
     for node in &all {
         let unknown = std::iter::repeat_n("<unknown>".to_owned(), 4);
-        rows.push([meta::name(node).to_owned()].into_iter().chain(unknown).collect());
+        rows.push([node.metadata.name.clone()].into_iter().chain(unknown).collect());
     }
     common.print_table(&["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows)?;
     Ok(0)
 }
 
-fn usage_by_container(pod: &Value) -> Vec<(String, Usage)> {
-    let list = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
-    list.map(|item| (meta::text(item, &["name"]).to_owned(), Usage::from_json(&item["usage"])))
-        .collect()
+fn percentage(usage: i64, total: i64) -> String {
+    match total {
+        0 => "0%".to_owned(),
+        total => format!("{}%", (usage as f64 / total as f64 * 100.0) as i64),
+    }
 }
 
-fn total_pod_usage(pod: &Value) -> Usage {
+fn usage_by_container(pod: &Metrics) -> Vec<(String, Usage)> {
+    pod.containers.iter().map(|it| (it.name.clone(), Usage::of(&it.usage))).collect()
+}
+
+fn total_pod_usage(pod: &Metrics) -> Usage {
     usage_by_container(pod).into_iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(usage))
 }
 
 fn print_pod_usage(
     common: &CommonArgs,
-    mut found: Vec<Value>,
+    mut found: Vec<Metrics>,
     by_container: bool,
     with_namespace: bool,
     with_sum: bool,
@@ -227,20 +259,22 @@ fn print_pod_usage(
     found.sort_by_cached_key(|pod| {
         (
             total_pod_usage(pod).sort_key(by),
-            meta::namespace(pod).to_owned(),
-            meta::name(pod).to_owned(),
+            pod.metadata.namespace.clone(),
+            pod.metadata.name.clone(),
         )
     });
+
     let mut rows = Vec::new();
     for pod in &found {
-        let namespace_cell = || with_namespace.then(|| meta::namespace(pod).to_owned()).into_iter();
-        let name = meta::name(pod).to_owned();
+        let namespace_cell = || with_namespace.then(|| pod.metadata.namespace.clone()).into_iter();
+        let name = pod.metadata.name.clone();
         if !by_container {
             rows.push(
                 namespace_cell().chain([name]).chain(total_pod_usage(pod).table_cells()).collect(),
             );
             continue;
         }
+
         let mut containers = usage_by_container(pod);
         containers.sort_by_cached_key(|(name, usage)| (usage.sort_key(by), name.clone()));
         for (container, usage) in containers {
@@ -252,6 +286,7 @@ fn print_pod_usage(
             );
         }
     }
+
     let mut header = vec!["NAME", "CPU(cores)", "MEMORY(bytes)"];
     if by_container {
         header.insert(0, "POD");
@@ -259,6 +294,7 @@ fn print_pod_usage(
     if with_namespace {
         header.insert(0, "NAMESPACE");
     }
+
     if with_sum {
         let sum = found.iter().map(total_pod_usage).fold(Usage::default(), Usage::plus);
         let padding = || std::iter::repeat_n(String::new(), header.len() - 2);
@@ -279,7 +315,7 @@ mod tests {
         let pod = json!({"containers": [
             {"name": "a", "usage": {"cpu": "1500123n", "memory": "12092Ki"}},
             {"name": "b", "usage": {"cpu": "0", "memory": "1Mi"}}]});
-        assert_eq!(total_pod_usage(&pod).table_cells(), ["2m", "12Mi"]);
+        assert_eq!(total_pod_usage(&view::read(&pod)).table_cells(), ["2m", "12Mi"]);
         assert!(
             Usage { millis: 2, bytes: 0 }.sort_key(Some("cpu"))
                 < Usage::default().sort_key(Some("cpu"))

@@ -1,10 +1,17 @@
 //! `ctl version`: prints the client and server versions.
 
 use clap::Args;
+use serde::Deserialize;
 
 use crate::ctl::output;
 use crate::ctl::session::Session;
-use crate::object::meta;
+use crate::ctl::view;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServerVersion {
+    git_version: String,
+}
 
 /// Arguments of `ctl version`.
 #[derive(Args, Clone, Debug)]
@@ -20,7 +27,8 @@ impl Version {
         output::print(&format!("Client Version: {client}\n"))?;
         if !self.client {
             let server = session.json("/version", "application/json").await?;
-            output::print(&format!("Server Version: {}\n", meta::text(&server, &["gitVersion"])))?;
+            let server: ServerVersion = view::read(&server);
+            output::print(&format!("Server Version: {}\n", server.git_version))?;
         }
         Ok(0)
     }

@@ -7,14 +7,17 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use clap::Args;
+use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
+use crate::ctl::errors::EXIT_FAILURE;
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::discovery::Kind;
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::resource::{self, ObjectInfo, ObjectSelectionArgs, ResourceRef};
 use crate::ctl::session::Session;
+use crate::ctl::view;
 use crate::object::jsonpath::{self, Template, relaxed};
 use crate::object::status::Status;
 use crate::object::{Value, meta};
@@ -86,23 +89,46 @@ impl std::str::FromStr for WaitCondition {
     }
 }
 
+/// An object of any kind. Some kinds have generations that are not numbers.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct AnyObject {
+    status: AnyStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AnyStatus {
+    observed_generation: Value,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Condition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
+    reason: String,
+    message: String,
+    observed_generation: Option<Value>,
+}
+
+impl AnyStatus {
+    fn condition(&self, name: &str) -> Option<&Condition> {
+        self.conditions.iter().find(|condition| condition.kind.eq_ignore_ascii_case(name))
+    }
+}
+
 /// Returns whether the object's status condition `name` has the status `value` and is not from an older
 /// generation.
 fn condition_met(object: &Value, name: &str, value: &str) -> bool {
-    let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
-    let mut conditions = conditions.into_iter().flatten();
-    let Some(condition) =
-        conditions.find(|item| meta::text(item, &["type"]).eq_ignore_ascii_case(name))
-    else {
-        return false;
-    };
-    let observed = condition.get("observedGeneration");
-    let observed = observed.or_else(|| meta::at(object, &["status", "observedGeneration"]));
-    if observed.and_then(Value::as_i64).is_some_and(|observed| observed < meta::generation(object))
-    {
-        return false;
-    }
-    meta::text(condition, &["status"]).eq_ignore_ascii_case(value)
+    let AnyObject { status } = view::read(object);
+    let Some(condition) = status.condition(name) else { return false };
+
+    let observed = condition.observed_generation.as_ref().unwrap_or(&status.observed_generation);
+    let is_outdated = observed.as_i64().is_some_and(|observed| observed < meta::generation(object));
+    !is_outdated && condition.status.eq_ignore_ascii_case(value)
 }
 
 /// Returns whether `path` matches exactly one value, equal to `value` if that is given.
@@ -112,6 +138,7 @@ fn jsonpath_matches(object: &Value, path: &Template, value: Option<&str>) -> any
         anyhow::ensure!(found.is_empty(), "given jsonpath expression matches more than one value");
         return Ok(false);
     };
+
     let Some(value) = value else { return Ok(true) };
     anyhow::ensure!(
         !found.is_object() && !found.is_array(),
@@ -124,15 +151,11 @@ fn jsonpath_matches(object: &Value, path: &Template, value: Option<&str>) -> any
 fn progress_message(object: &Value, state: &WaitCondition) -> String {
     match state {
         WaitCondition::Condition(name, _) => {
-            let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
-            let mut conditions = conditions.into_iter().flatten();
-            let found =
-                conditions.find(|item| meta::text(item, &["type"]).eq_ignore_ascii_case(name));
-            match found {
+            let AnyObject { status } = view::read(object);
+            match status.condition(name) {
                 None => format!("no condition {name} yet"),
                 Some(condition) => {
-                    let parts = ["status", "reason", "message"];
-                    let parts = parts.map(|part| meta::text(condition, &[part]));
+                    let parts = [condition.status.as_str(), &condition.reason, &condition.message];
                     let parts: Vec<&str> =
                         parts.into_iter().filter(|part| !part.is_empty()).collect();
                     format!("{name} is {}", parts.join(": "))
@@ -162,6 +185,7 @@ impl Wait {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let deadline = Instant::now() + self.timeout;
         let found = self.resolve_objects(session, deadline).await?;
+
         let mut code = 0;
         for (kind, namespace, name) in found {
             let once = self.timeout.is_zero();
@@ -170,16 +194,17 @@ impl Wait {
                 true => Ok(wait.await),
                 false => timeout_at(deadline, wait).await,
             };
+
             match result {
                 Ok(Ok(())) => {
                     output::print(&format!("{} condition met\n", kind.display_name(&name)))?
                 }
                 Ok(Err(error)) => {
-                    code = crate::ctl::EXIT_FAILURE;
+                    code = EXIT_FAILURE;
                     notice!("{}", crate::ctl::errors::format_error(&error).unwrap_or_default());
                 }
                 Err(_) => {
-                    code = crate::ctl::EXIT_FAILURE;
+                    code = EXIT_FAILURE;
                     let object = format!("{}/{name}", kind.gvr.resource);
                     notice!("error: timed out waiting for the condition on {object}");
                 }
@@ -199,6 +224,7 @@ impl Wait {
             let found = resource::from_files(session, &self.files).await?;
             return Ok(found.into_iter().map(to_key).collect());
         }
+
         let mut all = Vec::new();
         for part in resource::parse_args(session, &self.selection.args).await? {
             let kind = match part {
@@ -218,12 +244,14 @@ impl Wait {
                 }
                 ResourceRef::All(kind) => kind,
             };
+
             anyhow::ensure!(
                 self.all
                     || !self.selection.selector.is_empty()
                     || !self.selection.field_selector.is_empty(),
                 "resource(s) were provided, but no name was specified; name some, or use --all"
             );
+
             let namespace = if self.all_namespaces { "" } else { session.namespace.as_str() };
             let target = session.target(kind, namespace, "");
             let watcher = Watcher { session, kind, target, options: self.selection.options() };
@@ -234,6 +262,7 @@ impl Wait {
                 all.extend(found?.into_iter().map(|(namespace, name)| (kind, namespace, name)));
             }
         }
+
         anyhow::ensure!(
             !all.is_empty() || self.state == WaitCondition::Deleted,
             "no matching resources found"
@@ -257,6 +286,7 @@ fn initial_list_collector(
             WatcherEvent::InitDone => listed = true,
             WatcherEvent::Deleted(_) => {}
         }
+
         let enough = listed && (allow_empty || !keys.is_empty());
         if !enough {
             return Ok(ControlFlow::Continue(()));
@@ -277,6 +307,7 @@ async fn wait_for_state(
     let watcher = Watcher::for_object(session, kind, namespace, name);
     let mut exists = false;
     let mut last_line = String::new();
+
     let check = |event: WatcherEvent| {
         let done = match (&event, state) {
             (WatcherEvent::Deleted(_), WaitCondition::Deleted) => true,
@@ -301,6 +332,7 @@ async fn wait_for_state(
         if done {
             return Ok(ControlFlow::Break(()));
         }
+
         match event {
             WatcherEvent::Applied(object) => {
                 exists = true;

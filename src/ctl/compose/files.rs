@@ -90,6 +90,7 @@ impl Reader {
             true => read_bounded(&mut io::stdin(), FILE_BYTES_MAX),
             false => read_file(path, FILE_BYTES_MAX),
         };
+
         let text = bytes.and_then(|bytes| text::read_utf8_or_utf16(bytes.as_slice()));
         let text = text.map_err(|error| failed(error.to_string()))?;
         self.shared.budget.spend(OPEN_BYTES + text.len()).map_err(failed)?;
@@ -141,6 +142,7 @@ impl Reader {
             if self.including.len() >= DEPTH_MAX {
                 bail!("{origin}includes are nested more than {DEPTH_MAX} deep");
             }
+
             let text = self.read(file, origin)?;
             self.add(&mut root, file, &text, scope)?;
         }
@@ -160,6 +162,7 @@ impl Reader {
             let mut layer = self.includes(&document, scope)?;
             self.including.pop();
             document.take("include");
+
             let mut bases = BTreeMap::new();
             // A service may extend one that its file includes.
             let mut own = layer.clone();
@@ -169,6 +172,7 @@ impl Reader {
                 let mut chain = vec![(file.to_owned(), name.clone())];
                 self.extend(service, &mut chain, &mut bases, scope)?;
             }
+
             merge(&mut layer, document);
             merge(root, layer);
         }
@@ -192,10 +196,12 @@ impl Reader {
             let paths = |key| -> Vec<PathBuf> {
                 include.items(key).iter().filter_map(Node::text).map(PathBuf::from).collect()
             };
+
             let files = paths("path");
             let Some(first) = files.first() else { bail!("{origin}`path` is missing") };
             let directory = include.text_of("project_directory").map(PathBuf::from);
             let directory = directory.as_deref().unwrap_or(parent(first));
+
             let environment =
                 &self.environment(scope.environment, &paths("env_file"), directory, &origin)?;
             merge(&mut all, self.project(&files, Scope { directory, environment }, &origin)?);
@@ -215,31 +221,39 @@ impl Reader {
         else {
             return Ok(());
         };
+
         let origin = format!("{}: ", extends.at.describe(&format!("services.{own_name}.extends")));
         let Some(name) = extends.text_of("service") else { bail!("{origin}`service` is missing") };
         let file = extends.text_of("file").map_or_else(|| own_file.clone(), PathBuf::from);
+
         if chain.contains(&(file.clone(), name.clone())) {
             bail!("{origin}{name} extends itself");
         }
         if chain.len() > DEPTH_MAX {
             bail!("{origin}more than {DEPTH_MAX} services extend each other");
         }
+
         if !bases.contains_key(&file) {
-            let (text, mut root) = (self.read(&file, &origin)?, Node::default());
+            let text = self.read(&file, &origin)?;
+            let mut root = Node::default();
             let scope = Scope { directory: parent(&file), ..scope };
             for document in self.documents(&file, &text, scope)? {
                 merge(&mut root, document);
             }
             bases.insert(file.clone(), root);
         }
+
         let Some(base) = bases[&file].get("services").and_then(|all| all.get(&name)) else {
             bail!("{origin}{} has no service {name}", self.name(&file));
         };
         self.shared.budget.spend(base.bytes()).map_err(|error| anyhow!("{origin}{error}"))?;
+
         let mut base = base.clone();
         chain.push((file, name));
         self.extend(&mut base, chain, bases, scope)?;
-        (base.at, base.tag) = (service.at.clone(), service.tag);
+
+        base.at = service.at.clone();
+        base.tag = service.tag;
         // The service's tag is about earlier files, not about its base.
         merge(&mut base, Node { tag: source::Tag::Merge, ..std::mem::take(service) });
         *service = base;

@@ -19,8 +19,14 @@ pub(super) fn bytes(text: &str) -> Option<u64> {
 /// Splits a command line into words, without running or expanding anything. As in Docker, the
 /// command ends at an operator of the shell, which is returned too.
 pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let (mut letters, mut operator, mut substitution) = (line.chars(), None, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut operator = None;
+    // The characters that close the open quote and the open command substitution.
+    let mut quote = None;
+    let mut substitution = None;
+
+    let mut letters = line.chars();
     while let Some(letter) = letters.next() {
         match (letter, quote) {
             ('\\', None | Some('"')) => {
@@ -55,6 +61,7 @@ pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), String> {
             }
         }
     }
+
     if let Some(open) = quote.or(substitution) {
         return Err(format!("the command lacks a closing {open}"));
     }
@@ -96,6 +103,7 @@ pub(super) fn ports(text: &str) -> Result<Value, String> {
     if targets.len() > 1 && range.as_ref().is_some_and(|range| range.len() != targets.len()) {
         return Err("the ranges of host ports and container ports differ in length".to_owned());
     }
+
     let entry = |target: u16| {
         let published = match &range {
             Some(range) if targets.len() > 1 => {
@@ -138,12 +146,14 @@ pub(super) fn mount(text: &str) -> Result<Value, String> {
     let [source, target, options @ ..] = parts.as_slice() else {
         return Ok(json!({"type": "volume", "target": text}));
     };
+
     let is_bind = source.starts_with(['.', '/', '~']);
     let kind = if is_bind { "bind" } else { "volume" };
     let mut mount = json!({"type": kind, "source": source, "target": target});
     if is_bind {
         mount["bind"]["create_host_path"] = true.into();
     }
+
     for option in options.iter().flat_map(|options| options.split(',')) {
         match option {
             "ro" | "rw" => mount["read_only"] = (option == "ro").into(),

@@ -9,6 +9,7 @@ pub(super) fn merge(base: &mut Node, over: Node) {
         *base = over;
         return;
     }
+
     match (&mut base.content, over.content) {
         (_, Content::Null) => {}
         (Content::Map(base), Content::Map(over)) => {
@@ -29,16 +30,19 @@ pub(super) fn merge(base: &mut Node, over: Node) {
 
 /// Replaces an item by a later one for the same mount point, port or file, or by an equal one.
 pub(super) fn unique(items: Vec<Node>) -> Vec<Node> {
-    let (mut kept, mut places) = (Vec::new(), BTreeMap::new());
+    let mut kept = Vec::new();
+    let mut places = BTreeMap::new();
     for item in items {
         let identity = match item.text_of("target") {
             Some(target) => {
                 let host_ip = item.text_of("host_ip").filter(|address| address != "0.0.0.0");
-                let (published, protocol) = (item.text_of("published"), item.text_of("protocol"));
+                let published = item.text_of("published");
+                let protocol = item.text_of("protocol");
                 format!("{target} {host_ip:?} {published:?} {protocol:?}")
             }
             None => item.text_of("path").unwrap_or_else(|| item.to_json().to_string()),
         };
+
         let place = *places.entry(identity).or_insert(kept.len());
         match kept.get_mut(place) {
             Some(earlier) => *earlier = item,

@@ -73,6 +73,7 @@ fn load_in(working_directory: &Path, options: &Options) -> Result<Project> {
         let fallback = fallback.iter().filter(|_| given.is_empty()).map(Path::new);
         given.iter().map(PathBuf::as_path).chain(fallback).map(|p| reader.absolute(p)).collect()
     };
+
     let mut environment = options.environment.clone();
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), options.name.clone());
     let env_files =
@@ -105,9 +106,11 @@ fn load_in(working_directory: &Path, options: &Options) -> Result<Project> {
 
 fn finish(mut root: Node, profiles: &[String], env: &Pairs, mut reader: Reader) -> Result<Project> {
     resolve::project(&mut root, profiles, env, &mut reader)?;
+
     // The stack's name replaces `name`, and `version` is only informative.
     root.take("name");
     root.take("version");
+
     let mut project: Project = serde_json::from_value(root.to_json())?;
     project.warnings = reader.shared.unset_warnings();
     project.warnings.append(&mut reader.shared.warnings);
@@ -125,7 +128,8 @@ pub(crate) fn from_text(text: &str) -> Result<Project> {
         ("HOME".to_owned(), "/home/user".to_owned()),
     ]);
     let scope = Scope { directory: Path::new("/project"), environment };
-    let (mut reader, mut root) = (Reader::new(scope.directory.to_owned()), Node::default());
+    let mut reader = Reader::new(scope.directory.to_owned());
+    let mut root = Node::default();
     reader.add(&mut root, Path::new("/project/compose.yaml"), text, scope)?;
     finish(files::complete(root, scope), &[], environment, reader)
 }

@@ -53,6 +53,7 @@ pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Re
         map.retain(|key, _| !key.starts_with("x-"));
     }
     shared.interpolate(root, "", scope.environment)?;
+
     for kind in ["networks", "volumes", "secrets", "configs"] {
         for (_, definition) in root.entries_mut(kind) {
             // The older way to name an external resource.
@@ -62,6 +63,7 @@ pub(super) fn document(root: &mut Node, scope: Scope, shared: &mut Shared) -> Re
             }
         }
     }
+
     let mut normalizer = Normalizer { scope, shared, errors: Vec::new() };
     normalizer.visit(root, &PROJECT, "");
     if !normalizer.errors.is_empty() {
@@ -94,6 +96,7 @@ impl Normalizer<'_> {
         if node.is_null() {
             return Ok(());
         }
+
         match shape {
             Shape::Warn(_) | Shape::Refuse(_) => {}
             Shape::Short(expand, long) => {
@@ -134,6 +137,7 @@ impl Normalizer<'_> {
     ) -> Result<(), String> {
         let map = node.map_mut().ok_or("expected a mapping, with lines such as `key: value`")?;
         map.retain(|key, _| !key.starts_with("x-"));
+
         for (key, value) in map {
             let child = join(path, key);
             if let Some((_, shape)) = fields.iter().find(|(name, _)| name == key) {
@@ -189,6 +193,7 @@ impl Normalizer<'_> {
                     "`{name}` is not a name: use letters, digits, `.`, `_` and `-`"
                 ));
             }
+
             if value.is_null() && value.tag != Tag::Reset {
                 value.content = Content::Map(BTreeMap::new());
             }
@@ -201,9 +206,11 @@ impl Normalizer<'_> {
         let Content::List(items) = &mut node.content else {
             return Err("expected a list, with lines such as `- value`".to_owned());
         };
+
         let mut long = Vec::new();
         for (index, item) in std::mem::take(items).into_iter().enumerate() {
-            let (path, at) = (format!("{path}[{index}]"), item.at.clone());
+            let path = format!("{path}[{index}]");
+            let at = item.at.clone();
             match self.expand_item(item, shape) {
                 Ok((expanded, shape)) => {
                     for mut item in expanded {
@@ -217,6 +224,7 @@ impl Normalizer<'_> {
                 break;
             }
         }
+
         *items = merge::unique(long);
         Ok(())
     }
@@ -253,6 +261,7 @@ impl Normalizer<'_> {
             }
             node.content = Node::new(words.into(), &node.at).content;
         }
+
         let Content::List(words) = &mut node.content else {
             return Err("expected a command line or a list of words".to_owned());
         };
@@ -268,6 +277,7 @@ const QUOTE: &str = "expected text: put quotes around a value that is empty or c
 fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, String> {
     let text = node.text().ok_or("expected a single value, not a list or a mapping")?;
     let expected = |what: &str| format!("expected {what}, not `{text}`");
+
     Ok(Content::Scalar(match shape {
         Shape::OneOf(values) if !values.contains(&text.as_str()) => {
             return Err(expected(&format!("one of {}", values.join(", "))));
@@ -311,12 +321,14 @@ fn list_to_map(
     split: &dyn Fn(&str) -> Result<(String, Value), String>,
 ) -> Result<(), String> {
     let Content::List(items) = &node.content else { return Ok(()) };
+
     let mut map = BTreeMap::<String, Node>::new();
     for item in items {
         let Some(text) = item.text() else {
             node.at = item.at.clone();
             return Err("expected text: write `- KEY=VALUE`, in quotes if it contains `: `".into());
         };
+
         let (key, value) = split(&text)?;
         let value = Node::new(value, &item.at);
         match (map.get_mut(&key).map(|earlier| &mut earlier.content), &value.content) {
@@ -335,6 +347,7 @@ fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), String> {
             None => (text.to_owned(), Value::Null),
         })
     })?;
+
     for (key, value) in node.map_mut().ok_or("expected a mapping or a list of KEY=VALUE")? {
         let text = match (&value.content, environment) {
             _ if key.is_empty() => return Err("a name is empty".to_owned()),
@@ -360,6 +373,7 @@ fn hosts(node: &mut Node) -> Result<(), String> {
             Content::List(items) => items.iter().map(Node::text).collect(),
             _ => vec![value.text()],
         };
+
         let mut addresses = Vec::new();
         for text in texts {
             addresses.push(match text.ok_or(QUOTE)?.as_str() {
@@ -385,6 +399,7 @@ pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), String> {
     if let Some(host_ip) = node.text_of("host_ip") {
         node.set("host_ip", forms::address(&host_ip)?.into());
     }
+
     node.set_default("protocol", "tcp".into());
     node.set_default("mode", "ingress".into());
     Ok(())
@@ -396,6 +411,7 @@ pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), String> {
         return Err(format!("the path in the container must be absolute, not `{target}`"));
     }
     node.set("target", clean(Path::new(&target)).to_string_lossy().into());
+
     match required(node, "type")?.as_str() {
         "bind" => {
             let source = required(node, "source")?;

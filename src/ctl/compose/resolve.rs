@@ -25,11 +25,13 @@ pub(super) fn project(
     reader: &mut Reader,
 ) -> Result<()> {
     let disabled = select_profiles(root, profiles)?;
+
     for (name, service) in root.entries_mut("services") {
         let path = join("services", name);
         add_defaults(service, &path)?;
         add_files(service, &path, environment, reader)?;
     }
+
     check_dependencies(root, &disabled)?;
     check_cycles(root)?;
     for kind in ["networks", "volumes", "secrets", "configs"] {
@@ -41,7 +43,8 @@ pub(super) fn project(
 
 /// Removes the services that no profile enables, and returns a profile of each.
 fn select_profiles(root: &mut Node, active: &[String]) -> Result<Pairs> {
-    let (mut disabled, all) = (Pairs::new(), active.iter().any(|profile| profile == "*"));
+    let all = active.iter().any(|profile| profile == "*");
+    let mut disabled = Pairs::new();
     if let Some(services) = root.get_mut("services").and_then(Node::map_mut) {
         services.retain(|name, service| {
             let own: Vec<_> = service.items("profiles").iter().filter_map(Node::text).collect();
@@ -55,6 +58,7 @@ fn select_profiles(root: &mut Node, active: &[String]) -> Result<Pairs> {
             enabled
         });
     }
+
     if root.entries("services").next().is_some() {
         return Ok(disabled);
     }
@@ -74,6 +78,7 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
     {
         return Err(build.error(path, "use either `dockerfile` or `dockerfile_inline`"));
     }
+
     let has_networks = service.entries("networks").next().is_some();
     match service.get("network_mode") {
         Some(mode) if has_networks => {
@@ -82,6 +87,7 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
         None if !has_networks => service.set("networks", json!({"default": {}})),
         _ => {}
     }
+
     for (key, below_deploy) in DEPLOY_SYNONYMS {
         let Some(value) = service.take(key) else { continue };
         let slot = below_deploy.iter().fold(service.entry("deploy"), |node, key| node.entry(key));
@@ -91,6 +97,8 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
         }
         *slot = value;
     }
+
+    // A service depends on those that it links to, or whose namespaces it shares.
     let links = service
         .items("links")
         .iter()
@@ -105,6 +113,7 @@ fn add_defaults(service: &mut Node, path: &str) -> Result<()> {
             *dependency = Node::new(json!({}), &at);
         }
     }
+
     for (_, dependency) in service.entries_mut("depends_on") {
         dependency.set_default("condition", "service_started".into());
         dependency.set_default("required", true.into());
@@ -128,10 +137,12 @@ fn add_files(service: &mut Node, path: &str, outer: &Pairs, reader: &mut Reader)
             if entry.is("required", false) && !Path::new(&file).exists() {
                 continue;
             }
+
             let origin = format!("{}: ", entry.at.describe(&format!("{path}.{files}[{index}]")));
             let raw = entry.get("format").is_some();
             reader.read_env(Path::new(&file), &origin, raw, &lookup, &mut values)?;
         }
+
         let Some(Node { at, .. }) = service.take(files) else { continue };
         service.set_default(key, json!({}));
         if let Some(map) = service.entry(key).map_mut() {
@@ -162,6 +173,7 @@ fn check_dependencies(root: &mut Node, disabled: &Pairs) -> Result<()> {
         };
         dependencies
             .retain(|other, node| !(node.is("required", false) && disabled.contains_key(other)));
+
         if let Some((other, node)) = dependencies.iter().find(|(key, _)| !enabled.contains(*key)) {
             let message = match disabled.get(other) {
                 Some(profile) => format!("{other} is not enabled: add --profile {profile}"),
@@ -176,6 +188,8 @@ fn check_dependencies(root: &mut Node, disabled: &Pairs) -> Result<()> {
 /// A depth-first search with its own stack, because a chain can be as long as the file.
 fn check_cycles(root: &Node) -> Result<()> {
     let services: BTreeMap<_, _> = root.entries("services").collect();
+
+    // A service is `false` while it is on the stack, and `true` once it is known to lead to no cycle.
     let mut finished = BTreeMap::new();
     for (start, service) in &services {
         let mut stack = vec![(*start, service.entries("depends_on"))];
@@ -187,6 +201,7 @@ fn check_cycles(root: &Node) -> Result<()> {
                 stack.pop();
                 continue;
             };
+
             match finished.get(next) {
                 Some(true) => {}
                 Some(false) => {
@@ -207,7 +222,8 @@ fn check_cycles(root: &Node) -> Result<()> {
 
 /// Checks that what the services use of one kind is defined, and removes the rest.
 fn keep_used(root: &mut Node, kind: &str) -> Result<()> {
-    let (defined, mut used) = (names(root, kind), BTreeSet::new());
+    let defined = names(root, kind);
+    let mut used = BTreeSet::new();
     for (owner, service) in root.entries("services") {
         let mounts = service.items(kind).iter().enumerate().filter_map(|(index, mount)| {
             let named = mount.text_of("type").is_none_or(|kind| kind == "volume");
@@ -215,6 +231,7 @@ fn keep_used(root: &mut Node, kind: &str) -> Result<()> {
         });
         let networks =
             service.entries(kind).map(|(key, node)| (key.clone(), node, format!(".{key}")));
+
         for (name, node, suffix) in mounts.chain(networks) {
             if !defined.contains(&name) && (kind, name.as_str()) != ("networks", "default") {
                 let mut message = undefined(kind, &name, &defined);
@@ -226,6 +243,7 @@ fn keep_used(root: &mut Node, kind: &str) -> Result<()> {
             used.insert(name);
         }
     }
+
     let mut all = root.take(kind).unwrap_or_else(|| Node::new(json!({}), &root.at));
     for name in used {
         *root.entry(kind).entry(&name) =
@@ -244,6 +262,7 @@ fn check_data(root: &Node, kind: &str) -> Result<()> {
                 data.error(&path, "set one of `file`, `content`, `environment`, `external`")
             );
         }
+
         if let Some(variable) = data.text_of("environment")
             && data.get("x-content").is_none()
         {

@@ -228,7 +228,9 @@ pub(super) struct Locations(pub Node);
 
 impl Locations {
     pub(super) fn describe(&self, keys: &[&str]) -> String {
-        let (mut node, mut at, mut path) = (Some(&self.0), &self.0.at, String::new());
+        let mut node = Some(&self.0);
+        let mut at = &self.0.at;
+        let mut path = String::new();
         for key in keys {
             if let Some(Content::List(items)) = node.map(|node| &node.content) {
                 path = format!("{path}[{key}]");
@@ -247,6 +249,7 @@ impl Locations {
 pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>> {
     yaml_guard::check_depth_and_token_limits(text.as_bytes(), usize::MAX)
         .map_err(|error| anyhow!("{file}: {error}"))?;
+
     let renamed = yaml_guard::rename_duplicate_anchors(text.as_bytes());
     let text = &*String::from_utf8_lossy(&renamed);
     let source = Source {
@@ -255,6 +258,7 @@ pub(super) fn parse(file: &str, text: &str, budget: &Budget) -> Result<Vec<Node>
         line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect(),
         budget,
     };
+
     let mut documents = Vec::new();
     for document in serde_yaml::Deserializer::from_str(text) {
         let node = Seed { source: &source, line: 1 }.deserialize(document).map_err(|error| {
@@ -390,11 +394,14 @@ impl<'de> de::Visitor<'de> for Seed<'_> {
     }
 
     fn visit_map<A: de::MapAccess<'de>>(self, mut access: A) -> Result<Node, A::Error> {
-        let (mut map, mut merged) = (BTreeMap::new(), Vec::new());
+        let mut map = BTreeMap::new();
+        let mut merged = Vec::new();
         while let Some(key) = access.next_key_seed(Key(self))? {
-            let (line, key) = (key.at.line, key.text().unwrap_or_default());
+            let line = key.at.line;
+            let key = key.text().unwrap_or_default();
             let mut value = access.next_value_seed(Seed { line, ..self })?;
             value.at.line = line;
+
             if key == "<<" {
                 match value.content {
                     Content::List(items) => merged.extend(items),
@@ -405,6 +412,8 @@ impl<'de> de::Visitor<'de> for Seed<'_> {
                 return Err(de::Error::custom(message + ", in the mapping"));
             }
         }
+
+        // The mapping's own keys win over those of `<<`, and an earlier mapping over a later one.
         for other in merged {
             let Content::Map(other) = other.content else {
                 return Err(de::Error::custom("`<<` takes a mapping or a list of mappings"));

@@ -65,11 +65,13 @@ fn check_fixed_addresses(root: &Node, project: &mut Project) {
     if fixed.is_empty() {
         return;
     }
+
     for (name, service) in root.entries("services") {
         let keys = ["command", "entrypoint", "dns", "extra_hosts", "healthcheck"];
         let settings = keys.iter().filter_map(|key| Some(((*key).to_owned(), service.get(key)?)));
         let variables =
             service.entries("environment").map(|(key, node)| (join("environment", key), node));
+
         for (key, node) in settings.chain(variables) {
             let text = node.to_json().to_string();
             let ipv4 = text.split(|letter: char| !letter.is_ascii_digit() && letter != '.');

@@ -68,13 +68,15 @@ impl Shared {
         into: &mut Pairs,
     ) -> Result<()> {
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
-        let (mut rest, mut at) = (text.as_str(), Position { file: file.into(), line: 1 });
+        let mut rest = text.as_str();
+        let mut at = Position { file: file.into(), line: 1 };
         let mut counted = 0;
         loop {
             rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
             let offset = text.len() - rest.len();
             at.line += text[counted..offset].matches('\n').count();
             counted = offset;
+
             if rest.is_empty() {
                 return Ok(());
             }
@@ -82,6 +84,7 @@ impl Shared {
                 rest = split_line(rest).1;
                 continue;
             }
+
             let (key, after) = env_key(rest).map_err(|e| anyhow!("{}: {e}", at.describe("")))?;
             let place = at.describe(key);
             let value = match after.strip_prefix(['=', ':']) {
@@ -100,6 +103,7 @@ impl Shared {
                     Some(self.expand(&template, &place, &lookup)?)
                 }
             };
+
             if let Some(value) = value {
                 self.budget.spend(128 + value.len()).map_err(|e| anyhow!("{place}: {e}"))?;
                 into.insert(key.to_owned(), value);
@@ -135,7 +139,9 @@ fn env_value(text: &str) -> Result<(String, &str), &'static str> {
         let (line, rest) = split_line(text);
         return Ok((line.split(" #").next().unwrap_or(line).trim_end().to_owned(), rest));
     };
-    let (mut value, mut letters) = (String::new(), text[1..].chars());
+
+    let mut value = String::new();
+    let mut letters = text[1..].chars();
     loop {
         match letters.next().ok_or("the closing quote is missing")? {
             letter if letter == quote => break,
@@ -151,6 +157,7 @@ fn env_value(text: &str) -> Result<(String, &str), &'static str> {
             letter => value.push(letter),
         }
     }
+
     let (trailing, rest) = split_line(letters.as_str());
     if !trailing.trim().is_empty() && !trailing.trim().starts_with('#') {
         return Err(
@@ -177,7 +184,9 @@ impl<'a> Template<'a> {
         if depth > NESTING_MAX {
             return Err(format!("variables are nested more than {NESTING_MAX} deep"));
         }
-        let (mut out, mut braces) = (String::new(), 0usize);
+
+        let mut out = String::new();
+        let mut braces = 0usize;
         while let Some(letter) = self.rest.chars().next() {
             self.rest = &self.rest[letter.len_utf8()..];
             match letter {
@@ -233,11 +242,13 @@ impl<'a> Template<'a> {
         if self.eat("}") {
             return self.plain(name, live);
         }
+
         let empty_is_unset = self.eat(":");
         let value = self.value(name)?.filter(|value| !(empty_is_unset && value.is_empty()));
         let Some(operator) = ["-", "+", "?"].into_iter().find(|sign| self.eat(sign)) else {
             return Err(MALFORMED.to_owned());
         };
+
         let operand = self.read(depth + 1, live && value.is_some() == (operator == "+"))?;
         match (operator, value) {
             ("+", Some(_)) | ("-", None) => Ok(operand),

@@ -39,6 +39,7 @@ impl FromStr for Output {
             Ok(text) => Ok(text.replace("\r\n", "\n")),
             Err(error) => Err(format!("{rest}: {error}")),
         };
+
         match name {
             "jsonpath" if !rest.is_empty() => Ok(Self::Path(Template::parse(rest)?)),
             "jsonpath-file" => Ok(Self::Path(Template::parse(&file()?)?)),
@@ -81,20 +82,23 @@ pub fn table(
     columns: &[(String, Template)],
     objects: &[Value],
     with_header: bool,
-) -> Result<String, String> {
+) -> anyhow::Result<String> {
     let mut rows = Vec::new();
     if with_header {
         rows.push(columns.iter().map(|(name, _)| name.clone()).collect());
     }
+
     for object in objects {
-        let cell = |(_, path): &(String, Template)| {
-            let found = path.find(object)?;
-            let cells = found.into_iter().map(go_print).collect::<Vec<_>>();
-            Ok(if cells.is_empty() { "<none>".to_owned() } else { cells.join(",") })
-        };
-        rows.push(columns.iter().map(cell).collect::<Result<Vec<_>, String>>()?);
+        let cells = columns.iter().map(|(_, path)| cell(path, object));
+        rows.push(cells.collect::<anyhow::Result<_>>()?);
     }
     Ok(ColumnWidths::default().lines(&rows))
+}
+
+fn cell(path: &Template, object: &Value) -> anyhow::Result<String> {
+    let found = path.find(object).map_err(anyhow::Error::msg)?;
+    let values: Vec<String> = found.into_iter().map(go_print).collect();
+    Ok(if values.is_empty() { "<none>".to_owned() } else { values.join(",") })
 }
 
 /// Sorts `items` by the value at `path` in each item's object. Items without a value come first.
@@ -108,6 +112,7 @@ pub fn sort_by_jsonpath<T>(
         found |= !path.find(object(item)).map_err(anyhow::Error::msg)?.is_empty();
     }
     anyhow::ensure!(found || items.is_empty(), "couldn't find any field with that path");
+
     let key = |item: &T| {
         path.find(object(item)).ok().and_then(|found| found.first().map(|&value| value.clone()))
     };
@@ -117,6 +122,7 @@ pub fn sort_by_jsonpath<T>(
         (Some(a), Some(b)) => compare_values(a, b),
         (a, b) => a.is_some().cmp(&b.is_some()),
     });
+
     // Reorder `items` in place by swapping, so that `T` need not be `Clone`.
     let mut destinations = vec![0; keyed.len()];
     keyed.iter().enumerate().for_each(|(to, (_, from))| destinations[*from] = to);
@@ -152,24 +158,28 @@ fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
     let digits =
         |text: &str| text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     loop {
-        let (number_a, number_b) = (digits(a), digits(b));
+        let number_a = digits(a);
+        let number_b = digits(b);
         if number_a > 0 && number_b > 0 {
-            let (left, right) =
-                (a[..number_a].trim_start_matches('0'), b[..number_b].trim_start_matches('0'));
+            let left = a[..number_a].trim_start_matches('0');
+            let right = b[..number_b].trim_start_matches('0');
             let by_number = left.len().cmp(&right.len()).then(left.cmp(right));
             if by_number != Ordering::Equal {
                 return by_number;
             }
-            (a, b) = (&a[number_a..], &b[number_b..]);
+            a = &a[number_a..];
+            b = &b[number_b..];
             continue;
         }
+
         let (Some(left), Some(right)) = (a.chars().next(), b.chars().next()) else {
             return a.len().cmp(&b.len());
         };
         if left != right {
             return left.cmp(&right);
         }
-        (a, b) = (&a[left.len_utf8()..], &b[right.len_utf8()..]);
+        a = &a[left.len_utf8()..];
+        b = &b[right.len_utf8()..];
     }
 }
 

@@ -36,10 +36,11 @@ impl GoTemplate {
     }
 
     /// Executes the template on `object`.
-    pub fn print(&self, object: &Value) -> Result<String, String> {
+    pub fn print(&self, object: &Value) -> anyhow::Result<String> {
         let rendered =
             gotmpl::to_value(object).and_then(|data| self.template.execute_to_string(&data));
-        rendered.map_err(|error| format!("error executing template {:?}: {error}", self.text))
+        rendered
+            .map_err(|error| anyhow::anyhow!("error executing template {:?}: {error}", self.text))
     }
 }
 
@@ -56,6 +57,7 @@ fn base64_decode(args: &[Go]) -> Result<Go, TemplateError> {
             "base64decode requires exactly one string argument".to_owned(),
         ));
     };
+
     let failed = |error: &dyn std::fmt::Display| {
         TemplateError::Exec(format!("base64 decode failed: {error}"))
     };
@@ -78,7 +80,12 @@ mod tests {
         let found = "{{exists . \"items\" 0 \"n\"}} {{exists . \"items\" 1 \"n\"}} \
                      {{exists . \"items\" 9}} {{exists . \"none\" \"n\"}}";
         assert_eq!(print(found).unwrap(), "true false false false");
-        assert!(print("{{base64decode \"%\"}}").unwrap_err().contains("base64 decode failed"));
+        assert!(
+            print("{{base64decode \"%\"}}")
+                .unwrap_err()
+                .to_string()
+                .contains("base64 decode failed")
+        );
         assert!(GoTemplate::parse("{{.x").is_err());
     }
 }

@@ -9,10 +9,11 @@ pub(super) mod go_template;
 
 use std::io::Write;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::escape::{escape, notice};
 use crate::ctl::resource::discovery::Kind;
+use crate::ctl::view::{self, Metadata, Strings};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 
@@ -81,9 +82,11 @@ pub fn object(object: &Value, format: OutputFormat) -> anyhow::Result<String> {
     if let Some(Value::Array(items)) = object.get_mut("items") {
         items.iter_mut().for_each(hide);
     }
+
     if format == OutputFormat::Yaml {
         return Ok(encode::yaml(&object));
     }
+
     let mut bytes = Vec::new();
     let style = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     object.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, style))?;
@@ -153,6 +156,38 @@ pub struct TableOptions {
     pub kind: bool,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct TableHeader {
+    column_definitions: Vec<Column>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Column {
+    name: String,
+    priority: i64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TableRows {
+    rows: Vec<Row>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Row {
+    cells: Vec<Value>,
+    object: RowObject,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct RowObject {
+    metadata: Metadata,
+}
+
 /// The column definitions of a server-side Table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableColumnDefinitions {
@@ -164,11 +199,11 @@ impl TableColumnDefinitions {
     /// Reads the column definitions. Returns `None` if there are none, as in watch events after the
     /// first.
     pub fn from_table(table: &Value, table_options: TableOptions) -> Option<Self> {
-        let columns = table.get("columnDefinitions").and_then(Value::as_array)?;
-        let columns = columns.iter().map(|column| {
-            let default_view = column.get("priority").and_then(Value::as_i64).unwrap_or(0) == 0;
-            (meta::text(column, &["name"]).to_uppercase(), default_view || table_options.wide)
-        });
+        let header: TableHeader = view::read(table);
+        let columns = header
+            .column_definitions
+            .iter()
+            .map(|column| (column.name.to_uppercase(), column.priority == 0 || table_options.wide));
         let columns: Vec<_> = columns.collect();
         (!columns.is_empty()).then_some(Self { columns })
     }
@@ -188,18 +223,18 @@ impl TableColumnDefinitions {
         kind: &Kind,
         table_options: TableOptions,
     ) -> Vec<Vec<String>> {
-        let rows = table.get("rows").and_then(Value::as_array);
-        rows.into_iter().flatten().map(|row| self.row_cells(row, kind, table_options)).collect()
+        let TableRows { rows } = view::read(table);
+        rows.iter().map(|row| self.row_cells(row, kind, table_options)).collect()
     }
 
-    fn row_cells(&self, row: &Value, kind: &Kind, table_options: TableOptions) -> Vec<String> {
-        let object = row.get("object").unwrap_or(&Value::Null);
+    fn row_cells(&self, row: &Row, kind: &Kind, table_options: TableOptions) -> Vec<String> {
+        let metadata = &row.object.metadata;
         let mut cells = Vec::new();
         if table_options.namespace {
-            cells.push(meta::namespace(object).to_owned());
+            cells.push(metadata.namespace.clone());
         }
-        let values = row.get("cells").and_then(Value::as_array).into_iter().flatten();
-        for (index, (value, (_, visible))) in values.zip(&self.columns).enumerate() {
+
+        for (index, (value, (_, visible))) in row.cells.iter().zip(&self.columns).enumerate() {
             let text = format_cell(value);
             match (visible, index == 0 && table_options.kind) {
                 (false, _) => {}
@@ -207,8 +242,9 @@ impl TableColumnDefinitions {
                 (true, false) => cells.push(text),
             }
         }
+
         if table_options.labels {
-            cells.push(format_label_pairs(meta::at(object, &["metadata", "labels"])));
+            cells.push(format_label_pairs(&metadata.labels));
         }
         cells
     }
@@ -227,10 +263,9 @@ fn format_cell(value: &Value) -> String {
 }
 
 /// Formats labels as `a=1,b=2`, or `<none>`.
-pub fn format_label_pairs(labels: Option<&Value>) -> String {
-    let labels = labels.and_then(Value::as_object).into_iter().flatten();
+pub fn format_label_pairs(labels: &Strings) -> String {
     let labels: Vec<String> =
-        labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or(""))).collect();
+        labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     if labels.is_empty() { "<none>".to_owned() } else { labels.join(",") }
 }
 

@@ -2,11 +2,12 @@
 //!
 //! Discovery is not cached on disk: it takes only two small requests, and a cache could be stale.
 
-use crate::ctl::session::Session;
-use crate::object::status::Result;
+use serde::Deserialize;
+
+use crate::ctl::view::{self, Metadata};
 use crate::object::{Gvk, Gvr, Value, meta};
 
-const ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+pub const ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// An API resource reported by discovery.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,39 +56,71 @@ impl Kind {
     }
 }
 
-/// Fetches all resources of the core and named API groups.
-pub async fn discover(session: &Session) -> Result<Vec<Kind>> {
-    let (core, named) =
-        tokio::try_join!(session.json("/api", ACCEPT), session.json("/apis", ACCEPT))?;
-    Ok([core, named].iter().flat_map(parse_discovery).collect())
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct GroupList {
+    items: Vec<Group>,
 }
 
-fn array_field_items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
-    value.get(field).and_then(Value::as_array).into_iter().flatten()
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Group {
+    metadata: Metadata,
+    versions: Vec<Version>,
 }
 
-fn string_array_field(value: &Value, field: &str) -> Vec<String> {
-    array_field_items(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Version {
+    version: String,
+    resources: Vec<Resource>,
 }
 
-fn parse_discovery(document: &Value) -> Vec<Kind> {
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Resource {
+    resource: String,
+    response_kind: ResponseKind,
+    singular_resource: String,
+    short_names: Vec<String>,
+    categories: Vec<String>,
+    verbs: Vec<String>,
+    scope: String,
+    subresources: Vec<Subresource>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ResponseKind {
+    kind: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Subresource {
+    subresource: String,
+}
+
+/// Returns the resources of a response in the format [`ACCEPT`].
+pub fn parse_discovery(document: &Value) -> Vec<Kind> {
+    let GroupList { items: groups } = view::read(document);
+
     let mut kinds = Vec::new();
-    for group in array_field_items(document, "items") {
-        for version in array_field_items(group, "versions") {
-            for resource in array_field_items(version, "resources") {
-                let version = meta::text(version, &["version"]);
-                let name = meta::text(resource, &["resource"]);
-                let subresources = array_field_items(resource, "subresources");
+    for group in groups {
+        for version in group.versions {
+            for resource in version.resources {
                 kinds.push(Kind {
-                    gvr: Gvr::new(meta::name(group), version, name),
-                    kind: meta::text(resource, &["responseKind", "kind"]).to_owned(),
-                    singular: meta::text(resource, &["singularResource"]).to_owned(),
-                    short_names: string_array_field(resource, "shortNames"),
-                    categories: string_array_field(resource, "categories"),
-                    verbs: string_array_field(resource, "verbs"),
-                    namespaced: meta::text(resource, &["scope"]) == "Namespaced",
-                    subresources: subresources
-                        .map(|sub| meta::text(sub, &["subresource"]).to_owned())
+                    gvr: Gvr::new(&group.metadata.name, &version.version, resource.resource),
+                    kind: resource.response_kind.kind,
+                    singular: resource.singular_resource,
+                    short_names: resource.short_names,
+                    categories: resource.categories,
+                    verbs: resource.verbs,
+                    namespaced: resource.scope == "Namespaced",
+                    subresources: resource
+                        .subresources
+                        .into_iter()
+                        .map(|it| it.subresource)
                         .collect(),
                 });
             }
@@ -106,6 +139,7 @@ pub fn find<'a>(kinds: &'a [Kind], type_name: &str) -> Option<&'a Kind> {
             || kind.gvr.group == qualifier
             || qualifier.strip_prefix(&format!("{}.", kind.gvr.version)) == Some(&kind.gvr.group)
     };
+
     let matchers: [fn(&Kind, &str) -> bool; 4] = [
         |kind, name| kind.gvr.resource == name,
         |kind, name| kind.singular == name,

@@ -8,6 +8,7 @@ pub fn split_resources_and_pairs(
     let is_pair = |arg: &String| {
         (arg.contains('=') && !arg.starts_with('=')) || (arg.ends_with('-') && arg != "-")
     };
+
     let index = args.iter().position(is_pair).unwrap_or(args.len());
     if let Some(misplaced) = args[index..].iter().find(|arg| !is_pair(arg)) {
         anyhow::bail!("all resources must be specified before {noun} changes: {misplaced}");
@@ -38,6 +39,7 @@ impl KeyValueChanges {
                 _ => invalid.push(arg.as_str()),
             }
         }
+
         anyhow::ensure!(invalid.is_empty(), "invalid {noun} format: {}", invalid.join(", "));
         Ok(pairs)
     }

@@ -29,6 +29,7 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
             !name.starts_with("http://") && !name.starts_with("https://"),
             "{name}: URLs are not supported; fetch it and pass it with -f -"
         );
+
         if name == "-" {
             let body = tokio::task::spawn_blocking(|| text::read_utf8_or_utf16(std::io::stdin()));
             let body =
@@ -36,12 +37,14 @@ pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
             append_parsed_objects("STDIN", body.as_bytes(), &mut objects)?;
             continue;
         }
+
         for path in manifest_paths(Path::new(name), files.recursive)? {
             let body = text::read(&path)
                 .map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
             append_parsed_objects(&path.display().to_string(), body.as_bytes(), &mut objects)?;
         }
     }
+
     anyhow::ensure!(!objects.is_empty(), "no objects passed");
     Ok(objects)
 }
@@ -52,9 +55,11 @@ fn manifest_paths(path: &Path, recursive: bool) -> anyhow::Result<Vec<PathBuf>> 
     if !metadata.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     let entries = std::fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
     let mut entries = entries.collect::<Result<Vec<_>, _>>()?;
     entries.sort();
+
     let mut found = Vec::new();
     for entry in entries {
         let extension = entry.extension().and_then(|extension| extension.to_str());
@@ -76,6 +81,7 @@ fn append_parsed_objects(
 ) -> anyhow::Result<()> {
     let documents = decode::yaml_documents(body)
         .map_err(|error| anyhow::anyhow!("error parsing {name}: {error}"))?;
+
     for mut document in documents {
         let is_list = meta::text(&document, &["kind"]).ends_with("List");
         match document.get_mut("items") {

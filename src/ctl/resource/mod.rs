@@ -93,9 +93,11 @@ pub async fn parse_args<'s>(
         }
         return Ok(refs);
     }
+
     let Some((types, names)) = args.split_first() else { return Ok(refs) };
     // Reject empty names, as in `delete pod "$POD"` with POD unset.
     anyhow::ensure!(names.iter().all(|name| !name.is_empty()), EMPTY_NAME_MESSAGE);
+
     let mut selected = Vec::new();
     for arg in types.split(',') {
         let all = session.kinds().await?;
@@ -107,6 +109,7 @@ pub async fn parse_args<'s>(
             false => selected.extend(in_category),
         }
     }
+
     for kind in selected {
         match names {
             [] => refs.push(ResourceRef::All(kind)),
@@ -151,12 +154,14 @@ impl ObjectSelectionArgs {
             }
             return Ok(found);
         }
+
         anyhow::ensure!(
             !self.args.is_empty(),
             "no resources specified: use TYPE NAME, TYPE/NAME or -f FILE"
         );
         let has_selector = all || !self.selector.is_empty() || !self.field_selector.is_empty();
         let namespace = if all_namespaces { "" } else { session.namespace.as_str() };
+
         let mut found = Vec::new();
         for part in parse_args(session, &self.args).await? {
             match part {
@@ -197,14 +202,17 @@ pub async fn from_files<'s>(
     if !kinds.is_empty() {
         session.discover_with_extra_kinds(kinds).await?;
     }
+
     for (file, object) in objects {
         let kind = session.kind_of(&object).await.map_err(|error| {
-            let (name, namespace) = (meta::name(&object), meta::namespace(&object));
+            let name = meta::name(&object);
+            let namespace = meta::namespace(&object);
             anyhow::anyhow!(
                 "resource mapping not found for name: {name:?} namespace: {namespace:?} from \
                  {file:?}: {error}\nensure CRDs are installed first"
             )
         })?;
+
         let mut info = ObjectInfo { file, ..ObjectInfo::from_object(kind, object) };
         if kind.namespaced {
             if info.namespace.is_empty() {
@@ -222,6 +230,7 @@ pub async fn from_files<'s>(
         }
         found.push(info);
     }
+
     // Order custom resources after the CRDs that define them.
     found.sort_stable_by_key(|info| pending_crds::is_pending(info.kind));
     Ok(found)

@@ -73,6 +73,7 @@ impl MutationFlags {
         if self.dry_run == DryRun::Client {
             return Ok(merge::apply(&info.object, &patch));
         }
+
         let target = session.target(info.kind, &info.namespace, &info.name);
         let options = self.options(manager);
         Ok(session.http.patch(&target, PatchKind::Merge, patch, &options).await?)
@@ -96,6 +97,7 @@ impl MutationFlags {
             })?;
             return Ok(strategic::apply(root, &info.object, &patch)?);
         }
+
         let target = session.target(info.kind, &info.namespace, &info.name);
         let options = self.options(manager);
         Ok(session.http.patch(&target, PatchKind::Strategic, patch, &options).await?)
@@ -110,6 +112,7 @@ impl MutationFlags {
             None => kind.qualified_name(),
         };
         let named = format!("{named}/{}", meta::name(object));
+
         match self.output {
             OutputFormat::Table | OutputFormat::Wide => {
                 output::print(&format!("{named} {operation}{}\n", self.dry_run.suffix()))
@@ -126,6 +129,6 @@ pub fn report_error(code: &mut i32, result: anyhow::Result<()>) -> anyhow::Resul
     let Err(error) = result else { return Ok(()) };
     let Some(text) = errors::format_error(&error) else { return Err(error) };
     notice!("{text}");
-    *code = crate::ctl::EXIT_FAILURE;
+    *code = errors::EXIT_FAILURE;
     Ok(())
 }

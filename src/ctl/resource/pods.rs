@@ -5,23 +5,23 @@
 use crate::client::ListOptions;
 use crate::ctl::output::notice;
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
+use crate::ctl::view::pod::{Container, Pod};
+use crate::ctl::view::service::Service;
+use crate::ctl::view::workload::Workload;
+use crate::ctl::view::{self, LabelSelector};
 use crate::stdx::sort::StableSort;
 
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// Converts a `LabelSelector` (`matchLabels`, `matchExpressions`) to its query string form.
-pub fn selector(selector: &Value) -> String {
-    let labels = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
-    let mut parts: Vec<String> =
-        labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or(""))).collect();
-    let expressions = selector.get("matchExpressions").and_then(Value::as_array);
-    for expression in expressions.into_iter().flatten() {
-        let key = meta::text(expression, &["key"]);
-        let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
-        let values: Vec<&str> = values.filter_map(Value::as_str).collect();
-        let values = values.join(",");
-        parts.push(match meta::text(expression, &["operator"]) {
+pub fn selector(selector: &LabelSelector) -> String {
+    let labels = selector.match_labels.iter();
+    let mut parts: Vec<String> = labels.map(|(name, value)| format!("{name}={value}")).collect();
+
+    for expression in &selector.match_expressions {
+        let key = &expression.key;
+        let values = expression.values.join(",");
+        parts.push(match expression.operator.as_str() {
             "In" => format!("{key} in ({values})"),
             "NotIn" => format!("{key} notin ({values})"),
             "Exists" => key.to_owned(),
@@ -33,69 +33,67 @@ pub fn selector(selector: &Value) -> String {
 
 /// Resolves "web-1" or "pod/web-1" to that pod, and "deploy/web" to all of its pods, running ones first.
 /// The result is never empty.
-pub async fn resolve_pod_reference(
-    session: &Session,
-    reference: &str,
-) -> anyhow::Result<Vec<Value>> {
+pub async fn resolve_pod_reference(session: &Session, reference: &str) -> anyhow::Result<Vec<Pod>> {
     let (kind, name) = reference.split_once('/').unwrap_or(("pods", reference));
     let kind = session.kind(kind).await?;
     let object = session.get(&session.target(kind, &session.namespace, name)).await?;
     if kind.qualified_name() == "pod" {
-        return Ok(vec![object]);
+        return Ok(vec![view::read(&object)]);
     }
-    let spec = &object["spec"]["selector"];
-    let labels = match kind.kind.as_str() {
+
+    let labels = selector(&match kind.kind.as_str() {
+        // The selector of these two kinds is a plain map.
         "Service" | "ReplicationController" => {
-            selector(&serde_json::json!({ "matchLabels": spec }))
+            let service: Service = view::read(&object);
+            LabelSelector { match_labels: service.spec.selector, ..LabelSelector::default() }
         }
-        _ => selector(spec),
-    };
+        _ => view::read::<Workload>(&object).spec.selector,
+    });
     anyhow::ensure!(!labels.is_empty(), "{} selects no pods", kind.display_name(name));
+
     let pods = list_by_selector(session, &labels).await?;
     anyhow::ensure!(!pods.is_empty(), "{} has no pods", kind.display_name(name));
     Ok(pods)
 }
 
 /// Lists the pods that match a label selector, running ones first.
-pub async fn list_by_selector(session: &Session, labels: &str) -> anyhow::Result<Vec<Value>> {
+pub async fn list_by_selector(session: &Session, labels: &str) -> anyhow::Result<Vec<Pod>> {
     let pods = session.kind("pods").await?;
     let options = ListOptions { label_selector: labels.to_owned(), ..ListOptions::default() };
     let target = session.target(pods, &session.namespace, "");
-    let (mut pods, _) = session.list(pods, &target, &options).await?;
-    pods.sort_stable_by_key(|pod| {
-        meta::is_deleting(pod) || meta::text(pod, &["status", "phase"]) != "Running"
-    });
+    let (pods, _) = session.list(pods, &target, &options).await?;
+
+    let mut pods: Vec<Pod> = view::read_all(&pods);
+    pods.sort_stable_by_key(|pod| pod.metadata.is_deleting() || pod.status.phase != "Running");
     Ok(pods)
 }
 
-/// Returns the names of a pod's init containers and of its regular containers.
-pub fn containers(pod: &Value) -> (Vec<&str>, Vec<&str>) {
-    let names = |list: &str| {
-        let list = meta::at(pod, &["spec", list]).and_then(Value::as_array);
-        list.into_iter().flatten().map(|item| meta::text(item, &["name"])).collect()
-    };
-    (names("initContainers"), names("containers"))
+fn names(containers: &[Container]) -> Vec<&str> {
+    containers.iter().map(|container| container.name.as_str()).collect()
 }
 
 /// Validates the `requested` container name, or picks the default container if it is empty. Prints a
 /// notice if it defaults to the first of several containers.
-pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
-    let (init, all) = containers(pod);
+pub fn container(pod: &Pod, requested: &str) -> anyhow::Result<String> {
+    let init = names(&pod.spec.init_containers);
+    let all = names(&pod.spec.containers);
+
     if !requested.is_empty() {
-        let known: Vec<&str> =
-            all.iter().chain(&init).copied().chain(ephemeral_container_names(pod)).collect();
+        let known = [all, init, names(&pod.spec.ephemeral_containers)].concat();
         anyhow::ensure!(
             known.contains(&requested),
             "container {requested} is not valid for pod {} out of: {}",
-            meta::name(pod),
+            pod.metadata.name,
             known.join(", ")
         );
         return Ok(requested.to_owned());
     }
-    let annotated = meta::text(pod, &["metadata", "annotations", DEFAULT_CONTAINER]);
+
+    let annotated = pod.metadata.annotation(DEFAULT_CONTAINER);
     if all.contains(&annotated) {
         return Ok(annotated.to_owned());
     }
+
     let first = all.first().copied().unwrap_or("");
     if all.len() + init.len() > 1 {
         let init = init.iter().map(|name| format!("{name} (init)"));
@@ -103,11 +101,6 @@ pub fn container(pod: &Value, requested: &str) -> anyhow::Result<String> {
         notice!("Defaulted container {first:?} out of: {}", names.join(", "));
     }
     Ok(first.to_owned())
-}
-
-fn ephemeral_container_names(pod: &Value) -> impl Iterator<Item = &str> {
-    let list = meta::at(pod, &["spec", "ephemeralContainers"]).and_then(Value::as_array);
-    list.into_iter().flatten().map(|item| meta::text(item, &["name"]))
 }
 
 #[cfg(test)]
@@ -120,7 +113,7 @@ mod tests {
         let both = json!({"matchLabels": {"app": "web"}, "matchExpressions": [
             {"key": "tier", "operator": "NotIn", "values": ["a", "b"]},
             {"key": "old", "operator": "DoesNotExist"}]});
-        assert_eq!(selector(&both), "app=web,tier notin (a,b),!old");
-        assert_eq!(selector(&Value::Null), "");
+        assert_eq!(selector(&view::read(&both)), "app=web,tier notin (a,b),!old");
+        assert_eq!(selector(&view::read(&json!(null))), "");
     }
 }

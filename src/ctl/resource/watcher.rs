@@ -15,6 +15,7 @@ use crate::ctl::session::Session;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 
 /// Backoff between watch retries, and the number of retries before the error is returned (about 15 s in
 /// total).
@@ -58,12 +59,14 @@ impl<'s> Watcher<'s> {
         loop {
             let (objects, revision) =
                 self.session.list(self.kind, &self.target, &self.options).await?;
+
             // Known objects that are missing from a relist were deleted while no watch was running.
             let mut deleted = std::mem::take(&mut known);
             for object in &objects {
                 known.insert(object_key(object), tombstone(object));
                 deleted.remove(&object_key(object));
             }
+
             let deleted = deleted.into_values().map(WatcherEvent::Deleted);
             let events = deleted
                 .chain(objects.into_iter().map(WatcherEvent::Applied))
@@ -73,6 +76,7 @@ impl<'s> Watcher<'s> {
                     return Ok(result);
                 }
             }
+
             let mut track = |event: WatcherEvent| {
                 match &event {
                     WatcherEvent::Applied(object) => {
@@ -111,6 +115,7 @@ impl<'s> Watcher<'s> {
                     continue;
                 }
             };
+
             while let Some(event) = futures::StreamExt::next(&mut watch).await {
                 let event = match event {
                     Ok(event) => event,
@@ -119,7 +124,8 @@ impl<'s> Watcher<'s> {
                         break;
                     }
                 };
-                retry = WatchRetry::default();
+                retry.reset();
+
                 let (bytes, is_deleted) = match event {
                     WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => (bytes, false),
                     WatchEvent::Deleted(bytes) => (bytes, true),
@@ -128,6 +134,7 @@ impl<'s> Watcher<'s> {
                         continue;
                     }
                 };
+
                 let object: Value = serde_json::from_slice(&bytes)?;
                 revision = meta::resource_version(&object).to_owned();
                 let event = if is_deleted {
@@ -145,19 +152,28 @@ impl<'s> Watcher<'s> {
 
 /// Counts consecutive watch failures, for the retry backoff. Callers reset the count when a watch event
 /// arrives.
-#[derive(Default)]
-pub struct WatchRetry(u32);
+pub struct WatchRetry(Retry);
+
+impl Default for WatchRetry {
+    fn default() -> Self {
+        Self(Retry::new(RETRY_BACKOFF))
+    }
+}
 
 impl WatchRetry {
     /// Sleeps before the next retry, giving the servers time to restart or elect a leader. Returns
     /// `status` if it is not retryable or the retries are used up.
     pub async fn wait(&mut self, status: Status) -> Result<(), Status> {
-        self.0 += 1;
-        if !is_retryable(&status) || self.0 > RETRIES_MAX {
+        if !is_retryable(&status) || self.0.failures() >= RETRIES_MAX {
             return Err(status);
         }
-        tokio::time::sleep(RETRY_BACKOFF.delay(self.0)).await;
+
+        self.0.sleep().await;
         Ok(())
+    }
+
+    pub fn reset(&mut self) {
+        self.0.reset();
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) async fn build(image: &str, service: &Service, build: &Build) -> Resu
     let mut arguments = arguments(image, service, build, inline.transpose()?.as_deref());
     arguments.insert(1, format!("--iidfile={}", id_file.display()));
     docker(&arguments).await?;
+
     let id = std::fs::read_to_string(&id_file).context("docker reported no image ID")?;
     let unique = name_with_id(image, id.trim());
     docker(&["tag", "--", id.trim(), &unique].map(str::to_owned)).await?;
@@ -36,6 +37,7 @@ pub(crate) async fn push(image: &str) -> Result<()> {
 
 fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path>) -> Vec<String> {
     let mut arguments = vec!["build".to_owned(), format!("--tag={image}")];
+
     let context = Path::new(&build.context);
     // Docker finds the file of a remote context in it, and that of a local one in the working directory.
     let dockerfile = build.dockerfile.as_ref().map(|file| match context.is_absolute() {
@@ -43,6 +45,7 @@ fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path
         false => file.clone(),
     });
     let dockerfile = inline.map(|file| file.display().to_string()).or(dockerfile);
+
     let options = [
         ("file", &dockerfile),
         ("target", &build.target),
@@ -52,9 +55,11 @@ fn arguments(image: &str, service: &Service, build: &Build, inline: Option<&Path
     for (flag, value) in options {
         arguments.extend(value.iter().map(|value| format!("--{flag}={value}")));
     }
+
     for (flag, pairs) in [("build-arg", &build.args), ("label", &build.labels)] {
         arguments.extend(pairs.iter().map(|(key, value)| format!("--{flag}={key}={value}")));
     }
+
     arguments.extend(build.no_cache.then(|| "--no-cache".to_owned()));
     arguments.extend(build.pull.then(|| "--pull".to_owned()));
     arguments.extend(["--".to_owned(), build.context.clone()]);

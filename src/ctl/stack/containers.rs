@@ -9,10 +9,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::progress::{Phase, State, condition, counts, is_observed};
+use super::progress::{Counts, Phase, State, condition, is_observed};
 use super::{annotation, kind};
+use crate::ctl::view;
+use crate::ctl::view::OwnerReference;
+use crate::ctl::view::pod::{ContainerStatus, Pod, Terminated};
+use crate::ctl::view::workload::Workload;
 use crate::object::annotations::{RESTART, Restart};
 use crate::object::rollout::AUTO_ROLLBACK;
+use crate::object::well_known::annotation::REVISION;
 use crate::object::{Value, meta, time};
 
 /// A container that has run for this long does not crash at its start.
@@ -20,50 +25,62 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// After a crash, a container must also outlast its previous run, up to this time.
 const PREVIOUS_RUN_MAX: Duration = Duration::from_secs(50);
 /// With the node's back-off, these take over a minute. An application often crashes until its database is up.
-const RESTARTS_MAX: u64 = 4;
-const REVISION: &str = "deployment.kubernetes.io/revision";
+const RESTARTS_MAX: i64 = 4;
 
-fn container(pod: &Value) -> &Value {
-    &pod["status"]["containerStatuses"][0]
+fn container(pod: &Pod) -> Option<&ContainerStatus> {
+    pod.status.container_statuses.first()
 }
 
-fn restart_count(pod: &Value) -> u64 {
-    container(pod)["restartCount"].as_u64().unwrap_or(0)
+fn terminated(pod: &Pod) -> Option<&Terminated> {
+    container(pod)?.state.terminated.as_ref()
 }
 
-fn is_backing_off(pod: &Value) -> bool {
-    container(pod)["state"]["waiting"]["reason"] == "CrashLoopBackOff"
+fn previous_run(pod: &Pod) -> Option<&Terminated> {
+    container(pod)?.last_state.terminated.as_ref()
 }
 
-fn restart_policy(pod: &Value) -> Option<Restart> {
-    Restart::parse(annotation(pod, RESTART))
+fn restart_count(pod: &Pod) -> i64 {
+    container(pod).map_or(0, |container| container.restart_count)
 }
 
-fn run_time(terminated: &Value) -> Option<Duration> {
-    let started = time::parse(terminated["startedAt"].as_str()?)?;
-    let finished = time::parse(terminated["finishedAt"].as_str()?)?;
+fn is_backing_off(pod: &Pod) -> bool {
+    container(pod).is_some_and(|container| container.state.waiting.reason == "CrashLoopBackOff")
+}
+
+fn restart_policy(pod: &Pod) -> Option<Restart> {
+    Restart::parse(pod.metadata.annotation(RESTART))
+}
+
+fn run_time(terminated: &Terminated) -> Option<Duration> {
+    let started = time::parse(&terminated.started_at)?;
+    let finished = time::parse(&terminated.finished_at)?;
     finished.duration_since(started).try_into().ok()
 }
 
 /// Returns the exit code of a container that its restart policy leaves stopped.
-pub(crate) fn final_exit_code(pod: &Value) -> Option<i64> {
-    let code = container(pod)["state"]["terminated"]["exitCode"].as_i64()?;
+pub(super) fn exit_code_if_final(pod: &Pod) -> Option<i64> {
+    let code = terminated(pod)?.exit_code?;
     let restarts = restart_policy(pod)?.restarts(code as i32, restart_count(pod) as u32);
     (!restarts).then_some(code)
+}
+
+pub(crate) fn has_ended_successfully(pod: &Value) -> bool {
+    exit_code_if_final(&view::read(pod)) == Some(0)
 }
 
 /// Whether a deployment that changes nothing starts the pod's container again, as `docker compose up` does.
 /// A short task that has succeeded is left alone, like a Job.
 pub(super) fn needs_new_start(pod: &Value) -> bool {
-    match final_exit_code(pod) {
-        Some(0) => run_time(&container(pod)["state"]["terminated"]) > Some(SETTLE_TIME),
+    let pod = &view::read(pod);
+    match exit_code_if_final(pod) {
+        Some(0) => terminated(pod).and_then(run_time) > Some(SETTLE_TIME),
         Some(_) => true,
         None => is_backing_off(pod),
     }
 }
 
 fn is_owned_by(object: &Value, owner: &Value) -> bool {
-    meta::owners(object).iter().any(|reference| reference["uid"] == meta::uid(owner))
+    meta::owners(object).iter().any(|it| view::read::<OwnerReference>(it).uid == meta::uid(owner))
 }
 
 fn replica_sets<'a>(workload: &'a Value, live: &'a [Value]) -> impl Iterator<Item = &'a Value> {
@@ -73,7 +90,8 @@ fn replica_sets<'a>(workload: &'a Value, live: &'a [Value]) -> impl Iterator<Ite
 /// Returns the ReplicaSets of earlier revisions that still have pods.
 pub(super) fn earlier_sets<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'a Value> {
     let revision: u64 = annotation(workload, REVISION).parse().unwrap_or(0);
-    let active = replica_sets(workload, live).filter(|set| set["spec"]["replicas"] != 0);
+    let active = replica_sets(workload, live)
+        .filter(|set| view::read::<Workload>(set).spec.replicas != Some(0));
     active
         .filter(|set| annotation(set, REVISION).parse().is_ok_and(|own: u64| own < revision))
         .collect()
@@ -81,9 +99,10 @@ pub(super) fn earlier_sets<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'
 
 /// Returns the pods of a workload's present template that have not ended, or none while that is not known.
 pub(super) fn current_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'a Value> {
-    let [wanted, updated, ..] = counts(workload);
+    let fields: Workload = view::read(workload);
+    let Counts { wanted, updated, .. } = Counts::of(&fields);
     let owner = match kind(workload) {
-        _ if !is_observed(workload) => None,
+        _ if !is_observed(&fields) => None,
         "Deployment" => replica_sets(workload, live)
             .find(|set| annotation(set, REVISION) == annotation(workload, REVISION))
             .filter(|_| updated > 0),
@@ -92,23 +111,26 @@ pub(super) fn current_pods<'a>(workload: &'a Value, live: &'a [Value]) -> Vec<&'
     let Some(owner) = owner else { return Vec::new() };
 
     let owned = live.iter().filter(|object| kind(object) == "Pod" && is_owned_by(object, owner));
-    let active = owned
-        .filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")));
+    let active = owned.filter(|pod| !view::read::<Pod>(pod).is_finished());
     active.filter(|pod| !meta::is_deleting(pod)).collect()
 }
 
 /// Returns the state of a service whose current pods have ended or keep crashing.
 pub(super) fn outcome(workload: &Value, pods: &[&Value]) -> Option<State> {
+    let workload: &Workload = &view::read(workload);
+    let pods: Vec<Pod> = pods.iter().map(|pod| view::read(pod)).collect();
+
     // The controller's report of its rollback says more.
-    let is_rolling_out = condition(workload, "Progressing")["reason"] != "NewReplicaSetAvailable";
-    let may_roll_back = annotation(workload, AUTO_ROLLBACK) == "true" && is_rolling_out;
+    let is_rolling_out =
+        condition(workload, "Progressing").is_none_or(|it| it.reason != "NewReplicaSetAvailable");
+    let may_roll_back = workload.metadata.annotation(AUTO_ROLLBACK) == "true" && is_rolling_out;
     if let Some(text) = pods.iter().find_map(|pod| failure(workload, pod)) {
         return (!may_roll_back).then_some(State { phase: Phase::Failed, text });
     }
 
-    let ended = pods.iter().filter(|pod| final_exit_code(pod).is_some()).count();
-    let ready = pods.iter().filter(|pod| container(pod)["ready"] == true).count();
-    let [wanted, ..] = counts(workload);
+    let ended = pods.iter().filter_map(exit_code_if_final).count();
+    let ready = pods.iter().filter_map(container).filter(|container| container.ready).count();
+    let wanted = Counts::of(workload).wanted;
     if ended == 0 || ((ended + ready) as i64) < wanted {
         return None;
     }
@@ -122,22 +144,20 @@ pub(super) fn outcome(workload: &Value, pods: &[&Value]) -> Option<State> {
     })
 }
 
-fn failure(workload: &Value, pod: &Value) -> Option<String> {
-    if let Some(code) = final_exit_code(pod) {
+fn failure(workload: &Workload, pod: &Pod) -> Option<String> {
+    if let Some(code) = exit_code_if_final(pod) {
         return (code != 0).then(|| format!("failed: exited with code {code}"));
     }
 
     // A service with a limit of restarts gets all of them.
     let has_limit =
         matches!(restart_policy(pod), Some(Restart::OnFailure(Some(_)) | Restart::Always(Some(_))))
-            || workload["spec"]["backoffLimit"]
-                .as_i64()
-                .is_some_and(|limit| limit < i64::from(i32::MAX));
+            || workload.spec.backoff_limit.is_some_and(|limit| limit < i64::from(i32::MAX));
     if has_limit || !is_backing_off(pod) || restart_count(pod) < RESTARTS_MAX {
         return None;
     }
 
-    let code = &container(pod)["lastState"]["terminated"]["exitCode"];
+    let code = Value::from(previous_run(pod).and_then(|run| run.exit_code));
     Some(format!(
         "keeps exiting with code {code}, and is still being restarted; if it runs once, set restart: \"no\""
     ))
@@ -156,9 +176,10 @@ impl Uptimes {
     /// Whether every container that has not ended has run long enough not to be crashing.
     pub(super) fn have_settled(&mut self, pods: &[&Value], now: Timestamp) -> bool {
         let mut have_settled = true;
-        for pod in pods.iter().filter(|pod| final_exit_code(pod).is_none()) {
-            let previous = &container(pod)["lastState"]["terminated"];
-            let crashed_after = run_time(previous).filter(|_| previous["exitCode"] != 0);
+        let pods: Vec<Pod> = pods.iter().map(|pod| view::read(pod)).collect();
+        for pod in pods.iter().filter(|pod| exit_code_if_final(pod).is_none()) {
+            let crash = previous_run(pod).filter(|run| run.exit_code != Some(0));
+            let crashed_after = crash.and_then(run_time);
             let required = SETTLE_TIME + crashed_after.unwrap_or_default().min(PREVIOUS_RUN_MAX);
 
             have_settled &= self.uptime(pod, now).is_some_and(|uptime| uptime >= required);
@@ -166,11 +187,11 @@ impl Uptimes {
         have_settled
     }
 
-    fn uptime(&mut self, pod: &Value, now: Timestamp) -> Option<Duration> {
-        let status = container(pod);
-        let started = time::parse(status["state"]["running"]["startedAt"].as_str()?)?;
+    fn uptime(&mut self, pod: &Pod, now: Timestamp) -> Option<Duration> {
+        let status = container(pod)?;
+        let started = time::parse(&status.state.running.as_ref()?.started_at)?;
 
-        let id = meta::text(status, &["containerID"]).to_owned();
+        let id = status.container_id.clone();
         let watched = self.first_seen.entry(id).or_insert_with(Instant::now).elapsed();
         let reported = Duration::try_from(now.duration_since(started)).unwrap_or_default();
         Some(if self.were_running { watched.max(reported) } else { watched })

@@ -12,14 +12,15 @@ use tokio::time::Instant;
 use super::containers::{self, Uptimes};
 use super::convert::{Manifests, Workload};
 use super::objects::{POLL_INTERVAL, Stack, WORKLOADS, is_same};
-use super::progress::{self, Phase, State};
-use super::{SERVICE_LABEL, items, kind, label};
+use super::progress::{self, Counts, Phase, State};
+use super::{SERVICE_LABEL, kind, label};
 use crate::client::Propagation;
 use crate::ctl::compose::model::{Dependency, Project};
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::watcher::WatchRetry;
+use crate::ctl::view;
+use crate::object::Value;
 use crate::object::status::Status;
-use crate::object::{Value, meta};
 
 /// How long an overdue update may take to be rolled back. A first deployment never is.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
@@ -60,7 +61,7 @@ impl<'a> Service<'a> {
         let applied = stack.apply_workload(self.workload).await?;
         self.uptimes.were_running = progress::is_ready(&applied);
 
-        let is_unchanged = kind(&applied) != "Job" && progress::is_observed(&applied);
+        let is_unchanged = kind(&applied) != "Job" && progress::is_observed(&view::read(&applied));
         if is_unchanged && !progress::is_ready(&applied) {
             stack.start_stopped_pods(&applied).await?;
         }
@@ -76,7 +77,7 @@ impl<'a> Service<'a> {
         };
 
         let pods = containers::current_pods(workload, live);
-        if !pods.is_empty() && pods.iter().all(|pod| containers::final_exit_code(pod) == Some(0)) {
+        if !pods.is_empty() && pods.iter().all(|pod| containers::has_ended_successfully(pod)) {
             for set in containers::earlier_sets(workload, live) {
                 stack.delete(set, Propagation::Background).await?;
             }
@@ -107,8 +108,9 @@ impl<'a> Service<'a> {
         let Some(workload) = live.iter().find(|object| is_same(object, applied)) else {
             return self.report(State { phase: Phase::Failed, text: "was deleted".to_owned() });
         };
+
         let is_own_pod = |object: &&Value| {
-            object["kind"] == "Pod" && label(object, SERVICE_LABEL) == label(applied, SERVICE_LABEL)
+            kind(object) == "Pod" && label(object, SERVICE_LABEL) == label(applied, SERVICE_LABEL)
         };
         let pods: Vec<&Value> = live.iter().filter(is_own_pod).collect();
         let current = containers::current_pods(workload, live);
@@ -117,7 +119,7 @@ impl<'a> Service<'a> {
 
         // The lists are not of one moment, so a ready workload may have only pods that have ended. A
         // federated one may have none here.
-        let [wanted, ..] = progress::counts(workload);
+        let wanted = Counts::of(&view::read(workload)).wanted;
         let has_pods = !current.is_empty() || pods.is_empty() || wanted == 0;
         self.keeps_running = self.uptimes.have_settled(&current, Timestamp::now()) && has_pods;
 
@@ -151,9 +153,11 @@ pub(crate) async fn run(
     stack.create_namespace().await?;
     stack.validate(manifests).await?;
     stack.delete_obsolete(manifests, options.prune).await?;
+
     for object in &manifests.objects {
         stack.apply(object).await?;
     }
+
     let mut services = BTreeMap::new();
     for workload in &manifests.workloads {
         services.insert(workload.service.as_str(), Service::new(workload));
@@ -161,6 +165,7 @@ pub(crate) async fn run(
     let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
     let rollout = roll_out(stack, project, &mut services, options.detach);
     let result = tokio::time::timeout(limit, rollout).await;
+
     let names = |select: fn(&Service<'_>) -> bool| {
         let selected = services.iter().filter(|(_, service)| select(service));
         selected.map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
@@ -170,10 +175,12 @@ pub(crate) async fn run(
         anyhow::bail!("timed out waiting for {}; {hint}", names(|service| !service.is_settled()));
     };
     result?;
+
     stack.delete_unused_data(manifests).await?;
     services.values().for_each(warn_of_ended_deployment);
     let failed = names(|service| service.state.phase == Phase::Failed);
     anyhow::ensure!(failed.is_empty(), "failed to deploy {failed}; {hint}");
+
     if !options.detach {
         report_ports(&stack.list(&["services"]).await?)?;
     }
@@ -195,10 +202,12 @@ async fn roll_out(
             let unmet = verdicts.filter(|(_, verdict)| *verdict != Some(true));
             // A failed dependency comes first.
             let unmet = unmet.max_by_key(|(_, verdict)| *verdict);
+
             let Some(service) = services.get_mut(name.as_str()) else { continue };
             if service.applied.is_some() || service.state.phase == Phase::Failed {
                 continue;
             }
+
             let (phase, text) = match unmet {
                 Some((other, None)) => (Phase::Starting, format!("waiting for {other}")),
                 Some((other, _)) => (Phase::Failed, format!("not deployed, as {other} failed")),
@@ -209,14 +218,16 @@ async fn roll_out(
             };
             service.report(State { phase, text })?;
         }
+
         let is_done = |it: &Service<'_>| it.is_settled() || (detach && it.applied.is_some());
         if services.values().all(is_done) {
             return Ok(());
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         match stack.list(&[&WORKLOADS[..], &["replicasets.apps", "pods"][..]].concat()).await {
             Ok(live) => {
-                retry = WatchRetry::default();
+                retry.reset();
                 for service in services.values_mut() {
                     service.observe(&live)?;
                     service.finish_update(stack, &live).await?;
@@ -240,24 +251,32 @@ fn warn_of_ended_deployment(service: &Service<'_>) {
 
 /// Prints where the published ports are.
 fn report_ports(services: &[Value]) -> Result<()> {
-    for service in services.iter().filter(|service| service["spec"]["type"] != "ClusterIP") {
-        let (name, ports) = (label(service, SERVICE_LABEL), items(&service["spec"]["ports"]));
-        let address = meta::text(&service["status"]["loadBalancer"]["ingress"][0], &["ip"]);
-        let is_node_port = service["spec"]["type"] == "NodePort";
+    for service in services {
+        let name = label(service, SERVICE_LABEL);
+        let view::service::Service { metadata, spec, status } = view::read(service);
+        if spec.kind == "ClusterIP" {
+            continue;
+        }
+
+        let address = status.load_balancer.ingress.first().map_or("", |ingress| &ingress.ip);
+        let is_node_port = spec.kind == "NodePort";
         if address.is_empty() && !is_node_port {
             notice!(
                 "Warning: {name} does not have its ports yet; see `ctl describe -n {} service/{}`",
-                meta::namespace(service),
-                meta::name(service)
+                metadata.namespace,
+                metadata.name
             );
             continue;
         }
+
+        let ports = &spec.ports;
         for port in ports.iter().take(REPORTED_PORTS_MAX) {
             let place = match is_node_port {
-                true => format!("port {} of each node", port["nodePort"]),
-                false => format!("{address}:{}", port["port"]),
+                true => format!("port {} of each node", Value::from(port.node_port)),
+                false => format!("{address}:{}", port.port),
             };
-            let (target, protocol) = (&port["targetPort"], meta::text(port, &["protocol"]));
+            let target = &port.target_port.0;
+            let protocol = &port.protocol;
             output::print(&format!("{name}: {target}/{protocol} is published on {place}\n"))?;
         }
         if ports.len() > REPORTED_PORTS_MAX {

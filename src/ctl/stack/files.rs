@@ -35,6 +35,7 @@ pub(crate) fn read(project: &Project) -> Files {
         let source = PathBuf::from(mount.source.as_ref()?);
         (mount.read_only || source.is_file()).then_some(source)
     });
+
     let sources = data.filter_map(|data| data.file.clone()).chain(binds);
     sources
         .map(|source| (source.clone(), read_tree(&source).map_err(|error| error.to_string())))
@@ -42,8 +43,11 @@ pub(crate) fn read(project: &Project) -> Files {
 }
 
 fn read_tree(source: &Path) -> io::Result<Vec<File>> {
-    let (mut files, mut pending) = (Vec::new(), vec![source.to_owned()]);
-    let (mut bytes_left, mut entries) = (BYTES_MAX, 0);
+    let mut files = Vec::new();
+    let mut pending = vec![source.to_owned()];
+    let mut bytes_left = BYTES_MAX;
+    let mut entries = 0;
+
     while let Some(path) = pending.pop() {
         let is_top = path == source;
         let metadata = if is_top { path.metadata()? } else { path.symlink_metadata()? };

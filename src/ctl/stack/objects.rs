@@ -15,6 +15,8 @@ use crate::client::{
 };
 use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::service::Service;
 use crate::object::annotations::RESTART;
 use crate::object::quantity::Quantity;
 use crate::object::rollout::ROLLED_BACK;
@@ -60,15 +62,19 @@ fn if_found<T>(result: status::Result<T>) -> status::Result<Option<T>> {
     }
 }
 
+fn template_of(workload: &Value) -> Value {
+    view::read::<view::workload::Workload>(workload).spec.template
+}
+
 /// Whether an object must be deleted before `wanted` is applied, because it cannot be updated to that.
 fn needs_replacement(live: &Value, wanted: &Value) -> bool {
-    let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
-    let has_failed = |one: &Value| one["type"] == "Failed" && one["status"] == "True";
+    let is_headless = |service: &Value| view::read::<Service>(service).spec.is_headless();
     match kind(wanted) {
         _ if meta::is_deleting(live) => true,
         "Job" => {
+            let status = view::read::<view::workload::Workload>(live).status;
             annotation(live, SPEC_HASH) != annotation(wanted, SPEC_HASH)
-                || items(&live["status"]["conditions"]).iter().any(has_failed)
+                || progress::is_true(&status.conditions, "Failed")
         }
         "Service" => is_headless(live) != is_headless(wanted),
         _ => false,
@@ -90,6 +96,7 @@ fn adapted_to(live: Option<&Value>, wanted: &Value) -> Value {
         if let Some(class) = meta::at(live, &CLASS).filter(|_| needs_class) {
             meta::set(&mut object, &CLASS, class.clone());
         }
+
         let bytes = |claim: &Value| Quantity::parse(meta::text(claim, &SIZE)).map(|it| it.units());
         if bytes(wanted).is_ok_and(|wanted| bytes(live).is_ok_and(|live| live > wanted)) {
             meta::set(&mut object, &SIZE, meta::text(live, &SIZE));
@@ -106,7 +113,7 @@ fn take_template(applied: &Value, wanted: &Value) -> Value {
         entry["manager"] == FIELD_MANAGER || entry["fieldsV1"]["f:spec"]["f:template"].is_null()
     });
     json!([
-        {"op": "replace", "path": "/spec/template", "value": wanted["spec"]["template"]},
+        {"op": "replace", "path": "/spec/template", "value": template_of(wanted)},
         {"op": "add", "path": "/metadata/managedFields", "value": managers},
     ])
 }
@@ -183,15 +190,18 @@ impl Stack<'_> {
                         object["metadata"]["name"] =
                             json!(format!("{}-dry-run", meta::name(&object)));
                     }
+
                     let target = self.target(&object).await?;
                     let result = self.patch(&target, PatchKind::Apply, object, true).await;
                     errors.extend(result.err().map(|status| format!("{name}: {}", status.message)));
                 }
             }
         }
+
         for external in &manifests.external {
             errors.extend(self.check_external(external).await?);
         }
+
         let errors = Vec::from_iter(errors).join("\n  ");
         ensure!(errors.is_empty(), "the stack cannot be deployed:\n  {errors}");
         Ok(())
@@ -206,6 +216,7 @@ impl Stack<'_> {
         if live.is_some_and(|live| key.as_deref().is_none_or(|key| has_key(&live, key))) {
             return Ok(None);
         }
+
         let key = key.as_ref().map(|key| format!(" with the key {key:?}")).unwrap_or_default();
         let namespace = self.namespace;
         Ok(Some(format!(
@@ -224,9 +235,11 @@ impl Stack<'_> {
             }
             self.wait_until_gone(&old).await?;
         }
+
         let adapted = adapted_to(live.as_ref(), object);
         let applied = self.patch(&target, PatchKind::Apply, adapted, false).await;
         let applied = applied.with_context(|| format!("cannot apply {}", display_name(object)))?;
+
         if live.is_none_or(|live| annotation(&live, ROLLED_BACK).is_empty()) {
             return Ok(applied);
         }
@@ -247,7 +260,7 @@ impl Stack<'_> {
             && without_restart(&live).is_none()
         {
             let result = self.patch(&target, PatchKind::Apply, without.clone(), true).await?;
-            if result["spec"]["template"] == live["spec"]["template"] {
+            if template_of(&result) == template_of(&live) {
                 return self.apply(&without).await;
             }
         }
@@ -273,7 +286,8 @@ impl Stack<'_> {
     }
 
     async fn wait_until_gone(&self, object: &Value) -> Result<()> {
-        let (target, started) = (self.target(object).await?, tokio::time::Instant::now());
+        let target = self.target(object).await?;
+        let started = tokio::time::Instant::now();
         while if_found(self.session.get(&target).await)?.is_some() {
             let name = display_name(object);
             ensure!(started.elapsed() < DELETION_TIMEOUT, "{name} is still being deleted");
@@ -290,14 +304,17 @@ impl Stack<'_> {
     /// Deletes what the services no longer need, and with `prune` the services that the file no longer has.
     pub(super) async fn delete_obsolete(&self, manifests: &Manifests, prune: bool) -> Result<()> {
         let services: BTreeSet<&str> = manifests.all().map(|it| label(it, SERVICE_LABEL)).collect();
-        let (mut kept, mut deleted) = (BTreeSet::new(), Vec::new());
+        let mut kept = BTreeSet::new();
+        let mut deleted = Vec::new();
+
         for live in self.list(&[&WORKLOADS[..], &NETWORK[..]].concat()).await? {
             let service = label(&live, SERVICE_LABEL);
             if !is_ours(&live) || manifests.all().any(|wanted| is_same(wanted, &live)) {
                 continue;
             }
+
             if prune || services.contains(service) {
-                let has_pods = live["spec"]["template"].is_object();
+                let has_pods = template_of(&live).is_object();
                 let propagation =
                     if has_pods { Propagation::Foreground } else { Propagation::Background };
                 self.delete_and_report(&live, propagation).await?;
@@ -306,6 +323,7 @@ impl Stack<'_> {
                 notice!("Warning: {service} is no longer in the file; --prune removes it");
             }
         }
+
         // A renamed service must not start while its old pod has the volume or the port.
         for object in &deleted {
             self.wait_until_gone(object).await?;
@@ -320,6 +338,7 @@ impl Stack<'_> {
         if old.is_empty() {
             return Ok(());
         }
+
         let revisions = ["replicasets.apps", "controllerrevisions.apps", "pods"];
         let users = self.list(&[WORKLOADS, revisions].concat()).await?;
         let specs = Value::from(users).to_string();
@@ -333,8 +352,9 @@ impl Stack<'_> {
     pub(crate) async fn remove(&self, with_volumes: bool, wait: Duration) -> Result<()> {
         let mut all = self.list(&[&WORKLOADS[..], &NETWORK, &DATA, &[CLAIMS]].concat()).await?;
         all.retain(is_ours);
-        let (name, namespace) = (self.name, self.namespace);
+        let Self { name, namespace, .. } = self;
         ensure!(!all.is_empty(), "there is no stack {name:?} in the namespace {namespace}");
+
         for object in &all {
             if kind(object) == "PersistentVolumeClaim" && !with_volumes {
                 output::print(&format!("{} kept; --volumes deletes it\n", display_name(object)))?;
@@ -342,6 +362,7 @@ impl Stack<'_> {
                 self.delete_and_report(object, Propagation::Background).await?;
             }
         }
+
         let deadline = tokio::time::Instant::now() + wait;
         while !wait.is_zero() && !self.list(&["pods"]).await?.is_empty() {
             let is_in_time = tokio::time::Instant::now() < deadline;

@@ -1,9 +1,11 @@
 //! Derives the state of a service from its workload and pods. Pure functions.
 
-use super::containers::final_exit_code;
-use super::{annotation, items, kind};
+use super::containers::exit_code_if_final;
+use crate::ctl::view::pod::{ContainerStatus, Pod};
+use crate::ctl::view::workload::Workload;
+use crate::ctl::view::{self, Condition};
+use crate::object::Value;
 use crate::object::rollout::{AUTO_ROLLBACK, ROLLED_BACK};
-use crate::object::{Value, meta};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -25,77 +27,103 @@ pub(crate) struct State {
     pub text: String,
 }
 
-pub(super) fn condition<'a>(object: &'a Value, name: &str) -> &'a Value {
-    let mut conditions = items(&object["status"]["conditions"]).iter();
-    conditions.find(|condition| condition["type"] == name).unwrap_or(&Value::Null)
+pub(super) fn condition<'a>(workload: &'a Workload, name: &str) -> Option<&'a Condition> {
+    view::condition(&workload.status.conditions, name)
 }
 
-/// Returns the numbers of pods that are wanted, up to date, available and present.
-pub(super) fn counts(workload: &Value) -> [i64; 4] {
-    let status = |field: &str| workload["status"][field].as_i64().unwrap_or(0);
-    let spec = |field: &str| workload["spec"][field].as_i64().unwrap_or(1);
-    match kind(workload) {
-        "DaemonSet" => {
-            let fields = ["desiredNumberScheduled", "updatedNumberScheduled", "numberAvailable"];
-            let [wanted, updated, available] = fields.map(status);
-            [wanted, updated, available, wanted]
-        }
-        "Job" => {
-            let wanted = spec("completions");
-            [wanted, wanted, status("ready") + status("succeeded"), wanted]
-        }
-        _ => {
-            let fields = ["updatedReplicas", "availableReplicas", "replicas"];
-            let [updated, available, present] = fields.map(status);
-            [spec("replicas"), updated, available, present]
+pub(super) fn is_true(conditions: &[Condition], name: &str) -> bool {
+    view::condition(conditions, name).is_some_and(|condition| condition.status == "True")
+}
+
+/// The numbers of a workload's pods.
+pub(super) struct Counts {
+    pub wanted: i64,
+    pub updated: i64,
+    pub available: i64,
+    pub present: i64,
+}
+
+impl Counts {
+    pub(super) fn of(workload: &Workload) -> Self {
+        let Workload { spec, status, .. } = workload;
+
+        match workload.kind.as_str() {
+            "DaemonSet" => Self {
+                wanted: status.desired_number_scheduled,
+                updated: status.updated_number_scheduled,
+                available: status.number_available,
+                present: status.desired_number_scheduled,
+            },
+            "Job" => {
+                let wanted = spec.completions.unwrap_or(1);
+                let available = status.ready + status.succeeded;
+                Self { wanted, updated: wanted, available, present: wanted }
+            }
+            _ => Self {
+                wanted: spec.replicas.unwrap_or(1),
+                updated: status.updated_replicas,
+                available: status.available_replicas,
+                present: status.replicas,
+            },
         }
     }
 }
 
 /// Whether all pods of a workload are up to date and available, or have completed.
 pub(crate) fn is_ready(workload: &Value) -> bool {
-    let [wanted, updated, available, present] = counts(workload);
-    is_observed(workload) && updated >= wanted && present <= updated && available >= wanted
+    let workload = view::read(workload);
+    let Counts { wanted, updated, available, present } = Counts::of(&workload);
+    is_observed(&workload) && updated >= wanted && present <= updated && available >= wanted
 }
 
-pub(super) fn is_observed(workload: &Value) -> bool {
-    kind(workload) == "Job"
-        || workload["status"]["observedGeneration"].as_i64() >= Some(meta::generation(workload))
+pub(super) fn is_observed(workload: &Workload) -> bool {
+    workload.kind == "Job"
+        || workload.status.observed_generation >= Some(workload.metadata.generation)
 }
 
 /// Returns the state of the `live` workload. `applied` is the server's response to its deployment.
 pub(crate) fn state(applied: &Value, live: &Value, pods: &[&Value]) -> State {
-    let pods = || pods.iter().filter(|pod| !meta::is_deleting(pod));
-    let refusal = Some(meta::text(condition(live, "ReplicaFailure"), &["message"]));
-    let refusal = refusal.filter(|text| !text.is_empty()).map(str::to_owned);
-    let problem = pods().find_map(|pod| problem(pod)).or(refusal);
+    let is_ready = is_ready(live);
+    let applied: &Workload = &view::read(applied);
+    let live: &Workload = &view::read(live);
+    let mut pods: Vec<Pod> = pods.iter().map(|pod| view::read(pod)).collect();
+    pods.retain(|pod| !pod.metadata.is_deleting());
+
+    let refusal = condition(live, "ReplicaFailure").map(|failure| failure.message.clone());
+    let problem = pods.iter().find_map(problem).or(refusal.filter(|text| !text.is_empty()));
     let with_problem = |phase, text: &str| match &problem {
         Some(problem) => State { phase, text: format!("{text}: {problem}") },
         None => State { phase, text: text.to_owned() },
     };
-    let rollback = annotation(live, ROLLED_BACK);
-    if !rollback.is_empty() && rollback != annotation(applied, ROLLED_BACK) {
+
+    let rollback = live.metadata.annotation(ROLLED_BACK);
+    if !rollback.is_empty() && rollback != applied.metadata.annotation(ROLLED_BACK) {
         return State { phase: Phase::Failed, text: rollback.to_owned() };
     }
-    if condition(live, "Complete")["status"] == "True" {
+    if is_true(&live.status.conditions, "Complete") {
         return State { phase: Phase::Completed, text: "completed".to_owned() };
     }
-    if condition(live, "Failed")["status"] == "True" {
+    if is_true(&live.status.conditions, "Failed") {
         return with_problem(Phase::Failed, "failed");
     }
-    let [wanted, updated, available, present] = counts(live);
-    if is_ready(live) {
+
+    let Counts { wanted, updated, available, present } = Counts::of(live);
+    if is_ready {
         return State { phase: Phase::Ready, text: format!("{wanted}/{wanted} ready") };
     }
+
     // The failure of an earlier update stays in the status until the new one makes progress.
     let progressing = condition(live, "Progressing");
     let is_earlier = !is_observed(applied) && progressing == condition(applied, "Progressing");
-    if is_observed(live) && !is_earlier && progressing["reason"] == "ProgressDeadlineExceeded" {
-        let rolls_back = annotation(live, AUTO_ROLLBACK) == "true";
+    let is_overdue = progressing.is_some_and(|it| it.reason == "ProgressDeadlineExceeded");
+    if is_observed(live) && !is_earlier && is_overdue {
+        let rolls_back = live.metadata.annotation(AUTO_ROLLBACK) == "true";
         let phase = if rolls_back { Phase::Overdue } else { Phase::Failed };
         return with_problem(phase, "made no progress in time");
     }
-    let has_run = pods().any(|pod| matches!(pod_phase(pod), "Running" | "Succeeded"));
+
+    let has_run =
+        pods.iter().any(|pod| matches!(pod.status.phase.as_str(), "Running" | "Succeeded"));
     let text = match present > updated {
         true => format!("{updated}/{wanted} updated"),
         false if is_observed(live) => format!("{available}/{wanted} ready"),
@@ -104,42 +132,40 @@ pub(crate) fn state(applied: &Value, live: &Value, pods: &[&Value]) -> State {
     with_problem(if has_run { Phase::Started } else { Phase::Starting }, &text)
 }
 
-fn pod_phase(pod: &Value) -> &str {
-    meta::text(pod, &["status", "phase"])
-}
-
-fn has_completed(pod: &Value) -> bool {
-    pod_phase(pod) == "Succeeded" || final_exit_code(pod) == Some(0)
+fn has_completed(pod: &Pod) -> bool {
+    pod.status.phase == "Succeeded" || exit_code_if_final(pod) == Some(0)
 }
 
 /// Returns what keeps a pod from running, if it is more than time.
-fn problem(pod: &Value) -> Option<String> {
-    let container = &pod["status"]["containerStatuses"][0];
-    let waiting = &container["state"]["waiting"];
-    let reason = meta::text(waiting, &["reason"]);
-    let state = if reason == "CrashLoopBackOff" { "lastState" } else { "state" };
-    let exit_code = container[state]["terminated"]["exitCode"].as_i64();
-    let scheduled = condition(pod, "PodScheduled");
+fn problem(pod: &Pod) -> Option<String> {
+    let unknown = ContainerStatus::default();
+    let container = pod.status.container_statuses.first().unwrap_or(&unknown);
+    let waiting = &container.state.waiting;
+    let reason = waiting.reason.as_str();
+    let state = if reason == "CrashLoopBackOff" { &container.last_state } else { &container.state };
+    let exit_code = state.terminated.as_ref().and_then(|terminated| terminated.exit_code);
+    let unscheduled =
+        view::condition(&pod.status.conditions, "PodScheduled").filter(|it| it.status == "False");
+
     Some(match (exit_code, reason) {
         (Some(0), _) if has_completed(pod) => return None,
         (Some(0), _) => "exited with code 0; if it runs once, set restart: \"no\"".to_owned(),
         (Some(code), _) => format!("exited with code {code}"),
         (_, "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull") => {
-            let image = meta::text(&pod["spec"]["containers"][0], &["image"]);
-            format!("cannot get the image {image}")
+            format!("cannot get the image {}", pod.first_image())
         }
-        _ if pod_phase(pod) == "Failed" => meta::text(pod, &["status", "message"]).to_owned(),
-        _ if scheduled["status"] == "False" => meta::text(scheduled, &["message"]).to_owned(),
+        _ if pod.status.phase == "Failed" => pod.status.message.clone(),
+        _ if unscheduled.is_some() => unscheduled?.message.clone(),
         (_, "" | "ContainerCreating" | "PodInitializing") => return None,
-        _ => format!("{reason}: {}", meta::text(waiting, &["message"])),
+        _ => format!("{reason}: {}", waiting.message),
     })
 }
 
 /// Describes a pod for `stack ps`.
-pub(crate) fn pod_status(pod: &Value) -> String {
-    let is_ready = condition(pod, "Ready")["status"] == "True";
-    match (pod_phase(pod), problem(pod)) {
-        _ if meta::is_deleting(pod) => "Terminating".to_owned(),
+pub(crate) fn pod_status(pod: &Pod) -> String {
+    let is_ready = is_true(&pod.status.conditions, "Ready");
+    match (pod.status.phase.as_str(), problem(pod)) {
+        _ if pod.metadata.is_deleting() => "Terminating".to_owned(),
         (_, Some(problem)) => format!("Not running: {problem}"),
         _ if has_completed(pod) => "Completed".to_owned(),
         ("Running", _) if is_ready => "Running".to_owned(),

@@ -20,8 +20,8 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 use crate::client::http::{escape, object_path, status_from_response};
 use crate::ctl::session::Session;
 use crate::ctl::streaming::terminal;
+use crate::ctl::view::pod::Pod;
 use crate::object::status::Status;
-use crate::object::{Value, meta};
 
 const PROTOCOL: &str = "v5.channel.k8s.io";
 const STDIN: u8 = 0;
@@ -63,21 +63,30 @@ impl Streams {
     }
 }
 
+/// What the remote process is connected to, besides standard output.
+#[derive(Clone, Copy)]
+pub struct StreamOptions {
+    pub stdin: bool,
+    pub tty: bool,
+}
+
 /// Opens an `exec` session if `command` is given, and otherwise an `attach` session.
 pub async fn connect(
     session: &Session,
-    pod: &Value,
+    pod: &Pod,
     container: &str,
-    (stdin, tty): (bool, bool),
+    options: StreamOptions,
     command: Option<&[String]>,
 ) -> anyhow::Result<Socket> {
     let kind = session.kind("pods").await?;
     let verb = if command.is_some() { "exec" } else { "attach" };
-    let target = session.target(kind, meta::namespace(pod), meta::name(pod)).sub(verb);
+    let target = session.target(kind, &pod.metadata.namespace, &pod.metadata.name).sub(verb);
+
     let mut query = vec![("container", container), ("stdout", "true")];
-    query.extend(stdin.then_some(("stdin", "true")));
-    query.push(if tty { ("tty", "true") } else { ("stderr", "true") });
+    query.extend(options.stdin.then_some(("stdin", "true")));
+    query.push(if options.tty { ("tty", "true") } else { ("stderr", "true") });
     query.extend(command.into_iter().flatten().map(|arg| ("command", arg.as_str())));
+
     let query: Vec<String> =
         query.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
     open_websocket(session, &format!("{}?{}", object_path(&target)?, query.join("&"))).await
@@ -95,6 +104,7 @@ async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket>
         .body(Full::<Bytes>::default())?;
     let response = session.http.send(request).await?;
     let response = ensure_upgraded(response).await?;
+
     let header_value = |name: header::HeaderName| {
         response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned()
     };
@@ -103,6 +113,7 @@ async fn open_websocket(session: &Session, path: &str) -> anyhow::Result<Socket>
             && header_value(header::SEC_WEBSOCKET_PROTOCOL) == PROTOCOL,
         "the server does not support the {PROTOCOL} protocol"
     );
+
     let upgraded = hyper::upgrade::on(response).await.context("upgrading the connection")?;
     Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Client, None).await)
 }
@@ -112,6 +123,7 @@ pub async fn ensure_upgraded(response: Response<Incoming>) -> anyhow::Result<Res
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
+
     let code = response.status().as_u16();
     let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
     let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
@@ -125,6 +137,7 @@ pub async fn relay_until_exit(
 ) -> anyhow::Result<Status> {
     let Streams { stdin: input, stdout: mut out, stderr: mut err, tty, redraw } = streams;
     let (mut sink, mut stream) = socket.split();
+
     let send = async move {
         let mut open = input.is_some();
         let mut input = input.unwrap_or_else(|| Box::new(tokio::io::empty()));
@@ -135,6 +148,7 @@ pub async fn relay_until_exit(
         if tty {
             send_or_wait(&mut sink, resize_message(0)).await;
         }
+
         let mut buffer = vec![0; INPUT_BYTES];
         loop {
             tokio::select! {
@@ -152,6 +166,7 @@ pub async fn relay_until_exit(
             }
         }
     };
+
     let receive = async {
         while let Some(message) = stream.next().await {
             let data = match message? {
@@ -174,6 +189,7 @@ pub async fn relay_until_exit(
         }
         anyhow::bail!("the connection closed before the command exited")
     };
+
     tokio::select! {
         result = receive => result,
         // The send loop ends only on a local error, not when stdin is exhausted.
@@ -212,6 +228,7 @@ pub fn exit_code(status: &Status) -> anyhow::Result<i32> {
     if status.status == "Success" {
         return Ok(0);
     }
+
     let causes = status.details.iter().flat_map(|details| &details.causes);
     let mut codes = causes.filter(|cause| cause.reason == "ExitCode");
     match codes.next().and_then(|cause| cause.message.parse().ok()) {

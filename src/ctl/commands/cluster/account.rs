@@ -8,13 +8,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::{POLL_INTERVAL, secret_target};
 use crate::client::{Client, DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::ctl::output::notice;
+use crate::ctl::view;
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE};
 use crate::object::status::Result;
+use crate::object::well_known::{annotation, secret_type};
 use crate::object::{Gvr, Value, meta};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -22,6 +25,25 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 const TOKEN_SECONDS: i64 = 100 * 365 * 24 * 3600;
 /// How long a member's token controller may take.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TokenRequest {
+    status: Token,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Token {
+    token: String,
+    expiration_timestamp: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TokenSecret {
+    data: Token,
+}
 
 /// Returns the name of the account and its binding. Each hub of a member has its own.
 pub(super) fn name(hub_id: &str) -> String {
@@ -52,16 +74,19 @@ pub(super) async fn create(member: &dyn Client, name: &str) -> anyhow::Result<St
         "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"kind": "ServiceAccount", "namespace": SECRET_NAMESPACE, "name": name}]});
     let binding = apply(member, &binding_target(name), binding).await?;
+
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount",
         "metadata": {"name": name, "ownerReferences": owned_by(&binding)}});
     let target = Target::object(&Gvr::new("", "v1", "serviceaccounts"), SECRET_NAMESPACE, name);
     apply(member, &target, account).await?;
+
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"expirationSeconds": TOKEN_SECONDS}});
     let granted = member.create(&target.sub("token"), request, &WriteOptions::default()).await?;
     if is_lasting(&granted, jiff::Timestamp::now()) {
-        return Ok(meta::text(&granted, &["status", "token"]).to_owned());
+        return Ok(view::read::<TokenRequest>(&granted).status.token);
     }
+
     notice!("The member limits the lifetime of requested tokens, so a token Secret is used.");
     let waited = tokio::time::timeout(TOKEN_TIMEOUT, token_from_secret(member, name)).await;
     waited.ok().with_context(|| {
@@ -74,22 +99,24 @@ pub(super) async fn create(member: &dyn Client, name: &str) -> anyhow::Result<St
 
 /// Returns whether the member did not shorten the token's life, as most managed clusters do.
 fn is_lasting(granted: &Value, now: jiff::Timestamp) -> bool {
-    let end = crate::object::time::parse(meta::text(granted, &["status", "expirationTimestamp"]));
+    let token = view::read::<TokenRequest>(granted).status;
+    let end = crate::object::time::parse(&token.expiration_timestamp);
     end.is_some_and(|end| end.as_second() - now.as_second() > TOKEN_SECONDS / 2)
 }
 
 /// Has the member's token controller issue a token.
 async fn token_from_secret(member: &dyn Client, name: &str) -> anyhow::Result<String> {
     let secret = json!({"apiVersion": "v1", "kind": "Secret",
-        "type": "kubernetes.io/service-account-token",
-        "metadata": {"name": name, "annotations": {"kubernetes.io/service-account.name": name}}});
+        "type": secret_type::SERVICE_ACCOUNT_TOKEN,
+        "metadata": {"name": name, "annotations": {annotation::SERVICE_ACCOUNT_NAME: name}}});
     let target = secret_target(name);
-    let mut secret = apply(member, &target, secret).await?;
-    while meta::text(&secret, &["data", "token"]).is_empty() {
+    let mut secret: TokenSecret = view::read(&apply(member, &target, secret).await?);
+
+    while secret.data.token.is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        secret = member.get(&target).await?;
+        secret = view::read(&member.get(&target).await?);
     }
-    Ok(String::from_utf8(STANDARD.decode(meta::text(&secret, &["data", "token"]))?)?)
+    Ok(String::from_utf8(STANDARD.decode(secret.data.token)?)?)
 }
 
 /// Takes away the account's permissions, and has the account deleted.

@@ -10,16 +10,19 @@ use clap::Args;
 use serde_json::json;
 
 use super::account::{self, apply, owned_by};
-use super::{POLL_INTERVAL, cluster_id, cluster_target, list_clusters, secret_target};
+use super::{POLL_INTERVAL, cluster_id, secret_target};
 use crate::client::kubeconfig::{Access, KubeconfigFiles};
 use crate::client::servers::Server;
 use crate::client::{Client, PatchKind, Target, WriteOptions};
+use crate::ctl::clusters::{cluster_target, list_clusters};
 use crate::ctl::output;
 use crate::ctl::resource::pending_crds::{kinds_defined_by_crd, wait_until_served};
 use crate::ctl::session::Session;
+use crate::ctl::view::cluster::Cluster;
+use crate::ctl::view::{self, Condition};
 use crate::object::federation::{
     self, API_VERSION, SECRET_AUTHORITY, SECRET_OTHER_SERVERS, SECRET_SERVER,
-    SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE, ready_condition,
+    SECRET_TLS_SERVER_NAME, SECRET_TOKEN, SECRET_TYPE,
 };
 use crate::object::selector::{is_dns_label, is_label_value, is_qualified_name};
 use crate::object::{Gvr, Map, Value, meta};
@@ -80,6 +83,7 @@ impl Join {
             "the member's kubeconfig needs certificate-authority or certificate-authority-data, \
              with which the hub verifies the member"
         );
+
         let member = Session::new(&access, source, None)?;
         let member_id = cluster_id(&member).await.map_err(in_member)?;
         let hub_id = cluster_id(hub).await?;
@@ -88,15 +92,18 @@ impl Join {
             "{} describes the hub itself, which is always part of its federation",
             self.member_kubeconfig.display()
         );
+
         let clusters = list_clusters(hub).await?;
         check_name(&self.name, &member_id, &clusters)?;
 
         install_definitions(hub).await?;
-        if clusters.iter().all(|cluster| cluster["spec"]["hub"] != true) {
+        if !clusters.iter().any(|cluster| cluster.spec.hub) {
             ensure_cluster(hub, HUB_NAME, true, &[]).await?;
         }
+
         let account = account::name(&hub_id);
         let token = account::create(&member.http, &account).await.map_err(in_member)?;
+
         let address = self.address(access, &member);
         let mut secret = credential_secret(&self.name, &address, &token);
         let target = secret_target(&federation::secret_name(&self.name));
@@ -105,6 +112,7 @@ impl Join {
         let cluster = ensure_cluster(hub, &self.name, false, &self.label).await?;
         secret["metadata"]["ownerReferences"] = owned_by(&cluster);
         apply(&hub.http, &target, secret).await?;
+
         if !self.timeout.is_zero() {
             self.wait_until_ready(hub, &address.server).await?;
         }
@@ -135,26 +143,27 @@ impl Join {
     async fn wait_until_ready(&self, hub: &Session, server: &str) -> anyhow::Result<()> {
         let deadline = tokio::time::Instant::now() + self.timeout;
         loop {
-            let cluster = hub.get(&cluster_target(&self.name)).await?;
+            let cluster = view::read(&hub.get(&cluster_target(&self.name)).await?);
             let ready = ready_condition_at(&cluster, server);
-            if ready["status"] == "True" {
+            if ready.is_some_and(|ready| ready.status == "True") {
                 return Ok(());
             }
+
             anyhow::ensure!(
                 tokio::time::Instant::now() < deadline,
                 "cluster {:?} has joined but is not ready: {}\nIf the hub reaches it at another \
                  address than this host does, join again with --member-server URL",
                 self.name,
-                ready["message"].as_str().unwrap_or("the hub has not reported on it")
+                ready.map_or("the hub has not reported on it", |ready| &ready.message)
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Returns a Cluster's Ready condition, or null if it is about the address of an earlier join.
-fn ready_condition_at<'a>(cluster: &'a Value, server: &str) -> &'a Value {
-    if cluster["status"]["server"] == server { ready_condition(cluster) } else { &Value::Null }
+/// Returns a Cluster's Ready condition, unless it is about the address of an earlier join.
+fn ready_condition_at<'a>(cluster: &'a Cluster, server: &str) -> Option<&'a Condition> {
+    cluster.ready_condition().filter(|_| cluster.status.server == server)
 }
 
 /// Says which of the two clusters failed.
@@ -163,17 +172,20 @@ fn in_member(error: impl Into<anyhow::Error>) -> anyhow::Error {
 }
 
 /// Checks that `name` is free or already this member's, and that the member has no other name.
-fn check_name(name: &str, member_id: &str, clusters: &[Value]) -> anyhow::Result<()> {
-    let hub = clusters.iter().find(|cluster| cluster["spec"]["hub"] == true);
-    anyhow::ensure!(name != hub.map_or(HUB_NAME, meta::name), "{name:?} is the name of the hub");
+fn check_name(name: &str, member_id: &str, clusters: &[Cluster]) -> anyhow::Result<()> {
+    let hub = clusters.iter().find(|cluster| cluster.spec.hub);
+    let hub_name = hub.map_or(HUB_NAME, |hub| &hub.metadata.name);
+    anyhow::ensure!(name != hub_name, "{name:?} is the name of the hub");
+
     for cluster in clusters {
-        let (other, id) = (meta::name(cluster), meta::text(cluster, &["status", "id"]));
+        let other = &cluster.metadata.name;
+        let id = &cluster.status.id;
         if other != name {
             anyhow::ensure!(id != member_id, "this cluster has already joined as {other:?}");
             continue;
         }
         anyhow::ensure!(
-            !meta::is_deleting(cluster),
+            !cluster.metadata.is_deleting(),
             "cluster {name:?} is being removed: finish with `clusterd ctl cluster remove {name}`"
         );
         anyhow::ensure!(
@@ -192,6 +204,7 @@ async fn install_definitions(hub: &Session) -> anyhow::Result<()> {
         kinds.extend(kinds_defined_by_crd(&definition));
         apply(&hub.http, &target, definition).await?;
     }
+
     for kind in &kinds {
         wait_until_served(hub, kind).await;
     }
@@ -208,7 +221,9 @@ async fn ensure_cluster(
     let labels: Map = labels.iter().map(|(key, value)| (key.clone(), json!(value))).collect();
     let cluster = json!({"apiVersion": API_VERSION, "kind": "Cluster",
         "metadata": {"name": name, "labels": labels}, "spec": {"hub": is_hub}});
-    let (target, options) = (cluster_target(name), WriteOptions::default());
+
+    let target = cluster_target(name);
+    let options = WriteOptions::default();
     let stored = match hub.http.create(&target, cluster.clone(), &options).await {
         Err(status) if status.is_already_exists() => {
             hub.http.patch(&target, PatchKind::Merge, cluster, &options).await
@@ -228,6 +243,7 @@ fn credential_secret(cluster: &str, access: &Access, token: &str) -> Value {
         (SECRET_TLS_SERVER_NAME, access.tls_server_name.as_deref().unwrap_or("").as_bytes()),
         (SECRET_TOKEN, token.as_bytes()),
     ];
+
     let entries = entries.into_iter().filter(|(_, value)| !value.is_empty());
     let data: Map = entries.map(|(key, it)| (key.to_owned(), json!(STANDARD.encode(it)))).collect();
     json!({"apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
@@ -244,7 +260,8 @@ mod tests {
             json!({"metadata": {"name": "main"}, "spec": {"hub": true}, "status": {"id": "0"}}),
             json!({"metadata": {"name": "east"}, "status": {"id": "1"}}),
             json!({"metadata": {"name": "never-reached"}}),
-        ];
+        ]
+        .map(|cluster| view::read(&cluster));
         for (name, id) in [("east", "1"), ("west", "2"), ("never-reached", "2"), ("hub", "2")] {
             check_name(name, id, &clusters).unwrap();
         }
@@ -263,8 +280,9 @@ mod tests {
     fn a_member_is_not_ready_at_a_new_address_until_the_hub_says_so() {
         let conditions = json!([{"type": "Ready", "status": "True"}]);
         let cluster = json!({"status": {"server": "https://old", "conditions": conditions}});
-        assert_eq!(ready_condition_at(&cluster, "https://old")["status"], "True");
-        assert!(ready_condition_at(&cluster, "https://new").is_null());
+        let cluster = view::read(&cluster);
+        assert_eq!(ready_condition_at(&cluster, "https://old").unwrap().status, "True");
+        assert!(ready_condition_at(&cluster, "https://new").is_none());
     }
 
     #[test]

@@ -9,13 +9,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::get::Get;
-use crate::client::{ListOptions, Target};
+use crate::client::Target;
 use crate::ctl::output::custom::Output;
 use crate::ctl::output::notice;
 use crate::ctl::session::Session;
-use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
+use crate::object::Gvr;
+use crate::object::federation::{CLUSTERS, GROUP, SECRET_NAMESPACE};
 use crate::object::status::Result;
-use crate::object::{Gvr, Value};
 
 /// How often a command checks whether what it waits for has happened.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -58,20 +58,6 @@ impl Cluster {
             }
         }
     }
-}
-
-/// Returns the hub's Clusters, or none if nothing ever joined.
-pub(super) async fn list_clusters(hub: &Session) -> Result<Vec<Value>> {
-    let (target, options) = (cluster_target(""), ListOptions::default());
-    let pages = match hub.fetch_list_pages(&target, &options, "application/json", "").await {
-        Err(status) if status.is_not_found() => Vec::new(),
-        other => other?,
-    };
-    Ok(pages.iter().filter_map(|page| page["items"].as_array()).flatten().cloned().collect())
-}
-
-fn cluster_target(name: &str) -> Target {
-    Target::object(&federation::resource(CLUSTERS), "", name)
 }
 
 fn secret_target(name: &str) -> Target {

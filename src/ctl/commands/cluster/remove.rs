@@ -6,10 +6,13 @@ use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
 
-use super::{POLL_INTERVAL, account, cluster_id, cluster_target, secret_target};
+use super::{POLL_INTERVAL, account, cluster_id, secret_target};
 use crate::client::{Client, DeleteOptions, PatchKind, WriteOptions, member};
+use crate::ctl::clusters::cluster_target;
 use crate::ctl::output::{self, notice};
 use crate::ctl::session::Session;
+use crate::ctl::view;
+use crate::ctl::view::cluster::Cluster;
 use crate::object::{Value, federation};
 use crate::stdx::duration;
 
@@ -31,7 +34,8 @@ pub(super) struct Remove {
 
 impl Remove {
     pub(super) async fn run(&self, hub: &Session) -> anyhow::Result<()> {
-        let (name, target) = (&self.name, cluster_target(&self.name));
+        let name = &self.name;
+        let target = cluster_target(name);
         let cluster = match hub.get(&target).await {
             Err(status) if status.is_not_found() => anyhow::bail!(
                 "no cluster named {name:?} has joined; `clusterd ctl cluster list` shows them"
@@ -39,9 +43,10 @@ impl Remove {
             other => other?,
         };
         anyhow::ensure!(
-            cluster["spec"]["hub"] != true,
+            !view::read::<Cluster>(&cluster).spec.hub,
             "cluster {name:?} is the hub; to run nothing on it, leave it out of the policies"
         );
+
         let account = account::name(&cluster_id(hub).await?);
         // Read first: the garbage collector deletes the Secret with its Cluster.
         let credential = secret_target(&federation::secret_name(name));
@@ -49,9 +54,11 @@ impl Remove {
             Err(status) if status.is_not_found() => Value::Null,
             other => other?,
         };
+
         let patch = json!({"spec": {"deleteWorkloads": self.delete_workloads}});
         hub.http.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
         self.delete_cluster(hub).await?;
+
         if let Err(error) = revoke(&secret, &account).await {
             notice!(
                 "Warning: the hub's access was not revoked ({error:#}). In the member, run: \
@@ -72,6 +79,7 @@ impl Remove {
             true => "if the member is unreachable, run this again without --delete-workloads",
             false => "run this again to finish",
         };
+
         let mut present = hub.http.delete(&target, &DeleteOptions::default()).await;
         loop {
             match present {
@@ -79,6 +87,7 @@ impl Remove {
                 Err(status) => return Err(status.into()),
                 Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
+
             present = hub.get(&target).await;
             anyhow::ensure!(
                 present.is_err() || tokio::time::Instant::now() < deadline,

@@ -10,17 +10,19 @@ mod service;
 pub mod writer;
 
 use clap::Args;
+use serde::Deserialize;
 
 use crate::client::ListOptions;
-use crate::ctl::commands::events;
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::{ObjectInfo, ObjectSelectionArgs};
 use crate::ctl::session::Session;
+use crate::ctl::view::event::Event;
+use crate::ctl::view::{self, Metadata};
 use crate::object::schema::encode;
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
-use writer::{DescribeWriter, since, text};
+use writer::{DescribeWriter, or_if_empty, since};
 
 pub use pod::describe_pod_template;
 
@@ -44,6 +46,7 @@ impl Describe {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
         let all = !self.selection.has_names();
         let found = self.selection.find(session, &self.files, all, self.all_namespaces).await?;
+
         for (index, info) in found.iter().enumerate() {
             let object = &info.object;
             let mut out = match info.kind.qualified_name().as_str() {
@@ -54,11 +57,13 @@ impl Describe {
                 _ => describe_generic(object),
             };
             if self.show_events {
-                write_events(&mut out, list_events(session, info, object).await?);
+                write_events(&mut out, &list_events(session, info).await?);
             }
+
             let separator = if index > 0 { "\n\n" } else { "" };
             output::print(&format!("{separator}{}", out.finish()))?;
         }
+
         if found.is_empty() {
             notice!("No resources found in {} namespace.", session.namespace);
         }
@@ -67,78 +72,78 @@ impl Describe {
 }
 
 /// Lists the events of an object, oldest first.
-async fn list_events(
-    session: &Session,
-    found: &ObjectInfo<'_>,
-    object: &Value,
-) -> anyhow::Result<Vec<Value>> {
+async fn list_events(session: &Session, found: &ObjectInfo<'_>) -> anyhow::Result<Vec<Event>> {
     let mut fields =
         format!("involvedObject.kind={},involvedObject.name={}", found.kind.kind, found.name);
     // Events of cluster-scoped objects are not filtered by UID (node events use the node name as UID) and
     // can be in any namespace.
     if found.kind.namespaced {
-        fields.push_str(&format!(",involvedObject.uid={}", meta::uid(object)));
+        fields.push_str(&format!(",involvedObject.uid={}", meta::uid(&found.object)));
     }
+
     let kind = session.kind("events").await?;
     let target = session.target(kind, &found.namespace, "");
     let options = ListOptions { field_selector: fields, ..ListOptions::default() };
-    let (mut all, _) = session.list(kind, &target, &options).await?;
-    all.sort_stable_by(|a, b| events::last_seen(a).cmp(events::last_seen(b)));
-    Ok(all)
+    let (events, _) = session.list(kind, &target, &options).await?;
+
+    let mut events: Vec<Event> = view::read_all(&events);
+    events.sort_stable_by(|a, b| a.last_seen().cmp(b.last_seen()));
+    Ok(events)
 }
 
-fn write_events(out: &mut DescribeWriter, events: Vec<Value>) {
+fn write_events(out: &mut DescribeWriter, events: &[Event]) {
     if events.is_empty() {
         out.write_line(0, "Events:\t<none>");
         return;
     }
+
     out.flush_section();
     out.write_line(0, "Events:");
     out.write_line(1, "Type\tReason\tAge\tFrom\tMessage");
     out.write_line(1, "----\t------\t----\t----\t-------");
-    for event in &events {
-        let first = match text(event, "eventTime") {
-            "" => since(text(event, "firstTimestamp")),
-            time => since(time),
+
+    for event in events {
+        let age = format_event_age(event);
+        let source = or_if_empty(&event.source.component, &event.reporting_component);
+        let message = match event.involved_object.field_path.as_str() {
+            "" => event.message.trim().to_owned(),
+            path => format!("{path}: {}", event.message.trim()),
         };
-        let count = meta::at(event, &["count"]).and_then(Value::as_i64).unwrap_or(0);
-        let series = meta::at(event, &["series", "count"]).and_then(Value::as_i64);
-        let age = match series {
-            Some(count) => {
-                let last = since(meta::text(event, &["series", "lastObservedTime"]));
-                format!("{last} (x{count} over {first})")
-            }
-            None if count > 1 => {
-                format!("{} (x{count} over {first})", since(text(event, "lastTimestamp")))
-            }
-            None => first,
-        };
-        let source = match meta::text(event, &["source", "component"]) {
-            "" => text(event, "reportingComponent"),
-            source => source,
-        };
-        let message = text(event, "message").trim();
-        let message = match meta::text(event, &["involvedObject", "fieldPath"]) {
-            "" => message.to_owned(),
-            path => format!("{path}: {message}"),
-        };
-        let (event_type, reason) = (text(event, "type"), text(event, "reason"));
-        out.write_line(1, &format!("{event_type}\t{reason}\t{age}\t{source}\t{message}"));
+        out.write_line(1, &format!("{}\t{}\t{age}\t{source}\t{message}", event.kind, event.reason));
     }
+}
+
+fn format_event_age(event: &Event) -> String {
+    let first = since(or_if_empty(&event.event_time, &event.first_timestamp));
+    let (count, last) = match event.series.count {
+        Some(count) => (count, &event.series.last_observed_time),
+        None if event.count > 1 => (event.count, &event.last_timestamp),
+        None => return first,
+    };
+    format!("{} (x{count} over {first})", since(last))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AnyObject {
+    api_version: String,
+    kind: String,
+    metadata: Metadata,
 }
 
 /// Describes a kind without a dedicated layout: common metadata, then the rest as YAML.
 fn describe_generic(object: &Value) -> DescribeWriter {
+    let AnyObject { api_version, kind, metadata } = view::read(object);
+
     let mut out = DescribeWriter::default();
-    out.write_line(0, &format!("Name:\t{}", meta::name(object)));
-    if !meta::namespace(object).is_empty() {
-        out.write_line(0, &format!("Namespace:\t{}", meta::namespace(object)));
-    }
-    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
-    out.annotations(meta::at(object, &["metadata", "annotations"]));
-    out.write_line(0, &format!("API Version:\t{}", text(object, "apiVersion")));
-    out.write_line(0, &format!("Kind:\t{}", text(object, "kind")));
+    out.field(0, "Name", &metadata.name);
+    out.write_field_if_set(0, "Namespace", &metadata.namespace);
+    out.labels_and_annotations(&metadata);
+    out.field(0, "API Version", api_version);
+    out.field(0, "Kind", &kind);
+
     out.flush_section();
+
     let mut rest = object.clone();
     for field in ["apiVersion", "kind"] {
         meta::remove(&mut rest, &[field]);
@@ -146,8 +151,9 @@ fn describe_generic(object: &Value) -> DescribeWriter {
     for field in ["managedFields", "labels", "annotations", "name", "namespace"] {
         meta::remove(&mut rest, &["metadata", field]);
     }
+
     // Print only the size of Secret values.
-    if text(object, "kind") == "Secret"
+    if kind == "Secret"
         && let Some(data) = rest.get_mut("data").and_then(Value::as_object_mut)
     {
         for value in data.values_mut() {
@@ -157,6 +163,7 @@ fn describe_generic(object: &Value) -> DescribeWriter {
             *value = format!("{} bytes", bytes.map_or(0, |bytes| bytes.len())).into();
         }
     }
+
     for line in encode::yaml(&rest).lines() {
         out.write_line(0, line);
     }

@@ -4,124 +4,130 @@
 
 use std::collections::BTreeMap;
 
-use super::writer::{
-    DescribeWriter, format_scalar, format_time, items, none_placeholder_if_empty, since,
-    string_array_at, text,
-};
+use serde::Deserialize;
+
+use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty, or_if_empty, since};
 use crate::client::ListOptions;
 use crate::ctl::session::Session;
+use crate::ctl::view::node::{Node, NodeStatus, Taint};
+use crate::ctl::view::pod::{Container, Pod};
+use crate::ctl::view::{self, Condition, Quantities};
+use crate::object::Value;
 use crate::object::quantity::Quantity;
-use crate::object::{Value, meta};
 
 const ROLE: &str = "node-role.kubernetes.io/";
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Lease {
+    spec: LeaseSpec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct LeaseSpec {
+    holder_identity: String,
+    acquire_time: String,
+    renew_time: String,
+}
+
 pub async fn describe(session: &Session, object: &Value) -> anyhow::Result<DescribeWriter> {
+    let Node { metadata, spec, status } = view::read(object);
+    let roles: Vec<&str> =
+        metadata.labels.keys().filter_map(|key| key.strip_prefix(ROLE)).collect();
+    let taints: Vec<String> = spec.taints.iter().map(format_taint).collect();
+
     let mut out = DescribeWriter::default();
-    out.field(0, "Name", meta::name(object));
-    let labels = meta::labels(object).into_iter().flatten();
-    let roles: Vec<&str> = labels.filter_map(|(name, _)| name.strip_prefix(ROLE)).collect();
+    out.field(0, "Name", &metadata.name);
     out.field(0, "Roles", none_placeholder_if_empty(&roles.join(",")));
-    out.write_string_map("Labels", meta::at(object, &["metadata", "labels"]), "=");
-    out.annotations(meta::at(object, &["metadata", "annotations"]));
-    let created = format_time(meta::text(object, &["metadata", "creationTimestamp"]));
-    out.field(0, "CreationTimestamp", created);
-    let taints: Vec<String> = items(object, &["spec", "taints"])
-        .map(|taint| match text(taint, "value") {
-            "" => format!("{}:{}", text(taint, "key"), text(taint, "effect")),
-            value => format!("{}={value}:{}", text(taint, "key"), text(taint, "effect")),
-        })
-        .collect();
+    out.labels_and_annotations(&metadata);
+    out.field(0, "CreationTimestamp", format_time(&metadata.creation_timestamp));
     out.list("Taints", &taints);
-    let unschedulable = meta::at(object, &["spec", "unschedulable"]).and_then(Value::as_bool);
-    out.field(0, "Unschedulable", unschedulable.unwrap_or(false));
-    write_node_lease(session, object, &mut out).await?;
-    write_status(object, &mut out);
-    for (title, field) in [("PodCIDR", "podCIDR"), ("ProviderID", "providerID")] {
-        out.write_field_if_set(0, title, meta::text(object, &["spec", field]));
-        if field == "podCIDR" {
-            out.write_field_if_set(
-                0,
-                "PodCIDRs",
-                &string_array_at(object, &["spec", "podCIDRs"]).join(","),
-            );
-        }
-    }
+    out.field(0, "Unschedulable", spec.unschedulable);
+
+    write_node_lease(session, &metadata.name, &mut out).await?;
+    write_status(&status, &mut out);
+    out.write_field_if_set(0, "PodCIDR", &spec.pod_cidr);
+    out.write_field_if_set(0, "PodCIDRs", &spec.pod_cidrs.join(","));
+    out.write_field_if_set(0, "ProviderID", &spec.provider_id);
+
     let kind = session.kind("pods").await?;
-    let fields = format!(
-        "spec.nodeName={},status.phase!=Failed,status.phase!=Succeeded",
-        meta::name(object)
-    );
+    let fields =
+        format!("spec.nodeName={},status.phase!=Failed,status.phase!=Succeeded", metadata.name);
     let options = ListOptions { field_selector: fields, ..ListOptions::default() };
     let (pods, _) = session.list(kind, &session.target(kind, "", ""), &options).await?;
-    write_allocated_resources(object, &pods, &mut out);
+
+    let allocatable = status.allocatable.unwrap_or_default();
+    write_allocated_resources(&allocatable, &view::read_all(&pods), &mut out);
     Ok(out)
+}
+
+fn format_taint(Taint { key, value, effect }: &Taint) -> String {
+    if value.is_empty() { format!("{key}:{effect}") } else { format!("{key}={value}:{effect}") }
 }
 
 async fn write_node_lease(
     session: &Session,
-    object: &Value,
+    node: &str,
     out: &mut DescribeWriter,
 ) -> anyhow::Result<()> {
     let kind = session.kind("leases.coordination.k8s.io").await?;
-    let target = session.target(kind, "kube-node-lease", meta::name(object));
+    let target = session.target(kind, "kube-node-lease", node);
+
     match session.get(&target).await {
         Err(error) => out.field(0, "Lease", format!("Failed to get lease: {}", error.message)),
         Ok(lease) => {
-            let spec = |field: &str| meta::text(&lease, &["spec", field]).to_owned();
+            let Lease { spec } = view::read(&lease);
             out.write_line(0, "Lease:");
-            let holder = spec("holderIdentity");
-            out.field(1, "HolderIdentity", if holder.is_empty() { "<unset>" } else { &holder });
-            out.field(1, "AcquireTime", format_time(&spec("acquireTime")));
-            out.field(1, "RenewTime", format_time(&spec("renewTime")));
+            out.field(1, "HolderIdentity", or_if_empty(&spec.holder_identity, "<unset>"));
+            out.field(1, "AcquireTime", format_time(&spec.acquire_time));
+            out.field(1, "RenewTime", format_time(&spec.renew_time));
         }
     }
     Ok(())
 }
 
-fn write_status(object: &Value, out: &mut DescribeWriter) {
-    let mut conditions = items(object, &["status", "conditions"]).peekable();
-    if conditions.peek().is_some() {
+fn write_status(status: &NodeStatus, out: &mut DescribeWriter) {
+    if !status.conditions.is_empty() {
         out.write_line(0, "Conditions:");
         let names = "Type\tStatus\tLastHeartbeatTime\tLastTransitionTime\tReason\tMessage";
         out.write_line(1, names);
         out.write_line(1, "----\t------\t-----------------\t------------------\t------\t-------");
-        for condition in conditions {
-            let [kind, state, reason, message] =
-                ["type", "status", "reason", "message"].map(|field| text(condition, field));
-            let [heartbeat, transition] = ["lastHeartbeatTime", "lastTransitionTime"]
-                .map(|field| format_time(text(condition, field)));
+        for condition in &status.conditions {
+            let Condition { kind, status: state, reason, message, .. } = condition;
+            let heartbeat = format_time(&condition.last_heartbeat_time);
+            let transition = format_time(&condition.last_transition_time);
             out.write_line(
                 1,
                 &format!("{kind} \t{state} \t{heartbeat} \t{transition} \t{reason} \t{message}"),
             );
         }
     }
+
     out.write_line(0, "Addresses:");
-    for address in items(object, &["status", "addresses"]) {
-        out.field(1, text(address, "type"), text(address, "address"));
+    for address in &status.addresses {
+        out.field(1, &address.kind, &address.address);
     }
-    for (title, field) in [("Capacity", "capacity"), ("Allocatable", "allocatable")] {
-        if let Some(quantities) = meta::at(object, &["status", field]).and_then(Value::as_object) {
-            out.write_line(0, &format!("{title}:"));
-            quantities
-                .iter()
-                .for_each(|(name, quantity)| out.field(1, name, format_scalar(quantity)));
-        }
+
+    for (title, quantities) in
+        [("Capacity", &status.capacity), ("Allocatable", &status.allocatable)]
+    {
+        let Some(quantities) = quantities else { continue };
+        out.write_line(0, &format!("{title}:"));
+        quantities.iter().for_each(|(name, quantity)| out.field(1, name, quantity));
     }
+
+    let info = &status.node_info;
     out.write_line(0, "System Info:");
-    for (title, field) in [
-        ("Machine ID", "machineID"),
-        ("System UUID", "systemUUID"),
-        ("Boot ID", "bootID"),
-        ("Kernel Version", "kernelVersion"),
-        ("OS Image", "osImage"),
-        ("Operating System", "operatingSystem"),
-        ("Architecture", "architecture"),
-        ("Container Runtime Version", "containerRuntimeVersion"),
-        ("Kubelet Version", "kubeletVersion"),
-    ] {
-        out.field(1, title, meta::text(object, &["status", "nodeInfo", field]));
-    }
+    out.field(1, "Machine ID", &info.machine_id);
+    out.field(1, "System UUID", &info.system_uuid);
+    out.field(1, "Boot ID", &info.boot_id);
+    out.field(1, "Kernel Version", &info.kernel_version);
+    out.field(1, "OS Image", &info.os_image);
+    out.field(1, "Operating System", &info.operating_system);
+    out.field(1, "Architecture", &info.architecture);
+    out.field(1, "Container Runtime Version", &info.container_runtime_version);
+    out.field(1, "Kubelet Version", &info.kubelet_version);
 }
 
 type ResourceList = BTreeMap<String, Quantity>;
@@ -134,29 +140,42 @@ fn add_resource_quantity(to: &mut ResourceList, name: &str, quantity: Quantity) 
     to.insert(name.to_owned(), sum);
 }
 
-fn container_resources(container: &Value, field: &str) -> ResourceList {
-    let quantities = meta::at(container, &["resources", field]).and_then(Value::as_object);
-    let quantities = quantities.into_iter().flatten();
-    let read = |(name, quantity): (&String, &Value)| {
-        Some((name.clone(), Quantity::parse(&format_scalar(quantity)).ok()?))
-    };
-    quantities.filter_map(read).collect()
+fn add_resources(to: &mut ResourceList, more: ResourceList) {
+    for (name, quantity) in more {
+        add_resource_quantity(to, &name, quantity);
+    }
+}
+
+fn parse_quantities(quantities: &Quantities) -> ResourceList {
+    quantities
+        .iter()
+        .filter_map(|(name, quantity)| {
+            Some((name.clone(), Quantity::parse(&quantity.to_string()).ok()?))
+        })
+        .collect()
+}
+
+fn requests_of(container: &Container) -> ResourceList {
+    parse_quantities(&container.resources.requests)
+}
+
+fn limits_of(container: &Container) -> ResourceList {
+    parse_quantities(&container.resources.limits)
 }
 
 /// Returns a pod's effective requests or limits: the sum of its containers and sidecars, or the largest
 /// init container plus the sidecars started before it, whichever is greater.
-fn pod_resources(pod: &Value, field: &str) -> ResourceList {
+fn pod_resources(pod: &Pod, resources_of: fn(&Container) -> ResourceList) -> ResourceList {
     let mut sum = ResourceList::new();
-    for container in items(pod, &["spec", "containers"]) {
-        container_resources(container, field)
-            .into_iter()
-            .for_each(|(name, quantity)| add_resource_quantity(&mut sum, &name, quantity));
+    for container in &pod.spec.containers {
+        add_resources(&mut sum, resources_of(container));
     }
+
     let mut sidecars = ResourceList::new();
     let mut init_max = ResourceList::new();
-    for container in items(pod, &["spec", "initContainers"]) {
-        let sidecar = text(container, "restartPolicy") == "Always";
-        for (name, quantity) in container_resources(container, field) {
+    for container in &pod.spec.init_containers {
+        let sidecar = container.restart_policy == "Always";
+        for (name, quantity) in resources_of(container) {
             let mut with_sidecars = quantity;
             if let Some(before) = sidecars.get(&name) {
                 with_sidecars = with_sidecars.plus(before);
@@ -171,6 +190,7 @@ fn pod_resources(pod: &Value, field: &str) -> ResourceList {
             }
         }
     }
+
     for (name, init_max) in init_max {
         if sum.get(&name).is_none_or(|sum| sum.millis() < init_max.millis()) {
             sum.insert(name, init_max);
@@ -179,10 +199,11 @@ fn pod_resources(pod: &Value, field: &str) -> ResourceList {
     sum
 }
 
-fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Value) -> String {
-    let zero = Some(Quantity::ZERO);
-    let Some(quantity) = list.get(name).cloned().or(zero) else { return String::new() };
-    let total = Quantity::parse(&format_scalar(&allocatable[name])).map_or(0, |all| all.millis());
+fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Quantities) -> String {
+    let quantity = list.get(name).copied().unwrap_or(Quantity::ZERO);
+    let total = allocatable.get(name).and_then(|it| Quantity::parse(&it.to_string()).ok());
+    let total = total.map_or(0, |total| total.millis());
+
     let percent = match total {
         0 => 0,
         total => (quantity.millis() as i128 * 100 / i128::from(total)) as i64,
@@ -190,49 +211,50 @@ fn format_with_percentage(list: &ResourceList, name: &str, allocatable: &Value) 
     format!("{quantity} ({percent}%)")
 }
 
-fn write_allocated_resources(object: &Value, pods: &[Value], out: &mut DescribeWriter) {
-    let allocatable = &object["status"]["allocatable"];
+/// Formats the two cells of a resource.
+fn format_requests_and_limits(
+    requests: &ResourceList,
+    limits: &ResourceList,
+    name: &str,
+    allocatable: &Quantities,
+) -> String {
+    [requests, limits].map(|list| format_with_percentage(list, name, allocatable)).join("\t")
+}
+
+fn write_allocated_resources(allocatable: &Quantities, pods: &[Pod], out: &mut DescribeWriter) {
     out.field(0, "Non-terminated Pods", format!("({} in total)", pods.len()));
     let names = "CPU Requests\tCPU Limits\tMemory Requests\tMemory Limits\tAge";
     out.write_line(1, &format!("Namespace\tName\t\t{names}"));
     let lines = "------------\t----------\t---------------\t-------------\t---";
     out.write_line(1, &format!("---------\t----\t\t{lines}"));
-    let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
+
+    let mut all_requests = ResourceList::new();
+    let mut all_limits = ResourceList::new();
     for pod in pods {
-        let (pod_requests, pod_limits) =
-            (pod_resources(pod, "requests"), pod_resources(pod, "limits"));
-        let cells: Vec<String> = ["cpu", "memory"]
-            .iter()
-            .flat_map(|name| {
-                [
-                    format_with_percentage(&pod_requests, name, allocatable),
-                    format_with_percentage(&pod_limits, name, allocatable),
-                ]
-            })
-            .collect();
-        let age = since(meta::text(pod, &["metadata", "creationTimestamp"]));
-        let name_cells = format!("{}\t{}", meta::namespace(pod), meta::name(pod));
-        out.write_line(1, &format!("{name_cells}\t\t{}\t{age}", cells.join("\t")));
-        pod_requests
-            .into_iter()
-            .for_each(|(name, quantity)| add_resource_quantity(&mut requests, &name, quantity));
-        pod_limits
-            .into_iter()
-            .for_each(|(name, quantity)| add_resource_quantity(&mut limits, &name, quantity));
+        let requests = pod_resources(pod, requests_of);
+        let limits = pod_resources(pod, limits_of);
+
+        let cpu = format_requests_and_limits(&requests, &limits, "cpu", allocatable);
+        let memory = format_requests_and_limits(&requests, &limits, "memory", allocatable);
+        let age = since(&pod.metadata.creation_timestamp);
+        let name_cells = format!("{}\t{}", pod.metadata.namespace, pod.metadata.name);
+        out.write_line(1, &format!("{name_cells}\t\t{cpu}\t{memory}\t{age}"));
+
+        add_resources(&mut all_requests, requests);
+        add_resources(&mut all_limits, limits);
     }
+
     out.write_line(0, "Allocated resources:");
     out.write_line(1, "(Total limits may be over 100 percent, i.e., overcommitted.)");
     out.write_line(1, "Resource\tRequests\tLimits");
     out.write_line(1, "--------\t--------\t------");
+
     let standard = ["cpu", "memory", "ephemeral-storage"];
-    let others = allocatable.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+    let others = allocatable.keys().map(String::as_str);
     let others = others.filter(|name| !standard.contains(name) && *name != "pods");
     for name in standard.into_iter().chain(others) {
-        let (pod_requests, pod_limits) = (
-            format_with_percentage(&requests, name, allocatable),
-            format_with_percentage(&limits, name, allocatable),
-        );
-        out.write_line(1, &format!("{name}\t{pod_requests}\t{pod_limits}"));
+        let cells = format_requests_and_limits(&all_requests, &all_limits, name, allocatable);
+        out.write_line(1, &format!("{name}\t{cells}"));
     }
 }
 
@@ -246,9 +268,9 @@ mod tests {
         let cpu = |quantity: &str| json!({"resources": {"requests": {"cpu": quantity}}});
         let pod = json!({"spec": {
             "containers": [cpu("100m"), cpu("200m")], "initContainers": [cpu("1")]}});
-        assert_eq!(pod_resources(&pod, "requests")["cpu"].millis(), 1000);
+        assert_eq!(pod_resources(&view::read(&pod), requests_of)["cpu"].millis(), 1000);
         let pod = json!({"spec": {
             "containers": [cpu("100m"), cpu("200m")], "initContainers": [cpu("250m")]}});
-        assert_eq!(pod_resources(&pod, "requests")["cpu"].millis(), 300);
+        assert_eq!(pod_resources(&view::read(&pod), requests_of)["cpu"].millis(), 300);
     }
 }

@@ -1,95 +1,110 @@
 //! Describes pods and pod templates, which share the layout of containers and volumes.
 
-use super::writer::{
-    DescribeWriter, format_scalar, format_time, items, none_placeholder_if_empty, number,
-    string_array_at, text,
+use super::writer::{DescribeWriter, format_time, none_placeholder_if_empty, or_if_empty, since};
+use crate::ctl::view::pod::{
+    Container, ContainerPort, ContainerState, ContainerStatus, EnvFrom, EnvVar, Pod, PodSpec,
+    Probe, Projection, Reference, Toleration, Volume, VolumeMount,
 };
+use crate::ctl::view::{self, Quantities};
 use crate::object::{Value, meta};
 use crate::stdx::sort::StableSort;
 
-pub fn describe(pod: &Value) -> DescribeWriter {
+/// The indentation of a section's title and of the names in it.
+#[derive(Clone, Copy)]
+struct Indent {
+    title: &'static str,
+    name: &'static str,
+}
+
+const IN_POD: Indent = Indent { title: "", name: "" };
+const IN_TEMPLATE: Indent = Indent { title: "  ", name: " " };
+
+pub fn describe(object: &Value) -> DescribeWriter {
+    let pod: Pod = view::read(object);
+    let Pod { spec, status, .. } = &pod;
+
     let mut out = DescribeWriter::default();
-    write_summary(&mut out, pod);
-    write_container_list(
-        &mut out,
-        pod,
-        "Init Containers",
-        "initContainers",
-        "initContainerStatuses",
-        0,
-    );
-    write_container_list(&mut out, pod, "Containers", "containers", "containerStatuses", 0);
-    let ephemeral = ["ephemeralContainers", "ephemeralContainerStatuses"];
-    write_container_list(&mut out, pod, "Ephemeral Containers", ephemeral[0], ephemeral[1], 0);
-    let conditions: Vec<&Value> = items(pod, &["status", "conditions"]).collect();
-    let gates: Vec<&str> =
-        items(pod, &["spec", "readinessGates"]).map(|gate| text(gate, "conditionType")).collect();
-    if !gates.is_empty() {
-        out.write_line(0, "Readiness Gates:\n  Type\tStatus");
-        for gate in gates {
-            let found = conditions.iter().find(|entry| text(entry, "type") == gate);
-            let status = found.map_or("<none>", |entry| text(entry, "status"));
-            out.write_line(1, &format!("{gate} \t{status} "));
-        }
+    write_summary(&mut out, &pod);
+
+    for (title, containers, statuses) in [
+        ("Init Containers", &spec.init_containers, &status.init_container_statuses),
+        ("Containers", &spec.containers, &status.container_statuses),
+        ("Ephemeral Containers", &spec.ephemeral_containers, &status.ephemeral_container_statuses),
+    ] {
+        write_containers(&mut out, object, title, containers, statuses, IN_POD);
     }
-    if !conditions.is_empty() {
-        out.write_line(0, "Conditions:\n  Type\tStatus");
-        for entry in conditions {
-            out.write_line(1, &format!("{} \t{} ", text(entry, "type"), text(entry, "status")));
-        }
-    }
-    write_volumes(&mut out, &pod["spec"], 0);
-    out.field(0, "QoS Class", meta::text(pod, &["status", "qosClass"]));
-    write_scheduling(&mut out, &pod["spec"], "");
+
+    write_conditions(&mut out, &pod);
+    write_volumes(&mut out, &spec.volumes, IN_POD);
+    out.field(0, "QoS Class", &status.qos_class);
+    write_scheduling(&mut out, spec, IN_POD);
     out
 }
 
-fn write_summary(out: &mut DescribeWriter, pod: &Value) {
-    let (spec, status) = (&pod["spec"], &pod["status"]);
-    out.field(0, "Name", meta::name(pod));
-    out.field(0, "Namespace", meta::namespace(pod));
-    out.write_field_if_set(0, "Priority", &format_scalar(&spec["priority"]));
-    out.write_field_if_set(0, "Priority Class Name", text(spec, "priorityClassName"));
-    out.write_field_if_set(0, "Runtime Class Name", text(spec, "runtimeClassName"));
-    out.write_field_if_set(0, "Service Account", text(spec, "serviceAccountName"));
-    match text(spec, "nodeName") {
+fn write_summary(out: &mut DescribeWriter, pod: &Pod) {
+    let Pod { metadata, spec, status } = pod;
+
+    out.field(0, "Name", &metadata.name);
+    out.field(0, "Namespace", &metadata.namespace);
+    if let Some(priority) = spec.priority {
+        out.field(0, "Priority", priority);
+    }
+    out.write_field_if_set(0, "Priority Class Name", &spec.priority_class_name);
+    out.write_field_if_set(0, "Runtime Class Name", &spec.runtime_class_name);
+    out.write_field_if_set(0, "Service Account", &spec.service_account_name);
+
+    match spec.node_name.as_str() {
         "" => out.field(0, "Node", "<none>"),
-        node => out.field(0, "Node", format!("{node}/{}", text(status, "hostIP"))),
+        node => out.field(0, "Node", format!("{node}/{}", status.host_ip)),
     }
-    if !text(status, "startTime").is_empty() {
-        out.field(0, "Start Time", format_time(text(status, "startTime")));
+    if !status.start_time.is_empty() {
+        out.field(0, "Start Time", format_time(&status.start_time));
     }
-    out.write_string_map("Labels", meta::at(pod, &["metadata", "labels"]), "=");
-    out.annotations(meta::at(pod, &["metadata", "annotations"]));
-    let phase = text(status, "phase");
-    if meta::is_deleting(pod) && !["Failed", "Succeeded"].contains(&phase) {
-        let since = super::since(meta::text(pod, &["metadata", "deletionTimestamp"]));
-        out.field(0, "Status", format!("Terminating (lasts {since})"));
-        let grace = number(pod, &["metadata", "deletionGracePeriodSeconds"]);
+    out.labels_and_annotations(metadata);
+
+    if let Some(deleted) = &metadata.deletion_timestamp
+        && !pod.is_finished()
+    {
+        out.field(0, "Status", format!("Terminating (lasts {})", since(deleted)));
+        let grace = metadata.deletion_grace_period_seconds;
         out.field(0, "Termination Grace Period", format!("{grace}s"));
     } else {
-        out.field(0, "Status", phase);
+        out.field(0, "Status", &status.phase);
     }
-    out.write_field_if_set(0, "Reason", text(status, "reason"));
-    out.write_field_if_set(0, "Message", text(status, "message"));
-    out.write_field_if_set(
-        0,
-        "SeccompProfile",
-        meta::text(spec, &["securityContext", "seccompProfile", "type"]),
-    );
-    out.field(0, "IP", text(status, "podIP"));
-    let ips: Vec<&str> = items(status, &["podIPs"]).map(|ip| text(ip, "ip")).collect();
-    match ips.is_empty() {
-        true => out.field(0, "IPs", "<none>"),
-        false => {
-            out.write_line(0, "IPs:");
-            ips.iter().for_each(|ip| out.field(1, "IP", ip));
-        }
+    out.write_field_if_set(0, "Reason", &status.reason);
+    out.write_field_if_set(0, "Message", &status.message);
+    out.write_field_if_set(0, "SeccompProfile", &spec.security_context.seccomp_profile.kind);
+
+    out.field(0, "IP", &status.pod_ip);
+    out.write_line(0, if status.pod_ips.is_empty() { "IPs:\t<none>" } else { "IPs:" });
+    for address in &status.pod_ips {
+        out.field(1, "IP", &address.ip);
     }
-    if let Some(owner) = meta::controller_of(pod) {
-        out.field(0, "Controlled By", format!("{}/{}", text(owner, "kind"), text(owner, "name")));
+
+    if let Some(owner) = metadata.controller() {
+        out.field(0, "Controlled By", format!("{}/{}", owner.kind, owner.name));
     }
-    out.write_field_if_set(0, "NominatedNodeName", text(status, "nominatedNodeName"));
+    out.write_field_if_set(0, "NominatedNodeName", &status.nominated_node_name);
+}
+
+fn write_conditions(out: &mut DescribeWriter, pod: &Pod) {
+    let conditions = &pod.status.conditions;
+
+    if !pod.spec.readiness_gates.is_empty() {
+        out.write_line(0, "Readiness Gates:\n  Type\tStatus");
+    }
+    for gate in &pod.spec.readiness_gates {
+        let condition = view::condition(conditions, &gate.condition_type);
+        let status = condition.map_or("<none>", |condition| &condition.status);
+        out.write_line(1, &format!("{} \t{status} ", gate.condition_type));
+    }
+
+    if !conditions.is_empty() {
+        out.write_line(0, "Conditions:\n  Type\tStatus");
+    }
+    for condition in conditions {
+        out.write_line(1, &format!("{} \t{} ", condition.kind, condition.status));
+    }
 }
 
 /// Renders a pod template, for `rollout history`.
@@ -100,349 +115,322 @@ pub fn describe_pod_template(template: &Value) -> String {
 }
 
 pub fn write_template(out: &mut DescribeWriter, template: &Value) {
+    let Pod { metadata, spec, .. } = view::read(template);
+
     out.write_line(0, "Pod Template:");
-    out.write_string_map("  Labels", meta::at(template, &["metadata", "labels"]), "=");
-    let annotations = meta::at(template, &["metadata", "annotations"]);
-    if annotations.is_some() {
+    out.write_string_map("  Labels", &metadata.labels, "=");
+    if let Some(annotations) = &metadata.annotations {
         out.write_string_map("  Annotations", annotations, ": ");
     }
-    out.write_field_if_set(
-        1,
-        "Service Account",
-        meta::text(template, &["spec", "serviceAccountName"]),
-    );
-    write_container_list(out, template, "Init Containers", "initContainers", "", 1);
-    write_container_list(out, template, "Containers", "containers", "", 1);
-    write_volumes(out, &template["spec"], 1);
-    out.write_field_if_set(
-        1,
-        "Priority Class Name",
-        meta::text(template, &["spec", "priorityClassName"]),
-    );
-    write_scheduling(out, &template["spec"], "  ");
+    out.write_field_if_set(1, "Service Account", &spec.service_account_name);
+
+    write_containers(out, template, "Init Containers", &spec.init_containers, &[], IN_TEMPLATE);
+    write_containers(out, template, "Containers", &spec.containers, &[], IN_TEMPLATE);
+    write_volumes(out, &spec.volumes, IN_TEMPLATE);
+
+    out.write_field_if_set(1, "Priority Class Name", &spec.priority_class_name);
+    write_scheduling(out, &spec, IN_TEMPLATE);
 }
 
 /// Writes the node selector and tolerations.
-fn write_scheduling(out: &mut DescribeWriter, spec: &Value, indent: &str) {
-    out.write_string_map(&format!("{indent}Node-Selectors"), spec.get("nodeSelector"), "=");
-    let mut tolerations: Vec<&Value> = items(spec, &["tolerations"]).collect();
-    tolerations.sort_stable_by_key(|entry| text(entry, "key"));
+fn write_scheduling(out: &mut DescribeWriter, spec: &PodSpec, indent: Indent) {
+    out.write_string_map(&format!("{}Node-Selectors", indent.title), &spec.node_selector, "=");
+
+    let mut tolerations: Vec<&Toleration> = spec.tolerations.iter().collect();
+    tolerations.sort_stable_by(|a, b| a.key.cmp(&b.key));
     let lines: Vec<String> = tolerations.into_iter().map(format_toleration).collect();
-    out.list(&format!("{indent}Tolerations"), &lines);
+    out.list(&format!("{}Tolerations", indent.title), &lines);
 }
 
-fn format_toleration(entry: &Value) -> String {
-    let mut line = text(entry, "key").to_owned();
-    for (before, field) in [("=", "value"), (":", "effect")] {
-        if !text(entry, field).is_empty() {
-            line.push_str(before);
-            line.push_str(text(entry, field));
+fn format_toleration(toleration: &Toleration) -> String {
+    let mut line = toleration.key.clone();
+    for (separator, part) in [("=", &toleration.value), (":", &toleration.effect)] {
+        if !part.is_empty() {
+            line.push_str(separator);
+            line.push_str(part);
         }
     }
-    if text(entry, "operator") == "Exists" {
+
+    if toleration.operator == "Exists" {
         line.push_str(if line.is_empty() { "op=Exists" } else { " op=Exists" });
     }
-    if let Some(seconds) = entry.get("tolerationSeconds").and_then(Value::as_i64) {
+    if let Some(seconds) = toleration.toleration_seconds {
         line.push_str(&format!(" for {seconds}s"));
     }
     line
 }
 
-/// Writes a container list of the pod spec, such as `initContainers`, with each container's state from
-/// the matching status list if there is one.
-fn write_container_list(
+/// Writes one of the container lists of `pod`, with the status of each container that has one.
+fn write_containers(
     out: &mut DescribeWriter,
-    object: &Value,
+    pod: &Value,
     title: &str,
-    list: &str,
-    statuses: &str,
-    level: usize,
+    containers: &[Container],
+    statuses: &[ContainerStatus],
+    indent: Indent,
 ) {
-    let all: Vec<&Value> = items(object, &["spec", list]).collect();
-    if all.is_empty() {
+    if containers.is_empty() {
         return;
     }
-    let (indent, name_indent) = if level == 0 { ("", "") } else { ("  ", " ") };
-    out.write_line(0, &format!("{indent}{title}:"));
-    for container in all {
-        let state = items(object, &["status", statuses])
-            .find(|state| text(state, "name") == text(container, "name"));
-        out.write_line(1, &format!("{name_indent}{}:", text(container, "name")));
-        write_image_and_ports(out, container, state);
-        for (title, field) in [("Command", "command"), ("Args", "args")] {
-            let args = string_array_at(container, &[field]);
-            if !args.is_empty() {
-                out.write_line(2, &format!("{title}:"));
-                args.iter()
-                    .flat_map(|arg| arg.split('\n'))
-                    .for_each(|line| out.write_line(3, line));
-            }
-        }
-        if let Some(state) = state {
-            write_container_state(out, "State", &state["state"]);
-            if state["lastState"].get("terminated").is_some() {
-                write_container_state(out, "Last State", &state["lastState"]);
-            }
-            let ready = state["ready"].as_bool().unwrap_or(false);
-            out.field(2, "Ready", if ready { "True" } else { "False" });
-            out.field(2, "Restart Count", number(state, &["restartCount"]));
-        }
-        for (title, field) in [("Limits", "limits"), ("Requests", "requests")] {
-            let quantities = meta::at(container, &["resources", field]).and_then(Value::as_object);
-            if let Some(quantities) = quantities.filter(|quantities| !quantities.is_empty()) {
-                out.write_line(2, &format!("{title}:"));
-                quantities
-                    .iter()
-                    .for_each(|(name, quantity)| out.field(3, name, format_scalar(quantity)));
-            }
-        }
-        for (title, field) in [
-            ("Liveness", "livenessProbe"),
-            ("Readiness", "readinessProbe"),
-            ("Startup", "startupProbe"),
-        ] {
-            if let Some(spec) = container.get(field) {
-                out.field(2, title, format_probe(spec));
-            }
-        }
-        write_env_vars(out, object, container);
-        write_volume_mounts(out, container);
+
+    out.write_line(0, &format!("{}{title}:", indent.title));
+    for container in containers {
+        let status = statuses.iter().find(|status| status.name == container.name);
+        out.write_line(1, &format!("{}{}:", indent.name, container.name));
+        write_container(out, pod, container, status);
     }
 }
 
-fn write_image_and_ports(out: &mut DescribeWriter, container: &Value, state: Option<&Value>) {
-    if let Some(state) = state {
-        out.field(2, "Container ID", text(state, "containerID"));
+fn write_container(
+    out: &mut DescribeWriter,
+    pod: &Value,
+    container: &Container,
+    status: Option<&ContainerStatus>,
+) {
+    if let Some(status) = status {
+        out.field(2, "Container ID", &status.container_id);
     }
-    out.field(2, "Image", text(container, "image"));
-    if let Some(state) = state {
-        out.field(2, "Image ID", text(state, "imageID"));
+    out.field(2, "Image", &container.image);
+    if let Some(status) = status {
+        out.field(2, "Image ID", &status.image_id);
     }
-    for (title, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
-        let ports: Vec<String> = items(container, &["ports"])
-            .map(|port| {
-                let protocol = match text(port, "protocol") {
-                    "" => "TCP",
-                    protocol => protocol,
-                };
-                let name = match text(port, "name") {
-                    "" => String::new(),
-                    name => format!(" ({name})"),
-                };
-                format!("{}/{protocol}{name}", number(port, &[field]))
-            })
-            .collect();
-        let plural = if ports.len() > 1 { "s" } else { "" };
-        out.field(2, &format!("{title}{plural}"), none_placeholder_if_empty(&ports.join(", ")));
+
+    write_ports(out, "Port", &container.ports, |port| port.container_port);
+    write_ports(out, "Host Port", &container.ports, |port| port.host_port);
+    write_arguments(out, "Command", &container.command);
+    write_arguments(out, "Args", &container.args);
+
+    if let Some(status) = status {
+        write_container_state(out, "State", &status.state);
+        if status.last_state.terminated.is_some() {
+            write_container_state(out, "Last State", &status.last_state);
+        }
+        out.field(2, "Ready", if status.ready { "True" } else { "False" });
+        out.field(2, "Restart Count", status.restart_count);
+    }
+
+    write_quantities(out, "Limits", &container.resources.limits);
+    write_quantities(out, "Requests", &container.resources.requests);
+
+    for (title, probe) in [
+        ("Liveness", &container.liveness_probe),
+        ("Readiness", &container.readiness_probe),
+        ("Startup", &container.startup_probe),
+    ] {
+        if let Some(probe) = probe {
+            out.field(2, title, format_probe(probe));
+        }
+    }
+
+    write_env_sources(out, &container.env_from);
+    write_env_vars(out, pod, &container.env);
+    write_volume_mounts(out, &container.volume_mounts);
+}
+
+fn write_ports(
+    out: &mut DescribeWriter,
+    title: &str,
+    ports: &[ContainerPort],
+    number: fn(&ContainerPort) -> i64,
+) {
+    let mut texts = Vec::new();
+    for port in ports {
+        let text = format!("{}/{}", number(port), or_if_empty(&port.protocol, "TCP"));
+        texts.push(if port.name.is_empty() { text } else { format!("{text} ({})", port.name) });
+    }
+
+    let plural = if ports.len() > 1 { "s" } else { "" };
+    out.field(2, &format!("{title}{plural}"), none_placeholder_if_empty(&texts.join(", ")));
+}
+
+fn write_arguments(out: &mut DescribeWriter, title: &str, arguments: &[String]) {
+    if !arguments.is_empty() {
+        out.write_line(2, &format!("{title}:"));
+    }
+    for line in arguments.iter().flat_map(|argument| argument.split('\n')) {
+        out.write_line(3, line);
     }
 }
 
-fn write_container_state(out: &mut DescribeWriter, title: &str, state: &Value) {
-    if let Some(running) = state.get("running") {
+fn write_quantities(out: &mut DescribeWriter, title: &str, quantities: &Quantities) {
+    if !quantities.is_empty() {
+        out.write_line(2, &format!("{title}:"));
+    }
+    for (name, quantity) in quantities {
+        out.field(3, name, quantity);
+    }
+}
+
+fn write_container_state(out: &mut DescribeWriter, title: &str, state: &ContainerState) {
+    if let Some(running) = &state.running {
         out.field(2, title, "Running");
-        out.field(3, "Started", format_time(text(running, "startedAt")));
-    } else if let Some(terminated) = state.get("terminated") {
+        out.field(3, "Started", format_time(&running.started_at));
+    } else if let Some(terminated) = &state.terminated {
         out.field(2, title, "Terminated");
-        out.write_field_if_set(3, "Reason", text(terminated, "reason"));
-        out.write_field_if_set(3, "Message", text(terminated, "message"));
-        out.field(3, "Exit Code", number(terminated, &["exitCode"]));
-        if number(terminated, &["signal"]) > 0 {
-            out.field(3, "Signal", number(terminated, &["signal"]));
+        out.write_field_if_set(3, "Reason", &terminated.reason);
+        out.write_field_if_set(3, "Message", &terminated.message);
+        out.field(3, "Exit Code", terminated.exit_code.unwrap_or(0));
+        if terminated.signal > 0 {
+            out.field(3, "Signal", terminated.signal);
         }
-        out.field(3, "Started", format_time(text(terminated, "startedAt")));
-        out.field(3, "Finished", format_time(text(terminated, "finishedAt")));
+        out.field(3, "Started", format_time(&terminated.started_at));
+        out.field(3, "Finished", format_time(&terminated.finished_at));
     } else {
         out.field(2, title, "Waiting");
-        out.write_field_if_set(3, "Reason", meta::text(state, &["waiting", "reason"]));
+        out.write_field_if_set(3, "Reason", &state.waiting.reason);
     }
 }
 
-fn format_probe(probe: &Value) -> String {
-    let setting =
-        |field: &str, default: i64| probe.get(field).and_then(Value::as_i64).unwrap_or(default);
-    let settings = format!(
-        "delay={}s timeout={}s period={}s #success={} #failure={}",
-        setting("initialDelaySeconds", 0),
-        setting("timeoutSeconds", 1),
-        setting("periodSeconds", 10),
-        setting("successThreshold", 1),
-        setting("failureThreshold", 3)
-    );
-    if let Some(exec) = probe.get("exec") {
-        return format!("exec [{}] {settings}", string_array_at(exec, &["command"]).join(" "));
-    }
-    if let Some(get) = probe.get("httpGet") {
-        let scheme = text(get, "scheme").to_lowercase();
-        let scheme = if scheme.is_empty() { "http" } else { &scheme };
-        let (host, port, path) =
-            (text(get, "host"), format_scalar(&get["port"]), text(get, "path"));
-        return format!("http-get {scheme}://{host}:{port}{path} {settings}");
-    }
-    if let Some(tcp) = probe.get("tcpSocket") {
-        let (host, port) = (text(tcp, "host"), format_scalar(&tcp["port"]));
-        return format!("tcp-socket {host}:{port} {settings}");
-    }
-    let grpc = &probe["grpc"];
-    format!("grpc <pod>:{} {} {settings}", format_scalar(&grpc["port"]), text(grpc, "service"))
+fn format_probe(probe: &Probe) -> String {
+    let action = if let Some(exec) = &probe.exec {
+        format!("exec [{}]", exec.command.join(" "))
+    } else if let Some(get) = &probe.http_get {
+        let scheme = or_if_empty(&get.scheme, "http").to_lowercase();
+        format!("http-get {scheme}://{}:{}{}", get.host, get.port, get.path)
+    } else if let Some(tcp) = &probe.tcp_socket {
+        format!("tcp-socket {}:{}", tcp.host, tcp.port)
+    } else {
+        format!("grpc <pod>:{} {}", probe.grpc.port, probe.grpc.service)
+    };
+
+    format!(
+        "{action} delay={}s timeout={}s period={}s #success={} #failure={}",
+        probe.initial_delay_seconds,
+        probe.timeout_seconds.unwrap_or(1),
+        probe.period_seconds.unwrap_or(10),
+        probe.success_threshold.unwrap_or(1),
+        probe.failure_threshold.unwrap_or(3)
+    )
 }
 
-fn write_env_vars(out: &mut DescribeWriter, pod: &Value, container: &Value) {
-    let mut from = items(container, &["envFrom"]).peekable();
-    if from.peek().is_some() {
+fn write_env_sources(out: &mut DescribeWriter, sources: &[EnvFrom]) {
+    if !sources.is_empty() {
         out.write_line(2, "Environment Variables from:");
-        for source in from {
-            let (kind, source_ref) = match source.get("configMapRef") {
-                Some(config) => ("ConfigMap", config),
-                None => ("Secret", &source["secretRef"]),
-            };
-            let prefix = match text(source, "prefix") {
-                "" => String::new(),
-                prefix => format!(" with prefix '{prefix}'"),
-            };
-            let optional = source_ref["optional"].as_bool().unwrap_or(false);
-            let name = text(source_ref, "name");
-            out.write_line(3, &format!("{name}\t{kind}{prefix}\tOptional: {optional}"));
-        }
     }
-    let mut all = items(container, &["env"]).peekable();
-    out.write_line(2, if all.peek().is_some() { "Environment:" } else { "Environment:\t<none>" });
-    for entry in all {
-        let name = text(entry, "name");
-        let from = &entry["valueFrom"];
-        let key = |reference: &Value, kind: &str| {
-            let optional = reference["optional"].as_bool().unwrap_or(false);
-            let (key, owner) = (text(reference, "key"), text(reference, "name"));
-            format!("<set to the key '{key}' {kind} '{owner}'>\tOptional: {optional}")
+
+    for source in sources {
+        let (kind, Reference { name, optional, .. }) = match &source.config_map_ref {
+            Some(config) => ("ConfigMap", config),
+            None => ("Secret", &source.secret_ref),
         };
-        if let Some(field) = from.get("fieldRef") {
-            let path = text(field, "fieldPath");
-            let version = match text(field, "apiVersion") {
-                "" => "v1",
-                version => version,
-            };
+        let prefix = match source.prefix.as_str() {
+            "" => String::new(),
+            prefix => format!(" with prefix '{prefix}'"),
+        };
+        out.write_line(3, &format!("{name}\t{kind}{prefix}\tOptional: {optional}"));
+    }
+}
+
+/// `pod` is JSON, because a variable can name any of its fields.
+fn write_env_vars(out: &mut DescribeWriter, pod: &Value, variables: &[EnvVar]) {
+    out.write_line(2, if variables.is_empty() { "Environment:\t<none>" } else { "Environment:" });
+
+    for EnvVar { name, value, value_from } in variables {
+        let source = value_from.as_ref();
+        if let Some(field) = source.and_then(|it| it.field_ref.as_ref()) {
+            let path = &field.field_path;
+            let version = or_if_empty(&field.api_version, "v1");
             let steps: Vec<&str> = path.split('.').collect();
             out.field(3, name, format!("{} ({version}:{path})", meta::text(pod, &steps)));
-        } else if let Some(resource) = from.get("resourceFieldRef") {
-            out.field(3, name, format!("({})", text(resource, "resource")));
-        } else if let Some(secret) = from.get("secretKeyRef") {
-            out.field(3, name, key(secret, "in secret"));
-        } else if let Some(config) = from.get("configMapKeyRef") {
-            out.field(3, name, key(config, "of config map"));
+        } else if let Some(field) = source.and_then(|it| it.resource_field_ref.as_ref()) {
+            out.field(3, name, format!("({})", field.resource));
+        } else if let Some(secret) = source.and_then(|it| it.secret_key_ref.as_ref()) {
+            out.field(3, name, format_key_reference(secret, "in secret"));
+        } else if let Some(config) = source.and_then(|it| it.config_map_key_ref.as_ref()) {
+            out.field(3, name, format_key_reference(config, "of config map"));
         } else {
-            let mut lines = text(entry, "value").split('\n');
+            let mut lines = value.as_deref().unwrap_or("").split('\n');
             out.field(3, name, lines.next().unwrap_or(""));
             lines.for_each(|line| out.write_line(3, &format!("\t{line}")));
         }
     }
 }
 
-fn write_volume_mounts(out: &mut DescribeWriter, container: &Value) {
-    let mut mounts: Vec<&Value> = items(container, &["volumeMounts"]).collect();
-    mounts.sort_stable_by_key(|mount| text(mount, "mountPath"));
+fn format_key_reference(reference: &Reference, kind: &str) -> String {
+    let Reference { name, key, optional } = reference;
+    format!("<set to the key '{key}' {kind} '{name}'>\tOptional: {optional}")
+}
+
+fn write_volume_mounts(out: &mut DescribeWriter, mounts: &[VolumeMount]) {
+    let mut mounts: Vec<&VolumeMount> = mounts.iter().collect();
+    mounts.sort_stable_by(|a, b| a.mount_path.cmp(&b.mount_path));
+
     out.write_line(2, if mounts.is_empty() { "Mounts:\t<none>" } else { "Mounts:" });
     for mount in mounts {
-        let mut flags =
-            if mount["readOnly"].as_bool() == Some(true) { "ro" } else { "rw" }.to_owned();
-        if !text(mount, "subPath").is_empty() {
-            flags.push_str(&format!(",path={:?}", text(mount, "subPath")));
+        let mut flags = if mount.read_only { "ro" } else { "rw" }.to_owned();
+        if !mount.sub_path.is_empty() {
+            flags.push_str(&format!(",path={:?}", mount.sub_path));
         }
-        let (path, name) = (text(mount, "mountPath"), text(mount, "name"));
-        out.write_line(3, &format!("{path} from {name} ({flags})"));
+        out.write_line(3, &format!("{} from {} ({flags})", mount.mount_path, mount.name));
     }
 }
 
-/// The known volume sources, as (source field, type description, [(label, field)]).
-const VOLUMES: [(&str, &str, &[(&str, &str)]); 5] = [
-    (
-        "hostPath",
-        "HostPath (bare host directory volume)",
-        &[("Path", "path"), ("HostPathType", "type")],
-    ),
-    (
-        "emptyDir",
-        "EmptyDir (a temporary directory that shares a pod's lifetime)",
-        &[("Medium", "medium"), ("SizeLimit", "sizeLimit")],
-    ),
-    (
-        "secret",
-        "Secret (a volume populated by a Secret)",
-        &[("SecretName", "secretName"), ("Optional", "optional")],
-    ),
-    (
-        "configMap",
-        "ConfigMap (a volume populated by a ConfigMap)",
-        &[("Name", "name"), ("Optional", "optional")],
-    ),
-    (
-        "persistentVolumeClaim",
-        "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)",
-        &[("ClaimName", "claimName"), ("ReadOnly", "readOnly")],
-    ),
-];
-
-/// Returns the text to print for a volume field that is not set.
-fn unset_field_placeholder(field: &str) -> &'static str {
-    match field {
-        "sizeLimit" => "<unset>",
-        "type" => "<none>",
-        "optional" | "readOnly" => "false",
-        _ => "",
-    }
-}
-
-fn write_volumes(out: &mut DescribeWriter, spec: &Value, level: usize) {
-    let (indent, name_indent) = if level == 0 { ("", "") } else { ("  ", " ") };
-    let mut all = items(spec, &["volumes"]).peekable();
-    if all.peek().is_none() {
-        out.write_line(0, &format!("{indent}Volumes:\t<none>"));
+fn write_volumes(out: &mut DescribeWriter, volumes: &[Volume], indent: Indent) {
+    if volumes.is_empty() {
+        out.write_line(0, &format!("{}Volumes:\t<none>", indent.title));
         return;
     }
-    out.write_line(0, &format!("{indent}Volumes:"));
-    for volume in all {
-        out.write_line(1, &format!("{name_indent}{}:", text(volume, "name")));
-        if let Some((field, description, fields)) =
-            VOLUMES.iter().find(|(field, ..)| volume.get(*field).is_some())
-        {
-            out.field(2, "Type", description);
-            for (title, name) in *fields {
-                let value = format_scalar(&volume[*field][*name]);
-                out.field(
-                    2,
-                    title,
-                    if value.is_empty() { unset_field_placeholder(name) } else { &value },
-                );
-            }
-        } else if let Some(projected) = volume.get("projected") {
-            let description =
-                "Projected (a volume that contains injected data from multiple sources)";
-            out.field(2, "Type", description);
-            items(projected, &["sources"]).for_each(|source| write_projected_source(out, source));
-        } else if volume.get("downwardAPI").is_some() {
-            out.field(2, "Type", "DownwardAPI (a volume populated by information about the pod)");
-            out.write_line(2, "Items:");
-            for item in items(volume, &["downwardAPI", "items"]) {
-                let field_path = meta::text(item, &["fieldRef", "fieldPath"]);
-                out.write_line(3, &format!("{field_path} -> {}", text(item, "path")));
-            }
-        } else {
-            let mut kinds = volume.as_object().into_iter().flatten().map(|(name, _)| name);
-            let kind = kinds.find(|name| *name != "name").cloned();
-            out.field(2, "Type", kind.unwrap_or_else(|| "<unknown>".to_owned()));
-        }
+
+    out.write_line(0, &format!("{}Volumes:", indent.title));
+    for volume in volumes {
+        out.write_line(1, &format!("{}{}:", indent.name, volume.name));
+        write_volume_source(out, volume);
     }
 }
 
-fn write_projected_source(out: &mut DescribeWriter, source: &Value) {
-    let optional = |object: &Value| object["optional"].as_bool().unwrap_or(false);
-    if let Some(secret) = source.get("secret") {
-        out.field(2, "SecretName", text(secret, "name"));
-        out.field(2, "Optional", optional(secret));
-    } else if source.get("downwardAPI").is_some() {
+fn write_volume_source(out: &mut DescribeWriter, volume: &Volume) {
+    const CLAIM: &str =
+        "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)";
+
+    if let Some(host_path) = &volume.host_path {
+        out.field(2, "Type", "HostPath (bare host directory volume)");
+        out.field(2, "Path", &host_path.path);
+        out.field(2, "HostPathType", none_placeholder_if_empty(&host_path.kind));
+    } else if let Some(empty_dir) = &volume.empty_dir {
+        out.field(2, "Type", "EmptyDir (a temporary directory that shares a pod's lifetime)");
+        out.field(2, "Medium", &empty_dir.medium);
+        out.field(2, "SizeLimit", or_if_empty(&empty_dir.size_limit.to_string(), "<unset>"));
+    } else if let Some(secret) = &volume.secret {
+        out.field(2, "Type", "Secret (a volume populated by a Secret)");
+        out.field(2, "SecretName", &secret.secret_name);
+        out.field(2, "Optional", secret.optional);
+    } else if let Some(config) = &volume.config_map {
+        out.field(2, "Type", "ConfigMap (a volume populated by a ConfigMap)");
+        out.field(2, "Name", &config.name);
+        out.field(2, "Optional", config.optional);
+    } else if let Some(claim) = &volume.persistent_volume_claim {
+        out.field(2, "Type", CLAIM);
+        out.field(2, "ClaimName", &claim.claim_name);
+        out.field(2, "ReadOnly", claim.read_only);
+    } else if let Some(projected) = &volume.projected {
+        let description = "Projected (a volume that contains injected data from multiple sources)";
+        out.field(2, "Type", description);
+        projected.sources.iter().for_each(|source| write_projected_source(out, source));
+    } else if let Some(downward_api) = &volume.downward_api {
+        out.field(2, "Type", "DownwardAPI (a volume populated by information about the pod)");
+        out.write_line(2, "Items:");
+        for item in &downward_api.items {
+            out.write_line(3, &format!("{} -> {}", item.field_ref.field_path, item.path));
+        }
+    } else {
+        out.field(
+            2,
+            "Type",
+            volume.other_sources.keys().next().map_or("<unknown>", String::as_str),
+        );
+    }
+}
+
+fn write_projected_source(out: &mut DescribeWriter, source: &Projection) {
+    if let Some(secret) = &source.secret {
+        out.field(2, "SecretName", &secret.name);
+        out.field(2, "Optional", secret.optional);
+    } else if source.downward_api.is_some() {
         out.field(2, "DownwardAPI", true);
-    } else if let Some(config) = source.get("configMap") {
-        out.field(2, "ConfigMapName", text(config, "name"));
-        out.field(2, "Optional", optional(config));
-    } else if let Some(token) = source.get("serviceAccountToken") {
-        out.field(2, "TokenExpirationSeconds", number(token, &["expirationSeconds"]));
+    } else if let Some(config) = &source.config_map {
+        out.field(2, "ConfigMapName", &config.name);
+        out.field(2, "Optional", config.optional);
+    } else if let Some(token) = &source.service_account_token {
+        out.field(2, "TokenExpirationSeconds", token.expiration_seconds);
     }
 }

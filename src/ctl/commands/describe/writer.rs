@@ -9,13 +9,13 @@ use jiff::{Timestamp, tz::TimeZone};
 use tabwriter::TabWriter;
 
 use crate::ctl::output::escape;
+use crate::ctl::view::{Metadata, Strings};
+use crate::object::time;
 use crate::object::time::human_duration;
-use crate::object::{Value, meta, time};
+use crate::object::well_known::annotation::LAST_APPLIED;
 
 /// Longest annotation that is printed on the same line as its key, as in kubectl.
 const ANNOTATION_COLUMNS_MAX: usize = 140;
-/// This annotation is hidden because it repeats the whole object.
-const ANNOTATION_HIDDEN: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Accumulates indented lines with tab-separated columns.
 #[derive(Default)]
@@ -57,24 +57,26 @@ impl DescribeWriter {
     }
 
     /// Writes a string map such as labels, one key and value per line.
-    pub fn write_string_map(&mut self, title: &str, map: Option<&Value>, separator: &str) {
-        let entries = map.and_then(Value::as_object).into_iter().flatten();
-        let lines: Vec<String> = entries
-            .map(|(name, value)| format!("{name}{separator}{}", value.as_str().unwrap_or("")))
-            .collect();
+    pub fn write_string_map(&mut self, title: &str, map: &Strings, separator: &str) {
+        let lines: Vec<String> =
+            map.iter().map(|(name, value)| format!("{name}{separator}{value}")).collect();
         self.list(title, &lines);
     }
 
-    /// Writes annotations. Long values go on the lines below their key.
-    pub fn annotations(&mut self, map: Option<&Value>) {
-        let entries = map.and_then(Value::as_object).into_iter().flatten();
+    /// Writes labels and annotations. Long annotations go on the lines below their key.
+    pub fn labels_and_annotations(&mut self, metadata: &Metadata) {
+        self.write_string_map("Labels", &metadata.labels, "=");
+
+        // The last applied configuration is hidden, because it repeats the whole object.
+        let annotations = metadata.annotations.iter().flatten();
         let mut lines = Vec::new();
-        for (name, value) in entries.filter(|(name, _)| *name != ANNOTATION_HIDDEN) {
-            let value = value.as_str().unwrap_or("").trim_end_matches('\n');
+        for (name, value) in annotations.filter(|(name, _)| *name != LAST_APPLIED) {
+            let value = value.trim_end_matches('\n');
             if value.len() + name.len() + 2 <= ANNOTATION_COLUMNS_MAX && !value.contains('\n') {
                 lines.push(format!("{name}: {value}"));
                 continue;
             }
+
             lines.push(format!("{name}:"));
             lines.extend(value.lines().map(|line| {
                 let short: String = line.chars().take(ANNOTATION_COLUMNS_MAX - 2).collect();
@@ -103,38 +105,13 @@ impl DescribeWriter {
     }
 }
 
-/// Returns a string field, or "" if it is missing.
-pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    meta::text(value, &[field])
-}
-
-/// Iterates over the array at `path`.
-pub fn items<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> {
-    meta::at(value, path).and_then(Value::as_array).into_iter().flatten()
-}
-
-/// Returns the strings of the array at `path`.
-pub fn string_array_at(value: &Value, path: &[&str]) -> Vec<String> {
-    items(value, path).filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
-/// Returns the integer at `path`, or 0 if it is missing.
-pub fn number(value: &Value, path: &[&str]) -> i64 {
-    meta::at(value, path).and_then(Value::as_i64).unwrap_or(0)
-}
-
-/// Formats a scalar without JSON quotes. Null becomes "".
-pub fn format_scalar(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
+pub fn or_if_empty<'a>(text: &'a str, fallback: &'a str) -> &'a str {
+    if text.is_empty() { fallback } else { text }
 }
 
 /// Returns `text`, or `<none>` if it is empty.
 pub fn none_placeholder_if_empty(text: &str) -> &str {
-    if text.is_empty() { "<none>" } else { text }
+    or_if_empty(text, "<none>")
 }
 
 /// Formats a timestamp as RFC 1123 in the local time zone.
@@ -164,8 +141,8 @@ mod tests {
     fn values_are_aligned() {
         let mut out = DescribeWriter::default();
         out.field(0, "Name", "a");
-        out.write_string_map("Labels", Some(&json!({"x": "1", "y": "2"})), "=");
-        out.write_string_map("Node-Selectors", None, "=");
+        out.write_string_map("Labels", &crate::ctl::view::read(&json!({"x": "1", "y": "2"})), "=");
+        out.write_string_map("Node-Selectors", &Strings::new(), "=");
         assert_eq!(
             out.finish(),
             "Name:            a\nLabels:          x=1\n                 y=2\n\

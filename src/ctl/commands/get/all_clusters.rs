@@ -6,13 +6,13 @@
 use futures::StreamExt;
 
 use super::{ACCEPT_TABLE, Get, sort_rows};
-use crate::ctl::commands::cluster::list_clusters;
-use crate::ctl::errors::format_error;
+use crate::ctl::clusters::list_clusters;
+use crate::ctl::errors::{EXIT_FAILURE, format_error};
 use crate::ctl::output::custom::Output;
 use crate::ctl::output::{self, ColumnWidths, OutputFormat, TableColumnDefinitions, notice};
 use crate::ctl::resource::discovery::{Kind, UnknownType};
 use crate::ctl::session::Session;
-use crate::object::federation::ready_condition;
+use crate::ctl::view::cluster::Cluster;
 use crate::object::status::Status;
 use crate::object::{Value, meta};
 
@@ -33,20 +33,24 @@ pub(super) async fn run(get: &Get, hub: &Session) -> anyhow::Result<i32> {
     anyhow::ensure!(!get.selection.args.is_empty(), "you must specify the type of resource to get");
     let clusters = list_clusters(hub).await?;
     anyhow::ensure!(!clusters.is_empty(), "no cluster has joined; see `clusterd ctl cluster join`");
+
     let fetches: Vec<_> = clusters.iter().map(|it| fetch(get, hub, it, is_table)).collect();
     let fetched: Vec<Fetched> =
         futures::stream::iter(fetches).buffered(CONCURRENT_CLUSTERS_MAX).collect().await;
+
     let mut code = 0;
     for text in error_lines(&clusters, &fetched, get.ignore_not_found) {
         notice!("{text}");
-        code = crate::ctl::EXIT_FAILURE;
+        code = EXIT_FAILURE;
     }
+
     let results: Vec<_> = fetched.into_iter().flat_map(|it| it.results).collect();
     if !is_table {
         let objects = results.iter().flat_map(|(kind, all)| all.iter().map(move |it| (kind, it)));
         get.print_fetched_objects(objects.map(|(kind, it)| (kind, it.clone())).collect(), false)?;
         return Ok(code);
     }
+
     let text = format_tables(get, results)?;
     if text.is_empty() && code == 0 && !get.ignore_not_found {
         notice!("No resources found");
@@ -60,24 +64,30 @@ pub(super) fn cluster_of(object: &Value) -> &str {
     meta::text(object, &["metadata", "annotations", CLUSTER_ANNOTATION])
 }
 
-async fn fetch(get: &Get, hub: &Session, cluster: &Value, is_table: bool) -> Fetched {
+async fn fetch(get: &Get, hub: &Session, cluster: &Cluster, is_table: bool) -> Fetched {
     let failed = |error| Fetched { results: Vec::new(), errors: vec![error] };
-    let (name, is_hub) = (meta::name(cluster), cluster["spec"]["hub"] == true);
-    let ready = ready_condition(cluster);
-    if !is_hub && ready["status"] == "False" {
-        return failed(anyhow::anyhow!("not ready: {}", meta::text(ready, &["message"])));
+    let name = cluster.metadata.name.as_str();
+    let is_hub = cluster.spec.hub;
+    if !is_hub
+        && let Some(ready) = cluster.ready_condition()
+        && ready.status == "False"
+    {
+        return failed(anyhow::anyhow!("not ready: {}", ready.message));
     }
+
     let member = hub.of_member(name);
     let session = if is_hub { hub } else { &member };
     let queries = match get.build_resource_queries(session).await {
         Ok(queries) => queries,
         Err(error) => return failed(error),
     };
+
     let mut fetched = Fetched::default();
     for query in &queries {
         let accept = if is_table { ACCEPT_TABLE } else { "application/json" };
         let (mut values, errors) = get.fetch_quietly(session, query, accept).await;
         fetched.errors.extend(errors.into_iter().map(anyhow::Error::new));
+
         if is_table {
             let rows = values.iter_mut().filter_map(|table| table.get_mut("rows")?.as_array_mut());
             rows.flatten().for_each(|row| meta::set(row, &["cluster"], name));
@@ -93,7 +103,7 @@ async fn fetch(get: &Get, hub: &Session, cluster: &Value, is_table: bool) -> Fet
 }
 
 /// Formats the errors. That something does not exist is reported only if it exists in no cluster.
-fn error_lines(clusters: &[Value], fetched: &[Fetched], ignore_not_found: bool) -> Vec<String> {
+fn error_lines(clusters: &[Cluster], fetched: &[Fetched], ignore_not_found: bool) -> Vec<String> {
     let is_not_found =
         |error: &anyhow::Error| error.downcast_ref::<Status>().is_some_and(Status::is_not_found);
     let mut lines = Vec::new();
@@ -101,9 +111,10 @@ fn error_lines(clusters: &[Value], fetched: &[Fetched], ignore_not_found: bool) 
         for error in &one.errors {
             let text = format_error(error).unwrap_or_default();
             if !is_not_found(error) && !error.is::<UnknownType>() {
-                lines.push(format!("cluster {}: {text}", meta::name(cluster)));
+                lines.push(format!("cluster {}: {text}", cluster.metadata.name));
                 continue;
             }
+
             let lacks_it = |other: &Fetched| {
                 other.results.is_empty()
                     || other.errors.iter().any(|it| it.to_string() == error.to_string())
@@ -122,6 +133,7 @@ fn format_tables(get: &Get, results: Vec<(Kind, Vec<Value>)>) -> anyhow::Result<
     let name = |kind: &Kind| kind.gvr.group_resource();
     let has_several_kinds = results.iter().any(|(kind, _)| name(kind) != name(&results[0].0));
     let options = |kind: &Kind| get.table_options(kind, 1 + usize::from(has_several_kinds));
+
     let mut groups: Vec<(Kind, TableColumnDefinitions, Vec<Value>)> = Vec::new();
     for (kind, tables) in results {
         let columns = |table: &Value| TableColumnDefinitions::from_table(table, options(&kind));
@@ -131,11 +143,13 @@ fn format_tables(get: &Get, results: Vec<(Kind, Vec<Value>)>) -> anyhow::Result<
             None => groups.push((kind, columns, tables)),
         }
     }
+
     let mut texts = Vec::new();
     for (kind, columns, mut tables) in groups {
         if let Some(path) = &get.sort_by {
             tables = sort_rows(tables, path)?;
         }
+
         let mut lines: Vec<Vec<String>> = Vec::new();
         for table in &tables {
             let rows = table["rows"].as_array().into_iter().flatten();
@@ -147,6 +161,7 @@ fn format_tables(get: &Get, results: Vec<(Kind, Vec<Value>)>) -> anyhow::Result<
         if lines.is_empty() {
             continue;
         }
+
         if !get.no_headers {
             lines.insert(0, [vec!["CLUSTER".to_owned()], columns.cells(options(&kind))].concat());
         }
@@ -189,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_missing_object_is_an_error_only_if_no_cluster_has_it() {
-        let clusters = ["a", "b"].map(|name| json!({"metadata": {"name": name}}));
+        let clusters =
+            ["a", "b"].map(|name| crate::ctl::view::read(&json!({"metadata": {"name": name}})));
         let found = || Fetched { results: vec![(pods(), Vec::new())], errors: Vec::new() };
         let with = |status: Status| Fetched { errors: vec![status.into()], ..found() };
         let missing = || with(Status::not_found(&pods().gvr, "web"));

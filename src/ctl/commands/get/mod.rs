@@ -9,6 +9,7 @@ use clap::Args;
 use futures::StreamExt;
 use http::{Request, header};
 use http_body_util::Full;
+use serde::Deserialize;
 
 use crate::client::http::{list_path, object_path};
 use crate::client::{ListOptions, Target};
@@ -22,6 +23,7 @@ use crate::ctl::resource::manifests::Files;
 use crate::ctl::resource::watcher::{WatchRetry, Watcher, WatcherEvent};
 use crate::ctl::resource::{self, ObjectSelectionArgs, ResourceRef};
 use crate::ctl::session::Session;
+use crate::ctl::view;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
@@ -68,6 +70,15 @@ pub struct Get {
     raw: Option<String>,
 }
 
+/// The object is a Table, or a Status if the event is an error.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct TableEvent {
+    #[serde(rename = "type")]
+    kind: String,
+    object: Value,
+}
+
 /// One resource type to get, and the requested objects. Without names, all objects are listed.
 struct ResourceQuery<'s> {
     kind: &'s Kind,
@@ -111,6 +122,7 @@ impl Get {
         if self.all_clusters {
             return all_clusters::run(self, session).await;
         }
+
         let query = self.build_resource_queries(session).await?;
         if self.watch || self.watch_only {
             let [only] = query.as_slice() else {
@@ -118,6 +130,7 @@ impl Get {
             };
             return self.watch(session, only).await;
         }
+
         match self.output {
             Output::Standard(OutputFormat::Table | OutputFormat::Wide) => {
                 self.print_tables(session, &query).await
@@ -142,6 +155,7 @@ impl Get {
             let found = resource::from_files(session, &self.files).await?;
             found.into_iter().map(|it| (it.namespace, ResourceRef::One(it.kind, it.name))).collect()
         };
+
         let mut query: Vec<ResourceQuery> = Vec::new();
         for (namespace, part) in parts {
             match part {
@@ -180,7 +194,7 @@ impl Get {
         for error in failures {
             if !(self.ignore_not_found && error.is_not_found()) {
                 notice!("{}", errors::format_status(&error, &error.message));
-                *code = crate::ctl::EXIT_FAILURE;
+                *code = errors::EXIT_FAILURE;
             }
         }
         responses
@@ -193,7 +207,9 @@ impl Get {
         query: &ResourceQuery<'_>,
         accept: &str,
     ) -> (Vec<Value>, Vec<Status>) {
-        let (mut responses, mut failures) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut failures = Vec::new();
+
         match &query.names {
             Some(names) => {
                 for (namespace, name) in names {
@@ -248,6 +264,7 @@ impl Get {
             if let Some(path) = &self.sort_by {
                 tables = sort_rows(tables, path)?;
             }
+
             let Some(header) = tables
                 .iter()
                 .find_map(|table| TableColumnDefinitions::from_table(table, table_options))
@@ -260,6 +277,7 @@ impl Get {
             if lines.is_empty() {
                 continue;
             }
+
             if !self.no_headers {
                 lines.insert(0, header.cells(table_options));
                 if printed > 0 {
@@ -269,6 +287,7 @@ impl Get {
             output::print(&ColumnWidths::default().lines(&lines))?;
             printed += 1;
         }
+
         if printed == 0 && code == 0 && !self.ignore_not_found {
             let namespaced = query.iter().any(|entry| entry.kind.namespaced);
             match namespaced && !self.all_namespaces {
@@ -290,6 +309,7 @@ impl Get {
             let responses = self.fetch(session, entry, "application/json", &mut code).await;
             objects.extend(entry.objects(responses).into_iter().map(|it| (entry.kind, it)));
         }
+
         let single =
             query.len() == 1 && query[0].names.as_ref().is_some_and(|names| names.len() == 1);
         self.print_fetched_objects(objects, single)?;
@@ -305,6 +325,7 @@ impl Get {
         if let Some(path) = &self.sort_by {
             custom::sort_by_jsonpath(&mut objects, |(_, object)| object, path)?;
         }
+
         let format = match &self.output {
             Output::Standard(OutputFormat::Name) => {
                 let names = objects.iter().map(|(kind, object)| {
@@ -319,20 +340,22 @@ impl Get {
             Output::Columns(columns) => {
                 let objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
                 let table = custom::table(columns, &objects, !self.no_headers);
-                return output::print(&table.map_err(anyhow::Error::msg)?);
+                return output::print(&table?);
             }
             other => other,
         };
+
         let print = |object: &Value| {
             output::print_data(&match format {
                 Output::Standard(format) => output::object(object, *format)?,
                 Output::Path(template) => template
                     .print(object)
                     .map_err(|error| anyhow::anyhow!("error executing jsonpath: {error}"))?,
-                Output::Go(template) => template.print(object).map_err(anyhow::Error::msg)?,
+                Output::Go(template) => template.print(object)?,
                 Output::Columns(_) => String::new(),
             })
         };
+
         let mut objects: Vec<Value> = objects.into_iter().map(|(_, object)| object).collect();
         match (single, objects.pop()) {
             (true, None) => {}
@@ -356,6 +379,7 @@ impl Get {
             }
             Some(_) => anyhow::bail!("--watch supports at most one object name"),
         };
+
         anyhow::ensure!(self.sort_by.is_none(), "--sort-by cannot be used with --watch");
         let format = match &self.output {
             Output::Standard(format) => *format,
@@ -364,6 +388,7 @@ impl Get {
         if matches!(format, OutputFormat::Table | OutputFormat::Wide) {
             return self.watch_table(session, kind, &target, options).await;
         }
+
         let watcher = Watcher { session, kind, target, options };
         let mut listed = false;
         let print = |event: WatcherEvent| {
@@ -403,6 +428,7 @@ impl Get {
             .unwrap_or_default();
         options.resource_version =
             pages.last().map(meta::resource_version).unwrap_or("").to_owned();
+
         let mut header_printed = self.no_headers;
         let mut print = |header: &TableColumnDefinitions, table: &Value| -> anyhow::Result<()> {
             let mut lines = header.rows(table, kind, table_options);
@@ -417,6 +443,7 @@ impl Get {
                 print(&header, page)?;
             }
         }
+
         let mut retry = WatchRetry::default();
         loop {
             let mut events = match open_table_watch(session, target, &options).await {
@@ -426,6 +453,7 @@ impl Get {
                     continue;
                 }
             };
+
             while let Some(event) = events.next().await {
                 let event = match event {
                     Ok(event) => event,
@@ -434,20 +462,22 @@ impl Get {
                         break;
                     }
                 };
-                retry = WatchRetry::default();
-                let event: Value = serde_json::from_slice(&event)?;
-                let table = &event["object"];
-                if meta::text(&event, &["type"]) == "ERROR" {
+                retry.reset();
+
+                let event: TableEvent = view::read(&serde_json::from_slice(&event)?);
+                let table = &event.object;
+                if event.kind == "ERROR" {
                     let status: Status = serde_json::from_value(table.clone())?;
                     return Err(status.into());
                 }
+
                 header = TableColumnDefinitions::from_table(table, table_options).unwrap_or(header);
                 let last = table["rows"].as_array().and_then(|rows| rows.last());
                 let revision = last.map_or("", |row| meta::resource_version(&row["object"]));
                 if !revision.is_empty() {
                     options.resource_version = revision.to_owned();
                 }
-                if meta::text(&event, &["type"]) != "BOOKMARK" {
+                if event.kind != "BOOKMARK" {
                     print(&header, table)?;
                 }
             }
@@ -460,6 +490,7 @@ fn sort_rows(mut tables: Vec<Value>, path: &Template) -> anyhow::Result<Vec<Valu
     let rows = tables.iter_mut().filter_map(|table| table.get_mut("rows").map(Value::take));
     let mut rows: Vec<Value> = rows.filter_map(|rows| rows.as_array().cloned()).flatten().collect();
     custom::sort_by_jsonpath(&mut rows, |row| &row["object"], path)?;
+
     tables.truncate(1);
     if let Some(table) = tables.first_mut() {
         table["rows"] = rows.into();

@@ -10,7 +10,8 @@ use crate::ctl::commands::attach;
 use crate::ctl::output::{self, notice};
 use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
-use crate::object::{Value, meta};
+use crate::ctl::view;
+use crate::ctl::view::pod::Pod;
 
 /// Options for running a pod in the foreground.
 pub struct Foreground {
@@ -44,13 +45,11 @@ impl Foreground {
     }
 
     async fn attach(&self, session: &Session, name: &str) -> anyhow::Result<i32> {
-        let running = |pod: &Value| {
-            let state = &pod["status"]["containerStatuses"][0]["state"];
-            state.get("running").is_some() || is_terminated(pod)
-        };
-        let pod = wait_for_pod(session, name, running).await?;
-        let (mut printed_bytes, mut attached) = (0, false);
-        if !is_terminated(&pod) {
+        let pod = wait_for_pod(session, name, has_started).await?;
+
+        let mut printed_bytes = 0;
+        let mut attached = false;
+        if !pod.is_finished() {
             printed_bytes = print_log(session, name, 0).await?;
             match attach::attach(session, &pod, name, self.stdin, self.quiet).await {
                 Ok(()) => attached = true,
@@ -59,22 +58,26 @@ impl Foreground {
                 ),
             }
         }
+
         if !self.wait_for_exit {
             if !attached {
                 print_log(session, name, printed_bytes).await?;
             }
             return Ok(0);
         }
-        let pod = wait_for_pod(session, name, is_terminated).await?;
+
+        let pod = wait_for_pod(session, name, Pod::is_finished).await?;
         if !attached {
             print_log(session, name, printed_bytes).await?;
         }
-        let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
-        let code = terminated["exitCode"].as_i64().and_then(|code| i32::try_from(code).ok());
-        match (meta::text(&pod, &["status", "phase"]), code) {
+
+        let container = pod.status.container_statuses.first();
+        let terminated = container.and_then(|container| container.state.terminated.as_ref());
+        let code = terminated.and_then(|it| i32::try_from(it.exit_code?).ok());
+        match (pod.status.phase.as_str(), code) {
             ("Succeeded", _) => Ok(0),
             (_, Some(code)) if code != 0 => {
-                let reason = meta::text(terminated, &["reason"]);
+                let reason = terminated.map_or("", |terminated| &terminated.reason);
                 notice!("pod {}/{name} terminated ({reason})", session.namespace);
                 Ok(code)
             }
@@ -91,20 +94,25 @@ async fn print_log(session: &Session, name: &str, from: usize) -> anyhow::Result
     Ok(bytes.len())
 }
 
-fn is_terminated(pod: &Value) -> bool {
-    matches!(meta::text(pod, &["status", "phase"]), "Succeeded" | "Failed")
+fn has_started(pod: &Pod) -> bool {
+    let container = pod.status.container_statuses.first();
+    container.is_some_and(|container| container.state.running.is_some()) || pod.is_finished()
 }
 
 /// Waits until the pod satisfies `condition`.
 async fn wait_for_pod(
     session: &Session,
     name: &str,
-    condition: impl Fn(&Value) -> bool,
-) -> anyhow::Result<Value> {
+    condition: impl Fn(&Pod) -> bool,
+) -> anyhow::Result<Pod> {
     let kind = session.kind("pods").await?;
     let watcher = Watcher::for_object(session, kind, &session.namespace, name);
+
     let handler = |event: WatcherEvent| match event {
-        WatcherEvent::Applied(pod) if condition(&pod) => Ok(ControlFlow::Break(pod)),
+        WatcherEvent::Applied(pod) => {
+            let pod = view::read(&pod);
+            Ok(if condition(&pod) { ControlFlow::Break(pod) } else { ControlFlow::Continue(()) })
+        }
         WatcherEvent::Deleted(_) => anyhow::bail!("pod {name:?} was deleted"),
         _ => Ok(ControlFlow::Continue(())),
     };

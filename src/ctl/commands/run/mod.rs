@@ -89,6 +89,7 @@ impl Run {
             "--dry-run=[server|client] can't be used with attached containers options (--attach, \
              --stdin, or --tty)"
         );
+
         self.create_pod(session, self.build_pod_manifest()?, attaches).await?;
         if let (true, Some(port)) = (self.expose, self.port) {
             let labels = self.pod_labels()?;
@@ -99,6 +100,7 @@ impl Run {
             let service = expose::service(&self.name, &json!({}), &labels, vec![port]);
             self.create_pod(session, service, attaches).await?;
         }
+
         if !attaches {
             return Ok(0);
         }
@@ -143,6 +145,7 @@ impl Run {
         if !env.is_empty() {
             container["env"] = env.into();
         }
+
         if let Some(port) = self.port {
             container["ports"] = json!([{ "containerPort": port }]);
         }
@@ -153,6 +156,7 @@ impl Run {
         if let Some(policy) = &self.image_pull_policy {
             container["imagePullPolicy"] = policy.as_str().into();
         }
+
         if self.stdin {
             container["stdin"] = true.into();
             container["stdinOnce"] = true.into();
@@ -163,6 +167,7 @@ impl Run {
         if self.privileged {
             container["securityContext"] = json!({"privileged": true});
         }
+
         let restart = format!("{:?}", self.restart);
         let mut pod = json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": self.name, "labels": self.pod_labels()?},

@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::placement::HOSTNAME;
 use super::{Inputs, Output, Workload, push, push_new, short_hash};
 use crate::ctl::compose::model::Project;
 use crate::ctl::stack::objects::is_same;
 use crate::ctl::stack::{SERVICE_LABEL, annotation, items, kind, label};
+use crate::ctl::view;
+use crate::ctl::view::node::Node;
+use crate::ctl::view::pod::Pod;
 use crate::model::storage::SELECTED_NODE;
+use crate::object::well_known::label::HOSTNAME;
 use crate::object::{Value, meta, storage_class};
 
 /// Paths that every node has, and that hold no data of an application.
@@ -72,9 +75,10 @@ impl Cluster {
         let service = label(workload, SERVICE_LABEL);
         let own = self.deployed.iter().filter(|object| label(object, SERVICE_LABEL) == service);
         // An evicted pod has a reason.
+        let pods = own.map(view::read::<Pod>);
         let present =
-            own.filter(|pod| !meta::is_deleting(pod) && pod["status"]["reason"].is_null());
-        present.filter_map(|pod| pod["spec"]["nodeName"].as_str()).map(str::to_owned).collect()
+            pods.filter(|pod| !pod.metadata.is_deleting() && pod.status.reason.is_empty());
+        present.map(|pod| pod.spec.node_name).filter(|node| !node.is_empty()).collect()
     }
 
     /// Whether a node meets all constraints. Of an unknown node, only the name can be checked.
@@ -114,9 +118,8 @@ fn meets(node: &Value, constraint: &Value) -> bool {
 
 fn takes_pods(node: &Value) -> bool {
     // A node that is not ready has a taint too.
-    let mut taints = items(&node["spec"]["taints"]).iter();
-    node["spec"]["unschedulable"] != true
-        && taints.all(|taint| taint["effect"] == "PreferNoSchedule")
+    let Node { spec, .. } = view::read(node);
+    !spec.unschedulable && spec.taints.iter().all(|taint| taint.effect == "PreferNoSchedule")
 }
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

@@ -65,6 +65,7 @@ impl<'a> Converter<'a> {
         self.container = json!({"name": object_name(self.name)});
         self.convert_image();
         self.convert_command();
+
         for (name, value) in &service.environment {
             append(&mut self.container["env"], json!({"name": name, "value": escape(value)}));
         }
@@ -76,12 +77,14 @@ impl<'a> Converter<'a> {
                 self.container[field] = json!(true);
             }
         }
+
         let mut template = self.template.take();
         self.add_labels(&self.locate("labels"), &mut template, &service.labels);
         self.template = template;
         for (key, value) in &service.annotations {
             self.template["metadata"]["annotations"][key] = json!(value);
         }
+
         self.convert_healthcheck();
         self.convert_lifecycle();
         self.convert_resources();
@@ -92,7 +95,8 @@ impl<'a> Converter<'a> {
 
     /// Returns the build of the service whose image this one names, as a worker does that of its server.
     fn image_built_by_another(&self) -> Option<&'a String> {
-        let (project, inputs) = (self.project, self.inputs);
+        let project = self.project;
+        let inputs = self.inputs;
         let wanted = self.service.image.as_deref()?.trim_end_matches(":latest");
         inputs.images.iter().find_map(|(name, built)| {
             let image = image_name(&inputs.stack, name, project.services.get(name)?);
@@ -101,9 +105,11 @@ impl<'a> Converter<'a> {
     }
 
     fn convert_image(&mut self) {
-        let (service, inputs) = (self.service, self.inputs);
+        let service = self.service;
+        let inputs = self.inputs;
         let built = inputs.images.get(self.name).or_else(|| self.image_built_by_another());
         self.needs_local_image = built.is_some() && !inputs.is_pushed;
+
         let policy = match service.pull_policy.as_deref() {
             _ if self.needs_local_image => "Never",
             _ if built.is_some() => "IfNotPresent",
@@ -115,9 +121,11 @@ impl<'a> Converter<'a> {
                 "Always"
             }
         };
+
         let named = || image_name(&inputs.stack, self.name, service);
         self.container["image"] = json!(built.cloned().unwrap_or_else(named));
         self.container["imagePullPolicy"] = json!(policy);
+
         if let Some(runtime) = service.runtime.as_deref().filter(|runtime| *runtime != "runc") {
             self.template["spec"]["runtimeClassName"] = json!(runtime);
             self.warn("runtime", &format!("the cluster needs a RuntimeClass named {runtime:?}"));
@@ -136,6 +144,7 @@ impl<'a> Converter<'a> {
             }
             both => both,
         };
+
         for (field, words) in [("command", command), ("args", args)] {
             if let Some(words) = words.filter(|words| !words.is_empty()) {
                 self.container[field] = escape_all(words);
@@ -162,11 +171,13 @@ impl<'a> Converter<'a> {
             }
             return;
         };
+
         let timeout = seconds(check.timeout.filter(|time| *time > 0).unwrap_or(TIMEOUT));
         let probe = |period: u64, failures: u32| {
             json!({"exec": {"command": escape_all(&command)}, "periodSeconds": period,
                 "timeoutSeconds": timeout, "failureThreshold": failures})
         };
+
         let interval = check.interval_seconds();
         let start_interval = check.start_interval.filter(|time| *time > 0).map(seconds);
         let start_interval = start_interval.unwrap_or(interval.min(seconds(START_INTERVAL)));
@@ -179,6 +190,7 @@ impl<'a> Converter<'a> {
         let service = self.service;
         let grace = seconds(service.stop_grace_period.unwrap_or(STOP_GRACE_PERIOD));
         self.template["spec"]["terminationGracePeriodSeconds"] = json!(grace);
+
         if let Some(signal) = &service.stop_signal {
             let number = signal.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
             let name = number.and_then(|index| SIGNALS.get(index).copied()).unwrap_or(signal);
@@ -186,6 +198,7 @@ impl<'a> Converter<'a> {
             self.container["lifecycle"]["stopSignal"] = json!(name);
             self.template["spec"]["os"] = json!({"name": "linux"});
         }
+
         for (key, field, hooks) in [
             ("post_start", "postStart", &service.post_start),
             ("pre_stop", "preStop", &service.pre_stop),
@@ -230,6 +243,7 @@ impl<'a> Converter<'a> {
                 self.template["metadata"]["annotations"][key] = json!(text);
             }
         }
+
         for group in &service.group_add {
             let Ok(id) = group.parse::<u32>() else {
                 self.refuse("group_add", &format!("give the number of the group {group:?}"));
@@ -244,6 +258,7 @@ impl<'a> Converter<'a> {
         let mut context = self.container["securityContext"].take();
         // Docker's default. That of Kubernetes is no profile.
         context["seccompProfile"] = json!({"type": "RuntimeDefault"});
+
         for (field, names) in [("add", &service.cap_add), ("drop", &service.cap_drop)] {
             for name in names {
                 let name = json!(name.to_uppercase().trim_start_matches("CAP_"));
@@ -256,6 +271,7 @@ impl<'a> Converter<'a> {
         if service.read_only {
             context["readOnlyRootFilesystem"] = json!(true);
         }
+
         for option in &service.security_opt {
             let words: Vec<&str> = option.splitn(3, [':', '=']).collect();
             match words[..] {
@@ -281,6 +297,7 @@ impl<'a> Converter<'a> {
             }
         }
         self.container["securityContext"] = context;
+
         for (name, value) in &service.sysctls {
             let sysctl = json!({"name": name, "value": value});
             push(&mut self.template["spec"]["securityContext"]["sysctls"], sysctl);
@@ -301,6 +318,7 @@ impl<'a> Converter<'a> {
                 Some(_) => self.refuse(key, "a pod has its own namespace or that of the host"),
             }
         }
+
         // The pod's sandbox then is process 1, and reaps orphans.
         if service.init && service.pid.as_deref() != Some("host") {
             self.template["spec"]["shareProcessNamespace"] = json!(true);

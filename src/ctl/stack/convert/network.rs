@@ -11,6 +11,7 @@ use crate::ctl::stack::STACK_LABEL;
 use crate::object::annotations::{
     ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX,
 };
+use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::object::{Value, names};
 use crate::stdx::limits::RESERVED_PORTS;
 
@@ -49,6 +50,7 @@ impl Converter<'_> {
             }
             Some(_) => self.refuse("network_mode", "a pod cannot join the network of another"),
         }
+
         self.add_service();
         self.convert_resolver();
         if mode != Some("host") {
@@ -62,6 +64,7 @@ impl Converter<'_> {
         let service = self.service;
         let mut object = self.service_object("v1", "Service", "");
         object["spec"]["selector"] = self.selector();
+
         let exposed = service.expose.iter().filter_map(|text| {
             let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             Some((number.parse().ok()?, protocol))
@@ -79,6 +82,7 @@ impl Converter<'_> {
         for (number, protocol) in ports.into_iter().take(LISTED_PORTS_MAX) {
             append(&mut object["spec"]["ports"], service_port(number, number, protocol));
         }
+
         let aliases: Vec<String> = self.aliases().into_iter().collect();
         if aliases.len() > DNS_ALIASES_MAX {
             self.refuse("networks", &format!("a service has at most {DNS_ALIASES_MAX} aliases"));
@@ -105,7 +109,10 @@ impl Converter<'_> {
             let text = format!("publish at most {PUBLISHED_PORTS_MAX}, or use network_mode: host");
             return self.refuse("ports", &text);
         }
-        let (mut fixed, mut random, mut targets) = (Value::Null, Value::Null, BTreeMap::new());
+
+        let mut fixed = Value::Null;
+        let mut random = Value::Null;
+        let mut targets = BTreeMap::new();
         for (index, port) in service.ports.iter().enumerate() {
             let key = format!("ports.{index}");
             let published = port.published.as_deref().unwrap_or("");
@@ -115,6 +122,7 @@ impl Converter<'_> {
             if published.contains('-') || (is_fixed && first.is_none()) {
                 self.warn(&key, &format!("the port {number} is published, not any free one"));
             }
+
             let protocol = port.protocol.to_uppercase();
             let place = (is_fixed, host_ip(port), number, port.protocol.as_str());
             if let Some(earlier) = targets.insert(place, port.target) {
@@ -145,6 +153,7 @@ impl Converter<'_> {
                 append(if is_fixed { &mut fixed } else { &mut random }, entry);
             }
         }
+
         // Node ports would open more ports than the file names, and a large range would use them up.
         let balancer = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
         for (suffix, mut spec, ports) in
@@ -171,6 +180,7 @@ impl Converter<'_> {
             None if is_single => object_name(self.name),
             None => return,
         };
+
         if names::validate_dns_label(&name).is_empty() {
             self.template["spec"]["hostname"] = json!(name);
         } else if names::validate_dns_subdomain(&name).is_empty() {
@@ -221,6 +231,7 @@ impl Converter<'_> {
         if !service.dns_search.is_empty() {
             self.template["spec"]["dnsConfig"]["searches"] = json!(service.dns_search);
         }
+
         for option in &service.dns_opt {
             let option = match option.split_once(':') {
                 Some((name, value)) => json!({"name": name, "value": value}),
@@ -228,6 +239,7 @@ impl Converter<'_> {
             };
             push(&mut self.template["spec"]["dnsConfig"]["options"], option);
         }
+
         let addresses: BTreeSet<&String> = service.extra_hosts.values().flatten().collect();
         for address in addresses {
             let hosts = service.extra_hosts.iter().filter(|(_, all)| all.contains(address));
@@ -244,7 +256,8 @@ impl Converter<'_> {
 
     /// Lets only the pods of the service's networks reach it, unless the whole stack is in one plain network.
     fn add_policy(&mut self) {
-        let (project, service) = (self.project, self.service);
+        let project = self.project;
+        let service = self.service;
         let mut peers = Vec::new();
         let mut is_internal = !service.networks.is_empty();
         for name in service.networks.keys() {
@@ -252,6 +265,7 @@ impl Converter<'_> {
             let key = format!("{NETWORK_PREFIX}{}", label_value(name));
             self.template["metadata"]["labels"][&key] = json!("true");
             is_internal &= network.internal;
+
             let location = project.locate(&["networks", name]);
             if !matches!(network.driver.as_deref(), None | Some("bridge" | "overlay")) {
                 self.refuse_at(
@@ -268,6 +282,7 @@ impl Converter<'_> {
                 json!({"podSelector": {"matchLabels": labels}})
             });
         }
+
         let is_offline = service.network_mode.as_deref() == Some("none");
         let is_separate = |other: &Service| {
             !other.networks.is_empty()
@@ -277,6 +292,7 @@ impl Converter<'_> {
         if !is_offline && !is_internal && !project.services.values().any(is_separate) {
             return;
         }
+
         let mut spec =
             json!({"podSelector": {"matchLabels": self.selector()}, "policyTypes": ["Ingress"]});
         if !is_offline {
@@ -288,15 +304,17 @@ impl Converter<'_> {
                 append(&mut spec["ingress"], json!({"ports": ports}));
             }
         }
+
         if is_offline || is_internal {
             push(&mut spec["policyTypes"], json!("Egress"));
         }
         if is_internal {
-            let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
+            let system = json!({"matchLabels": {NAMESPACE_NAME: "kube-system"}});
             let dns = json!({"matchLabels": {"k8s-app": "kube-dns"}});
             peers.push(json!({"namespaceSelector": system, "podSelector": dns}));
             spec["egress"] = json!([{"to": peers}]);
         }
+
         let mut policy = self.service_object("networking.k8s.io/v1", "NetworkPolicy", "");
         policy["spec"] = spec;
         self.add(&self.locate("networks"), policy);

@@ -4,10 +4,7 @@ use serde_json::json;
 
 use super::{Converter, push};
 use crate::object::Value;
-
-pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
-const ARCHITECTURE: &str = "kubernetes.io/arch";
-const MASTER: &str = "node-role.kubernetes.io/control-plane";
+use crate::object::well_known::label::{ARCH, CONTROL_PLANE, HOSTNAME, OS};
 
 fn architecture(name: &str) -> &str {
     match name {
@@ -21,8 +18,8 @@ fn architecture(name: &str) -> &str {
 fn node_label(attribute: &str) -> Option<&str> {
     match attribute {
         "node.hostname" => Some(HOSTNAME),
-        "node.platform.os" => Some("kubernetes.io/os"),
-        "node.platform.arch" => Some(ARCHITECTURE),
+        "node.platform.os" => Some(OS),
+        "node.platform.arch" => Some(ARCH),
         other => other.strip_prefix("node.labels."),
     }
 }
@@ -31,13 +28,16 @@ fn node_label(attribute: &str) -> Option<&str> {
 fn requirement(constraint: &str) -> Option<Value> {
     let is_equal = !constraint.contains("!=");
     let (attribute, value) = constraint.split_once(if is_equal { "==" } else { "!=" })?;
-    let (attribute, value) = (attribute.trim(), value.trim());
+    let attribute = attribute.trim();
+    let value = value.trim();
+
     if attribute == "node.role" && matches!(value, "manager" | "worker") {
         let operator = if is_equal == (value == "manager") { "Exists" } else { "DoesNotExist" };
-        return Some(json!({"key": MASTER, "operator": operator}));
+        return Some(json!({"key": CONTROL_PLANE, "operator": operator}));
     }
+
     let key = node_label(attribute)?;
-    let value = if key == ARCHITECTURE { architecture(value) } else { value };
+    let value = if key == ARCH { architecture(value) } else { value };
     Some(json!({"key": key, "operator": if is_equal { "In" } else { "NotIn" }, "values": [value]}))
 }
 
@@ -55,21 +55,24 @@ impl Converter<'_> {
                 ),
             }
         }
+
         if let Some(platform) = &service.platform {
             let mut parts = platform.split('/');
             if parts.next() != Some("linux") {
                 self.refuse("platform", &format!("nodes run Linux containers, not {platform}"));
             } else if let Some(name) = parts.next() {
                 let values = [architecture(name)];
-                let requirement = json!({"key": ARCHITECTURE, "operator": "In", "values": values});
+                let requirement = json!({"key": ARCH, "operator": "In", "values": values});
                 push(&mut term["matchExpressions"], requirement);
             }
         }
+
         let is_local = self.needs_local_image || self.needs_local_files;
         if let Some(node) = self.inputs.local_node.as_ref().filter(|_| is_local) {
             term["matchFields"] =
                 json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
         }
+
         if !term.is_null() {
             self.template["spec"]["affinity"]["nodeAffinity"] = json!({
                 "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]},
@@ -91,6 +94,7 @@ impl Converter<'_> {
                 "whenUnsatisfiable": "ScheduleAnyway"});
             push(&mut spread, constraint);
         }
+
         if let Some(limit) = placement.max_replicas_per_node.filter(|limit| *limit > 0) {
             // With fewer nodes than minDomains, the skew is measured from zero, and so is a limit.
             let constraint = json!({"topologyKey": HOSTNAME, "maxSkew": limit,
@@ -99,6 +103,7 @@ impl Converter<'_> {
             push(&mut spread, constraint);
             self.is_exclusive = true;
         }
+
         if !spread.is_null() {
             self.template["spec"]["topologySpreadConstraints"] = spread;
         }

@@ -51,9 +51,11 @@ fn data_source(kind: &str, name: &str, items: Value) -> Value {
 
 impl Converter<'_> {
     pub(super) fn convert_storage(&mut self) {
-        let (project, service) = (self.project, self.service);
+        let project = self.project;
+        let service = self.service;
         for (index, mount) in service.volumes.iter().enumerate() {
-            let (key, fields) = (format!("volumes.{index}"), json!({"readOnly": mount.read_only}));
+            let key = format!("volumes.{index}");
+            let fields = json!({"readOnly": mount.read_only});
             match mount.kind.as_str() {
                 "volume" => self.convert_volume(&key, mount),
                 "bind" => self.convert_bind(&key, mount),
@@ -73,6 +75,7 @@ impl Converter<'_> {
                 other => self.refuse(&key, &format!("a pod has no mount of the type {other:?}")),
             }
         }
+
         for entry in &service.tmpfs {
             let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
             if options.split(',').any(|one| !matches!(one, "" | "rw") && !one.starts_with("size="))
@@ -84,6 +87,7 @@ impl Converter<'_> {
         if let Some(size) = service.shm_size.filter(|size| *size > 0) {
             self.mount(None, tmpfs(Some(quantity(size))), "/dev/shm", Value::Null);
         }
+
         for (section, kind, mounts, all) in [
             ("secrets", "Secret", &service.secrets, &project.secrets),
             ("configs", "ConfigMap", &service.configs, &project.configs),
@@ -112,6 +116,7 @@ impl Converter<'_> {
         let name = name.unwrap_or_else(|| format!("mount-{}", short_hash(target.as_bytes())));
         source["name"] = json!(name);
         push(&mut self.template["spec"]["volumes"], source);
+
         let mut mount = json!({"name": name, "mountPath": target});
         for (field, value) in fields.as_object().into_iter().flatten() {
             if !matches!(value, Value::Null | Value::Bool(false)) {
@@ -132,6 +137,7 @@ impl Converter<'_> {
         let is_claim = source.get("persistentVolumeClaim").is_some();
         let is_new = is_claim || source.get("emptyDir").is_some();
         self.is_exclusive |= named.is_some() && !mount.read_only;
+
         let is_ours = named.is_some_and(|(_, volume)| !volume.external);
         let deploy = &self.service.deploy;
         if is_claim && is_ours && deploy.mode.as_deref() == Some("global") {
@@ -141,6 +147,7 @@ impl Converter<'_> {
         } else if is_claim && is_ours && deploy.replicas > Some(1) {
             self.warn(key, "all replicas share this volume, and run on its node");
         }
+
         if named.is_none() {
             self.warn(
                 key,
@@ -152,6 +159,7 @@ impl Converter<'_> {
                 "each pod gets a tmpfs of its own; remove driver_opts to share the volume",
             );
         }
+
         let fields = json!({"readOnly": mount.read_only, "subPath": mount.volume.subpath});
         let name =
             self.mount(named.map(|(name, _)| object_name(name)), source, &mount.target, fields);
@@ -178,8 +186,10 @@ impl Converter<'_> {
             self.output.external.push(External { kind, name, key: None, location });
             return source;
         }
+
         let setting = |name: &str| volume.driver_opts.get(name).map_or("", String::as_str);
-        let (device, options) = (setting("device"), setting("o"));
+        let device = setting("device");
+        let options = setting("o");
         match (setting("type"), option(options, "addr")) {
             ("nfs" | "nfs4", Some(server)) => {
                 if options.contains(',') {
@@ -200,6 +210,7 @@ impl Converter<'_> {
                  for other storage, create a PersistentVolumeClaim and set external",
             ),
         }
+
         let size = volume.driver_opts.get("size").map(|size| size_quantity(size));
         let mut claim = self.stack_object("v1", kind, &object_name(name));
         self.add_labels(&location, &mut claim, &volume.labels);
@@ -210,13 +221,15 @@ impl Converter<'_> {
         if let Some(class) = driver.or(self.inputs.storage_class.as_ref()) {
             claim["spec"]["storageClassName"] = json!(class);
         }
+
         self.add(&location, claim);
         json!({"persistentVolumeClaim": {"claimName": object_name(name)}})
     }
 
     /// A path of the project is copied if nothing writes to it. Otherwise only the local node has it.
     fn convert_bind(&mut self, key: &str, mount: &Mount) {
-        let (inputs, source) = (self.inputs, mount.source.as_deref().unwrap_or(""));
+        let inputs = self.inputs;
+        let source = mount.source.as_deref().unwrap_or("");
         if mount.bind.relative {
             let files = inputs.files.get(Path::new(source));
             let is_written = self.is_written(Path::new(source));
@@ -241,6 +254,7 @@ impl Converter<'_> {
                 }
             }
         }
+
         self.is_exclusive |= !mount.read_only;
         let propagation = match mount.bind.propagation.as_deref() {
             Some("shared" | "rshared") => Some("Bidirectional"),
@@ -250,6 +264,7 @@ impl Converter<'_> {
         if propagation == Some("Bidirectional") && !self.service.privileged {
             self.refuse(key, "shared propagation needs privileged: true; or use rslave");
         }
+
         let volume = json!({"hostPath": {"path": source}});
         if mount.bind.create_host_path == Some(false) {
             self.warn(key, "a node that lacks this path creates it as a directory");
@@ -330,11 +345,14 @@ impl Converter<'_> {
                 Err(_) => object["binaryData"][key] = json!(STANDARD.encode(bytes)),
             }
         }
-        let (inputs, base) = (self.inputs, object_name(name));
+
+        let inputs = self.inputs;
+        let base = object_name(name);
         let (existing, salt) = match kind {
             "Secret" => (inputs.secrets.as_slice(), inputs.salt.as_str()),
             _ => (&[][..], ""),
         };
+
         let same = existing.iter().filter(|live| live["data"] == object["data"]).map(meta::name);
         let mut same =
             same.filter(|it| it.rsplit_once('-').is_some_and(|(start, _)| start == base));
@@ -358,7 +376,8 @@ impl Converter<'_> {
         let name = data.name.as_deref().unwrap_or(&mount.source);
         let mut access_of_file = None;
         let (name, key) = if data.external {
-            let (key, name) = (name.to_owned(), name.to_lowercase().replace('_', "-"));
+            let key = name.to_owned();
+            let name = name.to_lowercase().replace('_', "-");
             let location = location.to_owned();
             let external = External { kind, name: name.clone(), key: Some(key.clone()), location };
             self.output.external.push(external);
@@ -384,6 +403,7 @@ impl Converter<'_> {
             self.add(location, object);
             (name, CONTENT.to_owned())
         };
+
         let mode = mount.mode.unwrap_or(0o444) & 0o555;
         let source = data_source(kind, &name, json!([{"key": key, "path": CONTENT, "mode": mode}]));
         let fields = json!({"readOnly": true, "subPath": CONTENT});

@@ -45,6 +45,7 @@ impl Converter<'_> {
         let service = self.service;
         self.template["spec"]["containers"] = json!([self.container.take()]);
         self.check_dependencies();
+
         let mode = service.deploy.mode.as_deref().unwrap_or("replicated");
         let runs_to_completion =
             mode.ends_with("-job") || self.is_awaited("service_completed_successfully");
@@ -59,6 +60,7 @@ impl Converter<'_> {
             self.limit_restarts(restart);
             self.long_running(mode == "global")
         };
+
         self.add_labels(&self.locate("deploy.labels"), &mut object, &service.deploy.labels);
         Workload {
             service: self.name.to_owned(),
@@ -93,7 +95,8 @@ impl Converter<'_> {
     }
 
     fn check_dependencies(&mut self) {
-        let (project, service) = (self.project, self.service);
+        let project = self.project;
+        let service = self.service;
         for (name, dependency) in &service.depends_on {
             let check = project.services.get(name).and_then(|other| other.healthcheck.as_ref());
             if dependency.condition == "service_healthy"
@@ -111,17 +114,20 @@ impl Converter<'_> {
         if deploy.update_config.is_some() {
             self.warn("deploy.update_config", "has no effect on a service that runs once");
         }
+
         let retries = match restart {
             None | Some(Restart::Never) => 0,
             Some(Restart::OnFailure(limit) | Restart::Always(limit)) => {
                 limit.unwrap_or(u32::MAX).min(i32::MAX as u32)
             }
         };
+
         let mut template = self.template.take();
         template["spec"]["restartPolicy"] = json!(if retries == 0 { "Never" } else { "OnFailure" });
         let replicas = deploy.replicas.unwrap_or(1);
         let spec = json!({"completions": replicas, "parallelism": replicas,
             "backoffLimit": retries, "template": template});
+
         let mut job = self.service_object("batch/v1", "Job", "");
         job["spec"] = spec;
         job
@@ -129,22 +135,26 @@ impl Converter<'_> {
 
     /// Returns a Deployment, or a DaemonSet for a global service.
     fn long_running(&mut self, is_global: bool) -> Value {
-        let (service, default) = (self.service, UpdateConfig::default());
+        let service = self.service;
+        let default = UpdateConfig::default();
         let update = service.deploy.update_config.as_ref().unwrap_or(&default);
         let rolls_back = update.failure_action.as_deref() == Some("rollback");
         let action = "deploy.update_config.failure_action";
         if update.failure_action.as_deref() == Some("continue") {
             self.warn(action, "an update stops while its new pods fail");
         }
+
         let kind = if is_global { "DaemonSet" } else { "Deployment" };
         let mut object = self.service_object("apps/v1", kind, "");
         let mut spec = json!({"selector": {"matchLabels": self.selector()}});
         spec["template"] = self.template.take();
+
         let monitor = update.monitor.or(rolls_back.then_some(MONITOR));
         let ready_seconds = seconds(monitor.max(update.delay).unwrap_or(0));
         if ready_seconds > 0 {
             spec["minReadySeconds"] = json!(ready_seconds);
         }
+
         let stops_first =
             update.order.as_deref().map_or(self.is_exclusive, |it| it == "stop-first");
         let step = match update.parallelism.unwrap_or(1) {
@@ -154,6 +164,7 @@ impl Converter<'_> {
         let (surge, unavailable) = if stops_first { (json!(0), step) } else { (step, json!(0)) };
         let rolling = json!({"type": "RollingUpdate",
             "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
+
         if is_global {
             if service.deploy.replicas.is_some() {
                 self.warn("deploy.replicas", "has no effect on a global service");
@@ -171,6 +182,7 @@ impl Converter<'_> {
                 // There is no other pod to prefer, and peers may need each other to become healthy.
                 internal["spec"]["publishNotReadyAddresses"] = json!(true);
             }
+
             // Without the field, `scale` and an autoscaler keep their number.
             if let Some(replicas) = service.deploy.replicas {
                 spec["replicas"] = json!(replicas);
@@ -180,6 +192,7 @@ impl Converter<'_> {
                 object["metadata"]["annotations"][AUTO_ROLLBACK] = json!("true");
             }
         }
+
         object["spec"] = spec;
         object
     }
