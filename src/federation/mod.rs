@@ -5,24 +5,28 @@
 //! [`hub`] runs the hub's share and aggregates status. The API server forwards users' requests to members
 //! by itself (`api::member_proxy`).
 
+mod context;
 mod hub;
 mod kinds;
 mod members;
 mod propagation;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
 
+use self::context::Context;
+pub(crate) use self::context::ResourceOf;
 use self::kinds::{OverridePolicy, PropagationPolicy};
 use self::members::{Hub, Members};
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::federation::{
     self, CLUSTERS, FIELD_MANAGER, GROUP, PROPAGATION_POLICIES, SECRET_NAMESPACE, SECRET_TYPE,
 };
-use crate::object::{Gvk, Gvr, meta};
+use crate::object::{Gvr, meta};
 use crate::reconcile::definitions::{Definition, watch_objects, watch_when_defined};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::reflector::Sink;
@@ -33,31 +37,12 @@ use crate::stdx::tasks::{RESTART, Tasks};
 /// The user that federation acts as on the hub. It may do everything, because a policy may select any kind.
 pub(crate) const USER: &str = "system:clusterd:federation";
 
-/// Maps a kind to the hub's resource, and whether that is namespaced. The resource has another version if the
-/// hub does not serve the kind in this one.
-pub(crate) type ResourceOf = Arc<dyn Fn(&Gvk) -> Option<(Gvr, bool)> + Send + Sync>;
-
 #[derive(Clone)]
 pub(crate) struct Dependencies {
     pub client: SharedClient,
     pub informers: Informers,
     pub clock: SharedClock,
     pub resource_of: ResourceOf,
-}
-
-/// What propagation works with. All caches are synced.
-#[derive(Clone)]
-struct Context {
-    client: SharedClient,
-    informers: Informers,
-    clock: SharedClock,
-    recorder: Recorder,
-    resource_of: ResourceOf,
-    members: Members,
-    policies: Informer<PropagationPolicy>,
-    overrides: Informer<OverridePolicy>,
-    /// The UID of the hub's `kube-system` namespace, which marks our copies in members.
-    hub_id: String,
 }
 
 /// The definitions of the two kinds whose objects have finalizers that only federation removes.
@@ -88,7 +73,9 @@ impl Definitions {
     }
 
     async fn wait_for_change(&self, from: &[Option<Defined>; 2]) -> anyhow::Result<()> {
-        let (mut clusters, mut policies) = (self.clusters.changes(), self.policies.changes());
+        let mut clusters = self.clusters.changes();
+        let mut policies = self.policies.changes();
+
         while self.states() == *from {
             tokio::select! {
                 changed = clusters.changed() => changed?,
@@ -103,7 +90,8 @@ impl Definitions {
 pub(crate) fn start(deps: Dependencies, tasks: &Tasks) {
     let [clusters, policies] = [CLUSTERS, PROPAGATION_POLICIES]
         .map(|plural| Definition::watch(tasks, deps.client.clone(), &format!("{plural}.{GROUP}")));
-    let (definitions, parent) = (Definitions { clusters, policies }, tasks.clone());
+    let definitions = Definitions { clusters, policies };
+    let parent = tasks.clone();
     tasks.spawn_loop("federation", RESTART, move || {
         follow_definitions(deps.clone(), definitions.clone(), parent.clone())
     });
@@ -116,11 +104,14 @@ async fn follow_definitions(
 ) -> anyhow::Result<()> {
     definitions.clusters.synced().await;
     definitions.policies.synced().await;
+
     // Applying the definitions after every change would bring back those that a user is deleting.
     let mut applied_uid = String::new();
     loop {
-        let (states, tasks) = (definitions.states(), parent.child());
+        let states = definitions.states();
+        let tasks = parent.child();
         let _stop_on_drop = tasks.stop_token().drop_guard();
+
         let run = async {
             let [clusters, policies] = &states;
             let is_used = clusters.is_some() || policies.is_some();
@@ -136,6 +127,7 @@ async fn follow_definitions(
             }
             std::future::pending::<anyhow::Result<()>>().await
         };
+
         tokio::select! {
             result = run => result?,
             result = definitions.wait_for_change(&states) => result?,
@@ -150,6 +142,7 @@ async fn apply_definitions(client: &SharedClient) -> anyhow::Result<()> {
     let roles = Gvr::new("rbac.authorization.k8s.io", "v1", "clusterroles");
     let field_manager = FIELD_MANAGER.to_owned();
     let options = WriteOptions { field_manager, force: true, ..WriteOptions::default() };
+
     for (gvr, objects) in [(definitions, federation::definitions()), (roles, federation::roles())] {
         for object in objects {
             let target = Target::object(&gvr, "", meta::name(&object));
@@ -166,9 +159,11 @@ async fn start_components(
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let Dependencies { client, informers, clock, resource_of } = deps.clone();
+
     let namespace = Target::object(&Gvr::new("", "v1", "namespaces"), "", SECRET_NAMESPACE);
     let namespace = client.get(&namespace).await.context("failed to read the hub's ID")?;
     let hub_id = meta::uid(&namespace).to_owned();
+
     let of_type = format!("type={SECRET_TYPE}");
     let hub = Hub {
         client: client.clone(),
@@ -178,12 +173,14 @@ async fn start_components(
         secrets: Informer::start(tasks, client.clone(), SECRET_NAMESPACE, "", &of_type),
         connect: Arc::new(members::over_https),
     };
+
     let policies = watch::<PropagationPolicy>(&client, policies.is_some(), tasks);
     let overrides = watch_when_defined::<OverridePolicy>(client.clone(), tasks);
     let caches: [&dyn CacheSync; 4] = [&hub.clusters, &hub.secrets, &policies, &overrides];
     for cache in caches {
         cache.synced().await;
     }
+
     let context = Context {
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, "federation", ""),
         members: Members::start(hub, tasks),
@@ -195,6 +192,7 @@ async fn start_components(
         overrides,
         hub_id,
     };
+
     hub::share_clients(&context.members, &context.informers, tasks);
     propagation::start(&context, tasks);
     Ok(())

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::members::Members;
+use super::view::{Counter, WorkloadSpec, spec_of, status_of};
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::federation::workload::{self, HUB_COPY, HUB_STATUS, HubCopy};
 use crate::object::status::Result;
@@ -53,11 +54,15 @@ const HUB: &str = "hub";
 
 /// Lets the hub's autoscaler read pods and metrics in the members, until `tasks` stop.
 pub(super) fn share_clients(members: &Members, informers: &Informers, tasks: &Tasks) {
-    let (members, shared, stop) = (members.clone(), informers.member_clients(), tasks.stop_token());
+    let members = members.clone();
+    let shared = informers.member_clients();
+    let stop = tasks.stop_token();
+
     shared.set(Some(Arc::new(move |name: &str| {
         let member = members.get(name).filter(|member| !member.is_hub())?;
         Some(member.connection.as_ref()?.client.clone())
     })));
+
     tasks.spawn_once("member clients", async move {
         stop.cancelled().await;
         shared.set(None);
@@ -92,7 +97,7 @@ pub(super) fn is_running(object: &Value, wanted: &Value) -> bool {
 /// Returns the FNV-1a hash of a copy's spec.
 fn digest(copy: &Value) -> String {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    format!("{:016x}", copy["spec"].to_string().bytes().fold(0xcbf2_9ce4_8422_2325, step))
+    format!("{:016x}", spec_of(copy).to_string().bytes().fold(0xcbf2_9ce4_8422_2325, step))
 }
 
 /// Refuses a copy that overrides have made a different object, or whose pods the hub's namespace would not
@@ -108,6 +113,7 @@ pub(super) fn check_copy(
     if !meta::owners(copy).is_empty() {
         changed = Some(&["metadata", "ownerReferences"]);
     }
+
     let kind = workload_kind(object);
     // A Job's generated selector is not copied.
     if kind.is_some_and(|kind| kind != "Job")
@@ -118,6 +124,7 @@ pub(super) fn check_copy(
     if let Some(path) = changed {
         return Err(format!("an override may not change {}", path.join(".")));
     }
+
     match kind.and_then(workload::template_path).and_then(|path| meta::at(copy, path)) {
         Some(template) => pod_security::enforce(namespace_labels, template),
         None => Ok(()),
@@ -138,7 +145,9 @@ pub(super) async fn sync(
     if kind == "Pod" {
         return pod::sync(client, &target, object, placed, now).await;
     }
-    let (stored, mut annotations) = (HubCopy::of(object), Map::new());
+
+    let stored = HubCopy::of(object);
+    let mut annotations = Map::new();
     let Some(placed) = placed else {
         if stored.is_none() {
             return Ok(());
@@ -147,15 +156,18 @@ pub(super) async fn sync(
         let status = status::released(kind, object);
         return write(client, &target, object, annotations, status).await.map(drop);
     };
-    let is_finished = kind == "Job" && job_status::is_finished(&object["status"]);
+
+    let is_finished = kind == "Job" && job_status::is_finished(status_of(object));
     if is_finished || (stored.is_none() && matches!(placed.hub, HubShare::Keep)) {
         return Ok(());
     }
+
     let mut own_status = workload::hub_status(object);
-    if stored.is_none() && object["status"].is_object() {
-        own_status = object["status"].clone();
+    if stored.is_none() && status_of(object).is_object() {
+        own_status = status_of(object).clone();
         annotations.insert(HUB_STATUS.to_owned(), own_status.to_string().into());
     }
+
     let mut copy = stored.clone().unwrap_or_default();
     let next = next_copy(client, gvr, object, &copy, &placed.hub).await;
     if let Ok(Some(next)) = &next {
@@ -163,21 +175,24 @@ pub(super) async fn sync(
     } else if stored.is_none() {
         return next.map(drop);
     }
+
     let shares = placed.members.iter().filter(|it| it.replicas.is_some_and(|share| share > 0));
     copy.members = shares.map(|it| (it.cluster.clone(), it.replicas.into())).collect();
     if stored.as_ref() != Some(&copy) {
         annotations.insert(HUB_COPY.to_owned(), copy.encode().into());
     }
+
     let mut copies = placed.members.clone();
     if copy.runs() {
         copies.push(MemberCopy {
             cluster: HUB.to_owned(),
-            replicas: copy.spec["replicas"].as_i64(),
+            replicas: Counter::Replicas.get(&copy.spec),
             is_current: matches!(placed.hub, HubShare::Run(_))
-                && own_status["observedGeneration"] == copy.generation,
+                && Counter::ObservedGeneration.get(&own_status) == Some(copy.generation),
             status: own_status.clone(),
         });
     }
+
     let is_complete = placed.is_complete && copy.is_decided() && next.is_ok() && !copies.is_empty();
     let all = status::Copies { object, copies: &copies, is_complete, now };
     write(client, &target, object, annotations, all.status(kind, &own_status)).await?;
@@ -213,9 +228,12 @@ async fn complete_spec(
     object: &Value,
     wanted: &Value,
 ) -> Result<Value> {
-    let (own, mut spec) = (&object["spec"], wanted["spec"].clone());
+    let own = spec_of(object);
+    let mut spec = spec_of(wanted).clone();
+
     let is_job = gvr.resource == "jobs";
-    if is_job && own["manualSelector"] != true {
+    // The copy lacks the selector and the labels that the API server has generated for the Job.
+    if is_job && WorkloadSpec::of(object).manual_selector != Some(true) {
         meta::set(&mut spec, &["selector"], own["selector"].clone());
         for (key, value) in meta::labels(&own["template"]).into_iter().flatten() {
             if key.ends_with("controller-uid") || key.ends_with("job-name") {
@@ -223,16 +241,19 @@ async fn complete_spec(
             }
         }
     }
+
     let mut fields = spec.as_object().into_iter().flatten();
     if spec["template"] == own["template"]
         && fields.all(|(key, value)| key == "replicas" || own[key] == *value)
     {
         return Ok(spec);
     }
+
     let mut trial = json!({"metadata": {"generateName": "hub-copy-"}, "spec": spec});
     if is_job {
         meta::set(&mut trial, &["spec", "manualSelector"], true);
     }
+
     let target = Target::all(gvr, meta::namespace(object));
     let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
     let mut created = client.create(&target, trial, &options).await.map_err(|mut error| {
@@ -254,17 +275,20 @@ async fn write(
     mut status: Value,
 ) -> Result<String> {
     let version = meta::resource_version(object);
-    if annotations.is_empty() && status == object["status"] {
+    if annotations.is_empty() && status == *status_of(object) {
         return Ok(version.to_owned());
     }
-    for key in object["status"].as_object().into_iter().flat_map(Map::keys) {
+
+    for key in status_of(object).as_object().into_iter().flat_map(Map::keys) {
         // A null removes the field.
         meta::at_mut(&mut status, &[key]);
     }
+
     let mut patch = json!({"metadata": {"resourceVersion": version}, "status": status});
     if !annotations.is_empty() {
         patch["metadata"]["annotations"] = annotations.into();
     }
+
     let target = target.clone().sub("status");
     let written = client.patch(&target, PatchKind::Merge, patch, &WriteOptions::default()).await?;
     Ok(meta::resource_version(&written).to_owned())

@@ -7,13 +7,10 @@ use serde_json::json;
 use super::status::{Copies, is_true};
 use super::{HubShare, MemberCopy, Placed, write};
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
+use crate::federation::view::{phase, status_of};
 use crate::object::federation::workload::{self, GATE};
 use crate::object::status::Result;
 use crate::object::{Map, Value, meta};
-
-fn phase(status: &Value) -> &str {
-    meta::text(status, &["phase"])
-}
 
 pub(super) async fn sync(
     client: &SharedClient,
@@ -25,7 +22,8 @@ pub(super) async fn sync(
     if !workload::is_gated(pod) {
         return Ok(());
     }
-    let mut status = pod["status"].clone();
+
+    let mut status = status_of(pod).clone();
     let is_finished = matches!(phase(&status), "Succeeded" | "Failed");
     if let Some(placed) = placed.filter(|placed| !matches!(placed.hub, HubShare::Run(_))) {
         if !is_finished && !placed.members.is_empty() {
@@ -37,11 +35,13 @@ pub(super) async fn sync(
         }
         return write(client, target, pod, Map::new(), status).await.map(drop);
     }
+
     if !is_finished && meta::remove(&mut status, &["message"]).is_some() {
         status["phase"] = "Pending".into();
         meta::remove(&mut status, &["conditions"]);
     }
     let version = write(client, target, pod, Map::new(), status).await?;
+
     let gates = pod["spec"]["schedulingGates"].as_array().into_iter().flatten();
     let others: Vec<&Value> = gates.filter(|gate| gate["name"] != GATE).collect();
     let patch =
@@ -59,6 +59,7 @@ fn combine(all: &Copies<'_>, status: &mut Value) {
     };
     let Some(worst) = all.copies.iter().min_by_key(rank) else { return };
     let (_, phase) = rank(&worst);
+
     let message = format!("{phase} in cluster {}", worst.cluster);
     let is_ready = all.is_complete && all.all(|copy| is_true(&copy.status, "Ready"));
     let ready = if is_ready { "True" } else { "False" };

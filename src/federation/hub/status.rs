@@ -1,9 +1,11 @@
 //! Combines the statuses of a workload's copies, so that `kubectl rollout status` and `kubectl wait` work.
 
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::{MemberCopy, job_status};
+use crate::federation::view::{Condition, Counter, WorkloadSpec, read, spec_of, status_of};
 use crate::object::federation::workload;
 use crate::object::{Value, meta, time};
 
@@ -20,17 +22,20 @@ pub(super) struct Copies<'a> {
     pub now: Timestamp,
 }
 
-pub(super) fn number(status: &Value, field: &str) -> i64 {
-    status[field].as_i64().unwrap_or(0).max(0)
+/// The revisions in the status of a StatefulSet.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Revisions<'a> {
+    current_revision: Option<&'a str>,
+    update_revision: Option<&'a str>,
 }
 
-pub(super) fn condition<'a>(status: &'a Value, kind: &str) -> &'a Value {
-    let mut all = status["conditions"].as_array().into_iter().flatten();
-    all.find(|it| it["type"] == kind).unwrap_or(&Value::Null)
+pub(super) fn number(status: &Value, counter: Counter) -> i64 {
+    counter.get(status).unwrap_or(0).max(0)
 }
 
 pub(super) fn is_true(status: &Value, kind: &str) -> bool {
-    condition(status, kind)["status"] == "True"
+    Condition::find(status, kind).status == "True"
 }
 
 /// Sets a field, or omits it as the API does with zero values.
@@ -41,9 +46,15 @@ pub(super) fn put(status: &mut Value, field: &str, value: impl Into<Value>) {
     }
 }
 
+pub(super) fn put_count(status: &mut Value, counter: Counter, count: i64) {
+    put(status, counter.field(), count);
+}
+
 /// Returns the status with which the hub's controller continues when an object is no longer propagated.
 pub(super) fn released(kind: &str, object: &Value) -> Value {
-    let (all, mut own) = (&object["status"], workload::hub_status(object));
+    let all = status_of(object);
+    let mut own = workload::hub_status(object);
+
     match kind {
         // The API lets no counter decrease, and no result be withdrawn.
         "Job" => {
@@ -64,16 +75,18 @@ pub(super) fn released(kind: &str, object: &Value) -> Value {
 
 impl MemberCopy {
     /// Returns a counter of the status. No pod of an outdated copy counts as updated.
-    fn count(&self, field: &str) -> i64 {
-        if field.starts_with("updated") && !self.is_current {
+    fn count(&self, counter: Counter) -> i64 {
+        let counts_updated =
+            matches!(counter, Counter::UpdatedReplicas | Counter::UpdatedNumberScheduled);
+        if counts_updated && !self.is_current {
             return 0;
         }
-        number(&self.status, field)
+        number(&self.status, counter)
     }
 
     /// Returns the message of one of the copy's conditions, with the cluster's name.
     pub(super) fn message(&self, kind: &str) -> String {
-        let message = meta::text(condition(&self.status, kind), &["message"]);
+        let message = Condition::find(&self.status, kind).message;
         format!("In cluster {}: {message}", self.cluster)
     }
 }
@@ -89,20 +102,22 @@ impl Copies<'_> {
             "DaemonSet" => self.of_daemon_set(),
             _ => self.of_replica_set(),
         };
+
         // The counters of these two kinds show by themselves that a copy is outdated.
         let counts_updates = matches!(kind, "Deployment" | "StatefulSet");
         let is_observed = self.is_complete && (counts_updates || self.all(|it| it.is_current));
         let observed = match is_observed || self.timed_out().is_some() {
             true => meta::generation(self.object),
-            false => number(self.stored(), "observedGeneration"),
+            false => number(self.stored(), Counter::ObservedGeneration),
         };
-        put(&mut status, "observedGeneration", observed);
+        put_count(&mut status, Counter::ObservedGeneration, observed);
         if let Some(collisions) = self.stored().get("collisionCount") {
             status["collisionCount"] = collisions.clone();
         }
+
         let mut conditions = status["conditions"].as_array().cloned().unwrap_or_default();
         if let Some(copy) = self.copies.iter().find(|it| is_true(&it.status, "ReplicaFailure")) {
-            let reason = meta::text(condition(&copy.status, "ReplicaFailure"), &["reason"]);
+            let reason = Condition::find(&copy.status, "ReplicaFailure").reason;
             let message = copy.message("ReplicaFailure");
             conditions.push(self.condition("ReplicaFailure", "True", reason, &message));
         }
@@ -112,7 +127,7 @@ impl Copies<'_> {
     }
 
     pub(super) fn stored(&self) -> &Value {
-        &self.object["status"]
+        status_of(self.object)
     }
 
     pub(super) fn all(&self, test: impl Fn(&MemberCopy) -> bool) -> bool {
@@ -120,58 +135,65 @@ impl Copies<'_> {
     }
 
     /// Adds up a counter. A member's numbers are not trusted to fit.
-    pub(super) fn sum(&self, field: &str) -> i64 {
-        let counts = self.copies.iter().map(|copy| copy.count(field));
+    pub(super) fn sum(&self, counter: Counter) -> i64 {
+        let counts = self.copies.iter().map(|copy| copy.count(counter));
         counts.fold(0, i64::saturating_add).min(i32::MAX.into())
     }
 
     /// Builds a condition. It keeps the stored time while its status stays the same.
     pub(super) fn condition(&self, kind: &str, status: &str, reason: &str, message: &str) -> Value {
-        let stored = condition(self.stored(), kind);
-        let since = stored["lastTransitionTime"].as_str().filter(|_| stored["status"] == status);
+        let since = Condition::find(self.stored(), kind).since(status);
         let since = since.map_or_else(|| time::seconds(self.now), str::to_owned);
         json!({"type": kind, "status": status, "reason": reason, "message": message,
             "lastTransitionTime": since})
     }
 
+    fn wanted_replicas(&self) -> i64 {
+        number(spec_of(self.object), Counter::Replicas)
+    }
+
     /// Returns a counter of pods, relative to the object's `spec.replicas`. That is the sum if the replicas
     /// are divided. If they are duplicated, it is the count of the cluster that is furthest from done,
     /// because clients wait for the counters to equal `spec.replicas`.
-    fn pods(&self, field: &str) -> i64 {
-        let wanted = number(&self.object["spec"], "replicas");
+    fn pods(&self, counter: Counter) -> i64 {
+        let wanted = self.wanted_replicas();
         let assigned: i64 = self.copies.iter().filter_map(|copy| copy.replicas).sum();
         if assigned == wanted || assigned == 0 || (assigned < wanted && !self.is_complete) {
-            return self.sum(field);
+            return self.sum(counter);
         }
+
         let shares = self.copies.iter().filter_map(|copy| {
             let share = copy.replicas.filter(|share| *share > 0)?;
-            Some((copy.count(field).min(i32::MAX.into()) * wanted, share))
+            Some((copy.count(counter).min(i32::MAX.into()) * wanted, share))
         });
-        let count = match field {
-            "replicas" => shares.map(|(count, share)| (count + share - 1) / share).max(),
+        let count = match counter {
+            Counter::Replicas => shares.map(|(count, share)| (count + share - 1) / share).max(),
             _ => shares.map(|(count, share)| count / share).min(),
         };
         count.unwrap_or(0).min(i32::MAX.into())
     }
 
-    fn pod_counters(&self, fields: &[&str]) -> Value {
+    fn pod_counters(&self, more: &[Counter]) -> Value {
+        let common = [Counter::Replicas, Counter::ReadyReplicas, Counter::AvailableReplicas];
         let mut status = json!({});
-        for field in ["replicas", "readyReplicas", "availableReplicas"].iter().chain(fields) {
-            put(&mut status, field, self.pods(field));
+        for &counter in common.iter().chain(more) {
+            put_count(&mut status, counter, self.pods(counter));
         }
         status
     }
 
     fn timed_out(&self) -> Option<&MemberCopy> {
         let mut current = self.copies.iter().filter(|copy| copy.is_current);
-        current.find(|copy| condition(&copy.status, "Progressing")["reason"] == DEADLINE_EXCEEDED)
+        current
+            .find(|copy| Condition::find(&copy.status, "Progressing").reason == DEADLINE_EXCEEDED)
     }
 
     fn of_deployment(&self) -> Value {
-        let mut status = self.pod_counters(&["updatedReplicas"]);
-        let wanted = number(&self.object["spec"], "replicas");
-        let unavailable = (wanted - number(&status, "availableReplicas")).max(0);
-        put(&mut status, "unavailableReplicas", unavailable);
+        let mut status = self.pod_counters(&[Counter::UpdatedReplicas]);
+        let wanted = self.wanted_replicas();
+        let unavailable = (wanted - number(&status, Counter::AvailableReplicas)).max(0);
+        put_count(&mut status, Counter::UnavailableReplicas, unavailable);
+
         let is_available = (wanted == 0 || unavailable < wanted)
             && self.all(|it| it.replicas == Some(0) || is_true(&it.status, "Available"));
         let available = if is_available {
@@ -180,12 +202,13 @@ impl Copies<'_> {
             let message = "Deployment does not have minimum availability in every cluster.";
             ("False", "MinimumReplicasUnavailable", message)
         };
-        let counters = ["replicas", "updatedReplicas", "availableReplicas"];
-        let is_done = self.is_complete && counters.iter().all(|it| number(&status, it) == wanted);
+
+        let counters = [Counter::Replicas, Counter::UpdatedReplicas, Counter::AvailableReplicas];
+        let is_done = self.is_complete && counters.iter().all(|it| number(&status, *it) == wanted);
         let failure = self.timed_out().map(|copy| copy.message("Progressing"));
         let progressing = match &failure {
             Some(message) => ("False", DEADLINE_EXCEEDED, message.as_str()),
-            None if self.object["spec"]["paused"] == true => {
+            None if WorkloadSpec::of(self.object).paused == Some(true) => {
                 ("Unknown", "DeploymentPaused", "Deployment is paused")
             }
             None if is_done => {
@@ -193,12 +216,13 @@ impl Copies<'_> {
             }
             None => ("True", "ReplicaSetUpdated", "The clusters are progressing."),
         };
+
         let conditions = [("Available", available), ("Progressing", progressing)];
         let conditions = conditions.map(|(kind, (state, reason, message))| {
-            let (mut new, stored) =
-                (self.condition(kind, state, reason, message), condition(self.stored(), kind));
-            new["lastUpdateTime"] = match stored.get("lastUpdateTime") {
-                Some(time) if stored["reason"] == reason => time.clone(),
+            let stored = Condition::find(self.stored(), kind);
+            let mut new = self.condition(kind, state, reason, message);
+            new["lastUpdateTime"] = match stored.last_update_time {
+                Some(time) if stored.reason == reason => time.into(),
                 _ => time::seconds(self.now).into(),
             };
             new
@@ -208,19 +232,24 @@ impl Copies<'_> {
     }
 
     fn of_stateful_set(&self, own: &Value) -> Value {
-        let mut status = self.pod_counters(&["updatedReplicas", "currentReplicas"]);
-        for required in ["replicas", "availableReplicas"] {
-            status[required] = number(&status, required).into();
+        let mut status = self.pod_counters(&[Counter::UpdatedReplicas, Counter::CurrentReplicas]);
+        for required in [Counter::Replicas, Counter::AvailableReplicas] {
+            status[required.field()] = number(&status, required).into();
         }
+
         // Revisions have other names in each cluster. Clients only compare the two.
-        let is_updated = self
-            .all(|it| it.is_current && it.status["currentRevision"] == it.status["updateRevision"]);
-        let (update, previous) = (&own["updateRevision"], &self.stored()["currentRevision"]);
-        put(&mut status, "updateRevision", update.clone());
+        let is_updated = self.all(|copy| {
+            let revisions: Revisions = read(&copy.status);
+            copy.is_current && revisions.current_revision == revisions.update_revision
+        });
+        let update = read::<Revisions>(own).update_revision;
+        let previous = read::<Revisions>(self.stored()).current_revision;
+
+        put(&mut status, "updateRevision", update);
         if is_updated {
-            put(&mut status, "currentRevision", update.clone());
+            put(&mut status, "currentRevision", update);
         } else if previous != update {
-            put(&mut status, "currentRevision", previous.clone());
+            put(&mut status, "currentRevision", previous);
         }
         status
     }
@@ -228,22 +257,25 @@ impl Copies<'_> {
     fn of_daemon_set(&self) -> Value {
         let mut status = json!({});
         for required in [
-            "desiredNumberScheduled",
-            "currentNumberScheduled",
-            "numberMisscheduled",
-            "numberReady",
+            Counter::DesiredNumberScheduled,
+            Counter::CurrentNumberScheduled,
+            Counter::NumberMisscheduled,
+            Counter::NumberReady,
         ] {
-            status[required] = self.sum(required).into();
+            status[required.field()] = self.sum(required).into();
         }
-        for field in ["updatedNumberScheduled", "numberAvailable", "numberUnavailable"] {
-            put(&mut status, field, self.sum(field));
+
+        for counter in
+            [Counter::UpdatedNumberScheduled, Counter::NumberAvailable, Counter::NumberUnavailable]
+        {
+            put_count(&mut status, counter, self.sum(counter));
         }
         status
     }
 
     fn of_replica_set(&self) -> Value {
-        let mut status = self.pod_counters(&["fullyLabeledReplicas"]);
-        status["replicas"] = number(&status, "replicas").into();
+        let mut status = self.pod_counters(&[Counter::FullyLabeledReplicas]);
+        status[Counter::Replicas.field()] = number(&status, Counter::Replicas).into();
         status
     }
 
@@ -251,11 +283,14 @@ impl Copies<'_> {
     fn propagated(&self, kind: &str) -> Value {
         let describe = |copy: &MemberCopy| {
             let (ready, wanted) = match kind {
-                "DaemonSet" => (copy.count("numberReady"), copy.count("desiredNumberScheduled")),
-                _ => (copy.count("readyReplicas"), copy.replicas.unwrap_or(0)),
+                "DaemonSet" => {
+                    (copy.count(Counter::NumberReady), copy.count(Counter::DesiredNumberScheduled))
+                }
+                _ => (copy.count(Counter::ReadyReplicas), copy.replicas.unwrap_or(0)),
             };
             format!("{} {ready}/{wanted}", copy.cluster)
         };
+
         let mut named: Vec<_> = self.copies.iter().take(NAMED_CLUSTERS_MAX).map(describe).collect();
         if self.copies.len() > named.len() {
             named.push(format!("and {} more clusters", self.copies.len() - named.len()));
@@ -264,6 +299,7 @@ impl Copies<'_> {
             true => "No cluster has a copy.".to_owned(),
             false => format!("Ready pods: {}.", named.join(", ")),
         };
+
         let (status, reason) = match (self.is_complete, self.all(|it| it.is_current)) {
             (false, _) => ("False", "Incomplete"),
             (true, false) => ("False", "Updating"),

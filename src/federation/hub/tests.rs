@@ -8,6 +8,11 @@ use crate::object::federation::workload::GATE;
 use crate::reconcile::Object;
 use crate::stdx::clock::SystemClock;
 
+fn condition<'a>(status: &'a Value, kind: &str) -> &'a Value {
+    let mut all = status["conditions"].as_array().into_iter().flatten();
+    all.find(|it| it["type"] == kind).unwrap_or(&Value::Null)
+}
+
 fn now() -> Timestamp {
     "2026-01-01T00:00:00Z".parse().unwrap()
 }
@@ -36,11 +41,11 @@ fn combined(kind: &str, object: &Value, copies: &[MemberCopy]) -> Value {
 /// Whether `kubectl rollout status` would end successfully.
 fn is_rolled_out(replicas: i64, copies: &[MemberCopy]) -> bool {
     let status = combined("Deployment", &deployment(replicas), copies);
-    let count = |field: &str| status::number(&status, field);
+    let count = |field: &str| status[field].as_i64().unwrap_or(0);
     let is_done = count("observedGeneration") == 2
         && count("updatedReplicas") >= replicas.max(count("replicas"))
         && count("availableReplicas") >= count("updatedReplicas");
-    let reason = &status::condition(&status, "Progressing")["reason"];
+    let reason = &condition(&status, "Progressing")["reason"];
     assert_eq!(reason == "NewReplicaSetAvailable", is_done, "{status}");
     is_done
 }
@@ -63,7 +68,7 @@ fn only_a_current_copy_fails_a_rollout() {
         "reason": "ProgressDeadlineExceeded", "message": "timed out"}]});
     let progress = |is_current: bool| {
         let copies = [copy("a", 1, is_current, failed.clone())];
-        status::condition(&combined("Deployment", &deployment(1), &copies), "Progressing").clone()
+        condition(&combined("Deployment", &deployment(1), &copies), "Progressing").clone()
     };
     assert_eq!(progress(true)["message"], "In cluster a: timed out");
     assert_eq!(progress(false)["status"], "True");

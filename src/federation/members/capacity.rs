@@ -2,9 +2,11 @@
 
 use std::collections::HashSet;
 
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::client::{ListOptions, SharedClient, Target};
+use crate::federation::view::{self, Condition, spec_of, status_of};
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
 use crate::object::quota::{Amounts, amounts};
@@ -56,40 +58,65 @@ impl Capacity {
     }
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodSpec<'a> {
+    node_name: &'a str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeSpec<'a> {
+    unschedulable: Option<bool>,
+    #[serde(borrow)]
+    taints: Option<Vec<Taint<'a>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Taint<'a> {
+    effect: &'a str,
+}
+
 /// Returns the fields of a Cluster's status that describe its nodes and capacity.
 pub(super) async fn measure(client: &SharedClient) -> Result<Value> {
-    let (mut nodes, mut ready_nodes, mut usable) = (0_u64, 0_u64, HashSet::new());
-    let (mut allocatable, mut requested) = (Capacity::default(), Capacity::default());
+    let mut nodes = 0_u64;
+    let mut ready_nodes = 0_u64;
+    let mut usable = HashSet::new();
+    let mut allocatable = Capacity::default();
     for_each(client, "nodes", "", &mut |node| {
         nodes += 1;
         ready_nodes += u64::from(is_ready(node));
         if is_ready(node) && accepts_pods(node) {
-            allocatable.add(Capacity::of(&amounts(node["status"].get("allocatable"))));
+            allocatable.add(Capacity::of(&amounts(status_of(node).get("allocatable"))));
             usable.insert(meta::name(node).to_owned());
         }
     })
     .await?;
+
+    let mut requested = Capacity::default();
     if !usable.is_empty() {
         for_each(client, "pods", UNFINISHED_PODS, &mut |pod| {
-            if usable.contains(meta::text(pod, &["spec", "nodeName"])) {
+            if usable.contains(view::read::<PodSpec>(spec_of(pod)).node_name) {
                 let requests = Capacity::of(&reserved_amounts(pod, ResourceField::Requests));
                 requested.add(Capacity { pods: 1, ..requests });
             }
         })
         .await?;
     }
+
     Ok(json!({"nodes": nodes, "readyNodes": ready_nodes,
         "allocatable": allocatable.to_resource_list(), "requested": requested.to_resource_list()}))
 }
 
 fn is_ready(node: &Value) -> bool {
-    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
+    Condition::all(status_of(node)).any(|it| it.kind == "Ready" && it.status == "True")
 }
 
 fn accepts_pods(node: &Value) -> bool {
-    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
-    node["spec"]["unschedulable"] != true && taints.all(|it| it["effect"] == "PreferNoSchedule")
+    let spec: NodeSpec = view::read(spec_of(node));
+    let mut taints = spec.taints.iter().flatten();
+    spec.unschedulable != Some(true) && taints.all(|taint| taint.effect == "PreferNoSchedule")
 }
 
 async fn for_each(
@@ -101,11 +128,13 @@ async fn for_each(
     let target = Target::all(&Gvr::new("", "v1", resource), "");
     let field_selector = field_selector.to_owned();
     let mut options = ListOptions { field_selector, limit: PAGE_OBJECTS, ..ListOptions::default() };
+
     loop {
         let page = client.list(&target, &options).await?;
         for item in &page.items {
             visit(&serde_json::from_slice(item).map_err(Status::internal)?);
         }
+
         if page.continue_token.is_empty() {
             return Ok(());
         }

@@ -98,15 +98,22 @@ struct RunningMonitor {
 impl Members {
     /// Starts following the Clusters. The caches of `hub` must be synced.
     pub(super) fn start(hub: Hub, tasks: &Tasks) -> Self {
-        let (members, hub) = (Self::default(), Arc::new(hub));
+        let members = Self::default();
+        let hub = Arc::new(hub);
         let running = Arc::new(Mutex::new(BTreeMap::new()));
         members.sync(&hub, &mut running.lock(), tasks);
-        let (own, parent) = (members.clone(), tasks.clone());
+
+        let own = members.clone();
+        let parent = tasks.clone();
         tasks.spawn_loop("federation members", RESTART, move || {
-            let (members, hub) = (own.clone(), hub.clone());
-            let (running, tasks) = (running.clone(), parent.clone());
+            let members = own.clone();
+            let hub = hub.clone();
+            let running = running.clone();
+            let tasks = parent.clone();
+
             async move {
-                let (mut clusters, mut secrets) = (hub.clusters.changes(), hub.secrets.changes());
+                let mut clusters = hub.clusters.changes();
+                let mut secrets = hub.secrets.changes();
                 loop {
                     members.sync(&hub, &mut running.lock(), &tasks);
                     tokio::select! {
@@ -137,17 +144,21 @@ impl Members {
     /// Updates the snapshots from the caches, and runs one monitor for each Cluster.
     fn sync(&self, hub: &Arc<Hub>, running: &mut BTreeMap<String, RunningMonitor>, tasks: &Tasks) {
         let mut by_name = self.by_name.write();
-        let (mut old_members, mut old_monitors) =
-            (std::mem::take(&mut *by_name), std::mem::take(running));
+        let mut old_members = std::mem::take(&mut *by_name);
+        let mut old_monitors = std::mem::take(running);
+
         let mut is_changed = false;
         for cluster in hub.clusters.list("") {
             let name = cluster.name().to_owned();
             let secret = hub.secrets.get(SECRET_NAMESPACE, &secret_name(&name));
+
+            // A monitor is replaced when its Cluster was created again, or its credential has changed.
             let monitor = old_monitors.remove(&name).filter(|monitor| {
                 let [old, new] =
                     [&monitor.secret, &secret].map(|it| it.as_ref().map(|it| &it.data));
                 monitor.uid == cluster.uid() && old == new
             });
+
             let (member, monitor) = match old_members.remove(&name).zip(monitor) {
                 Some((member, monitor)) if Arc::ptr_eq(&member.cluster, &cluster) => {
                     (member, monitor)
@@ -160,16 +171,19 @@ impl Members {
                     is_changed = true;
                     let group = tasks.child();
                     Monitor::start(self, hub, &cluster, secret.as_deref(), &group);
-                    let (uid, stop) = (cluster.uid().to_owned(), group.stop_token().drop_guard());
+                    let uid = cluster.uid().to_owned();
+                    let stop = group.stop_token().drop_guard();
                     let free = Capacity::free_in_status(&cluster.status);
                     let member =
                         Member { cluster, health: Health::Unknown, free, connection: None };
                     (Arc::new(member), RunningMonitor { uid, secret, _stop_on_drop: stop })
                 }
             };
+
             by_name.insert(name.clone(), member);
             running.insert(name, monitor);
         }
+
         drop(old_monitors);
         drop(by_name);
         if is_changed || !old_members.is_empty() {
@@ -182,6 +196,7 @@ impl Members {
         let mut by_name = self.by_name.write();
         let is_current = !tasks.stop_token().is_cancelled();
         let Some(member) = by_name.get_mut(name).filter(|_| is_current) else { return };
+
         let health = member.health;
         change(Arc::make_mut(member));
         if member.health != health {

@@ -8,6 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body_util::Full;
 use k8s_openapi::api::core::v1::Secret;
+use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,6 +17,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions, member};
 use crate::federation::kinds::Cluster;
+use crate::federation::view::{self, Condition};
 use crate::object::federation::{FIELD_MANAGER, SECRET_NAMESPACE, secret_name};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta, time, version};
@@ -53,11 +55,27 @@ pub(in crate::federation) fn over_https(
     Ok(Endpoint { client, version: Box::new(move || read_version(http.clone()).boxed()) })
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VersionInfo<'a> {
+    git_version: &'a str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ClusterStatus<'a> {
+    id: Option<&'a str>,
+}
+
+fn has_id(cluster: &Cluster, id: &str) -> bool {
+    view::read::<ClusterStatus>(&cluster.status).id == Some(id)
+}
+
 async fn read_version(http: Http) -> Result<String> {
     let request = http::Request::get("/version").body(Full::default()).map_err(Status::internal)?;
     let body = http.call(request).await?;
     let version: Value = serde_json::from_slice(&body).map_err(Status::internal)?;
-    Ok(meta::text(&version, &["gitVersion"]).to_owned())
+    Ok(view::read::<VersionInfo>(&version).git_version.to_owned())
 }
 
 /// Why a cluster is not ready.
@@ -105,7 +123,10 @@ impl Monitor {
             let secret = secret.ok_or_else(missing);
             secret.and_then(|it| member::access(&it.to_value())).map_err(Failure::of_credential)
         });
-        let (members, hub, task_name) = (members.clone(), hub.clone(), format!("cluster {name}"));
+
+        let members = members.clone();
+        let hub = hub.clone();
+        let task_name = format!("cluster {name}");
         let monitor = Arc::new(Self { members, hub, name, access, tasks: tasks.clone() });
         tasks.spawn_loop(task_name, RESTART, move || monitor.clone().run());
     }
@@ -118,11 +139,14 @@ impl Monitor {
             if self.set_condition(&mut condition, "False", failure.reason, &failure.message) {
                 tracing::warn!(cluster = self.name, "a cluster is not ready: {}", failure.message);
             }
-            let since = time::parse(meta::text(&condition, &["lastTransitionTime"]));
+
+            let since = Condition::of(&condition).last_transition_time.and_then(time::parse);
             let since = since.unwrap_or_else(|| self.hub.clock.now());
             self.members.update(&self.name, &self.tasks, &|member| {
-                (member.health, member.connection) = (Health::Lost { since }, None);
+                member.health = Health::Lost { since };
+                member.connection = None;
             });
+
             self.write_status(json!({"conditions": [condition]})).await;
             sleep(PROBE_INTERVAL).await;
         }
@@ -132,6 +156,7 @@ impl Monitor {
     async fn run_connection(&self, condition: &mut Value) -> Failure {
         let tasks = self.tasks.child();
         let _stop_on_drop = tasks.stop_token().drop_guard();
+
         let endpoint = match self.connect(&tasks) {
             Ok(endpoint) => endpoint,
             Err(failure) => return failure,
@@ -140,9 +165,11 @@ impl Monitor {
             Ok(id) => id,
             Err(failure) => return failure,
         };
+
         if self.set_condition(condition, "True", "Reachable", "the API server responds") {
             tracing::info!(cluster = self.name, "a cluster is ready");
         }
+
         let connection = Arc::new(Connection { client: endpoint.client.clone() });
         let status = json!({"conditions": [condition], "id": id});
         tokio::select! {
@@ -181,6 +208,7 @@ impl Monitor {
                 }
             },
         };
+
         match self.other_name(&id) {
             Some(other) => {
                 let message = format!("this is the same cluster as {other}; remove one of them");
@@ -196,13 +224,14 @@ impl Monitor {
         if self.access.is_some() && id == self.hub.id {
             return Some("the hub".to_owned());
         }
+
         let own = self.hub.clusters.get("", &self.name)?;
         // A Cluster that has been connected keeps its place. Otherwise the older one wins.
         let rank = |it: &Cluster| {
-            (it.status["id"] != id, it.metadata.creation_timestamp.clone(), it.name().to_owned())
+            (!has_id(it, id), it.metadata.creation_timestamp.clone(), it.name().to_owned())
         };
         let mut clusters = self.hub.clusters.list("").into_iter();
-        let other = clusters.find(|it| it.status["id"] == id && rank(it) < rank(&own))?;
+        let other = clusters.find(|it| has_id(it, id) && rank(it) < rank(&own))?;
         Some(format!("{:?}", other.name()))
     }
 
@@ -215,31 +244,37 @@ impl Monitor {
     ) -> Infallible {
         let publish = |free: Option<Capacity>| {
             self.members.update(&self.name, &self.tasks, &|member| {
-                (member.health, member.connection) = (Health::Ready, Some(connection.clone()));
+                member.health = Health::Ready;
+                member.connection = Some(connection.clone());
                 member.free = free.unwrap_or(member.free);
             });
         };
+
         // A new member is measured first, or it would seem to have no room.
         if self.stored_status().get("allocatable").is_some() {
             publish(None);
             self.write_status(status.clone()).await;
         }
+
         loop {
-            let (started, mut status) = (Instant::now(), status.clone());
+            let started = Instant::now();
+            let mut status = status.clone();
             let measured = timeout(MEASURE_TIMEOUT, measure(endpoint)).await;
             let measured = measured.unwrap_or_else(|_| Err(timed_out(MEASURE_TIMEOUT)));
             let pause = MEASURE_INTERVAL.max(started.elapsed() * MEASURE_PAUSE_FACTOR);
             publish(measured.as_ref().ok().map(Capacity::free_in_status));
+
             match measured {
                 Ok(mut fields) => {
-                    (fields["conditions"], fields["id"]) =
-                        (status["conditions"].take(), status["id"].take());
+                    fields["conditions"] = status["conditions"].take();
+                    fields["id"] = status["id"].take();
                     status = fields;
                 }
                 Err(error) => {
                     log_failure!(&error, false, cluster = self.name, %error, "failed to measure a cluster");
                 }
             }
+
             while !self.write_status(status.clone()).await {
                 sleep(PROBE_INTERVAL).await;
             }
@@ -249,10 +284,11 @@ impl Monitor {
 
     /// Updates the Ready condition, and returns whether its status or reason changed.
     fn set_condition(&self, condition: &mut Value, status: &str, reason: &str, text: &str) -> bool {
-        let is_new = condition["status"] != status || condition["reason"] != reason;
-        let kept =
-            condition["lastTransitionTime"].as_str().filter(|_| condition["status"] == status);
-        let since = kept.map_or_else(|| time::seconds(self.hub.clock.now()), str::to_owned);
+        let old = Condition::of(condition);
+        let is_new = old.status != status || old.reason != reason;
+        let since =
+            old.since(status).map_or_else(|| time::seconds(self.hub.clock.now()), str::to_owned);
+
         *condition = json!({"type": "Ready", "status": status, "reason": reason, "message": text,
             "lastTransitionTime": since});
         is_new
@@ -267,12 +303,15 @@ impl Monitor {
         if let Some(Ok(access)) = &self.access {
             fields["server"] = access.server.as_str().into();
         }
+
         let stored = self.stored_status();
         if fields.as_object().into_iter().flatten().all(|(key, value)| stored[key] == *value) {
             return true;
         }
+
         let target = Target::object(&Cluster::gvr(), "", &self.name).sub("status");
-        let (patch, options) = (json!({"status": fields}), WriteOptions::default());
+        let patch = json!({"status": fields});
+        let options = WriteOptions::default();
         let written = self.hub.client.patch(&target, PatchKind::Merge, patch, &options).await;
         if let Err(error) = &written {
             log_failure!(error, false, cluster = self.name, %error, "failed to write a Cluster's status");

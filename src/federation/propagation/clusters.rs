@@ -19,7 +19,9 @@ pub(super) fn is_abandoned(member: &Member) -> bool {
 
 fn is_same(old: &Member, new: &Member) -> bool {
     let connection = |member: &Member| member.connection.as_ref().map(Arc::as_ptr);
-    let (before, after) = (&old.cluster.metadata, &new.cluster.metadata);
+    let before = &old.cluster.metadata;
+    let after = &new.cluster.metadata;
+
     old.health == new.health
         && connection(old) == connection(new)
         && old.cluster.spec == new.cluster.spec
@@ -43,6 +45,7 @@ impl Propagation {
                 known.insert(member.name().to_owned(), member);
             }
             changed.extend(before.into_values());
+
             self.on_members_changed(&changed);
             changes.changed().await?;
         }
@@ -54,6 +57,7 @@ impl Propagation {
             .retain(|it| changed.iter().any(|member| member.matches(&it.spec.cluster_selector)));
         let mut affected: Vec<ObjectKey> = policies.iter().map(|it| it.key()).collect();
         affected.sort();
+
         let state = self.state.lock();
         self.enqueue(state.reports.selected_by(&|policy| affected.binary_search(policy).is_ok()));
         for member in changed {
@@ -81,16 +85,19 @@ impl Propagation {
             }
             return Ok(None);
         };
+
         let cluster = &member.cluster;
         let written = self.state.lock().members.get(&name).and_then(|it| it.record.clone());
         let written = written.filter(|it| it.0 == cluster.uid()).map(|it| it.1);
         let recorded = written.unwrap_or_else(|| record::read(&cluster.metadata));
+
         let (resources, mut kinds) = self.kinds_in(&member, &recorded);
         let requeue = (!kinds.is_empty()).then_some(DISCOVERY_RETRY);
         kinds.extend(resources.iter().map(|it| it.gvk()));
         if kinds != recorded || !record::is_written(&cluster.metadata, &kinds) {
             record::write(&self.context.client, &cluster.target(), &kinds).await?;
         }
+
         let mut state = self.state.lock();
         let own = state.members.entry(name.clone()).or_default();
         own.record = Some((cluster.uid().to_owned(), kinds));
@@ -98,6 +105,7 @@ impl Propagation {
             own.link = None;
             return Ok(requeue);
         };
+
         let link = own.link.get_or_insert_with(|| Link::start(self, &name, connection.clone()));
         for resource in resources {
             let Some(copies) = own.kinds.get_mut(&resource.kind) else { continue };
@@ -115,7 +123,8 @@ impl Propagation {
         member: &Member,
         recorded: &Kinds,
     ) -> (Vec<Arc<Resource>>, Kinds) {
-        let (mut served, mut unserved) = (Vec::new(), Kinds::new());
+        let mut served = Vec::new();
+        let mut unserved = Kinds::new();
         for kind in recorded {
             match self.watch_kind(kind) {
                 Some(resource) => served.push(resource),
@@ -123,6 +132,7 @@ impl Propagation {
                 None => unserved.extend([kind.clone()]),
             }
         }
+
         let mut state = self.state.lock();
         let state = &mut *state;
         let own = state.members.entry(member.name().to_owned()).or_default();
@@ -130,6 +140,7 @@ impl Propagation {
         if own.link.as_ref().is_some_and(|it| Some(Arc::as_ptr(&it.connection)) != connection) {
             own.disconnect();
         }
+
         for resource in served {
             own.kinds.entry(resource.kind.clone()).or_default();
         }

@@ -72,7 +72,8 @@ impl Slot {
             (_, None) => false,
             (_, Some(copy)) if copy.is_deleting => false,
             (Order::Apply(manifest, replicas), Some(copy)) => {
-                let (wanted, live) = ((manifest.digest, *replicas), (copy.content, copy.replicas));
+                let wanted = (manifest.digest, *replicas);
+                let live = (copy.content, copy.replicas);
                 let is_applied = self.repeated_by(order).is_some_and(|it| it.result == live);
                 !copy.has_revision(manifest) || (wanted != live && !is_applied)
             }
@@ -98,6 +99,7 @@ impl Slot {
         let Order::Apply(manifest, replicas) = order else { return 0 };
         let last = self.repeated_by(order).filter(|it| it.at.elapsed() < CORRECTIONS_RESET);
         let corrections = last.map_or(0, |it| it.corrections.saturating_add(1));
+
         self.applied = Some(Applied {
             wanted: (manifest.digest, *replicas),
             result: (copy.content, copy.replicas),
@@ -183,7 +185,9 @@ impl MemberState {
             // One that a copy names already is one that the hub does not send.
             None => !self.users.contains_key(dependency) && may_be_on_hub(dependency),
         };
-        let (waited, [least, most]) = (slot.ordered_at?.elapsed(), DEPENDENCY_CHECKS);
+
+        let waited = slot.ordered_at?.elapsed();
+        let [least, most] = DEPENDENCY_CHECKS;
         (waited < DEPENDENCY_TIMEOUT && manifest.references.iter().any(is_due))
             .then(|| waited.clamp(least, most))
     }
@@ -199,6 +203,7 @@ impl MemberState {
         let may_hide_users = |(kind, copies): (&GroupKind, &Copies)| {
             !copies.is_synced && dependencies::can_refer(kind) && *kind != key.kind
         };
+
         View {
             copy: slot.copy.clone(),
             is_needed,
@@ -226,9 +231,11 @@ impl MemberState {
                 .slots
                 .insert(key.clone(), Slot::default());
         }
+
         let Some(copies) = self.kinds.get_mut(&key.kind) else { return };
         let is_listed = copies.was_listed_at(planned);
         let Some(slot) = copies.slots.get_mut(key) else { return };
+
         let (order, needs) = match step {
             Step::Remove => (Some(Order::Delete), Some(&[][..])),
             Step::Keep => (None, None),
@@ -240,6 +247,7 @@ impl MemberState {
             }
         };
         slot.is_wanted = *step != Step::Remove;
+
         let order = order.filter(|order| is_listed && slot.requires(order));
         if order.is_none() {
             slot.problem = None;
@@ -250,6 +258,7 @@ impl MemberState {
             slot.ordered_at = Some(Instant::now());
         }
         slot.order = order;
+
         if let Some(needs) = needs.filter(|needs| slot.needs != *needs) {
             let old = std::mem::replace(&mut slot.needs, needs.to_vec());
             self.index_needs(key, &old, needs, effects);
@@ -265,6 +274,7 @@ impl MemberState {
                 effects.objects.push(dependency.clone());
             }
         }
+
         for dependency in old.iter().filter(|it| !new.contains(it)) {
             let Some(dependents) = self.needed_by.get_mut(dependency) else { continue };
             dependents.remove(key);
@@ -297,6 +307,7 @@ impl MemberState {
         if slot.copy.as_ref().is_some_and(|old| old.resource_version > version) {
             return;
         }
+
         let old = slot.copy.take();
         // The pods of the former revision may still restart.
         if let Some((old, new)) = old.as_ref().zip(copy.as_mut())
@@ -307,6 +318,7 @@ impl MemberState {
             new.references.sort();
             new.references.dedup();
         }
+
         for dependency in copy.iter().flat_map(|it| &it.references) {
             *self.users.entry(dependency.clone()).or_default() += 1;
         }
@@ -318,6 +330,7 @@ impl MemberState {
                 effects.objects.push(dependency.clone());
             }
         }
+
         slot.copy = copy.map(Arc::new);
         self.forget_if_unused(key, effects);
     }
@@ -337,7 +350,8 @@ impl Copies {
     pub(super) fn stop(&mut self) {
         *self = Self { slots: std::mem::take(&mut self.slots), ..Self::default() };
         for slot in self.slots.values_mut() {
-            (slot.order, slot.problem) = (None, None);
+            slot.order = None;
+            slot.problem = None;
         }
     }
 }

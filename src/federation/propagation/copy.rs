@@ -3,6 +3,7 @@
 use super::dependencies;
 use super::key::{Key, Resource};
 use super::manifest::{self, Manifest, ORIGIN, REVISION};
+use crate::federation::view::{Condition, Counter, WorkloadSpec, phase, status_of};
 use crate::object::federation::{FIELD_MANAGER, workload};
 use crate::object::{Value, meta};
 
@@ -38,6 +39,7 @@ impl LiveCopy {
     pub(super) fn new(resource: &Resource, object: Value) -> Self {
         let revision = meta::text(&object, &["metadata", "annotations", REVISION]);
         let is_workload = workload::is_workload(&resource.gvr);
+
         let mut copy = Self {
             uid: meta::uid(&object).to_owned(),
             resource_version: meta::resource_version(&object).parse().unwrap_or(0),
@@ -48,7 +50,7 @@ impl LiveCopy {
             is_deleting: meta::is_deleting(&object),
             is_observed: is_observed(resource.built_in(), &object),
             progress: progress(resource.built_in(), &object),
-            status: if is_workload { object["status"].to_string().into() } else { "".into() },
+            status: if is_workload { status_of(&object).to_string().into() } else { "".into() },
             references: dependencies::references(resource, &object),
         };
         copy.content = manifest::digest(&mut manifest::portable(resource, object));
@@ -76,7 +78,7 @@ pub(super) fn is_written_by_hub(object: &Value) -> bool {
 }
 
 fn is_observed(kind: &str, object: &Value) -> bool {
-    match object["status"]["observedGeneration"].as_i64() {
+    match Counter::ObservedGeneration.get(status_of(object)) {
         Some(observed) => observed >= meta::generation(object),
         None => !matches!(
             kind,
@@ -85,16 +87,15 @@ fn is_observed(kind: &str, object: &Value) -> bool {
     }
 }
 
-fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
-    let mut conditions = object["status"]["conditions"].as_array()?.iter();
-    conditions.find(|it| it["type"] == kind && it["status"] == status)
+fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<Condition<'a>> {
+    Condition::all(status_of(object)).find(|it| it.kind == kind && it.status == status)
 }
 
 /// Whether a Job or a Pod has run to its end.
 pub(super) fn is_finished(kind: &str, object: &Value) -> bool {
     match kind {
         "Job" => ["Complete", "Failed"].iter().any(|it| condition(object, it, "True").is_some()),
-        "Pod" => matches!(meta::text(object, &["status", "phase"]), "Succeeded" | "Failed"),
+        "Pod" => matches!(phase(status_of(object)), "Succeeded" | "Failed"),
         _ => false,
     }
 }
@@ -104,39 +105,41 @@ pub(super) fn progress(kind: &str, object: &Value) -> Progress {
     if !is_observed(kind, object) {
         return Progress::Underway;
     }
-    let (spec, status) = (&object["spec"], &object["status"]);
+
+    let status = status_of(object);
     let failure = match kind {
         "Deployment" => condition(object, "Progressing", "False"),
         "Job" => condition(object, "Failed", "True"),
-        "Pod" => (status["phase"] == "Failed").then_some(status),
+        // A pod's status has its reason and message in the same fields as a condition.
+        "Pod" => (phase(status) == "Failed").then(|| Condition::of(status)),
         _ => None,
     };
-    if let Some(failure) = failure {
-        let (reason, message) =
-            (meta::text(failure, &["reason"]), meta::text(failure, &["message"]));
+    if let Some(Condition { reason, message, .. }) = failure {
         return Progress::Failed(format!("{reason}: {message}"));
     }
-    let count = |field: &str| status[field].as_i64().unwrap_or(0);
+
+    let count = |counter: Counter| counter.get(status).unwrap_or(0);
     let wanted = manifest::replicas(object).unwrap_or(1);
-    let is_manual = spec["updateStrategy"]["type"] == "OnDelete";
+    let strategy = WorkloadSpec::of(object).update_strategy;
+    let is_manual = strategy.kind == "OnDelete";
     let is_done = match kind {
         "Deployment" => {
-            let updated = count("updatedReplicas");
+            let updated = count(Counter::UpdatedReplicas);
             updated >= wanted
-                && count("replicas") <= updated
-                && count("availableReplicas") >= wanted
+                && count(Counter::Replicas) <= updated
+                && count(Counter::AvailableReplicas) >= wanted
         }
         "StatefulSet" => {
-            let partition = spec["updateStrategy"]["rollingUpdate"]["partition"].as_i64();
-            count("readyReplicas") >= wanted
-                && (is_manual || count("updatedReplicas") >= wanted - partition.unwrap_or(0))
+            let partition = strategy.rolling_update.map_or(0, |rolling| rolling.partition);
+            count(Counter::ReadyReplicas) >= wanted
+                && (is_manual || count(Counter::UpdatedReplicas) >= wanted - partition)
         }
         "DaemonSet" => {
-            let nodes = count("desiredNumberScheduled");
-            count("numberAvailable") >= nodes
-                && (is_manual || count("updatedNumberScheduled") >= nodes)
+            let nodes = count(Counter::DesiredNumberScheduled);
+            count(Counter::NumberAvailable) >= nodes
+                && (is_manual || count(Counter::UpdatedNumberScheduled) >= nodes)
         }
-        "ReplicaSet" | "ReplicationController" => count("availableReplicas") >= wanted,
+        "ReplicaSet" | "ReplicationController" => count(Counter::AvailableReplicas) >= wanted,
         "Job" => is_finished(kind, object),
         "Pod" => is_finished(kind, object) || condition(object, "Ready", "True").is_some(),
         _ => ["Ready", "Available"].iter().all(|it| condition(object, it, "False").is_none()),

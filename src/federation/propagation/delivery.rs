@@ -71,9 +71,11 @@ impl Link {
         let tasks = propagation.tasks.child();
         let channel = Channel::new(propagation, cluster, &connection, &tasks);
         let queue = Queue::with_retry(RETRY);
-        let (own, orders) = (channel, queue.clone());
+
+        let orders = queue.clone();
         tasks.spawn_loop(format!("federation delivery to {cluster}"), RESTART, move || {
-            let (own, orders) = (own.clone(), orders.clone());
+            let own = channel.clone();
+            let orders = orders.clone();
             async move { work(&orders, WORKERS, &|key| own.deliver(key, &orders).boxed()).await }
         });
         Self { connection, queue, _stop_on_drop: tasks.stop_token().drop_guard(), tasks }
@@ -92,6 +94,7 @@ impl Link {
         let scope = Scope { label_selector, ..Scope::all(Target::all(&resource.gvr, "")) };
         let sink = Arc::new(CopySink { channel, resource: resource.clone() });
         reflector::start(&tasks, self.connection.client.clone(), scope.clone(), sink.clone());
+
         let stop = tasks.stop_token();
         tasks.spawn_once("federation kind check", async move {
             stop.run_until_cancelled(sink.check_served(scope)).await;
@@ -120,6 +123,7 @@ impl Channel {
         let mut state = self.propagation.state.lock();
         let member = state.members.get_mut(&self.cluster).filter(|_| !self.stop.is_cancelled())?;
         let result = change(member, &mut effects);
+
         drop(state);
         self.propagation.follow_up(&self.cluster, effects);
         Some(result)
@@ -139,18 +143,19 @@ impl Channel {
             let copies = member.kinds.get_mut(&key.kind)?;
             let slot = copies.slots.get_mut(&key)?;
             slot.order = slot.order.clone().filter(|order| slot.requires(order));
-            let (resource, order) = (copies.watch.as_ref()?.0.clone(), slot.order.clone()?);
+            let resource = copies.watch.as_ref()?.0.clone();
+            let order = slot.order.clone()?;
             Some((slot.delay_of(&order), resource, order, slot.copy.clone()))
         });
         let Some((delay, resource, order, copy)) = due.flatten() else { return Ok(None) };
+
         let delay = delay.max(self.dependency_delay(&key).unwrap_or_default());
         if !delay.is_zero() {
             return Ok(Some(delay));
         }
-        let (uid, execution) = (
-            copy.as_ref().map(|it| &it.uid),
-            self.execute(&resource, &key, &order, copy.as_deref()),
-        );
+
+        let uid = copy.as_ref().map(|it| &it.uid);
+        let execution = self.execute(&resource, &key, &order, copy.as_deref());
         let result = tokio::time::timeout(ORDER_TIMEOUT, execution).await;
         let result = result.unwrap_or_else(|_| Err(Status::timeout("the cluster did not answer")));
         let problem = result.as_ref().err().and_then(|it| self.problem(it, queue.failures(&key)));
@@ -158,6 +163,7 @@ impl Channel {
             Ok(written) => (written.map(|object| LiveCopy::new(&resource, object)), Ok(None)),
             Err(error) => (None, Err(error)),
         };
+
         self.change(|member, effects| {
             if let Some(slot) = member.slot_mut(&key) {
                 if let Some(copy) = &written
@@ -166,12 +172,15 @@ impl Channel {
                     let cluster = self.cluster.as_str();
                     tracing::warn!(cluster, ?key, "something in the member keeps changing a copy");
                 }
+
+                // A deletion has succeeded, which the watch may not have reported yet.
                 if written.is_none()
                     && result.is_ok()
                     && let Some(copy) = slot.copy.as_mut().filter(|it| Some(&it.uid) == uid)
                 {
                     Arc::make_mut(copy).is_deleting = true;
                 }
+
                 if slot.order.as_ref() == Some(&order) && (result.is_ok() || problem.is_some()) {
                     if slot.problem != problem {
                         effects.objects.push(key.clone());
@@ -180,12 +189,15 @@ impl Channel {
                     slot.order.take_if(|_| result.is_ok());
                 }
             }
+
+            // The response may be newer than what the watch has delivered.
             let seen = member.kinds.get(&key.kind).map_or(u64::MAX, |copies| copies.revision);
             if let Some(copy) = written.filter(|copy| copy.resource_version > seen) {
                 let version = copy.resource_version;
                 member.observe(&key, Some(copy), version, effects);
             }
         });
+
         if result.is_ok() {
             // The copy may have changed again while the order was under way.
             self.propagation.objects.add_after(key, STATUS_BATCH);
@@ -210,7 +222,9 @@ impl Channel {
         order: &Order,
         copy: Option<&LiveCopy>,
     ) -> Result<Option<Value>> {
-        let (target, uid) = (resource.target(key), copy.map(|copy| copy.uid.clone()));
+        let target = resource.target(key);
+        let uid = copy.map(|copy| copy.uid.clone());
+
         match order {
             Order::Apply(manifest, replicas) => {
                 // The hub's object may have been deleted and created again since the copy was made. Then a
@@ -235,6 +249,7 @@ impl Channel {
             }
             Order::Delete => {}
         }
+
         // A Job's pods are orphaned by default.
         let propagation = Some(client::Propagation::Background);
         let options = DeleteOptions { uid, propagation, ..DeleteOptions::default() };
@@ -253,6 +268,7 @@ impl Channel {
             meta::set(&mut body, &["metadata", "uid"], uid);
             return self.client.patch(target, PatchKind::Apply, body, &options(true)).await;
         }
+
         // Without force, this cannot change a field of an object that somebody has just created.
         let created =
             self.client.patch(target, PatchKind::Apply, body.clone(), &options(false)).await;
@@ -262,7 +278,8 @@ impl Channel {
                 self.client.patch(target, PatchKind::Apply, body, &options(false)).await
             }
             (Err(error), _) if error.is_not_found() => {
-                let (resource, version) = (target.gvr.group_resource(), &target.gvr.version);
+                let resource = target.gvr.group_resource();
+                let version = &target.gvr.version;
                 let message = format!("the cluster does not serve {resource} in version {version}");
                 Err(Status { message, ..error })
             }
@@ -276,12 +293,13 @@ impl Channel {
             Err(error) if error.is_not_found() => return Ok(None),
             other => other?,
         };
+
         let hub_id = &self.propagation.context.hub_id;
         let marks = [["metadata", "labels", HUB_LABEL], ["metadata", "annotations", CREATED_BY]];
         let controller = meta::controller_of(&object).filter(|_| !is_written_by_hub(&object));
         let message = if let Some(controller) = controller {
-            let (kind, name) =
-                (meta::text(controller, &["kind"]), meta::text(controller, &["name"]));
+            let kind = meta::text(controller, &["kind"]);
+            let name = meta::text(controller, &["name"]);
             format!("the cluster has an object of this name that belongs to {kind}/{name}")
         } else if marks.iter().any(|path| meta::text(&object, path) == hub_id) {
             return Ok(Some(meta::uid(&object).to_owned()));
@@ -299,9 +317,11 @@ impl Channel {
         let on_hub = self.propagation.namespaces.get("", name);
         let mut labels = on_hub.and_then(|it| it.metadata.labels.clone()).unwrap_or_default();
         labels.remove(HUB_LABEL);
+
         let annotations = json!({CREATED_BY: self.propagation.context.hub_id});
         let metadata = json!({"name": name, "labels": labels, "annotations": annotations});
         let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+
         let target = Target::all(&Gvr::new("", "v1", "namespaces"), "");
         match self.client.create(&target, body, &options(false)).await {
             Err(error) if !error.is_already_exists() => Err(error),
@@ -329,6 +349,7 @@ impl CopySink {
         let options =
             ListOptions { label_selector: scope.label_selector, limit: 1, ..Default::default() };
         tokio::time::sleep(Duration::from_secs(1)).await;
+
         if self.revision() == 0
             && self
                 .channel
@@ -349,7 +370,8 @@ impl CopySink {
     }
 
     fn observe(&self, bytes: &[u8], copy: Option<LiveCopy>) {
-        let (key, version) = (Id::of(&self.resource.kind, bytes), revision_of(bytes));
+        let key = Id::of(&self.resource.kind, bytes);
+        let version = revision_of(bytes);
         self.channel.change(|member, effects| {
             // The label may have resolved a conflict, whose retry would otherwise wait for its backoff.
             if copy.is_none()
@@ -360,6 +382,7 @@ impl CopySink {
             }
             member.observe(&key, copy, version, effects);
         });
+
         self.progress(version);
         self.channel.propagation.objects.add_after(key, STATUS_BATCH);
     }
@@ -370,17 +393,22 @@ impl Sink for CopySink {
         let kind = &self.resource.kind;
         let mut listed: HashMap<Key, Option<LiveCopy>> =
             items.into_iter().map(|bytes| (Id::of(kind, &bytes), self.decode(&bytes))).collect();
+
         self.channel.change(|member, effects| {
             let Some(copies) = member.kinds.get_mut(kind) else { return };
             // After a break, the versions may be those of a cluster that was restored or rebuilt.
             let version = if copies.is_synced { revision } else { u64::MAX };
-            (copies.is_synced, copies.revision, copies.since) = (true, revision, Instant::now());
+            copies.is_synced = true;
+            copies.revision = revision;
+            copies.since = Instant::now();
+
             for key in copies.slots.keys() {
                 listed.entry(key.clone()).or_default();
             }
             for (key, copy) in listed {
                 member.observe(&key, copy, version, effects);
             }
+
             // The dependencies of other kinds have waited for this list too.
             effects.objects.extend(member.keys().cloned());
             effects.are_kinds_changed = true;

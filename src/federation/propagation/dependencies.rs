@@ -2,6 +2,7 @@
 
 use super::key::{Id, Key, Resource, group_kind};
 use crate::object::federation::{self, workload};
+use crate::object::well_known::secret_type;
 use crate::object::{GroupKind, Value, meta};
 
 const CONFIG_MAP: &str = "ConfigMap";
@@ -44,6 +45,7 @@ pub(super) fn references(resource: &Resource, object: &Value) -> Vec<Key> {
             found.push(Id::key(&group_kind("", kind), meta::namespace(object), name));
         });
     };
+
     let template = workload::template_path(resource.built_in());
     if let Some(template) = template.and_then(|path| meta::at(object, path)) {
         let spec = &template["spec"];
@@ -57,6 +59,7 @@ pub(super) fn references(resource: &Resource, object: &Value) -> Vec<Key> {
     } else if resource.built_in() == SERVICE_ACCOUNT {
         collect(SECRET, object, &["imagePullSecrets", "*", "name"]);
     }
+
     found.retain(|key| !exists_in_every_cluster(key));
     found.sort();
     found.dedup();
@@ -87,9 +90,7 @@ fn exists_in_every_cluster(key: &Id) -> bool {
 pub(super) fn is_local(key: &Id, object: &Value) -> bool {
     let is_credential = matches!(
         meta::text(object, &["type"]),
-        federation::SECRET_TYPE
-            | "kubernetes.io/service-account-token"
-            | "bootstrap.kubernetes.io/token"
+        federation::SECRET_TYPE | secret_type::SERVICE_ACCOUNT_TOKEN | secret_type::BOOTSTRAP_TOKEN
     );
     exists_in_every_cluster(key)
         || key.kind.group == federation::GROUP

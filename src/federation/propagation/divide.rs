@@ -47,8 +47,10 @@ pub(super) fn by_weight(total: i64, weights: &[i64], first: usize) -> Vec<i64> {
     if sum <= 0 || total <= 0 {
         return vec![0; weights.len()];
     }
+
     let rounded = |weight: &i64| (2 * i128::from(total) * i128::from(*weight) + sum) / (2 * sum);
     let mut shares: Vec<i64> = weights.iter().map(|weight| rounded(weight) as i64).collect();
+
     let count = weights.len();
     let turn = |at: usize| (at + count - first % count) % count;
     // Compares two clusters' claims to their next (`side` 1) or last (`side` -1) replica.
@@ -58,6 +60,7 @@ pub(super) fn by_weight(total: i64, weights: &[i64], first: usize) -> Vec<i64> {
         };
         claim(a, b).cmp(&claim(b, a)).then(turn(b).cmp(&turn(a)))
     };
+
     // Rounding is off by less than one replica per cluster.
     let excess: i128 = shares.iter().map(|it| i128::from(*it)).sum::<i128>() - i128::from(total);
     for _ in 0..excess.abs() {
@@ -80,6 +83,7 @@ pub(super) fn by_room(total: i64, present: &[i64], room: &[i64], first: usize) -
     if placed >= total {
         return by_weight(total, present, first);
     }
+
     let added = by_weight(total - placed, room, first);
     present.iter().zip(added).map(|(present, added)| present + added).collect()
 }

@@ -5,8 +5,11 @@ use sha2::{Digest, Sha256};
 
 use super::dependencies;
 use super::key::{Key, Resource};
+use crate::federation::view::{Counter, WorkloadSpec, spec_of};
 use crate::model::storage::BOUND_BY_CONTROLLER;
 use crate::object::federation::{HUB_LABEL, workload};
+use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
+use crate::object::well_known::{annotation, finalizer, label};
 use crate::object::{Map, Value, meta, patch};
 use crate::stdx::budget::{self, Charge, MIB};
 use crate::stdx::json_size::json_size;
@@ -24,23 +27,23 @@ pub(super) const ORIGIN: &str = "federation.clusterd.io/origin";
 /// Prefixes of the annotations that describe an object's life in one cluster.
 const LOCAL_ANNOTATIONS: [&str; 14] = [
     "federation.clusterd.io/",
-    "kubectl.kubernetes.io/last-applied-configuration",
+    annotation::LAST_APPLIED,
     "deployment.kubernetes.io/",
     "deprecated.daemonset.template.generation",
     "pv.kubernetes.io/",
     "volume.kubernetes.io/",
-    "volume.beta.kubernetes.io/storage-provisioner",
-    "batch.kubernetes.io/job-tracking",
-    "clusterd.io/claimed-at",
-    "clusterd.io/manifest",
+    annotation::BETA_STORAGE_PROVISIONER,
+    finalizer::JOB_TRACKING,
+    annotation::CLAIMED_AT,
+    annotation::MANIFEST,
     // A member's own rollback would be undone as drift.
-    "clusterd.io/auto-rollback",
-    "clusterd.io/rolled-back",
-    "clusterd.io/completed-revision",
-    "control-plane.alpha.kubernetes.io/leader",
+    AUTO_ROLLBACK,
+    ROLLED_BACK,
+    COMPLETED_REVISION,
+    annotation::LEADER,
 ];
 
-const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+const JOB_UID_LABELS: [&str; 2] = [label::LEGACY_JOB_CONTROLLER_UID, label::JOB_CONTROLLER_UID];
 
 /// What the clusters with the same overrides should have, apart from their share of the replicas.
 #[derive(Debug)]
@@ -91,7 +94,9 @@ impl Manifest {
 
     /// Returns what is applied in a member.
     pub(super) fn body(&self, replicas: Option<i64>, hub_id: &str) -> Value {
-        let (mut body, revision) = (self.with_replicas(replicas), format!("{:016x}", self.digest));
+        let mut body = self.with_replicas(replicas);
+        let revision = format!("{:016x}", self.digest);
+
         meta::set(&mut body, &["metadata", "labels", HUB_LABEL], hub_id);
         meta::set(&mut body, &["metadata", "annotations", REVISION], revision);
         meta::set(&mut body, &["metadata", "annotations", ORIGIN], self.origin.as_str());
@@ -143,7 +148,7 @@ fn describe(operation: &Value) -> String {
 }
 
 pub(super) fn replicas(object: &Value) -> Option<i64> {
-    object["spec"]["replicas"].as_i64()
+    Counter::Replicas.get(spec_of(object))
 }
 
 /// Hashes an object without its `spec.replicas`, and leaves it as it was.
@@ -168,6 +173,7 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
         map.retain(|key, _| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
         map
     };
+
     // Both maps are always there, so that an override can add a key.
     let labels = take_without("labels", &[HUB_LABEL]);
     let annotations = take_without("annotations", &LOCAL_ANNOTATIONS);
@@ -177,6 +183,7 @@ pub(super) fn portable(resource: &Resource, mut object: Value) -> Value {
     }
     meta::set(&mut object, &["metadata"], metadata);
     meta::remove(&mut object, &["status"]);
+
     match resource.built_in() {
         "Service" => strip_service(&mut object, &old["managedFields"]),
         "Job" => strip_job(&mut object),
@@ -229,6 +236,7 @@ fn strip_service(service: &mut Value, managed_fields: &Value) {
         remove_from_spec(service, &["clusterIP"]);
     }
     remove_from_spec(service, &["clusterIPs", "ipFamilies", "healthCheckNodePort"]);
+
     let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut);
     for port in ports.into_iter().flatten() {
         // A node port that somebody chose has a field manager, and an allocated one has none.
@@ -242,13 +250,16 @@ fn strip_service(service: &mut Value, managed_fields: &Value) {
 }
 
 fn strip_job(job: &mut Value) {
+    let WorkloadSpec { suspend, manual_selector, .. } = WorkloadSpec::of(job);
+
     // The hub deletes the Job, and with it the copies. A copy that deleted itself would run again.
     remove_from_spec(job, &["ttlSecondsAfterFinished"]);
-    if job["spec"]["suspend"] == false {
+    if suspend == Some(false) {
         // The member's queues may suspend it.
         remove_from_spec(job, &["suspend"]);
     }
-    if job["spec"]["manualSelector"] != true {
+
+    if manual_selector != Some(true) {
         remove_from_spec(job, &["selector"]);
         for label in JOB_UID_LABELS {
             meta::remove(job, &["metadata", "labels", label]);

@@ -41,7 +41,7 @@ use self::key::Key;
 use self::plan::Problem;
 use self::policies::Reports;
 use self::sources::Source;
-use super::Context;
+use super::context::Context;
 use crate::object::GroupKind;
 use crate::object::status::{Result, Status};
 use crate::reconcile::errors::log_failure;
@@ -86,7 +86,8 @@ struct State {
 }
 
 pub(super) fn start(context: &Context, tasks: &Tasks) {
-    let (context, parent) = (context.clone(), tasks.clone());
+    let context = context.clone();
+    let parent = tasks.clone();
     tasks.spawn_loop("federation propagation", RESTART, move || {
         let propagation = Arc::new(Propagation {
             namespaces: context.informers.of(),
@@ -105,6 +106,7 @@ impl Propagation {
         let _stop_on_drop = self.tasks.stop_token().drop_guard();
         self.namespaces.synced().await;
         let _subscriptions = self.subscribe();
+
         let planner = self.clone();
         self.tasks.spawn_loop("federation objects", RESTART, move || {
             let own = planner.clone();
@@ -112,6 +114,7 @@ impl Propagation {
                 work(&own.objects, OBJECT_WORKERS, &|key| own.sync_object(key).boxed()).await
             }
         });
+
         let sync = |key| match key {
             Control::Cluster(name) => self.sync_cluster(name).boxed(),
             Control::Policy(key) => self.sync_policy(key).boxed(),
@@ -123,7 +126,7 @@ impl Propagation {
     }
 
     fn subscribe(self: &Arc<Self>) -> [Subscription; 3] {
-        let (control, own, other) = (self.control.clone(), self.clone(), self.clone());
+        let control = self.control.clone();
         let policies = self.context.policies.subscribe(move |event| {
             let Some(policy) = event.newest() else { return };
             // Our own write of the status must not cause the next one at once.
@@ -135,13 +138,17 @@ impl Propagation {
             let delay = if is_status { policies::STATUS_BATCH } else { Duration::ZERO };
             control.add_after(Control::Policy(policy.key()), delay);
         });
+
+        let own = self.clone();
         let overrides = self.context.overrides.subscribe_to_changes(move |event| {
             let state = own.state.lock();
             for policy in event.old_and_new() {
                 own.enqueue(state.matching(policy.namespace(), &policy.spec.resources));
             }
         });
+
         // A namespace's labels set its Pod Security level.
+        let other = self.clone();
         let namespaces = self.namespaces.subscribe_to_changes(move |event| {
             if let Some((old, new)) = event.old.zip(event.new)
                 && old.metadata.labels != new.metadata.labels
@@ -150,6 +157,7 @@ impl Propagation {
                 other.enqueue(other.state.lock().reports.selected_by(&is_inside));
             }
         });
+
         [policies, overrides, namespaces]
     }
 
@@ -178,6 +186,7 @@ async fn run_worker<'a, K: Clone + Ord + Hash + Debug>(
 ) {
     loop {
         let key = queue.next().await;
+
         // One object that causes a panic must not block the others.
         let result = AssertUnwindSafe(handle(key.clone())).catch_unwind().await;
         match result.unwrap_or_else(|_| Err(Status::internal("propagation panicked"))) {
@@ -196,6 +205,7 @@ async fn run_worker<'a, K: Clone + Ord + Hash + Debug>(
                 }
             }
         }
+
         queue.done(&key);
         for _ in 0..KEY_BUDGET {
             tokio::task::coop::consume_budget().await;

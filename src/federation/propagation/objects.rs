@@ -18,7 +18,8 @@ use super::{Propagation, Requeue, dependencies};
 use crate::client::{ListOptions, PatchKind, Target, WriteOptions};
 use crate::federation::hub;
 use crate::federation::kinds::{OverridePolicy, PropagationPolicy};
-use crate::federation::members::{Health, Member};
+use crate::federation::members::{Capacity, Health, Member};
+use crate::federation::view::Condition;
 use crate::object::federation::{Override, workload};
 use crate::object::status::Result;
 use crate::object::{Gvk, Map, Value, meta, time};
@@ -67,6 +68,7 @@ impl Propagation {
                 is_needed,
             )
         };
+
         let policies = self.context.policies.list(&key.namespace);
         let policy = source.as_ref().and_then(|source| best_policy(policies, &key, source));
         let source = source.filter(|it| policy.is_some() || is_needed || it.may_be_marked());
@@ -77,6 +79,7 @@ impl Propagation {
             self.withdraw(&key, epoch, started);
             return Ok(None);
         };
+
         // Its controller's copies create their own.
         let policy = policy.filter(|_| meta::controller_of(&object).is_none());
         if policy.is_none() && !is_needed {
@@ -89,6 +92,7 @@ impl Propagation {
             self.withdraw(&key, epoch, started);
             return Ok(None);
         }
+
         let members = self.context.members.changes();
         let result = self.place(&key, &resource, &source, object, policy, epoch).await;
         // A change of the clusters enqueues only the objects that were already known to be selected.
@@ -113,8 +117,9 @@ impl Propagation {
 
     /// Returns what is left of the [`RELEASE_DELAY`].
     fn release_delay(&self, key: &Id, source: &SourceObject) -> Option<Duration> {
-        let (policies, now) =
-            (self.context.policies.list(&key.namespace), self.context.clock.now());
+        let policies = self.context.policies.list(&key.namespace);
+        let now = self.context.clock.now();
+
         let left = |policy: &Arc<PropagationPolicy>| {
             let age =
                 now.duration_since(policy.metadata.deletion_timestamp.as_ref()?.0).unsigned_abs();
@@ -142,6 +147,7 @@ impl Propagation {
                 return Err(transient_conflict("the object's policy is not in the cache yet"));
             }
         }
+
         let object = self.store_placement(key, resource, &object, None).await?.unwrap_or(object);
         if !workload::is_claimed(&object) {
             return Ok(());
@@ -158,8 +164,10 @@ impl Propagation {
         policy: Option<Arc<PropagationPolicy>>,
         epoch: u64,
     ) -> Result<Requeue> {
-        let (started, members) = (Instant::now(), self.members_in_turn());
+        let started = Instant::now();
+        let members = self.members_in_turn();
         let sites = self.sites(key, &members);
+
         let namespace = policy.as_ref().map_or(key.namespace.as_str(), |it| it.namespace());
         let mut override_policies = self.context.overrides.list(namespace);
         override_policies.sort_stable_by(|a, b| a.name().cmp(b.name()));
@@ -173,10 +181,12 @@ impl Propagation {
             namespace_labels: namespace_labels.as_ref(),
             sites: &sites,
         };
+
         let mut plan = plan::plan(&snapshot);
         let patched =
             self.store_placement(key, resource, &object, plan.placement.as_deref()).await?;
         let patience = self.give_orders(key, &sites, &mut plan, started);
+
         let Some(policy) = &policy else {
             plan.problems.extend(sites.iter().filter_map(|site| site.view.problem.clone()));
             self.report_dependency(key, plan.problems);
@@ -184,6 +194,7 @@ impl Propagation {
             return Ok(None);
         };
         self.report_dependency(key, Vec::new());
+
         if let Some(patience) = patience {
             // A new leader leaves the policy's status alone until it knows better.
             if self.state.lock().reports.is_settled(&policy.key()) {
@@ -192,9 +203,11 @@ impl Propagation {
             }
             return Ok(Some(plan.recheck.map_or(patience, |it| it.min(patience))));
         }
+
         let mut result = Ok(());
         if workload::is_workload(&resource.gvr) {
-            let (placed, now) = (plan.placed(&snapshot), self.context.clock.now());
+            let placed = plan.placed(&snapshot);
+            let now = self.context.clock.now();
             let object = patched.as_ref().unwrap_or(&object);
             result =
                 hub::sync(&self.context.client, &resource.gvr, object, Some(&placed), now).await;
@@ -207,9 +220,11 @@ impl Propagation {
                 message: error.message.clone(),
             });
         }
+
         let outcome = Outcome { is_pending: plan.is_pending, problems: plan.problems };
         let news = self.report(key, Some((policy.key(), outcome)), epoch);
         self.record_events(&object, news);
+
         if let Some(recheck) = plan.recheck {
             // A failure to write the status must not postpone a failover.
             self.objects.add_after(key.clone(), recheck);
@@ -226,15 +241,18 @@ impl Propagation {
     }
 
     fn sites<'a>(&self, key: &Id, members: &'a [Arc<Member>]) -> Vec<Site<'a>> {
-        let (now, state) = (self.context.clock.now(), self.state.lock());
+        let now = self.context.clock.now();
+        let state = self.state.lock();
+
         let site = |member: &'a Arc<Member>| {
             let lost_since = match member.health {
                 Health::Ready => None,
                 Health::Lost { since } => Some(since),
                 Health::Unknown => lost_since_in_status(&member.cluster.status),
             };
-            let (cpu_millis, memory_bytes) = (member.free.cpu_millis, member.free.memory_bytes);
-            let free = Free { cpu_millis, memory_bytes, pods: member.free.pods };
+
+            let Capacity { cpu_millis, memory_bytes, pods } = member.free;
+            let free = Free { cpu_millis, memory_bytes, pods };
             Site {
                 name: member.name(),
                 labels: member.cluster.metadata.labels.as_ref(),
@@ -253,6 +271,7 @@ impl Propagation {
         if !workload::is_workload(&resource.gvr) {
             return Ok(None);
         }
+
         let namespace = self.namespaces.get("", &key.namespace);
         let namespace =
             namespace.ok_or_else(|| transient_conflict("the namespace is not in the cache yet"))?;
@@ -272,13 +291,15 @@ impl Propagation {
         if stored.and_then(Value::as_str) == placement {
             return Ok(None);
         }
+
         // A write through `/status` leaves the generation of a Deployment alone.
         let subresource = if workload::is_workload(&resource.gvr) { "status" } else { "" };
         let patch = json!({"metadata": {
             "resourceVersion": meta::resource_version(object),
             "annotations": {workload::PLACEMENT: placement},
         }});
-        let (target, options) = (resource.target(key).sub(subresource), WriteOptions::default());
+        let target = resource.target(key).sub(subresource);
+        let options = WriteOptions::default();
         self.context.client.patch(&target, PatchKind::Merge, patch, &options).await.map(Some)
     }
 
@@ -291,18 +312,22 @@ impl Propagation {
         plan: &mut Plan,
         started: Instant,
     ) -> Option<Duration> {
-        let (mut patience, mut kinds) = (None, Vec::new());
+        let mut patience = None;
+        let mut kinds = Vec::new();
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let mut follow_ups = Vec::new();
+
         for (site, step) in sites.iter().zip(&plan.steps).filter(|(site, _)| !site.is_hub) {
             if *step != Step::Remove && !state.members.contains_key(site.name) {
                 state.members.insert(site.name.to_owned(), Default::default());
             }
             let Some(member) = state.members.get_mut(site.name) else { continue };
+
             let mut effects = Effects::default();
             member.follow(key, step, started, &mut effects);
             follow_ups.push((site.name, effects));
+
             let (Step::Run(manifest, _) | Step::Wait(manifest, _)) = step else { continue };
             let cluster = || site.name.to_owned();
             match member.unlisted_for(&key.kind, started).filter(|_| site.lost_for.is_none()) {
@@ -319,6 +344,7 @@ impl Propagation {
                 }
                 None => {}
             }
+
             for dependency in &manifest.references {
                 if !state.sources.contains_key(&dependency.kind) {
                     kinds.push(Gvk::new("", "v1", &dependency.kind.kind));
@@ -334,6 +360,8 @@ impl Propagation {
                 }
             }
         }
+
+        // `watch_kind` takes the lock itself.
         drop(guard);
         for kind in kinds {
             self.watch_kind(&kind);
@@ -347,6 +375,7 @@ impl Propagation {
         if state.dependency_problems.get(key).map_or(problems.is_empty(), |old| *old == problems) {
             return;
         }
+
         if problems.is_empty() {
             state.dependency_problems.remove(key);
         } else {
@@ -369,6 +398,7 @@ impl Propagation {
                 uid: text(&["metadata", "uid"]),
                 ..ObjectReference::default()
             };
+
             self.context.recorder.event(
                 &regarding,
                 EventType::Warning,
@@ -395,7 +425,6 @@ fn overrides_of<'a>(
 
 /// Returns what the former leader knew, so that replicas do not move back until the member is probed.
 fn lost_since_in_status(status: &Value) -> Option<jiff::Timestamp> {
-    let mut conditions = status["conditions"].as_array()?.iter();
-    let ready = conditions.find(|it| it["type"] == "Ready" && it["status"] != "True")?;
-    time::parse(meta::text(ready, &["lastTransitionTime"]))
+    let ready = Condition::all(status).find(|it| it.kind == "Ready" && it.status != "True")?;
+    time::parse(ready.last_transition_time?)
 }

@@ -10,6 +10,7 @@ use super::divide::{self, Free};
 use super::key::Resource;
 use super::manifest::{self, Manifest};
 use crate::federation::hub::{self, HubShare, MemberCopy, Placed};
+use crate::federation::view::{Counter, status_of};
 use crate::object::federation::{
     self, Override, PropagationSpec, ReplicaMode, RolloutMode, workload,
 };
@@ -120,6 +121,7 @@ pub(super) fn plan(snapshot: &Snapshot) -> Plan {
     let sites = snapshot.sites;
     let mut plan = Plan::default();
     let selected = snapshot.policy.map_or(Vec::new(), |policy| plan.select(policy, sites));
+
     let total = manifest::replicas(snapshot.object);
     let mut shares = vec![total; sites.len()];
     let mut is_frozen = copy::is_finished(snapshot.resource.built_in(), snapshot.object);
@@ -128,9 +130,14 @@ pub(super) fn plan(snapshot: &Snapshot) -> Plan {
     {
         match plan.divide(snapshot, policy, total) {
             Some(divided) => shares = divided.into_iter().map(Some).collect(),
-            None => (is_frozen, plan.is_pending, plan.is_incomplete) = (true, true, true),
+            None => {
+                is_frozen = true;
+                plan.is_pending = true;
+                plan.is_incomplete = true;
+            }
         }
     }
+
     let mut manifests = Manifests::new(snapshot);
     for (at, site) in sites.iter().enumerate() {
         let is_wanted = selected.binary_search(&at).is_ok() || site.view.is_needed;
@@ -154,6 +161,7 @@ pub(super) fn plan(snapshot: &Snapshot) -> Plan {
         };
         plan.steps.push(step);
     }
+
     if let Some(policy) = snapshot.policy {
         plan.take_turns(snapshot, policy.rollout);
     }
@@ -171,6 +179,7 @@ impl Plan {
         let selector = federation::selector(&policy.cluster_selector);
         let is_selected = |at: &usize| !sites[*at].is_leaving && sites[*at].matches(&selector);
         let selected: Vec<usize> = (0..sites.len()).filter(is_selected).collect();
+
         for at in selected.iter().copied() {
             let site = &sites[at];
             if let Some(lost_for) = site.lost_for {
@@ -183,6 +192,7 @@ impl Plan {
             }
             self.active.push(at);
         }
+
         if selected.is_empty() {
             let message = "no Cluster matches the policy's clusterSelector".to_owned();
             self.refuse(Problem { cluster: String::new(), reason: "NoCluster", message });
@@ -201,8 +211,11 @@ impl Plan {
         total: i64,
     ) -> Option<Vec<i64>> {
         let sites: Vec<&Site> = self.active.iter().map(|at| &snapshot.sites[*at]).collect();
+
+        // The name decides ties, so that small workloads do not all go to the same cluster.
         let name = meta::name(snapshot.object).bytes();
         let first = name.fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+
         let divided = if policy.replicas == ReplicaMode::Weighted {
             divide::by_weight(total, &weights(policy, &sites), first as usize)
         } else {
@@ -215,10 +228,12 @@ impl Plan {
             self.placement = (!held.is_empty()).then(|| held.join(","));
             divided
         };
+
         if !sites.is_empty() && total > 0 && divided.iter().all(|share| *share == 0) {
             let message = "no ready cluster has a weight above 0".to_owned();
             self.refuse(Problem { cluster: String::new(), reason: "NoCluster", message });
         }
+
         let mut shares = vec![0; snapshot.sites.len()];
         self.active.iter().zip(divided).for_each(|(at, share)| shares[*at] = share);
         Some(shares)
@@ -234,6 +249,7 @@ impl Plan {
                 is_held = true;
                 continue;
             };
+
             let copy = site.view.copy.as_ref().filter(|copy| copy.has_revision(&manifest));
             let progress = match copy {
                 _ if site.is_hub => progress_on_hub(snapshot, &manifest.with_replicas(replicas)),
@@ -243,10 +259,12 @@ impl Plan {
                     Progress::Underway
                 }
             };
+
             if mode == RolloutMode::ClusterByCluster && is_held && copy.is_none() {
                 self.steps[at] = Step::Wait(manifest, replicas);
             }
             is_held |= progress != Progress::Done;
+
             if let Some(problem) = &site.view.problem {
                 self.refuse(problem.clone());
             } else if let Progress::Failed(message) = progress {
@@ -257,9 +275,12 @@ impl Plan {
 
     /// Returns the hub's share and the states of the members' copies.
     pub(super) fn placed(&self, snapshot: &Snapshot) -> Placed {
-        let (mut hub, mut members, mut are_members_done) = (HubShare::Excluded, Vec::new(), true);
+        let mut hub = HubShare::Excluded;
+        let mut members = Vec::new();
+        let mut are_members_done = true;
         for at in self.active.iter().copied() {
-            let (site, step) = (&snapshot.sites[at], &self.steps[at]);
+            let site = &snapshot.sites[at];
+            let step = &self.steps[at];
             if site.is_hub {
                 hub = match step {
                     Step::Run(manifest, replicas) => {
@@ -269,6 +290,7 @@ impl Plan {
                 };
                 continue;
             }
+
             let copy =
                 site.view.copy.as_deref().filter(|it| it.origin == meta::uid(snapshot.object));
             let (replicas, current) = match step {
@@ -279,6 +301,7 @@ impl Plan {
                 // A finished Job or Pod has nothing left to change.
                 _ => (copy.and_then(|it| it.replicas), copy.filter(|_| !self.is_incomplete)),
             };
+
             are_members_done &= current.is_some_and(|it| it.progress == Progress::Done);
             members.push(MemberCopy {
                 cluster: site.name.to_owned(),
@@ -289,10 +312,11 @@ impl Plan {
                     .unwrap_or_default(),
             });
         }
+
         // A workload that served on the hub before it had a policy does so until the members take over.
         let object = snapshot.object;
-        let is_ready = |field: &str| object["status"][field].as_i64().is_some_and(|it| it > 0);
-        let is_serving = is_ready("readyReplicas") || is_ready("numberReady");
+        let counters = [Counter::ReadyReplicas, Counter::NumberReady];
+        let is_serving = counters.iter().any(|it| it.get(status_of(object)) > Some(0));
         if is_serving && !workload::is_claimed(object) && (!are_members_done || self.is_incomplete)
         {
             hub = HubShare::Keep;
@@ -306,6 +330,7 @@ fn progress_on_hub(snapshot: &Snapshot, wanted: &Value) -> Progress {
     if !workload::is_workload(&snapshot.resource.gvr) {
         return Progress::Done;
     }
+
     let is_current = !workload::is_claimed(object) || hub::is_running(object, wanted);
     match hub::current_copy(object).filter(|_| is_current) {
         Some(copy) => copy::progress(snapshot.resource.built_in(), &copy),
@@ -336,10 +361,12 @@ fn by_capacity(
         .collect();
     let present: Vec<i64> =
         sites.iter().map(|site| stored.get(site.name).map_or(0, |it| i64::from(*it))).collect();
+
     let is_unknown = |site: &&Site| site.free.is_none() && site.lost_for.is_none();
     if present.iter().sum::<i64>() < total && sites.iter().any(is_unknown) {
         return None;
     }
+
     let pod = Free::per_pod(&snapshot.object["spec"]["template"]["spec"]);
     let fits = |site: &&Site| site.free.filter(|_| site.lost_for.is_none()).map(|it| it.fits(pod));
     let mut room: Vec<i64> = sites.iter().map(|site| fits(site).unwrap_or(0)).collect();
@@ -349,6 +376,7 @@ fn by_capacity(
         room =
             sites.iter().map(|site| i64::from(are_all_lost || site.lost_for.is_none())).collect();
     }
+
     Some(divide::by_room(total, &present, &room, first))
 }
 

@@ -13,6 +13,7 @@ use super::record::{self, Kinds};
 use super::{Control, DISCOVERY_RETRY, Propagation, Requeue};
 use crate::client::{PatchKind, WriteOptions};
 use crate::federation::kinds::PropagationPolicy;
+use crate::federation::view::Condition;
 use crate::object::status::Result;
 use crate::object::{Value, time};
 use crate::reconcile::errors::transient_conflict;
@@ -32,14 +33,23 @@ pub(super) struct Outcome {
     pub problems: Vec<Problem>,
 }
 
+/// What makes the objects of a policy need a new plan when it changes.
+#[derive(PartialEq)]
+struct Stamp {
+    uid: String,
+    generation: Option<i64>,
+    is_deleting: bool,
+    synced_kinds: usize,
+}
+
 #[derive(Default)]
 pub(super) struct Reports {
     /// Counts the changes of policies. A plan has seen those up to the count at its start.
     pub epoch: u64,
     outcomes: HashMap<ObjectKey, BTreeMap<Key, Outcome>>,
     policy_of: HashMap<Key, ObjectKey>,
-    /// Each policy's UID, generation, deletion and number of synced kinds, when it was last enqueued.
-    enqueued: HashMap<ObjectKey, (String, Option<i64>, bool, usize)>,
+    /// The state of each policy when it was last enqueued.
+    enqueued: HashMap<ObjectKey, Stamp>,
     /// The objects of a changed policy that have not been planned since the epoch of the change.
     unplanned: HashMap<ObjectKey, (u64, HashSet<Key>)>,
 }
@@ -83,6 +93,7 @@ impl Propagation {
         let refresh = |policy: &ObjectKey| {
             self.control.add_after(Control::Policy(policy.clone()), STATUS_BATCH)
         };
+
         let reports = &mut self.state.lock().reports;
         reports.unplanned.retain(|policy, (since, keys)| {
             if *since <= epoch && keys.remove(key) && keys.is_empty() {
@@ -90,10 +101,12 @@ impl Propagation {
             }
             !keys.is_empty()
         });
+
         let old = reports.take(key);
         if old != new {
             old.iter().chain(&new).for_each(|(policy, _)| refresh(policy));
         }
+
         let Some((policy, outcome)) = new else { return Vec::new() };
         let is_new = |it: &&Problem| old.as_ref().is_none_or(|old| !old.1.problems.contains(it));
         let news = outcome.problems.iter().filter(is_new).cloned().collect();
@@ -111,6 +124,7 @@ impl Propagation {
             state.reports.unplanned.remove(&key);
             return Ok(None);
         };
+
         let entries = policy.spec.resources.iter();
         let named: Kinds =
             entries.filter_map(|it| record::kind(&it.api_version, &it.kind)).collect();
@@ -119,8 +133,11 @@ impl Propagation {
         if !policy.is_deleting() && !record::is_written(&policy.metadata, &all) {
             record::write(client, &policy.target(), &all).await?;
         }
+
         let retries = self.control.failures(&Control::Policy(key.clone()));
-        let (mut unusable, mut synced, mut is_listing) = (Vec::new(), 0, false);
+        let mut unusable = Vec::new();
+        let mut synced = 0;
+        let mut is_listing = false;
         for gvk in &all {
             let cached = self.watch_kind(gvk);
             let is_synced =
@@ -131,18 +148,22 @@ impl Propagation {
                 unusable.push(gvk);
             }
         }
+
         let is_planned = self.enqueue_objects(&policy, &all, &kept, synced);
         if is_listing {
             return Err(transient_conflict("the hub's objects are not listed yet"));
         }
+
         unusable.retain(|gvk| kept.contains(gvk));
         if is_planned {
             if all != kept {
                 // This also lets a deleted policy go, now that its workloads are the hub's again.
                 record::write(client, &policy.target(), &kept).await?;
             }
+
             let unusable = unusable.iter().map(|it| format!("{} in {}", it.kind, it.api_version()));
-            let (unusable, now) = (unusable.collect::<Vec<_>>(), self.context.clock.now());
+            let unusable: Vec<_> = unusable.collect();
+            let now = self.context.clock.now();
             let status =
                 status(&policy, self.state.lock().reports.outcomes.get(&key), &unusable, now);
             if !policy.is_deleting() && status != policy.status {
@@ -166,8 +187,13 @@ impl Propagation {
         synced: usize,
     ) -> bool {
         let key = policy.key();
-        let stamp =
-            (policy.uid().to_owned(), policy.metadata.generation, policy.is_deleting(), synced);
+        let stamp = Stamp {
+            uid: policy.uid().to_owned(),
+            generation: policy.metadata.generation,
+            is_deleting: policy.is_deleting(),
+            synced_kinds: synced,
+        };
+
         let mut state = self.state.lock();
         if state.reports.enqueued.get(&key) != Some(&stamp) {
             let mut keys = state.matching(policy.namespace(), &policy.spec.resources);
@@ -177,6 +203,7 @@ impl Propagation {
                 let objects = source.into_iter().flat_map(|it| it.visible_from(policy.namespace()));
                 keys.extend(objects.filter(|it| it.1.may_be_marked()).map(|it| it.0.clone()));
             }
+
             let reports = &mut state.reports;
             reports.epoch += 1;
             reports.enqueued.insert(key.clone(), stamp);
@@ -200,6 +227,7 @@ fn status(
 ) -> Value {
     let outcomes = || outcomes.into_iter().flatten();
     let problems = || outcomes().flat_map(|(key, it)| it.problems.iter().map(move |it| (key, it)));
+
     let (reason, message) = if !unusable.is_empty() {
         ("UnknownKind", format!("the hub does not serve {}", unusable.join(", ")))
     } else if let Some((key, problem)) = problems().next() {
@@ -213,9 +241,9 @@ fn status(
     } else {
         ("Propagated", "each selected cluster has its copies".to_owned())
     };
+
     let value = if reason == "Propagated" { "True" } else { "False" };
-    let old = &policy.status["conditions"][0];
-    let since = old["lastTransitionTime"].as_str().filter(|_| old["status"] == value);
+    let since = Condition::all(&policy.status).next().and_then(|old| old.since(value));
     let mut status = json!({
         "observedGeneration": policy.metadata.generation.unwrap_or(0),
         "selected": outcomes().count(),
@@ -227,6 +255,7 @@ fn status(
             "lastTransitionTime": since.map_or_else(|| time::seconds(now), str::to_owned),
         }],
     });
+
     let listed = problems().take(PROBLEMS_MAX).map(|(key, it)| {
         json!({"object": key.to_string(), "cluster": it.cluster, "reason": it.reason, "message": it.message})
     });

@@ -40,6 +40,7 @@ pub(super) async fn write(client: &SharedClient, target: &Target, kinds: &Kinds)
         Err(error) if error.is_not_found() => return Ok(()),
         other => other?,
     };
+
     let old_finalizers = meta::finalizers(&object);
     let mut finalizers = old_finalizers.clone();
     if kinds.is_empty() {
@@ -47,6 +48,7 @@ pub(super) async fn write(client: &SharedClient, target: &Target, kinds: &Kinds)
     } else if !finalizers.contains(&FINALIZER) && !meta::is_deleting(&object) {
         finalizers.push(FINALIZER);
     }
+
     let entries: Vec<_> =
         kinds.iter().map(|it| format!("{}/{}", it.api_version(), it.kind)).collect();
     let text = entries.join(",");
@@ -54,6 +56,7 @@ pub(super) async fn write(client: &SharedClient, target: &Target, kinds: &Kinds)
     if finalizers == old_finalizers && text == old_text {
         return Ok(());
     }
+
     let patch = json!({"metadata": {
         "resourceVersion": meta::resource_version(&object),
         "finalizers": finalizers,

@@ -105,10 +105,13 @@ impl Propagation {
         {
             return Some(cached);
         }
+
         let mut state = self.state.lock();
+        // Another worker may have started the same cache while the lock was released.
         if state.sources.get(&kind).is_some_and(|it| it.resource == resource) {
             return Some(resource);
         }
+
         let tasks = self.tasks.child();
         let source = Source {
             resource: resource.clone(),
@@ -120,6 +123,7 @@ impl Propagation {
         if state.sources.insert(kind.clone(), source).is_some() {
             state.members.keys().for_each(|name| self.control.add(Control::Cluster(name.clone())));
         }
+
         let sink = SourceSink { propagation: self.clone(), kind, stop: tasks.stop_token() };
         let scope = Scope::all(Target::all(&resource.gvr, ""));
         reflector::start(&tasks, self.context.client.clone(), scope, Arc::new(sink));
@@ -135,6 +139,7 @@ impl Propagation {
             let mut entries = policies.iter().flat_map(|it| &it.spec.resources);
             entries.any(|it| it.kind == gvk.kind && it.api_version == api_version)
         };
+
         self.resource_of(&cached.gvk()).as_ref() != Some(cached)
             || (is_named(wanted.gvk()) && !is_named(cached.gvk()))
     }
@@ -153,7 +158,9 @@ impl SourceSink {
     }
 
     fn change(&self, bytes: Bytes, exists: bool) {
-        let (key, revision) = (Id::of(&self.kind, &bytes), revision_of(&bytes));
+        let key = Id::of(&self.kind, &bytes);
+        let revision = revision_of(&bytes);
+
         let mut state = self.propagation.state.lock();
         let Some(source) = self.source(&mut state) else { return };
         source.revision = source.revision.max(revision);
@@ -177,13 +184,18 @@ impl Sink for SourceSink {
         let entry = |bytes: Bytes| (Id::of(&self.kind, &bytes), SourceObject::new(bytes));
         let objects: BTreeMap<Key, SourceObject> = items.into_iter().map(entry).collect();
         let mut keys: Vec<Key> = objects.keys().cloned().collect();
+
         let mut state = self.propagation.state.lock();
         let Some(source) = self.source(&mut state) else { return };
         keys.extend(std::mem::replace(&mut source.objects, objects).into_keys());
-        (source.is_synced, source.revision) = (true, revision);
+        source.is_synced = true;
+        source.revision = revision;
+
+        // A copy whose object is in neither list has to be deleted.
         for member in state.members.values() {
             keys.extend(member.keys().filter(|key| key.kind == self.kind).cloned());
         }
+
         drop(state);
         self.propagation.enqueue(keys);
     }
