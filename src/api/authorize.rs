@@ -3,8 +3,8 @@
 //! Requests from the network and from in-process clients both use this module.
 
 use super::audit;
-use super::authz::decide;
 pub use super::authz::forbidden;
+use super::authz::{Authorization, decide};
 use super::context::Attributes;
 use super::state::Api;
 use crate::object::status::Result;
@@ -25,6 +25,15 @@ pub(crate) async fn authorize_and_audit(api: &Api, attrs: &Attributes) -> Result
         record.record_authorization(decision.is_ok(), reason);
     }
     decision.map(drop).map_err(|reason| forbidden(attrs, &reason))
+}
+
+impl Authorization {
+    /// Starts the server's index of pods by node, and makes the Node authorizer use it.
+    pub(crate) fn use_pod_index(&self, api: &Api) {
+        let store = api.data.store();
+        let index = api.indexes.pods_by_node(store, &api.tasks);
+        self.graph().use_index(store.clone(), index.clone());
+    }
 }
 
 #[cfg(test)]

@@ -2,8 +2,24 @@
 
 use serde_json::json;
 
-use super::resources::Virtual;
 use crate::object::Value;
+
+/// A virtual resource: served by a dedicated handler and never persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Virtual {
+    /// The resource's API group, version and kind.
+    pub gvk: (&'static str, &'static str, &'static str),
+    /// The plural resource name, such as "tokenreviews".
+    pub resource: &'static str,
+    /// The singular name, such as "tokenreview".
+    pub singular: &'static str,
+    /// The resource's short names, such as "cs" for componentstatuses.
+    pub short_names: &'static [&'static str],
+    /// Whether the resource is namespaced.
+    pub namespaced: bool,
+    /// The supported verbs.
+    pub verbs: &'static [&'static str],
+}
 
 /// The group of the resource metrics API.
 pub const METRICS_GROUP: &str = "metrics.k8s.io";

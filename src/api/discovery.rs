@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use base64::Engine;
 use http::{HeaderValue, StatusCode, header};
-use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -18,26 +17,11 @@ use super::negotiate::{self, Format};
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::state::Api;
+pub use super::state::documents::Discovery;
+use super::state::documents::{AggregatedDocuments, Document};
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
-
-/// The cache of aggregated discovery documents, rebuilt when the registry or an APIService changes.
-#[derive(Default)]
-pub struct Discovery {
-    cached: Mutex<Option<(Arc<Registry>, DiscoverySnapshot, Arc<AggregatedDocuments>)>>,
-}
-
-/// A cached discovery document and its ETag.
-struct Document {
-    value: Value,
-    etag: String,
-}
-
-struct AggregatedDocuments {
-    core: Document,
-    named: Document,
-}
 
 /// Serves a discovery path. Returns `None` for other paths.
 pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
@@ -113,8 +97,7 @@ fn serve_aggregated_discovery(
     version: &str,
 ) -> Reply {
     let documents = {
-        let cache = api.get_or_init_extension::<Discovery>();
-        let mut cached = cache.cached.lock();
+        let mut cached = api.discovery.cached.lock();
         let remote = DiscoverySnapshot::capture(api);
         match &*cached {
             Some((of, with, documents)) if Arc::ptr_eq(of, registry) && with.is_same(&remote) => {

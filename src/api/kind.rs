@@ -10,10 +10,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::context::RequestContext;
-use super::custom;
 use super::storage::{Companion, Lookup};
 use crate::client::{Propagation, User};
-use crate::object::schema::{self, Root};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Gvk, Gvr, Value, meta};
 
@@ -90,25 +88,6 @@ impl Kind {
     /// Group, version and resource.
     pub fn gvr(&self) -> Gvr {
         Gvr::new(self.gvk.group.clone(), self.gvk.version.clone(), self.resource.clone())
-    }
-
-    /// Returns the CRD version that defines this kind, or `None` for a built-in kind.
-    pub(crate) fn crd_version(&self) -> Option<&custom::Version> {
-        self.strategy.as_any()?.downcast_ref()
-    }
-
-    /// Returns the schema that server-side apply merges by.
-    pub(crate) fn merge_schema(&self) -> Option<Root<'_>> {
-        match self.crd_version() {
-            Some(version) => version.apply_schema_root(),
-            None => schema::builtin().root(&self.gvk),
-        }
-    }
-
-    /// Returns the name of the list kind, such as "PodList".
-    pub(crate) fn list_kind(&self) -> String {
-        self.crd_version()
-            .map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
     }
 }
 
@@ -300,6 +279,23 @@ pub fn age(object: &Value, now: Timestamp) -> String {
     match crate::object::time::parse(created) {
         Some(time) => human_duration(now.as_second() - time.as_second()),
         None => "<unknown>".to_owned(),
+    }
+}
+
+/// Returns the sort key of an API version: GA before beta before alpha, then the higher number
+/// (apimachinery `CompareKubeAwareVersionStrings`).
+pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
+    let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
+    let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
+    let major = rest[..digits].parse().unwrap_or(0);
+    let minor = |text: &str| text.parse().unwrap_or(0);
+    match &rest[digits..] {
+        "" => (3, major, 0),
+        stage => match (stage.strip_prefix("beta"), stage.strip_prefix("alpha")) {
+            (Some(number), _) => (2, major, minor(number)),
+            (_, Some(number)) => (1, major, minor(number)),
+            _ => (0, 0, 0),
+        },
     }
 }
 

@@ -19,6 +19,7 @@ use super::kind::Subresource;
 use super::object_store;
 use super::router::Route;
 use super::state::{Api, Call};
+use super::versions::check_and_prune;
 use super::{authn, body, custom, metrics, subresources, virtual_resources};
 use crate::api::pacer::{Account, Paced};
 use crate::client::http::{delete_body, list_path, path_with_write_options};
@@ -220,7 +221,7 @@ fn check_against_schema(call: &Call, mut body: Value, options: &WriteOptions) ->
         body["kind"] = call.kind.gvk.kind.clone().into();
     }
     let how = super::handlers::validation_of(&options.field_validation);
-    Ok(super::handlers::check_and_prune(&call.kind, body, how).map_err(Status::bad_request)?.value)
+    Ok(check_and_prune(&call.kind, body, how).map_err(Status::bad_request)?.value)
 }
 
 #[async_trait]

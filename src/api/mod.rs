@@ -49,7 +49,6 @@ pub mod discovery;
 mod dispatch;
 pub(crate) mod flow_control;
 pub mod handlers;
-mod health_metrics;
 pub mod hooks;
 pub mod kind;
 pub mod local;
@@ -77,7 +76,9 @@ pub(crate) mod state;
 pub mod storage;
 pub mod subresources;
 pub mod table;
+mod versions;
 pub mod virtual_resources;
+mod watches;
 mod websocket;
 
 // Former names, kept for compatibility.

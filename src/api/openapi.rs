@@ -3,7 +3,6 @@
 //! The documents are built on demand and cached compressed, because they are megabytes in size and rarely
 //! requested.
 
-use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
@@ -12,7 +11,6 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -24,19 +22,11 @@ use super::negotiate;
 use super::registry::Registry;
 use super::resources::Virtual;
 use super::state::Api;
+pub use super::state::documents::OpenApi;
 use crate::object::schema::encode::encode_openapi_v2;
 use crate::object::schema::openapi::{self, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Value};
-
-/// The cache of OpenAPI documents.
-#[derive(Default)]
-pub struct OpenApi {
-    /// The hash and the gzipped bytes of each document, by name.
-    documents: Mutex<HashMap<String, (String, Bytes)>>,
-    /// Allows one OpenAPI request at a time, because building a document takes tens of megabytes.
-    build_lock: Arc<tokio::sync::Mutex<()>>,
-}
 
 /// The cache key of the v2 document.
 const V2: &str = "v2";
@@ -54,7 +44,7 @@ struct PathEntry {
 
 /// Runs [`handle`] on a blocking thread.
 pub(super) async fn serve(api: Arc<Api>, incoming: Incoming) -> Result<Reply> {
-    let guard = api.get_or_init_extension::<OpenApi>().build_lock.clone().lock_owned().await;
+    let guard = api.openapi.build_lock.clone().lock_owned().await;
     let span = tracing::Span::current();
     let work = move || {
         let _entered = span.enter();
@@ -307,7 +297,7 @@ fn serve_document(
 }
 
 fn cached_gzip_document(api: &Api, registry: &Registry, name: &str, hash: &str) -> Result<Bytes> {
-    let cache = api.get_or_init_extension::<OpenApi>();
+    let cache = &api.openapi;
     if let Some((_, bytes)) = cache.documents.lock().get(name).filter(|(of, _)| of == hash) {
         return Ok(bytes.clone());
     }

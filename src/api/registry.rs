@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::context::Attributes;
 use super::custom::Definitions;
-use super::kind::{Kind, Subresource};
+use super::kind::{Kind, Subresource, version_rank};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvk, Gvr};
 
@@ -130,23 +130,6 @@ const GROUP_ORDER: [&str; 23] = [
     "internal.apiserver.k8s.io",
     "metrics.k8s.io",
 ];
-
-/// Returns the sort key of an API version: GA before beta before alpha, then the higher number
-/// (apimachinery `CompareKubeAwareVersionStrings`).
-pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
-    let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
-    let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-    let major = rest[..digits].parse().unwrap_or(0);
-    let minor = |text: &str| text.parse().unwrap_or(0);
-    match &rest[digits..] {
-        "" => (3, major, 0),
-        stage => match (stage.strip_prefix("beta"), stage.strip_prefix("alpha")) {
-            (Some(number), _) => (2, major, minor(number)),
-            (_, Some(number)) => (1, major, minor(number)),
-            _ => (0, 0, 0),
-        },
-    }
-}
 
 impl Kind {
     /// Looks up a subresource of this kind by name.

@@ -11,7 +11,6 @@ use warp::Filter;
 use warp::filters::BoxedFilter;
 
 use super::body::Reply;
-use super::health_metrics::HealthMetrics;
 use super::query::Query;
 use super::server_metrics;
 use super::state::{Api, Document};
@@ -153,7 +152,7 @@ fn serve_metrics(query: String, api: Arc<Api>) -> Text {
 }
 
 fn serve_slis(api: Arc<Api>) -> Text {
-    metrics_response(api.get_or_init_extension::<HealthMetrics>().render())
+    metrics_response(api.health_metrics.render())
 }
 
 fn metrics_response(text: String) -> Text {
@@ -202,7 +201,7 @@ async fn serve_health_checks(
     );
     log_failed_health_checks(&api, &route, &lines);
 
-    let metrics = api.get_or_init_extension::<HealthMetrics>();
+    let metrics = &api.health_metrics;
     for (check, state) in &lines {
         metrics.record(&route, check, state.is_ok());
     }

@@ -56,8 +56,15 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let (object, mut warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
             super::audit::record_request_object(&object);
             let dry_run = options.dry_run;
-            let object =
-                admit_unstored(api, &attributes, gvk, object, dry_run, &mut warnings).await?;
+            let object = admit_unstored(
+                &api.admission_context(),
+                &attributes,
+                gvk,
+                object,
+                dry_run,
+                &mut warnings,
+            )
+            .await?;
             let (gvk, it) = create(api, &attributes, &context, object, dry_run).await?;
             let mut reply = encode::value(&query, &negotiated, StatusCode::CREATED, &gvk, it)?;
             handlers::add_warnings(&mut reply, &warnings);

@@ -6,17 +6,29 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
+
 use super::{Operation, Plugin, Request, federation, policy, webhook};
+use crate::api::authz::Authorizer;
+use crate::api::backend::Backends;
 use crate::api::bootstrap::apiserver_user;
+use crate::api::built_in::Virtual;
 use crate::api::context::Attributes;
-use crate::api::state::Api;
+use crate::api::object_store::ObjectStore;
+use crate::api::registry::Registry;
 use crate::client::{DeleteOptions, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvk, Value, meta};
 
-/// The server state and request options that policies and webhooks need.
+/// The parts of the server that policies and webhooks use, and the options of the request.
 pub(crate) struct AdmissionContext<'a> {
-    pub(crate) api: &'a Arc<Api>,
+    pub(crate) data: &'a ObjectStore,
+    pub(crate) registry: &'a ArcSwap<Registry>,
+    pub(crate) virtuals: &'a [Virtual],
+    pub(crate) authorizers: &'a [Arc<dyn Authorizer>],
+    pub(crate) backends: &'a Backends,
+    pub(crate) policies: &'a policy::Policies,
+    pub(crate) webhooks: &'a webhook::Webhooks,
     pub(crate) options: RequestOptions<'a>,
 }
 
@@ -134,7 +146,7 @@ pub(crate) async fn validate(
         return Ok(());
     }
     if federation::is_policy(request) {
-        Box::pin(federation::check_policy_author(cx.api, request)).await?;
+        Box::pin(federation::check_policy_author(cx, request)).await?;
     }
     policy::validate(cx, request).await?;
     webhook::validate(cx, request).await
@@ -142,7 +154,7 @@ pub(crate) async fn validate(
 
 /// Runs policies and webhooks on a posted object that is not stored, such as a TokenReview.
 pub(crate) async fn admit_unstored(
-    api: &Arc<Api>,
+    cx: &AdmissionContext<'_>,
     attributes: &Attributes,
     gvk: Gvk,
     object: Value,
@@ -160,9 +172,8 @@ pub(crate) async fn admit_unstored(
         dry_run,
         warnings: Vec::new(),
     };
-    let cx = AdmissionContext { api, options: RequestOptions::Default };
-    let result = match run_mutating_phase(&cx, &[], &mut request).await {
-        Ok(_) => validate(&cx, &[], &mut request).await,
+    let result = match run_mutating_phase(cx, &[], &mut request).await {
+        Ok(_) => validate(cx, &[], &mut request).await,
         Err(status) => Err(status),
     };
     warnings.append(&mut request.warnings);

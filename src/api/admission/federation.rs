@@ -5,12 +5,12 @@ use async_trait::async_trait;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::chain::AdmissionContext;
 use super::{Operation, Plugin, Request, append_at_path};
 use crate::api::authz::{decide, forbidden};
 use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
 use crate::api::registry::Registry;
-use crate::api::state::Api;
 use crate::object::federation::workload::{self, ANNOTATIONS, GATE, HUB_COPY, HubCopy};
 use crate::object::federation::{GROUP, OVERRIDE_POLICIES, PROPAGATION_POLICIES, ResourceSelector};
 use crate::object::status::Result;
@@ -131,12 +131,15 @@ fn required_permissions(registry: &Registry, selector: &ResourceSelector) -> Vec
 }
 
 /// Refuses a PropagationPolicy or an OverridePolicy that selects what its author may not write.
-pub(super) async fn check_policy_author(api: &Api, request: &Request) -> Result<()> {
+pub(super) async fn check_policy_author(
+    cx: &AdmissionContext<'_>,
+    request: &Request,
+) -> Result<()> {
     let Some(policy) = &request.object else { return Ok(()) };
     if request.old.as_ref().is_some_and(|old| old["spec"] == policy["spec"]) {
         return Ok(());
     }
-    let registry = api.registry.load_full();
+    let registry = cx.registry.load_full();
     for (index, selector) in resource_selectors(policy).into_iter().enumerate() {
         for needed in required_permissions(&registry, &selector) {
             let mut attributes = Attributes {
@@ -148,7 +151,7 @@ pub(super) async fn check_policy_author(api: &Api, request: &Request) -> Result<
             if !needed.is_namespaced {
                 attributes.namespace.clear();
             }
-            if let Err(reason) = decide(&api.authorizers, &attributes).await {
+            if let Err(reason) = decide(cx.authorizers, &attributes).await {
                 let refusal = forbidden(&attributes, &reason);
                 return Err(request.forbidden(format!(
                     "spec.resources[{index}]: the author of a policy for the kind {} must be \

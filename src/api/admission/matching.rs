@@ -153,7 +153,7 @@ impl Matcher {
         }
         let subresource = request.attributes.subresource.as_str();
         rules.find_map(|rule| {
-            let registry = cx.api.registry.load();
+            let registry = cx.registry.load();
             let own = registry.resource(gvr)?;
             let other = registry.all().find(|kind| {
                 kind.storage == own.storage
@@ -197,9 +197,9 @@ impl Matcher {
 /// through another master.
 pub(crate) async fn get_namespace(cx: &AdmissionContext<'_>, name: &str) -> Result<Arc<Value>> {
     let key = storage::key("namespaces", "", "", name);
-    let mut entry = cx.api.data.cached().get(&key);
+    let mut entry = cx.data.cached().get(&key);
     if entry.is_none() {
-        entry = Box::pin(cx.api.data.fresh()).await?.get(&key);
+        entry = Box::pin(cx.data.fresh()).await?.get(&key);
     }
     let entry = entry.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "namespaces"), name))?;
     object_store::decode(&entry.value).map(Arc::new)

@@ -12,6 +12,7 @@ pub(crate) mod matching;
 mod namespace_lifecycle;
 mod node_restriction;
 mod node_taint;
+mod plugins;
 mod pod_resize;
 mod pod_security;
 pub(crate) mod policy;
@@ -29,12 +30,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 pub use node_restriction::is_forbidden_label;
+pub use plugins::plugins;
 
-use super::authz::Authorizer;
-use super::authz::rbac::Rbac;
-use super::authz::rbac::escalation::Escalation;
 use super::context::Attributes;
-use super::objects::SharedObjects;
 use crate::object::status::Result;
 use crate::object::{Gvk, Gvr, Status, Value, meta};
 
@@ -96,37 +94,6 @@ impl Request {
             .unwrap_or("Unknown");
         Status::forbidden(gvr, name, reason.as_ref())
     }
-}
-
-/// Returns the plug-ins that upstream enables by default, in the order of `AllOrderedPlugins`. RBAC
-/// escalation prevention comes last; upstream checks it in the role and binding storage.
-pub fn plugins(
-    objects: &SharedObjects,
-    authorizer: &Arc<dyn Authorizer>,
-    rbac: &Arc<Rbac>,
-) -> Vec<Arc<dyn Plugin>> {
-    let objects = || objects.clone();
-    vec![
-        Arc::new(namespace_lifecycle::NamespaceLifecycle::new(objects())),
-        Arc::new(limit_ranger::LimitRanger::new(objects())),
-        Arc::new(service_account::ServiceAccount::new(objects())),
-        Arc::new(node_restriction::NodeRestriction::new(objects(), authorizer.clone())),
-        Arc::new(node_taint::TaintNodesByCondition),
-        Arc::new(pod_security::PodSecurity::new(objects())),
-        Arc::new(priority::Priority::new(objects())),
-        Arc::new(toleration_seconds::DefaultTolerationSeconds),
-        Arc::new(storage_class::DefaultStorageClass::new(objects())),
-        Arc::new(storage_protection::InUseProtection),
-        Arc::new(storage_protection::ClaimResize(objects())),
-        Arc::new(runtime_class::RuntimeClass::new(objects())),
-        Arc::new(certificates::CertificateApproval(authorizer.clone())),
-        Arc::new(certificates::CertificateSigning(authorizer.clone())),
-        Arc::new(certificates::CertificateSubjectRestriction),
-        Arc::new(ingress_class::DefaultIngressClass::new(objects())),
-        Arc::new(pod_resize::PodResizeValidator(objects())),
-        Arc::new(federation::PropagatedWorkloads(objects())),
-        Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
-    ]
 }
 
 /// Returns the list at `path`, or an empty slice.

@@ -9,8 +9,8 @@ use serde_json::json;
 use super::chain::{AdmissionContext, RequestOptions};
 use super::matching::MatchedResource;
 use super::{Operation, Request};
-use crate::api::handlers;
 use crate::api::kind::Kind;
+use crate::api::versions;
 use crate::client::User;
 use crate::client::http::delete_body;
 use crate::object::schema::{self, decode};
@@ -58,7 +58,7 @@ async fn object_in_version<'a>(
 }
 
 fn served_kind(cx: &AdmissionContext<'_>, gvk: &Gvk) -> Option<Arc<Kind>> {
-    cx.api.registry.load().kind(gvk).cloned()
+    cx.registry.load().kind(gvk).cloned()
 }
 
 async fn convert_object_version(
@@ -70,7 +70,7 @@ async fn convert_object_version(
     if from != to {
         let (from, to) =
             served_kind(cx, from).zip(served_kind(cx, to)).ok_or_else(Status::no_such_path)?;
-        object = Box::pin(handlers::convert::to_version(cx.api, object, &from, &to)).await?;
+        object = Box::pin(versions::to_version(cx.backends, object, &from, &to)).await?;
     }
     meta::set(&mut object, &["apiVersion"], to.api_version());
     meta::set(&mut object, &["kind"], to.kind.as_str());
@@ -110,7 +110,7 @@ fn check_patched_object(
         meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
     }
     if let Some(kind) = served_kind(cx, gvk) {
-        return handlers::prune_and_default(&kind, object);
+        return versions::prune_and_default(&kind, object);
     }
     if let Some(root) = schema::builtin().root(gvk) {
         object = decode::value(object, root, decode::Validation::Ignore)?.value;

@@ -5,66 +5,25 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use http::StatusCode;
-use serde::Deserialize;
 use serde_json::json;
 
+use super::OPENAPI;
 use super::local::CUSTOM_PRIORITY;
-use super::{Aggregator, ApiService, OPENAPI};
 use crate::api::backend;
 use crate::api::body::{self, Reply};
 use crate::api::built_in::built_in_priority;
-use crate::api::registry::version_rank;
+use crate::api::kind::version_rank;
 use crate::api::state::Api;
+use crate::api::state::aggregation::{ApiService, DiscoverySnapshot, FetchedDiscovery, Resource};
 use crate::object::status::{Result, Status};
 use crate::object::{GroupVersion, Gvr, Value};
-
-/// The discovery data last fetched from an extension API server.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct FetchedDiscovery {
-    pub(super) resources: Vec<Resource>,
-    /// The URL query (`?hash=…` or "") of the server's OpenAPI v3 document, if it has one.
-    pub(super) openapi_query: Option<String>,
-    /// Whether the latest availability check succeeded.
-    pub(super) current: bool,
-}
-
-/// An entry of an APIResourceList.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Resource {
-    name: String,
-    singular_name: String,
-    pub(crate) namespaced: bool,
-    group: String,
-    version: String,
-    pub(crate) kind: String,
-    verbs: Option<Vec<String>>,
-    short_names: Option<Vec<String>>,
-    categories: Option<Vec<String>>,
-}
-
-impl Resource {
-    /// Returns whether the resource supports `verb`.
-    pub(crate) fn supports(&self, verb: &str) -> bool {
-        self.verbs.iter().flatten().any(|one| one == verb)
-    }
-}
-
-/// A snapshot of the APIServices and their discovered resources.
-#[derive(Clone, Default)]
-pub(crate) struct DiscoverySnapshot {
-    services: Arc<[Arc<ApiService>]>,
-    discovered: Arc<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
-    /// The groups that this process computes, with their versions. They change only with `services`.
-    computed: Vec<(&'static str, &'static [&'static str])>,
-}
 
 impl DiscoverySnapshot {
     /// Takes a snapshot of the current state.
     pub(crate) fn capture(api: &Api) -> Self {
         Self {
             services: super::list_api_services(api),
-            discovered: api.get_or_init_extension::<Aggregator>().discovered.load_full(),
+            discovered: api.aggregator.discovered.load_full(),
             computed: super::computed::served_groups(api),
         }
     }

@@ -10,50 +10,23 @@ mod local;
 mod monitor;
 mod proxy;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
-
 pub(crate) use self::client::RoutingClient;
-pub(crate) use self::discovery::DiscoverySnapshot;
-use self::discovery::FetchedDiscovery;
 pub(crate) use self::monitor::start;
 pub(crate) use self::proxy::forward;
 use super::backend::ClientConfig;
 use super::built_in::built_in_priority;
-use super::compiled::CompileCache;
 use super::context::Incoming;
 use super::state::Api;
+use super::state::aggregation::ApiService;
+pub(crate) use super::state::aggregation::DiscoverySnapshot;
 use super::storage;
 use crate::object::{GroupVersion, Value, meta};
 
 const GROUP: &str = "apiregistration.k8s.io";
 const RESOURCE: &str = "apiservices";
 pub(crate) const OPENAPI: &str = "/openapi/v3";
-
-/// The aggregation state of one master.
-#[derive(Default)]
-pub(crate) struct Aggregator {
-    services: CompileCache<ApiService>,
-    discovered: ArcSwap<BTreeMap<GroupVersion, Arc<FetchedDiscovery>>>,
-}
-
-/// The fields of an APIService that this server reads.
-pub(crate) struct ApiService {
-    version: GroupVersion,
-    uid: String,
-    /// The extension API server, or `None` if this server serves the API itself.
-    backend: Option<ClientConfig>,
-    group_priority: i64,
-    version_priority: i64,
-    /// Whether the Available condition is True.
-    available: bool,
-    /// The `reason` of the Available condition.
-    reason: String,
-    /// Whether the APIService was registered for a CustomResourceDefinition.
-    automanaged: bool,
-}
 
 impl ApiService {
     fn parse(object: &Value) -> Self {
@@ -84,12 +57,7 @@ fn api_service_name(group: &str, version: &str) -> String {
 }
 
 fn list_api_services(api: &Api) -> Arc<[Arc<ApiService>]> {
-    api.get_or_init_extension::<Aggregator>().services.get(
-        &api.data.cached(),
-        RESOURCE,
-        GROUP,
-        &ApiService::parse,
-    )
+    api.aggregator.services.get(&api.data.cached(), RESOURCE, GROUP, &ApiService::parse)
 }
 
 /// Returns the APIService that routes this group and version to an extension API server, if any.

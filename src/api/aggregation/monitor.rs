@@ -14,13 +14,13 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::DropGuard;
 
-use super::discovery::FetchedDiscovery;
 use super::local;
-use super::{Aggregator, ApiService, GROUP, OPENAPI, RESOURCE, proxy};
+use super::{GROUP, OPENAPI, RESOURCE, proxy};
 use crate::api::backend::{self, ClientConfig, ResolveError, ServicePortRef};
 use crate::api::built_in::available_condition;
 use crate::api::pki::Pki;
 use crate::api::state::Api;
+use crate::api::state::aggregation::{ApiService, FetchedDiscovery};
 use crate::api::{authn, body, storage};
 use crate::client::User;
 use crate::object::{GroupVersion, Value, meta};
@@ -41,7 +41,7 @@ const CHANGES_PER_PASS_MAX: usize = 1024;
 
 /// Starts aggregation on this master. `pki` has the front-proxy client certificate.
 pub(crate) fn start(api: &Arc<Api>, pki: Arc<Pki>) {
-    api.get_or_init_extension::<backend::Pool>().set_pki(pki);
+    api.backends.set_pki(pki);
     let shared = api.clone();
     api.tasks
         .spawn_loop("APIService monitors", RESTART, move || supervise_monitors(shared.clone()));
@@ -144,12 +144,7 @@ async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Res
             Err(failed) if failed["reason"] == status["reason"] && failures > FAILURE_THRESHOLD => {
             }
             Err(failed) => {
-                let last = api
-                    .get_or_init_extension::<Aggregator>()
-                    .discovered
-                    .load()
-                    .get(&service.version)
-                    .cloned();
+                let last = api.aggregator.discovered.load().get(&service.version).cloned();
                 let stale = last.map(|last| FetchedDiscovery { current: false, ..(*last).clone() });
                 publish_discovery(&api, &service.version, stale);
                 status = failed;
@@ -173,8 +168,7 @@ async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Res
 }
 
 fn publish_discovery(api: &Api, version: &GroupVersion, discovered: Option<FetchedDiscovery>) {
-    let aggregator = api.get_or_init_extension::<Aggregator>();
-    let (all, discovered) = (&aggregator.discovered, discovered.map(Arc::new));
+    let (all, discovered) = (&api.aggregator.discovered, discovered.map(Arc::new));
     if all.load().get(version) != discovered.as_ref() {
         all.rcu(|all| {
             let mut all = BTreeMap::clone(all);
@@ -235,7 +229,7 @@ async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, Str
     let request = Request::get(path).header(header::ACCEPT, "application/json");
     let mut request = request.body(body::full("")).map_err(|error| error.to_string())?;
     proxy::set_identity_headers(request.headers_mut(), &user).map_err(|status| status.message)?;
-    let exchange = async { backend::read_json(backend::send(api, backend, request).await?).await };
+    let exchange = async { backend::read_json(api.backends.send(backend, request).await?).await };
     let result = tokio::time::timeout(CHECK_TIMEOUT, exchange).await;
     result.unwrap_or_else(|_| Err(format!("no response within {CHECK_TIMEOUT:?}")))
 }

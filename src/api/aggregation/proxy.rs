@@ -5,7 +5,6 @@ use http::{Request, StatusCode};
 use hyper::upgrade::OnUpgrade;
 
 use super::{ApiService, OPENAPI};
-use crate::api::backend;
 use crate::api::body::{self, Body, Reply};
 use crate::api::context::Incoming;
 use crate::api::router::percent_decode;
@@ -73,7 +72,7 @@ pub(super) async fn send_as_user(
         )));
     };
     set_identity_headers(request.headers_mut(), user)?;
-    let sent = backend::send(api, backend, request).await;
+    let sent = api.backends.send(backend, request).await;
     sent.map_err(|reason| Status::unavailable(format!("error trying to reach service: {reason}")))
 }
 

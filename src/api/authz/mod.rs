@@ -17,8 +17,6 @@ use self::rbac::rule::Rule;
 use super::authn::{ANONYMOUS, MASTERS};
 use super::context::Attributes;
 use super::objects::SharedObjects;
-use super::objects::indexes::Indexes;
-use super::state::Api;
 use crate::client::User;
 use crate::client::service::{AccessReview, Namespaces, Permission};
 use crate::object::Status;
@@ -57,12 +55,6 @@ impl Authorization {
         let graph = Graph::start(objects.clone(), tasks);
         let node = NodeAuthorizer::new(graph.clone(), node_rules);
         Self { node, rbac: Rbac::start(objects, tasks), graph }
-    }
-
-    /// Starts the server's index of pods by node, and makes the Node authorizer use it.
-    pub(crate) fn use_pod_index(&self, api: &Api) {
-        let (indexes, store) = (api.get_or_init_extension::<Indexes>(), api.data.store());
-        self.graph.use_index(store.clone(), indexes.pods_by_node(store, &api.tasks).clone());
     }
 
     /// Returns the RBAC authorizer, for escalation checks and rules reviews.

@@ -8,7 +8,7 @@ use serde_json::json;
 use url::{Position, Url};
 
 use super::tls::Settings;
-use super::{Address, ClientConfig, HTTPS_PORT, ServicePortRef, read_json, send};
+use super::{Address, ClientConfig, HTTPS_PORT, ServicePortRef, read_json};
 use crate::api::body;
 use crate::api::state::Api;
 use crate::object::Value;
@@ -46,7 +46,7 @@ impl JsonFetcher {
                 .header(header::USER_AGENT, "clusterd")
                 .body(body::full(""))
                 .map_err(|error| error.to_string())?;
-            let response = send(api, &self.client_config(&url), request).await?;
+            let response = api.backends.send(&self.client_config(&url), request).await?;
             let location = response.headers().get(header::LOCATION);
             let location = location.and_then(|it| url.join(it.to_str().ok()?).ok());
             match location.filter(|_| response.status().is_redirection()) {

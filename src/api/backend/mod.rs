@@ -14,14 +14,17 @@ use std::time::Duration;
 use http::{HeaderValue, Request, Uri, header};
 
 pub(crate) use self::fetch::JsonFetcher;
-pub(crate) use self::pool::Pool;
+use self::pool::Pool;
 use self::resolve::Destination;
 pub(crate) use self::resolve::{ResolveError, ServicePortRef};
 use self::tls::Settings;
 use super::body::{self, Body, Reply};
-use super::state::Api;
+use super::object_store::ObjectStore;
+use super::pki::Pki;
 use crate::client::http::escape;
+use crate::client::node::SharedNodeStreams;
 use crate::object::{Value, meta};
+use crate::stdx::tasks::Tasks;
 
 /// The size limit of a buffered response, in bytes.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -110,62 +113,79 @@ impl ClientConfig {
         format!("https://{}{path}", self.authority)
     }
 
-    fn resolve_destinations(&self, api: &Api) -> Result<Vec<Destination>, String> {
+    fn resolve_destinations(&self, data: &ObjectStore) -> Result<Vec<Destination>, String> {
         match &self.address {
             Address::Host(host, port) => Ok(vec![Destination::Host(host.clone(), *port)]),
             Address::Service(service) => {
-                service.resolve(&api.data.cached()).map_err(|reason| reason.message(service))
+                service.resolve(&data.cached()).map_err(|reason| reason.message(service))
             }
             Address::Invalid(reason) => Err(reason.clone()),
         }
     }
 }
 
-/// Sends a request to the backend. The URI holds only path and query. The caller sets the deadline and
-/// reads the body.
-pub(crate) async fn send(
-    api: &Api,
-    config: &ClientConfig,
-    mut request: Request<Body>,
-) -> Result<Reply, String> {
-    let destinations = config.resolve_destinations(api)?;
-    let host = HeaderValue::from_str(&config.authority).map_err(|error| error.to_string())?;
-    request.headers_mut().insert(header::HOST, host);
-    let mut failure = String::new();
-    for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
-        let key = pool::ConnectionKey { destination, tls: config.tls.clone() };
-        match api.get_or_init_extension::<Pool>().send(api, key, request).await {
-            Ok(response) => return Ok(response),
-            Err(pool::RequestFailure { reason, unsent: Some(unsent) }) => {
-                (failure, request) = (reason, unsent)
-            }
-            Err(pool::RequestFailure { reason, unsent: None }) => return Err(reason),
-        }
-    }
-    Err(failure)
+/// The API server's way to its webhooks and extension API servers.
+pub(crate) struct Backends {
+    data: ObjectStore,
+    pool: Pool,
 }
 
-/// Posts JSON to a webhook and returns the JSON of a successful response.
-pub(crate) async fn post(
-    api: &Api,
-    config: &ClientConfig,
-    body: Vec<u8>,
-    timeout: Duration,
-) -> Result<Value, String> {
-    let path = format!("{}?timeout={}s", config.path, timeout.as_secs());
-    let exchange = Box::pin(async {
-        let uri: Uri = path.parse().map_err(|error| format!("invalid path: {error}"))?;
-        let request = Request::post(uri)
-            .header(header::CONTENT_TYPE, "application/json")
-            .header(header::ACCEPT, "application/json, */*")
-            .header(header::USER_AGENT, "kube-apiserver-admission")
-            .body(body::full(body))
-            .map_err(|error| error.to_string())?;
-        read_json(send(api, config, request).await?).await
-    });
-    let result = tokio::time::timeout(timeout, exchange).await;
-    let result = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    result.map_err(|reason| format!("Post {:?}: {reason}", config.url(&path)))
+impl Backends {
+    pub(crate) fn new(data: ObjectStore, nodes: Option<SharedNodeStreams>, tasks: Tasks) -> Self {
+        Self { data, pool: Pool::new(nodes, tasks) }
+    }
+
+    /// Sets the source of the front-proxy client certificate.
+    pub(crate) fn set_pki(&self, pki: Arc<Pki>) {
+        self.pool.set_pki(pki);
+    }
+
+    /// Sends a request to the backend. The URI holds only path and query. The caller sets the deadline and
+    /// reads the body.
+    pub(crate) async fn send(
+        &self,
+        config: &ClientConfig,
+        mut request: Request<Body>,
+    ) -> Result<Reply, String> {
+        let destinations = config.resolve_destinations(&self.data)?;
+        let host = HeaderValue::from_str(&config.authority).map_err(|error| error.to_string())?;
+        request.headers_mut().insert(header::HOST, host);
+        let mut failure = String::new();
+        for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
+            let key = pool::ConnectionKey { destination, tls: config.tls.clone() };
+            match self.pool.send(key, request).await {
+                Ok(response) => return Ok(response),
+                Err(pool::RequestFailure { reason, unsent: Some(unsent) }) => {
+                    (failure, request) = (reason, unsent)
+                }
+                Err(pool::RequestFailure { reason, unsent: None }) => return Err(reason),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Posts JSON to a webhook and returns the JSON of a successful response.
+    pub(crate) async fn post(
+        &self,
+        config: &ClientConfig,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Value, String> {
+        let path = format!("{}?timeout={}s", config.path, timeout.as_secs());
+        let exchange = Box::pin(async {
+            let uri: Uri = path.parse().map_err(|error| format!("invalid path: {error}"))?;
+            let request = Request::post(uri)
+                .header(header::CONTENT_TYPE, "application/json")
+                .header(header::ACCEPT, "application/json, */*")
+                .header(header::USER_AGENT, "kube-apiserver-admission")
+                .body(body::full(body))
+                .map_err(|error| error.to_string())?;
+            read_json(self.send(config, request).await?).await
+        });
+        let result = tokio::time::timeout(timeout, exchange).await;
+        let result = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
+        result.map_err(|reason| format!("Post {:?}: {reason}", config.url(&path)))
+    }
 }
 
 /// The JSON body of a successful response.

@@ -20,8 +20,7 @@ use super::resolve::Destination;
 use super::tls::Settings;
 use crate::api::body::{Body, Reply};
 use crate::api::pki::Pki;
-use crate::api::state::Api;
-use crate::client::node::Connection;
+use crate::client::node::{Connection, SharedNodeStreams};
 use crate::stdx::tasks::Tasks;
 
 /// An idle connection is closed after one to two times this duration. Go servers usually allow 90 s.
@@ -47,8 +46,9 @@ pub(super) struct RequestFailure {
 }
 
 /// The API server's pool of connections to webhooks and extension API servers.
-#[derive(Default)]
-pub(crate) struct Pool {
+pub(super) struct Pool {
+    nodes: Option<SharedNodeStreams>,
+    tasks: Tasks,
     state: Arc<Mutex<PoolState>>,
     pki: OnceLock<Arc<Pki>>,
 }
@@ -63,28 +63,30 @@ struct PoolState {
 }
 
 impl Pool {
-    /// Sets the source of the front-proxy client certificate.
-    pub(crate) fn set_pki(&self, pki: Arc<Pki>) {
+    pub(super) fn new(nodes: Option<SharedNodeStreams>, tasks: Tasks) -> Self {
+        Self { nodes, tasks, state: Arc::default(), pki: OnceLock::new() }
+    }
+
+    pub(super) fn set_pki(&self, pki: Arc<Pki>) {
         self.pki.get_or_init(|| pki);
     }
 
     pub(super) async fn send(
         &self,
-        api: &Api,
         key: ConnectionKey,
         mut request: Request<Body>,
     ) -> Result<Reply, RequestFailure> {
         loop {
             let (mut sender, reused) = match self.take_idle_connection(&key) {
                 Some(sender) => (sender, true),
-                None => match Box::pin(self.connect(api, &key)).await {
+                None => match Box::pin(self.connect(&key)).await {
                     Ok(sender) => (sender, false),
                     Err(reason) => return Err(RequestFailure { reason, unsent: Some(request) }),
                 },
             };
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
-                    self.return_connection(key, sender, &api.tasks);
+                    self.return_connection(key, sender);
                     return Ok(response.map(|it| it.map_err(std::io::Error::other).boxed_unsync()));
                 }
                 Err(error) => error,
@@ -110,7 +112,7 @@ impl Pool {
         Some(pooled.remove(newest).0)
     }
 
-    fn return_connection(&self, key: ConnectionKey, sender: SendRequest<Body>, tasks: &Tasks) {
+    fn return_connection(&self, key: ConnectionKey, sender: SendRequest<Body>) {
         let mut state = self.state.lock();
         let pooled = state.connections.entry(key).or_default();
         if pooled.len() >= POOLED_MAX {
@@ -118,17 +120,17 @@ impl Pool {
         }
         pooled.push((sender, Instant::now()));
         if !std::mem::replace(&mut state.expiring, true) {
-            let (state, stop) = (self.state.clone(), tasks.stop_token());
-            tasks.spawn_once("backend connection expiry", async move {
+            let (state, stop) = (self.state.clone(), self.tasks.stop_token());
+            self.tasks.spawn_once("backend connection expiry", async move {
                 stop.run_until_cancelled(expire_idle_connections(&state)).await;
             });
         }
     }
 
-    async fn connect(&self, api: &Api, key: &ConnectionKey) -> Result<SendRequest<Body>, String> {
+    async fn connect(&self, key: &ConnectionKey) -> Result<SendRequest<Body>, String> {
         let (connector, name) = key.tls.connector(self.pki.get().map(Arc::as_ref))?;
         let opening = async {
-            let stream = dial(api, &key.destination).await?;
+            let stream = dial(self.nodes.as_ref(), &key.destination).await?;
             connector
                 .connect(name, stream)
                 .await
@@ -138,8 +140,8 @@ impl Pool {
         let stream = opened.map_err(|_| "dial tcp: i/o timeout".to_owned())??;
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.map_err(|error| error.to_string())?;
-        let stop = api.tasks.stop_token();
-        api.tasks.spawn_once("backend connection", async move {
+        let stop = self.tasks.stop_token();
+        self.tasks.spawn_once("backend connection", async move {
             tokio::select! {
                 end = connection.with_upgrades() => {
                     if let Err(error) = end {
@@ -169,8 +171,11 @@ async fn expire_idle_connections(state: &Mutex<PoolState>) {
     }
 }
 
-async fn dial(api: &Api, destination: &Destination) -> Result<Connection, String> {
-    let (host, port) = match (destination, &api.nodes) {
+async fn dial(
+    nodes: Option<&SharedNodeStreams>,
+    destination: &Destination,
+) -> Result<Connection, String> {
+    let (host, port) = match (destination, nodes) {
         (Destination::Endpoint(address, node), Some(nodes)) if !node.is_empty() => {
             let stream = nodes.connect(node, *address).await;
             return stream.map_err(|error| format!("dial tcp {address} on node {node}: {error}"));

@@ -3,17 +3,14 @@
 //! Each write is conditional on the revision of the CRD whose schema pruned and defaulted the object. An
 //! object that is newer than its CRD can therefore be served as stored; only older objects are decoded.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
+use super::Version;
 use super::definition::EstablishedSpec;
-use super::{Definition, Version};
+use crate::api::backend::Backends;
 use crate::api::body::to_bytes;
 use crate::api::object_store;
-use crate::api::state::{Api, Call};
-use crate::api::storage::{Companion, CompanionChange};
-use crate::object::status::{Result, Status};
+use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::store::Entry;
 
@@ -44,11 +41,16 @@ fn decode_prune_and_default(spec: &EstablishedSpec, bytes: &[u8]) -> Result<Valu
 }
 
 /// Converts custom objects to the target version, with at most one conversion webhook call.
-async fn convert(api: &Api, spec: &EstablishedSpec, objects: &mut [Value], to: &str) -> Result<()> {
+pub(super) async fn convert(
+    backends: &Backends,
+    spec: &EstablishedSpec,
+    objects: &mut [Value],
+    to: &str,
+) -> Result<()> {
     let mut others: Vec<&mut Value> =
         objects.iter_mut().filter(|object| object["apiVersion"] != to).collect();
     if let Some(webhook) = spec.webhook.as_ref().filter(|_| !others.is_empty()) {
-        webhook.convert(api, &mut others, to).await?;
+        webhook.convert(backends, &mut others, to).await?;
     }
     for object in others {
         meta::set(object, &["apiVersion"], to);
@@ -62,7 +64,7 @@ impl Version {
     /// converted.
     pub(crate) async fn convert_stored_objects(
         &self,
-        api: &Api,
+        backends: &Backends,
         stored: Vec<Stored>,
     ) -> Result<Vec<Bytes>> {
         let count = stored.len();
@@ -77,7 +79,7 @@ impl Version {
             }
             out.push(bytes);
             if size >= BATCH_BYTES || (size > 0 && out.len() == count) {
-                Box::pin(convert(api, &self.spec, &mut batch, &self.api_version)).await?;
+                Box::pin(convert(backends, &self.spec, &mut batch, &self.api_version)).await?;
                 for (index, object) in indices.drain(..).zip(batch.drain(..)) {
                     out[index] = to_bytes(&object).into();
                 }
@@ -88,9 +90,13 @@ impl Version {
     }
 
     /// Converts a custom object from any version of its CRD to this version.
-    pub(crate) async fn convert_from(&self, api: &Api, mut object: Value) -> Result<Value> {
+    pub(crate) async fn convert_from(
+        &self,
+        backends: &Backends,
+        mut object: Value,
+    ) -> Result<Value> {
         let objects = std::slice::from_mut(&mut object);
-        Box::pin(convert(api, &self.spec, objects, &self.api_version)).await?;
+        Box::pin(convert(backends, &self.spec, objects, &self.api_version)).await?;
         Ok(object)
     }
 
@@ -104,37 +110,5 @@ impl Version {
         let stored = object_store::decode(&entry.value)?;
         Ok(stored["apiVersion"] != spec.storage
             || stored != decode_prune_and_default(spec, &entry.value)?)
-    }
-
-    /// Returns the current CRD, or an error if its state forbids the write.
-    pub(crate) fn check_writable(&self, call: &Call, creates: bool) -> Result<Arc<Definition>> {
-        let definition = super::applied_definition(&call.api, &self.spec.key)
-            .filter(|definition| definition.summary.metadata.uid == self.spec.uid)
-            .ok_or_else(Status::no_such_path)?;
-        if creates && definition.is_terminating() {
-            let reason = "create not allowed while custom resource definition is terminating";
-            return Err(Status::forbidden(&call.kind.gvr(), &call.attributes.name, reason));
-        }
-        Ok(definition)
-    }
-
-    /// Converts `object` to the storage version. Returns a transaction precondition that the CRD is
-    /// unchanged.
-    pub(crate) async fn prepare_storage(
-        &self,
-        call: &Call,
-        object: &mut Value,
-        creates: bool,
-    ) -> Result<Companion> {
-        let definition = self.check_writable(call, creates)?;
-        let spec = definition.spec.as_ref().ok_or_else(Status::no_such_path)?;
-        if object["apiVersion"] != spec.storage {
-            Box::pin(convert(&call.api, spec, std::slice::from_mut(object), &spec.storage)).await?;
-        } else if !Arc::ptr_eq(spec, &self.spec) {
-            spec.prune(object);
-        }
-        spec.apply_defaults(object);
-        let (key, expected) = (spec.key.clone(), definition.revision);
-        Ok(Companion { key, expected, change: CompanionChange::Keep })
     }
 }

@@ -13,11 +13,20 @@ use super::columns::PrinterColumn;
 use super::version;
 use super::webhook::Webhook;
 use crate::api::kind::Kind;
-use crate::api::object_store;
-use crate::api::state::Api;
+use crate::api::{object_store, storage};
 use crate::object::structural::Schema;
 use crate::object::{Value, meta};
-use crate::store::Entry;
+use crate::store::{Entry, KeyRange};
+
+pub(crate) const GROUP: &str = "apiextensions.k8s.io";
+pub(crate) const RESOURCE: &str = "customresourcedefinitions";
+
+/// The stored CRDs by store key.
+pub(crate) type Definitions = BTreeMap<Bytes, Arc<Definition>>;
+
+pub(crate) fn definition_key_range() -> KeyRange {
+    KeyRange::prefix(storage::prefix(RESOURCE, GROUP))
+}
 
 /// `spec.names` or `status.acceptedNames`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -116,14 +125,18 @@ pub(crate) struct Definition {
 impl Definition {
     /// Parses a stored CRD. Reuses the previous revision's compiled state if only metadata or conditions
     /// changed.
-    pub(crate) fn from_entry(api: &Api, entry: &Entry, before: Option<&Self>) -> Self {
+    pub(crate) fn from_entry(
+        entry: &Entry,
+        before: Option<&Self>,
+        is_shadowed: impl FnOnce(&DeclaredSpec) -> bool,
+    ) -> Self {
         let decoded = serde_json::from_slice(&entry.value);
         let summary = decoded.unwrap_or_else(|error| {
             tracing::error!(key = ?entry.key, %error, "failed to decode a CustomResourceDefinition");
             DefinitionSummary::default()
         });
         let (revision, created) = (entry.mod_revision, entry.create_revision);
-        let shadowed = conflicts_with_built_in(api, &summary.spec);
+        let shadowed = is_shadowed(&summary.spec);
         let mut this = Self { revision, created, summary, shadowed, spec: None, kinds: Vec::new() };
         if shadowed || !this.summary.status.is_established() {
             return this;
@@ -158,14 +171,6 @@ impl Definition {
     pub(crate) fn is_terminating(&self) -> bool {
         self.summary.metadata.deletion_timestamp.is_some()
     }
-}
-
-fn conflicts_with_built_in(api: &Api, spec: &DeclaredSpec) -> bool {
-    let DeclaredSpec { group, names, .. } = spec;
-    let registry = api.registry.load();
-    let mut neighbours = registry.built_in_kinds().filter(|kind| kind.gvk.group == *group);
-    neighbours.any(|kind| kind.resource == names.plural || kind.gvk.kind == names.kind)
-        || super::is_virtual_resource(api, group, &names.plural)
 }
 
 /// One generation of an Established CRD, shared by all its versions.

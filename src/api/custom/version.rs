@@ -8,9 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::columns::Columns;
 use super::definition::{DeclaredSpec, DeclaredVersion, DefinitionSummary, EstablishedSpec};
-use crate::api::kind::{Kind, Strategy, Subresource, Write};
+use crate::api::kind::{Kind, Strategy, Subresource, Write, version_rank};
 use crate::api::metadata::{FOREGROUND, ORPHAN};
-use crate::api::registry::version_rank;
 use crate::object::schema::{self, Root, Schemas};
 use crate::object::status::FieldError;
 use crate::object::{Gvk, Value, jsonpath, meta};
@@ -252,5 +251,26 @@ impl Strategy for Version {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         self.columns.cells(object, now)
+    }
+}
+
+impl Kind {
+    /// Returns the CRD version that defines this kind, or `None` for a built-in kind.
+    pub(crate) fn crd_version(&self) -> Option<&Version> {
+        self.strategy.as_any()?.downcast_ref()
+    }
+
+    /// Returns the schema that server-side apply merges by.
+    pub(crate) fn merge_schema(&self) -> Option<Root<'_>> {
+        match self.crd_version() {
+            Some(version) => version.apply_schema_root(),
+            None => schema::builtin().root(&self.gvk),
+        }
+    }
+
+    /// Returns the name of the list kind, such as "PodList".
+    pub(crate) fn list_kind(&self) -> String {
+        self.crd_version()
+            .map_or_else(|| format!("{}List", self.gvk.kind), |it| it.list_kind.clone())
     }
 }

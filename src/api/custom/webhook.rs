@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::api::backend::{self, ClientConfig};
+use crate::api::backend::{Backends, ClientConfig};
 use crate::api::body::to_bytes;
-use crate::api::state::Api;
 use crate::api::{metadata, object_store};
 use crate::object::{Status, Value, meta};
 use crate::stdx::ids;
@@ -36,7 +35,7 @@ impl Webhook {
     /// Calls the conversion webhook to convert the objects in place to the target version.
     pub(super) async fn convert(
         &self,
-        api: &Api,
+        backends: &Backends,
         objects: &mut [&mut Value],
         to: &str,
     ) -> Result<(), Status> {
@@ -45,8 +44,10 @@ impl Webhook {
         let failure =
             |reason| Status::failure(500, "", format!("conversion webhook for {from} {reason}"));
         let request = json!({"uid": ids::uid(), "desiredAPIVersion": to, "objects": objects});
-        let converted =
-            self.call(api, request).await.map_err(|reason| failure(format!("failed: {reason}")))?;
+        let converted = self
+            .call(backends, request)
+            .await
+            .map_err(|reason| failure(format!("failed: {reason}")))?;
         let (got, expected) = (converted.len(), objects.len());
         if got != expected {
             return Err(failure(format!("returned {got} objects, expected {expected}")));
@@ -59,14 +60,14 @@ impl Webhook {
         Ok(())
     }
 
-    async fn call(&self, api: &Api, request: Value) -> Result<Vec<Value>, String> {
+    async fn call(&self, backends: &Backends, request: Value) -> Result<Vec<Value>, String> {
         let version = self.review_version.as_deref();
         let version = version.ok_or("no supported conversion review versions")?;
         let api_version = format!("{}/{version}", super::GROUP);
         let uid = request["uid"].clone();
         let mut review = json!({"apiVersion": api_version, "kind": "ConversionReview"});
         review["request"] = request;
-        review = backend::post(api, &self.client, to_bytes(&review), TIMEOUT).await?;
+        review = backends.post(&self.client, to_bytes(&review), TIMEOUT).await?;
         let got = (meta::text(&review, &["apiVersion"]), meta::text(&review, &["kind"]));
         if version == "v1" && got != (api_version.as_str(), "ConversionReview") {
             return Err(format!(

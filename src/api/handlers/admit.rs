@@ -44,12 +44,7 @@ impl<'a> Admission<'a> {
             dry_run,
             warnings: Vec::new(),
         };
-        Self {
-            call,
-            context: AdmissionContext { api: &call.api, options: RequestOptions::Default },
-            request,
-            skips_extensions: false,
-        }
+        Self { call, context: call.api.admission_context(), request, skips_extensions: false }
     }
 
     /// Overrides the kind that admission sees, for a subresource whose body has a different kind than its

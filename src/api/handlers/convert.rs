@@ -5,28 +5,13 @@
 
 use bytes::Bytes;
 
-use crate::api::body::to_bytes;
-use crate::api::kind::Kind;
 use crate::api::object_store;
-use crate::api::state::{Api, Call};
+use crate::api::state::Call;
 use crate::api::storage::Companion;
+use crate::api::versions::{built_in_bytes, built_in_value};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::store::Entry;
-
-/// Converts the stored JSON of a built-in object to the requested API version.
-pub(super) fn built_in_bytes(kind: &Kind, stored: &Bytes) -> Result<Bytes> {
-    if kind.is_stored() {
-        return Ok(stored.clone());
-    }
-    Ok(to_bytes(&built_in_value(kind, stored)?).into())
-}
-
-/// Like [`built_in_bytes`], but returns the decoded object.
-pub(super) fn built_in_value(kind: &Kind, stored: &[u8]) -> Result<Value> {
-    let value = object_store::decode(stored)?;
-    if kind.is_stored() { Ok(value) } else { kind.strategy.convert(value, &kind.gvk) }
-}
 
 /// Returns a stored object's JSON in the requested API version.
 pub(super) async fn entry_to_json_bytes(call: &Call, entry: &Entry) -> Result<Bytes> {
@@ -34,7 +19,7 @@ pub(super) async fn entry_to_json_bytes(call: &Call, entry: &Entry) -> Result<By
         return built_in_bytes(&call.kind, &entry.value);
     };
     let stored = vec![(entry.value.clone(), entry.mod_revision)];
-    Ok(version.convert_stored_objects(&call.api, stored).await?.pop().unwrap_or_default())
+    Ok(version.convert_stored_objects(&call.api.backends, stored).await?.pop().unwrap_or_default())
 }
 
 /// Returns a stored object, decoded, in the requested API version.
@@ -79,20 +64,5 @@ pub(super) async fn to_write_response(
 pub(super) async fn dry_run_result(call: &Call, value: Value) -> Result<Value> {
     let Some(version) = call.kind.crd_version() else { return Ok(value) };
     let stored = to_storage_version(call, value, &mut Vec::new()).await?;
-    version.convert_from(&call.api, stored).await
-}
-
-/// Converts an object between two served versions of a resource.
-pub(crate) async fn to_version(api: &Api, object: Value, from: &Kind, to: &Kind) -> Result<Value> {
-    if from.gvk == to.gvk {
-        return Ok(object);
-    }
-    if let Some(version) = to.crd_version() {
-        return version.convert_from(api, object).await;
-    }
-    let stored = match from.is_stored() {
-        true => object,
-        false => from.strategy.convert(object, &from.storage_version)?,
-    };
-    if to.is_stored() { Ok(stored) } else { to.strategy.convert(stored, &to.gvk) }
+    version.convert_from(&call.api.backends, stored).await
 }

@@ -15,7 +15,6 @@ use serde_json::json;
 use super::delete::Deleted;
 use super::list::Page;
 use super::list_item;
-use super::watch::fan_out::{FanOut, Step};
 use super::write::Written;
 use crate::api::body::{self, Reply};
 use crate::api::kind::Kind;
@@ -24,6 +23,7 @@ use crate::api::object_store;
 use crate::api::query::Query;
 use crate::api::state::Call;
 use crate::api::table::{self, Include};
+use crate::api::watches::fan_out::{FanOut, Step};
 use crate::api::websocket::WebSocketUpgrade;
 use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
@@ -383,7 +383,7 @@ impl WatchEncoder {
         }
 
         Ok(Self {
-            fan_out: FanOut::of(call),
+            fan_out: call.api.watches.fan_outs.of(&call.kind),
             clock: call.api.clock.clone(),
             shape: negotiated.shape.clone(),
             include: Include::parse(query.get("includeObject"))?,

@@ -8,19 +8,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::memmem::Finder;
 
-use super::convert;
 use crate::api::custom::{self, conversion::Stored};
 use crate::api::kind::Kind;
 use crate::api::objects::index::{Extract, Index};
-use crate::api::objects::indexes::Indexes;
 use crate::api::objects::partial;
 use crate::api::state::{Api, Call};
-use crate::api::{object_store, storage};
+use crate::api::watches::selectable::{Fields, LABELS, NAME, NAMESPACE, Selectable, is_pod};
+use crate::api::{object_store, storage, versions};
 use crate::client::ListOptions;
-use crate::object::schema::decode::depth;
 use crate::object::selector::{FieldRequirement, Operator, Selector, is_label_value, parse_fields};
 use crate::object::status::{Result, Status};
-use crate::object::{Map, Value, meta};
+use crate::object::{Value, meta};
 use crate::store::{Entry, KeyRange, View};
 
 /// The number of objects that are converted and filtered in one batch.
@@ -28,9 +26,6 @@ const BATCH_OBJECTS: usize = 512;
 /// The number of objects that a scan decodes before other tasks get a turn.
 const DECODES_PER_TURN: usize = 32;
 
-const NAME: &str = "metadata.name";
-const NAMESPACE: &str = "metadata.namespace";
-const LABELS: &str = "metadata.labels";
 const NODE_NAME: &str = "spec.nodeName";
 
 /// A key range with label and field selectors.
@@ -42,62 +37,6 @@ pub struct Filter {
     labels: Selector,
     fields: Vec<FieldRequirement>,
     is_single_key: bool,
-}
-
-/// The selectable fields that a filter needs besides the labels.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Fields {
-    None,
-    Metadata,
-    All,
-}
-
-impl Fields {
-    fn needed_for(field: &str) -> Self {
-        if matches!(field, NAME | NAMESPACE) { Self::Metadata } else { Self::All }
-    }
-}
-
-/// The labels and selectable fields of a built-in object.
-pub(super) struct Selectable {
-    labels: Option<Map>,
-    fields: Vec<(&'static str, String)>,
-}
-
-fn is_pod(kind: &Kind) -> bool {
-    kind.resource == "pods" && kind.gvk.group.is_empty()
-}
-
-impl Selectable {
-    /// Returns `None` if fields are wanted of an object that clients cannot decode. Such an object would
-    /// break all their lists and watches.
-    pub(super) fn extract(kind: &Kind, entry: &Entry, wanted: Fields) -> Option<Self> {
-        let metadata = [NAME, NAMESPACE, LABELS];
-        let (object, levels) = if wanted != Fields::All {
-            partial::decode_paths(&entry.value, &metadata)
-        } else if is_pod(kind) {
-            // A pod's selectable fields are computed from the fields with the same names.
-            let paths = [&metadata[..], kind.strategy.selectable_names()].concat();
-            partial::decode_paths(&entry.value, &paths)
-        } else {
-            let object = convert::built_in_value(kind, &entry.value);
-            let object = object.map_err(|it| partial::log_unreadable(entry, &it.message)).ok()?;
-            let levels = depth(&object);
-            (object, levels)
-        };
-        let mut fields = match wanted {
-            Fields::All => kind.strategy.selectable_fields(&object),
-            _ => Vec::new(),
-        };
-        fields.push((NAME, meta::name(&object).to_owned()));
-        fields.push((NAMESPACE, meta::namespace(&object).to_owned()));
-        let is_usable = wanted == Fields::None || partial::is_readable(entry, levels);
-        is_usable.then(|| Self { labels: meta::labels(&object).cloned(), fields })
-    }
-
-    fn field(&self, name: &str) -> &str {
-        self.fields.iter().find(|(field, _)| *field == name).map_or("", |(_, value)| value)
-    }
 }
 
 /// The entries that a list must examine, in key order.
@@ -173,8 +112,7 @@ impl Filter {
         if self.is_single_key || !is_pod(&self.kind) {
             return None;
         }
-        let indexes = api.get_or_init_extension::<Indexes>();
-        let index = indexes.pods_by_node(api.data.store(), &api.tasks).built().await?;
+        let index = api.indexes.pods_by_node(api.data.store(), &api.tasks).built().await?;
         Some((index, node))
     }
 
@@ -257,7 +195,7 @@ impl Filter {
             let matches = all_match
                 || Selectable::extract(&self.kind, entry, self.needed_fields())
                     .is_some_and(|object| self.matches(&object));
-            let bytes = || convert::built_in_bytes(&self.kind, &entry.value);
+            let bytes = || versions::built_in_bytes(&self.kind, &entry.value);
             matching.push(matches.then(bytes).transpose()?);
             examined += 1;
             if decodes && examined.is_multiple_of(DECODES_PER_TURN) {
@@ -275,7 +213,7 @@ impl Filter {
         stored: Vec<Stored>,
     ) -> Result<Vec<Option<Bytes>>> {
         let mut matching = Vec::with_capacity(stored.len());
-        for bytes in version.convert_stored_objects(api, stored).await? {
+        for bytes in version.convert_stored_objects(&api.backends, stored).await? {
             let matches = self.is_everything() || self.matches_custom_object(&bytes)?;
             matching.push(matches.then_some(bytes));
             tokio::task::coop::consume_budget().await;

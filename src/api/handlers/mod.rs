@@ -5,7 +5,7 @@
 
 pub mod admit;
 mod apply_body;
-pub(crate) mod convert;
+mod convert;
 pub mod create;
 pub mod delete;
 pub mod deletecollection;
@@ -266,30 +266,6 @@ pub fn decode_body(
         map.insert("kind".to_owned(), gvk.kind.clone().into());
     }
     Ok((value, decoded.warnings))
-}
-
-/// Checks an object built in this process against its schema and prunes unknown fields. Errors are plain
-/// strings.
-pub(crate) fn check_and_prune(
-    kind: &Kind,
-    value: Value,
-    how: Validation,
-) -> std::result::Result<decode::Decoded, String> {
-    match (kind.crd_version(), schema::builtin().root(&kind.gvk)) {
-        (Some(version), _) => version.check_metadata_and_prune(value, how),
-        (None, Some(root)) => decode::value(value, root, how),
-        (None, None) => Ok(decode::Decoded { value, warnings: Vec::new() }),
-    }
-}
-
-/// Runs [`check_and_prune`] without warnings and applies defaults, for objects that admission has mutated.
-pub(crate) fn prune_and_default(kind: &Kind, object: Value) -> std::result::Result<Value, String> {
-    let mut object = check_and_prune(kind, object, Validation::Ignore)?.value;
-    if let Some(root) = schema::builtin().root(&kind.gvk) {
-        root.default(&mut object);
-    }
-    kind.strategy.default(&mut object);
-    Ok(object)
 }
 
 fn wrong_kind_error(declared: &Gvk, expected: &Gvk) -> Status {

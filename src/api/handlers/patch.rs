@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use super::write::partial::{self, Body};
 use super::write::{self, Rules, Written};
-use super::{apply_body, check_and_prune, fields, validation_of};
+use super::{apply_body, fields, validation_of};
 use crate::api::audit;
 use crate::api::state::Call;
+use crate::api::versions::check_and_prune;
 use crate::client::{PatchKind, WriteOptions};
 use crate::object::schema::decode::{self, Validation};
 use crate::object::schema::{self, Root};

@@ -3,7 +3,6 @@
 //! The member sees only the hub's service account, which may do everything. So [`permission`] decides on
 //! the hub what the user may do, and only listed headers pass in either direction.
 
-mod clients;
 mod permission;
 
 use std::sync::Arc;
@@ -16,12 +15,12 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::upgrade::OnUpgrade;
 
-use self::clients::MemberClients;
 use super::body::{self, Reply};
 use super::context::Incoming;
 use super::object_store::decode;
 use super::router::Route;
 use super::state::Api;
+use super::state::member_clients::bad_gateway;
 use super::state::slots::Permit;
 use super::subresources::proxy::copy_upgraded_streams;
 use super::{storage, virtual_resources};
@@ -71,7 +70,7 @@ pub(super) async fn handle(api: &Arc<Api>, outer: Incoming) -> Result<Reply> {
 }
 
 async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> {
-    let member = api.get_or_init_extension::<MemberClients>().get(api, cluster).await?;
+    let member = api.member_clients.get(&api.data, &api.tasks, cluster).await?;
     let mut inner = permission::authorize_inner_request(api, outer).await?;
     let is_stream = inner.route.verb == "watch" || inner.query.flag("follow");
     let permit = member.take_permit(&inner.attributes.user, is_stream)?;
@@ -184,11 +183,6 @@ fn response_body(
         if is_stream { stop.cancelled().await } else { std::future::pending().await }
     };
     body::stream(from.map_err(std::io::Error::other).into_data_stream().take_until(end))
-}
-
-/// Not a 503 or 504, after which a client would leave this master for another.
-fn bad_gateway(cluster: &str, reason: &str) -> Status {
-    Status::failure(502, "", format!("cluster {cluster:?} {reason}"))
 }
 
 #[cfg(test)]

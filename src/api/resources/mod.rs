@@ -36,6 +36,7 @@ mod validate;
 use std::sync::Arc;
 
 use super::built_in;
+pub use super::built_in::Virtual;
 use super::kind::{Kind, Strategy, Subresource};
 use crate::object::{Gvk, names};
 
@@ -157,23 +158,6 @@ impl BuiltInKindRow {
 /// Returns every persisted kind of Kubernetes 1.36, once for each GA version.
 pub fn all() -> Vec<Kind> {
     list::built_in_kind_rows().into_iter().map(BuiltInKindRow::into_kind).collect()
-}
-
-/// A virtual resource: served by a dedicated handler and never persisted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Virtual {
-    /// The resource's API group, version and kind.
-    pub gvk: (&'static str, &'static str, &'static str),
-    /// The plural resource name, such as "tokenreviews".
-    pub resource: &'static str,
-    /// The singular name, such as "tokenreview".
-    pub singular: &'static str,
-    /// The resource's short names, such as "cs" for componentstatuses.
-    pub short_names: &'static [&'static str],
-    /// Whether the resource is namespaced.
-    pub namespaced: bool,
-    /// The supported verbs.
-    pub verbs: &'static [&'static str],
 }
 
 /// The virtual resources: reviews, bindings, component statuses and resource metrics.

@@ -1,11 +1,14 @@
 //! The state that all requests share ([`Api`]), and the traits through which other components plug in.
 //!
-//! Handlers depend on this module, never the other way round. A handler that needs state of its own gets
-//! it from `Api::get_or_init_extension`.
+//! Handlers depend on this module, never the other way round, and the type of no field depends on [`Api`].
 
+pub(super) mod aggregation;
 mod call;
+pub(super) mod documents;
 pub(crate) mod endpoint;
+mod health_metrics;
 pub(crate) mod max_in_flight;
+pub(super) mod member_clients;
 pub(crate) mod request_metrics;
 pub(crate) mod services;
 pub(crate) mod slots;
@@ -18,21 +21,30 @@ use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+use self::aggregation::Aggregator;
 pub use self::call::Call;
+use self::documents::{Discovery, OpenApi};
 use self::endpoint::Endpoint;
+use self::health_metrics::HealthMetrics;
+use self::member_clients::MemberClients;
 use self::request_metrics::RequestMetrics;
 use self::services::Services;
 use super::admission::Plugin;
+use super::admission::chain::{AdmissionContext, RequestOptions};
+use super::admission::policy::Policies;
 use super::admission::webhook::Webhooks;
 use super::audit::AuditLog;
 use super::authn::Authenticator;
 use super::authz::Authorizer;
+use super::backend::Backends;
+use super::built_in::Virtual;
 use super::flow_control::FlowControl;
 use super::hooks::{CreateOnly, PostOnly};
 use super::kind::Kind;
 use super::object_store::ObjectStore;
+use super::objects::indexes::Indexes;
 use super::registry::Registry;
-use super::resources::Virtual;
+use super::watches::Watches;
 use crate::client::node::SharedNodeStreams;
 use crate::client::session::Sessions;
 use crate::object::Gvr;
@@ -122,6 +134,8 @@ pub struct Api {
     pub clock: SharedClock,
     /// The supervisor of the server's tasks.
     pub tasks: Tasks,
+
+    // The components from `Parts`.
     pub(super) virtuals: Vec<Virtual>,
     pub(super) authenticator: Arc<dyn Authenticator>,
     pub(super) authorizers: Vec<Arc<dyn Authorizer>>,
@@ -133,13 +147,28 @@ pub struct Api {
     pub(super) nodes: Option<SharedNodeStreams>,
     pub(super) checks: Vec<Arc<dyn Check>>,
     pub(super) metrics: Vec<Arc<dyn Metrics>>,
-    pub(super) webhooks: Webhooks,
-    pub(super) policies: super::admission::policy::Policies,
+
+    // Admission and outbound connections.
+    webhooks: Webhooks,
+    policies: Policies,
+    pub(super) backends: Backends,
+    pub(super) aggregator: Aggregator,
+    pub(super) member_clients: Arc<MemberClients>,
+
+    // What requests share to save work.
+    pub(super) indexes: Indexes,
+    pub(super) watches: Watches,
+    pub(super) discovery: Discovery,
+    pub(super) openapi: OpenApi,
+
     pub(super) flow_control: Arc<FlowControl>,
     pub(super) request_metrics: RequestMetrics,
+    pub(super) health_metrics: HealthMetrics,
+
+    // Set after construction, while the server starts.
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     pub(super) services: OnceLock<Services>,
-    extensions: parking_lot::Mutex<http::Extensions>,
+
     draining: AtomicBool,
     held: watch::Sender<bool>,
 }
@@ -148,6 +177,7 @@ impl Api {
     /// Builds the API server's shared state without starting its background tasks; see [`Api::new`].
     pub(super) fn from_parts(parts: Parts) -> Self {
         Self {
+            backends: Backends::new(parts.data.clone(), parts.nodes.clone(), parts.tasks.clone()),
             data: parts.data,
             registry: ArcSwap::from_pointee(Registry::new(parts.kinds)),
             flow_control: FlowControl::new(parts.clock.clone()),
@@ -165,20 +195,34 @@ impl Api {
             checks: parts.checks,
             metrics: parts.metrics,
             webhooks: Webhooks::default(),
-            policies: Default::default(),
+            policies: Policies::default(),
+            aggregator: Aggregator::default(),
+            member_clients: Arc::default(),
+            indexes: Indexes::default(),
+            watches: Watches::default(),
+            discovery: Discovery::default(),
+            openapi: OpenApi::default(),
+            health_metrics: HealthMetrics::default(),
             request_metrics: RequestMetrics::default(),
             audit_log: OnceLock::new(),
             services: OnceLock::new(),
-            extensions: parking_lot::Mutex::default(),
             draining: AtomicBool::new(false),
             held: watch::Sender::new(false),
         }
     }
 
-    /// Returns this server's singleton of type `T`, creating it on first use. Handler modules keep their
-    /// caches and connection pools here, so that this module need not depend on their types.
-    pub(super) fn get_or_init_extension<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        self.extensions.lock().get_or_insert_default::<Arc<T>>().clone()
+    /// Returns what policies and webhooks need for a request without options.
+    pub(super) fn admission_context(&self) -> AdmissionContext<'_> {
+        AdmissionContext {
+            data: &self.data,
+            registry: &self.registry,
+            virtuals: &self.virtuals,
+            authorizers: &self.authorizers,
+            backends: &self.backends,
+            policies: &self.policies,
+            webhooks: &self.webhooks,
+            options: RequestOptions::Default,
+        }
     }
 
     /// Writes all later requests to `log`, as its policy selects.

@@ -99,9 +99,15 @@ pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> 
             })?;
             let parent = super::object_store::decode(&get::get(call, "").await?)?;
             let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
-            let admitted =
-                admit_unstored(&call.api, &call.attributes, gvk, body, dry_run, &mut warnings)
-                    .await;
+            let admitted = admit_unstored(
+                &call.api.admission_context(),
+                &call.attributes,
+                gvk,
+                body,
+                dry_run,
+                &mut warnings,
+            )
+            .await;
             warnings.into_iter().for_each(|text| call.warn(text));
             let body = admitted?;
             let view = StoreView(call.api.data.fresh().await?);

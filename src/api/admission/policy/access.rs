@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::{GROUP, MUTATING, VALIDATING, params};
 use crate::api::admission::Request;
+use crate::api::admission::chain::AdmissionContext;
 use crate::api::authn::service_account;
 use crate::api::authz::Decision;
 use crate::api::context::Attributes;
-use crate::api::state::Api;
 use crate::api::{object_store, storage};
 use crate::client::User;
 use crate::object::cel::{AuthorizationAttributes, AuthorizationDecision};
@@ -16,7 +16,7 @@ use crate::object::status::{FieldError, Result};
 use crate::object::{Gvr, Status, Value, meta};
 
 pub(super) async fn authorize_access(
-    api: &Api,
+    cx: &AdmissionContext<'_>,
     user: &Arc<User>,
     access: &AuthorizationAttributes,
 ) -> AuthorizationDecision {
@@ -52,7 +52,7 @@ pub(super) async fn authorize_access(
             .unwrap_or_default(),
     };
     let mut reasons = Vec::new();
-    for authorizer in &api.authorizers {
+    for authorizer in cx.authorizers {
         match authorizer.authorize(&attributes).await {
             Decision::Allow(reason) => return AuthorizationDecision { allowed: true, reason },
             Decision::Deny(reason) => return AuthorizationDecision { allowed: false, reason },
@@ -64,7 +64,7 @@ pub(super) async fn authorize_access(
 
 /// Requires the author of a policy or binding to have read access to its parameter object (`paramKind`,
 /// `paramRef`), because a policy can copy that object into a denial message.
-pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<()> {
+pub(super) async fn check_param_access(cx: &AdmissionContext<'_>, request: &Request) -> Result<()> {
     let Some(spec) = request.object.as_ref().map(|object| &object["spec"]) else { return Ok(()) };
     let changed =
         |field: &str| request.old.as_ref().is_none_or(|old| old["spec"][field] != spec[field]);
@@ -73,14 +73,14 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
             && spec["paramKind"].is_object()
             && changed("paramKind")
         {
-            let access = param_read_access(api, spec, "*", "*");
+            let access = param_read_access(cx, spec, "*", "*");
             let text = |field| meta::text(spec, &["paramKind", field]);
             let cause = format!(
                 "must have \"get\" permission on all objects of the referenced paramKind (kind={}, apiVersion={})",
                 text("kind"),
                 text("apiVersion")
             );
-            return require_access(api, request, &access, "spec.paramKind", &cause).await;
+            return require_access(cx, request, &access, "spec.paramKind", &cause).await;
         }
         if request.is(GROUP, resources.bindings)
             && spec["paramRef"].is_object()
@@ -88,11 +88,11 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
         {
             let key =
                 storage::key(resources.policies, GROUP, "", meta::text(spec, &["policyName"]));
-            let entry = api.data.fresh().await?.get(&key);
+            let entry = cx.data.fresh().await?.get(&key);
             let policy =
                 entry.map_or(Ok(Value::Null), |entry| object_store::decode(&entry.value))?;
             let text = |field| meta::text(spec, &["paramRef", field]);
-            let access = param_read_access(api, &policy["spec"], text("namespace"), text("name"));
+            let access = param_read_access(cx, &policy["spec"], text("namespace"), text("name"));
             let target = match access.resource.as_str() {
                 "*" => {
                     "for all resources, which is required while the policy or its paramKind is unknown"
@@ -100,7 +100,7 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
                 _ => "on the object referenced by paramRef",
             };
             let cause = format!("does not have {:?} permission {target}", access.verb);
-            return require_access(api, request, &access, "spec.paramRef", &cause).await;
+            return require_access(cx, request, &access, "spec.paramRef", &cause).await;
         }
     }
     Ok(())
@@ -109,12 +109,12 @@ pub(super) async fn check_param_access(api: &Api, request: &Request) -> Result<(
 /// Builds the authorization check for reading a parameter object. Parts of `paramKind` that cannot be
 /// resolved become `*`.
 fn param_read_access(
-    api: &Api,
+    cx: &AdmissionContext<'_>,
     policy_spec: &Value,
     namespace: &str,
     name: &str,
 ) -> AuthorizationAttributes {
-    let kind = params::resolve_param_kind(api, policy_spec).ok().flatten();
+    let kind = params::resolve_param_kind(cx, policy_spec).ok().flatten();
     AuthorizationAttributes {
         verb: if name.is_empty() { "list" } else { "get" }.to_owned(),
         group: meta::gvk(&policy_spec["paramKind"]).map_or("*".to_owned(), |gvk| gvk.group),
@@ -126,14 +126,14 @@ fn param_read_access(
 }
 
 async fn require_access(
-    api: &Api,
+    cx: &AdmissionContext<'_>,
     request: &Request,
     access: &AuthorizationAttributes,
     field: &str,
     cause: &str,
 ) -> Result<()> {
     let user = &request.attributes.user;
-    if authorize_access(api, user, access).await.allowed {
+    if authorize_access(cx, user, access).await.allowed {
         return Ok(());
     }
     let error = FieldError::forbidden(field, format!("user {:?} {cause}", user.name));

@@ -79,8 +79,7 @@ impl CelInput<'_> {
             offload::offload_if_large(work / 16).await;
             let Some(undecided) = undecided else { return result };
             let verdict =
-                access::authorize_access(self.cx.api, &self.request.attributes.user, &undecided)
-                    .await;
+                access::authorize_access(self.cx, &self.request.attributes.user, &undecided).await;
             decided.push((undecided, verdict));
         }
     }

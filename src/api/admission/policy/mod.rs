@@ -206,7 +206,7 @@ impl Binding {
     ) -> std::result::Result<Vec<Arc<Value>>, String> {
         match self.matcher.matches(cx, request).await.map_err(|status| status.message)? {
             Some(_) => {
-                params::collect_params(cx.api, policy, self, &request.attributes.namespace).await
+                params::collect_params(cx, policy, self, &request.attributes.namespace).await
             }
             None => Ok(Vec::new()),
         }
@@ -227,7 +227,7 @@ fn is_exempt(request: &Request) -> bool {
 
 /// Returns false if no policy can match the request.
 pub(super) fn may_match(cx: &AdmissionContext<'_>, request: &Request) -> bool {
-    let (view, all) = (cx.api.data.cached(), &cx.api.policies);
+    let (view, all) = (cx.data.cached(), cx.policies);
     [(&all.mutating, MUTATING), (&all.validating, VALIDATING)].into_iter().any(|(phase, names)| {
         let policies = phase.policies.get(&view, names.policies, GROUP, &Policy::new);
         policies.iter().any(|policy| policy.matcher.may_match(request))
@@ -243,7 +243,7 @@ impl PhasePolicies {
         cx: &AdmissionContext<'_>,
         request: &Request,
     ) -> (Vec<Invocation>, Option<Denial>) {
-        let view = cx.api.data.cached();
+        let view = cx.data.cached();
         let bindings = self.bindings.get(&view, resources.bindings, GROUP, &Binding::new);
         let (mut invocations, mut denial) = (Vec::new(), None);
         if bindings.is_empty() || is_exempt(request) {
@@ -254,7 +254,7 @@ impl PhasePolicies {
                 continue;
             };
             let at = (at.map_err(|status| status.message))
-                .and_then(|at| params::resolve_param_kind(cx.api, &policy.spec).map(|_| at));
+                .and_then(|at| params::resolve_param_kind(cx, &policy.spec).map(|_| at));
             for binding in bindings.iter() {
                 let failure = match &at {
                     _ if binding.policy != policy.name => continue,

@@ -21,7 +21,7 @@ pub(crate) async fn mutate(
         return Ok(());
     }
     let (invocations, denial) =
-        cx.api.policies.mutating.select_invocations(MUTATING, cx, request).await;
+        cx.policies.mutating.select_invocations(MUTATING, cx, request).await;
     reject_if_denied(request, denial)?;
     let mut any_changed = false;
     for invocation in &invocations {
@@ -128,7 +128,7 @@ fn merge_apply_configuration(
     object: &Value,
     patch: &Value,
 ) -> Result<Value, String> {
-    let registry = cx.api.registry.load();
+    let registry = cx.registry.load();
     let root = schema::builtin().root(gvk).or_else(|| registry.kind(gvk)?.merge_schema());
     let root =
         root.ok_or_else(|| format!("{} has no schema to merge by: use a JSONPatch", gvk.kind))?;

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{Binding, Policy};
+use crate::api::admission::chain::AdmissionContext;
+use crate::api::custom::refresh::refresh_registry;
 use crate::api::kind::Kind;
-use crate::api::state::Api;
-use crate::api::{custom, object_store, storage};
+use crate::api::{object_store, storage};
 use crate::object::selector::Selector;
 use crate::object::{Status, Value, meta};
 use crate::store::{Entry, KeyRange};
@@ -31,15 +32,15 @@ struct DecodedParams {
 
 /// Resolves a policy's `paramKind` to a served kind.
 pub(super) fn resolve_param_kind(
-    api: &Api,
+    cx: &AdmissionContext<'_>,
     policy_spec: &Value,
 ) -> Result<Option<Arc<Kind>>, String> {
     let Some(named) = policy_spec.get("paramKind").filter(|it| it.is_object()) else {
         return Ok(None);
     };
     let kind = meta::gvk(named).and_then(|gvk| {
-        let known = api.registry.load().kind(&gvk).cloned();
-        known.or_else(|| custom::refresh_registry(api).kind(&gvk).cloned())
+        let known = cx.registry.load().kind(&gvk).cloned();
+        known.or_else(|| refresh_registry(cx.registry, cx.data, cx.virtuals).kind(&gvk).cloned())
     });
     kind.map(Some).ok_or_else(|| {
         let (version, kind) = (meta::text(named, &["apiVersion"]), meta::text(named, &["kind"]));
@@ -50,14 +51,13 @@ pub(super) fn resolve_param_kind(
 /// Returns the parameters for a request in `namespace`, or a single null if the policy or binding uses
 /// none.
 pub(super) async fn collect_params(
-    api: &Api,
+    cx: &AdmissionContext<'_>,
     policy: &Policy,
     binding: &Binding,
     namespace: &str,
 ) -> Result<Vec<Arc<Value>>, String> {
     let reference = &binding.spec["paramRef"];
-    let Some(kind) = resolve_param_kind(api, &policy.spec)?.filter(|_| reference.is_object())
-    else {
+    let Some(kind) = resolve_param_kind(cx, &policy.spec)?.filter(|_| reference.is_object()) else {
         return Ok(vec![Arc::default()]);
     };
     let namespace = match (kind.namespaced, meta::text(reference, &["namespace"]), namespace) {
@@ -72,8 +72,8 @@ pub(super) async fn collect_params(
         _ => Selector::everything(),
     };
     let mut params = Vec::new();
-    for entry in candidate_entries(api, &kind, namespace, name) {
-        let param = binding.params.get_or_decode(api, &kind, &entry, &selector).await;
+    for entry in candidate_entries(cx, &kind, namespace, name) {
+        let param = binding.params.get_or_decode(cx, &kind, &entry, &selector).await;
         params.extend(param.map_err(|status| status.message)?);
     }
     if params.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
@@ -82,8 +82,13 @@ pub(super) async fn collect_params(
     Ok(params)
 }
 
-fn candidate_entries(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec<Arc<Entry>> {
-    let (view, (resource, group)) = (api.data.cached(), &kind.storage);
+fn candidate_entries(
+    cx: &AdmissionContext<'_>,
+    kind: &Kind,
+    namespace: &str,
+    name: &str,
+) -> Vec<Arc<Entry>> {
+    let (view, (resource, group)) = (cx.data.cached(), &kind.storage);
     let range = KeyRange::prefix(match (namespace, name) {
         ("", "") => storage::prefix(resource, group),
         (_, "") => storage::namespace_prefix(resource, group, namespace),
@@ -97,7 +102,7 @@ fn candidate_entries(api: &Api, kind: &Kind, namespace: &str, name: &str) -> Vec
 impl Cache {
     async fn get_or_decode(
         &self,
-        api: &Api,
+        cx: &AdmissionContext<'_>,
         kind: &Arc<Kind>,
         entry: &Entry,
         selector: &Selector,
@@ -110,7 +115,10 @@ impl Cache {
         let object = match kind.crd_version() {
             Some(version) => {
                 let mut read = version
-                    .convert_stored_objects(api, vec![(entry.value.clone(), entry.mod_revision)])
+                    .convert_stored_objects(
+                        cx.backends,
+                        vec![(entry.value.clone(), entry.mod_revision)],
+                    )
                     .await?;
                 object_store::decode(&read.pop().unwrap_or_default())?
             }

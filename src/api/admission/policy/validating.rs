@@ -55,10 +55,10 @@ impl AuditAnnotations {
 /// too.
 pub(crate) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -> Result<()> {
     if request.gvk.group == GROUP {
-        Box::pin(access::check_param_access(cx.api, request)).await?;
+        Box::pin(access::check_param_access(cx, request)).await?;
     }
     let (invocations, mut denial) =
-        cx.api.policies.validating.select_invocations(VALIDATING, cx, request).await;
+        cx.policies.validating.select_invocations(VALIDATING, cx, request).await;
     let mut annotations = AuditAnnotations::default();
     for invocation in &invocations {
         let outcome = Box::pin(invoke_policy(cx, request, invocation)).await?;

@@ -17,7 +17,7 @@ use super::policy::conditions::MatchConditions;
 use super::review::{self, VersionedObjects};
 use super::{Request, list_at_path};
 use crate::api::audit;
-use crate::api::backend::{self, ClientConfig};
+use crate::api::backend::ClientConfig;
 use crate::api::compiled::CompileCache;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, patch};
@@ -83,10 +83,10 @@ fn webhook_configurations(
         return Arc::default();
     }
     let (cache, resource) = match mutating {
-        true => (&cx.api.webhooks.mutating, "mutatingwebhookconfigurations"),
-        false => (&cx.api.webhooks.validating, "validatingwebhookconfigurations"),
+        true => (&cx.webhooks.mutating, "mutatingwebhookconfigurations"),
+        false => (&cx.webhooks.validating, "validatingwebhookconfigurations"),
     };
-    cache.get(&cx.api.data.cached(), resource, GROUP, &|configuration| {
+    cache.get(&cx.data.cached(), resource, GROUP, &|configuration| {
         let compile = |webhook| Webhook::compile(meta::name(configuration), webhook, mutating);
         list_at_path(configuration, &["webhooks"]).iter().map(compile).collect()
     })
@@ -297,7 +297,7 @@ impl Webhook {
             },
         };
         let body = serde_json::to_vec(&review).unwrap_or_default();
-        let result = match backend::post(cx.api, &self.client, body, self.timeout).await {
+        let result = match cx.backends.post(&self.client, body, self.timeout).await {
             Ok(review) => Response::parse(self, &uid, review)
                 .map_err(|cause| format!("received invalid webhook response: {cause}")),
             Err(cause) => Err(format!("failed to call webhook: {cause}")),

@@ -3,9 +3,6 @@
 //! A watch is a cursor into the store's history and has no buffer of its own. A slow client therefore
 //! costs no memory: it gets a 410 when it falls behind, and never misses an event.
 
-pub(super) mod bookmarks;
-pub(super) mod fan_out;
-mod pacing;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -23,12 +20,12 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{Instrument, Span};
 
-use self::fan_out::FanOut;
 use self::source::Source;
 use super::filter::{Candidates, Filter};
 use super::list;
 use crate::api::custom;
 use crate::api::state::{Api, Call};
+use crate::api::watches::fan_out::FanOut;
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
@@ -90,7 +87,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let first = timeout.saturating_sub(LAST_BOOKMARK_BEFORE_END).min(WATCH_BOOKMARK_INTERVAL);
     let state = Box::new(WatchState {
         api: call.api.clone(),
-        fan_out: FanOut::of(call),
+        fan_out: call.api.watches.fan_outs.of(&call.kind),
         filter,
         source,
         initial,
@@ -98,7 +95,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         error: None,
         last_revision: after,
         timer: Box::pin(tokio::time::sleep_until(now + if bookmarks { first } else { timeout })),
-        early_bookmark: bookmarks.then(|| bookmarks::signal(call)),
+        early_bookmark: bookmarks.then(|| early_bookmark_signal(call)),
         end: now + timeout,
         stopped: Box::pin(call.api.tasks.stop_token().cancelled_owned()),
         replaced: call.kind.crd_version().map(custom::Version::definition_changed_token),
@@ -291,6 +288,11 @@ async fn filter_custom_events(
 /// Returns a watch with a single error event. An expired revision is reported inside the stream.
 pub fn error_stream(status: Status) -> Watch {
     futures::stream::once(async move { Err(status) }).boxed()
+}
+
+fn early_bookmark_signal(call: &Call) -> Arc<Notify> {
+    let api = &call.api;
+    api.watches.early_bookmarks.signal(&call.attributes.user, api.data.store(), &api.tasks)
 }
 
 // Former names, kept for compatibility.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::futures::OwnedNotified;
 
-use super::pacing::Pacing;
 use crate::api::handlers::filter::Filter;
 use crate::api::object_store::failure;
 use crate::api::objects::index::IndexWatcher;
-use crate::api::objects::indexes::{Indexes, SharedIndex};
+use crate::api::objects::indexes::SharedIndex;
 use crate::api::state::Call;
+use crate::api::watches::pacing::Pacing;
 use crate::object::status::Result;
 use crate::store::{Event, Watcher};
 
@@ -39,9 +39,11 @@ async fn open_cursor(call: &Call, filter: &Filter, after: u64) -> Result<Cursor>
     let Some((name, extract, value)) = filter.indexable_value() else {
         return Ok(Cursor::Store(api.data.watch(filter.range.clone(), after)?));
     };
-    let (indexes, key) = (api.get_or_init_extension::<Indexes>(), (filter.range.clone(), name));
-    let shared =
-        indexes.of_events((api.data.store(), &api.tasks), key, extract, after).map_err(failure)?;
+    let key = (filter.range.clone(), name);
+    let shared = api
+        .indexes
+        .of_events((api.data.store(), &api.tasks), key, extract, after)
+        .map_err(failure)?;
     let watcher = shared.index.watch(value, after).map_err(failure)?;
     Ok(Cursor::Index { watcher, _running: Some(shared) })
 }
@@ -52,7 +54,12 @@ impl Source {
         let cursor = open_cursor(call, filter, after).await?;
         let is_custom = call.kind.crd_version().is_some();
         let batch = if is_custom { CUSTOM_BATCH_EVENTS } else { BATCH_EVENTS };
-        Ok(Self { cursor, batch, was_full: false, pacing: Pacing::of(call) })
+        Ok(Self {
+            cursor,
+            batch,
+            was_full: false,
+            pacing: call.api.watches.identical.pacing(&call.kind, &call.attributes, &call.request),
+        })
     }
 
     /// Returns whether the events are only those of the objects with the filter's indexed value. They may be

@@ -8,7 +8,7 @@ use crate::stdx::metrics::{ScrapeTimeFamily, process};
 
 /// The results so far. The server defines all checks and routes, so their number is bounded.
 #[derive(Default)]
-pub(super) struct HealthMetrics(Mutex<BTreeMap<Probe, Results>>);
+pub(crate) struct HealthMetrics(Mutex<BTreeMap<Probe, Results>>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Probe {
@@ -25,7 +25,7 @@ struct Results {
 }
 
 impl HealthMetrics {
-    pub(super) fn record(&self, route: &str, check: &str, is_healthy: bool) {
+    pub(crate) fn record(&self, route: &str, check: &str, is_healthy: bool) {
         let probe = Probe { check: check.to_owned(), route: route.to_owned() };
         let mut all = self.0.lock();
 
@@ -37,7 +37,7 @@ impl HealthMetrics {
         }
     }
 
-    pub(super) fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut latest =
             ScrapeTimeFamily::new("kubernetes_healthcheck", "1 if the check last succeeded.");
         let mut totals =

@@ -7,10 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::bad_gateway;
-use crate::api::object_store::decode;
-use crate::api::state::Api;
-use crate::api::state::slots::{Permit, Slots};
+use super::slots::{Permit, Slots};
+use crate::api::object_store::{ObjectStore, decode};
 use crate::api::storage;
 use crate::client::User;
 use crate::client::http::Http;
@@ -18,6 +16,7 @@ use crate::client::member;
 use crate::object::federation::{self, CLUSTERS, GROUP, SECRET_NAMESPACE};
 use crate::object::status::{Result, Status};
 use crate::stdx::budget::Tenant;
+use crate::stdx::tasks::Tasks;
 
 /// The limit of concurrent requests to one member, so that a slow member delays no other.
 const REQUESTS_MAX: usize = 256;
@@ -28,8 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 const USER_AGENT: &str = concat!("clusterd-hub-proxy/", env!("CARGO_PKG_VERSION"));
 
 #[derive(Clone)]
-pub(super) struct MemberClient {
-    pub(super) http: Http,
+pub(crate) struct MemberClient {
+    pub(crate) http: Http,
     /// The revision of the Secret that `http` was made from.
     revision: u64,
     used: Instant,
@@ -38,7 +37,7 @@ pub(super) struct MemberClient {
 
 impl MemberClient {
     /// Returns a permit to hold while a request runs, or a 429 if the user's share is used up.
-    pub(super) fn take_permit(&self, user: &User, is_stream: bool) -> Result<Permit> {
+    pub(crate) fn take_permit(&self, user: &User, is_stream: bool) -> Result<Permit> {
         self.slots.take(&Tenant::caller(&user.name, &user.groups), is_stream, 1)
     }
 
@@ -49,18 +48,23 @@ impl MemberClient {
 
 /// The clients by the name of their Cluster.
 #[derive(Default)]
-pub(super) struct MemberClients(Mutex<HashMap<String, MemberClient>>);
+pub(crate) struct MemberClients(Mutex<HashMap<String, MemberClient>>);
 
 impl MemberClients {
     /// Returns a client with the member's current credential.
-    pub(super) async fn get(self: Arc<Self>, api: &Api, cluster: &str) -> Result<MemberClient> {
+    pub(crate) async fn get(
+        self: &Arc<Self>,
+        data: &ObjectStore,
+        tasks: &Tasks,
+        cluster: &str,
+    ) -> Result<MemberClient> {
         let secret_name = federation::secret_name(cluster);
         let secret_key = storage::key("secrets", "", SECRET_NAMESPACE, &secret_name);
         let cluster_key = storage::key(CLUSTERS, GROUP, "", cluster);
-        let mut view = api.data.cached();
+        let mut view = data.cached();
         // The member may have just joined through another master.
         if view.get(&cluster_key).is_none() || view.get(&secret_key).is_none() {
-            view = api.data.fresh().await?;
+            view = data.fresh().await?;
         }
         let missing = || Status::not_found(&federation::resource(CLUSTERS), cluster);
         let stored = view.get(&cluster_key).ok_or_else(missing)?;
@@ -77,7 +81,7 @@ impl MemberClients {
         };
         let connect = || {
             let access = member::access(&decode(&secret.value)?).map_err(unusable)?;
-            Http::new(&access, USER_AGENT, api.tasks.clone())
+            Http::new(&access, USER_AGENT, tasks.clone())
                 .map_err(|error| unusable(format!("{error:#}")))
         };
         let (revision, used) = (secret.mod_revision, Instant::now());
@@ -92,8 +96,8 @@ impl MemberClients {
         let slots = Arc::new(Slots::new(REQUESTS_MAX, STREAMS_MAX));
         let client = MemberClient { http: connect()?, revision, used, slots };
         clients.insert(cluster.to_owned(), client.clone());
-        let (this, cluster, stop) = (self.clone(), cluster.to_owned(), api.tasks.stop_token());
-        api.tasks.spawn_once("member proxy expiry", async move {
+        let (this, cluster, stop) = (self.clone(), cluster.to_owned(), tasks.stop_token());
+        tasks.spawn_once("member proxy expiry", async move {
             stop.run_until_cancelled(this.remove_when_idle(&cluster)).await;
         });
         Ok(client)
@@ -109,6 +113,11 @@ impl MemberClients {
             }
         }
     }
+}
+
+/// Not a 503 or 504, after which a client would leave this master for another.
+pub(crate) fn bad_gateway(cluster: &str, reason: &str) -> Status {
+    Status::failure(502, "", format!("cluster {cluster:?} {reason}"))
 }
 
 #[cfg(test)]

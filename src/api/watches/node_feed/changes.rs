@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Feed;
-use crate::api::handlers::watch::bookmarks::{CHECK_INTERVAL, is_leaving_history};
+use crate::api::watches::bookmarks::{CHECK_INTERVAL, is_leaving_history};
 use crate::client::node_feed::frame::{self, Kind, RECORDS_BYTES_TARGET};
 use crate::client::node_feed::records;
 use crate::stdx::limits::WATCH_BOOKMARK_INTERVAL;

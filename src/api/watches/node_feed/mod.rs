@@ -18,24 +18,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use http::{HeaderMap, HeaderValue, header};
 use parking_lot::Mutex;
-use rand::Rng;
 use tokio::sync::{Notify, watch};
 
 use self::changes::FrameLog;
 use self::snapshot::Snapshot;
-use super::list;
-use crate::api::body::{self, Reply};
 use crate::api::object_store::ObjectStore;
-use crate::api::query::Query;
-use crate::api::state::Call;
 use crate::api::storage;
 use crate::client::node_feed::frame::{self, Kind};
 use crate::client::node_feed::projection::Projection;
-use crate::client::node_feed::{CONTENT_TYPE, HEADER, VERSION};
-use crate::object::status::Result;
-use crate::stdx::limits::WATCH_TIMEOUT_MIN;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Entry, KeyRange};
 
@@ -50,9 +41,9 @@ const JOINED_BYTES_MAX: usize = 64 * 1024;
 
 /// The feeds that nodes have asked for.
 #[derive(Default)]
-struct Feeds(Mutex<HashMap<Projection, Arc<Feed>>>);
+pub(crate) struct Feeds(Mutex<HashMap<Projection, Arc<Feed>>>);
 
-struct Feed {
+pub(crate) struct Feed {
     data: ObjectStore,
     range: KeyRange,
     projection: Projection,
@@ -65,52 +56,29 @@ struct Feed {
 
 /// Where a node's watch starts.
 #[derive(Clone, Copy)]
-enum Start {
+pub(crate) enum Start {
     /// With all objects, at this revision or a later one.
     Objects(u64),
     /// With the changes after this revision.
     After(u64),
 }
 
-/// Serves an authorized watch request as a feed. Returns `None` if it must be an ordinary watch.
-pub(super) async fn serve(
-    call: &Call,
-    headers: &HeaderMap,
-    query: &Query,
-) -> Result<Option<Reply>> {
-    if headers.get(HEADER).is_none_or(|version| version != VERSION) {
-        return Ok(None);
+impl Feeds {
+    /// Returns the feed of the resource that is stored as `(resource, group)`.
+    pub(crate) fn get_or_start(
+        &self,
+        projection: Projection,
+        (resource, group): &(String, String),
+        data: &ObjectStore,
+        tasks: &Tasks,
+    ) -> Arc<Feed> {
+        let mut feeds = self.0.lock();
+        let feed = feeds.entry(projection).or_insert_with(|| {
+            let range = KeyRange::prefix(storage::prefix(resource, group));
+            Feed::start(data.clone(), range, projection, tasks)
+        });
+        feed.clone()
     }
-    let Some(projection) = Projection::of(&call.kind.gvr()) else { return Ok(None) };
-    let (options, attributes) = (query.list()?, &call.attributes);
-    let filters =
-        [&attributes.namespace, &attributes.name, &options.label_selector, &options.field_selector];
-    if !options.allow_bookmarks || filters.iter().any(|filter| !filter.is_empty()) {
-        return Ok(None);
-    }
-    let version = options.resource_version.as_str();
-    let start = match version.parse::<u64>() {
-        _ if options.send_initial_events => {
-            Start::Objects(list::view(call, version).await?.revision())
-        }
-        Ok(revision @ 1..) => Start::After(revision),
-        _ => return Ok(None),
-    };
-    let start_feed = || {
-        let (resource, group) = &call.kind.storage;
-        let range = KeyRange::prefix(storage::prefix(resource, group));
-        Feed::start(call.api.data.clone(), range, projection, &call.api.tasks)
-    };
-    let feeds = call.api.get_or_init_extension::<Feeds>();
-    let feed = feeds.0.lock().entry(projection).or_insert_with(start_feed).clone();
-    let timeout = match options.timeout_seconds {
-        0 => WATCH_TIMEOUT_MIN.mul_f64(rand::rng().random_range(1.0..2.0)),
-        seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
-    };
-    let end = tokio::time::timeout(timeout, call.api.tasks.stop_token().cancelled_owned());
-    let mut reply = Reply::new(body::stream(feed.subscribe(start).take_until(end)));
-    reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
-    Ok(Some(reply))
 }
 
 impl Feed {
@@ -158,7 +126,10 @@ impl Feed {
     }
 
     /// Returns the frames of one node's watch.
-    fn subscribe(self: Arc<Self>, start: Start) -> BoxStream<'static, io::Result<Bytes>> {
+    pub(crate) fn subscribe(
+        self: Arc<Self>,
+        start: Start,
+    ) -> BoxStream<'static, io::Result<Bytes>> {
         let subscriber = Subscriber {
             log: self.log.subscribe(),
             feed: self,

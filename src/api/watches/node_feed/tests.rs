@@ -7,6 +7,7 @@ use serde_json::json;
 use super::*;
 use crate::client::node_feed::reader::Replicas;
 use crate::client::{Watch, WatchEvent};
+use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 use crate::store::{Config, Keyspace, Op, Store, Txn};
 

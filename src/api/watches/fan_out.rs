@@ -9,11 +9,10 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 
-use crate::api::handlers::convert;
-use crate::api::handlers::filter::{Fields, Selectable};
+use super::selectable::{Fields, Selectable};
 use crate::api::kind::Kind;
 use crate::api::objects::weak_map::WeakMap;
-use crate::api::state::Call;
+use crate::api::versions;
 use crate::object::status::Result;
 use crate::store::Entry;
 
@@ -26,7 +25,7 @@ const RESULT_OVERHEAD_BYTES: usize = 512;
 
 /// An operation on an object's bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(in crate::api::handlers) enum Step {
+pub(crate) enum Step {
     Select(Fields),
     /// Set `resourceVersion` to the revision of a deletion.
     SetRevision(u64),
@@ -69,32 +68,33 @@ impl<V> Cache<V> {
 }
 
 /// The caches of one kind in one version. They are freed with its last watch.
-pub(in crate::api::handlers) struct FanOut {
-    pub(in crate::api::handlers) kind: Arc<Kind>,
+pub(crate) struct FanOut {
+    pub(crate) kind: Arc<Kind>,
     selectables: Mutex<Cache<Option<Arc<Selectable>>>>,
     objects: Mutex<Cache<Result<Bytes>>>,
 }
 
 /// By the address of the kind, which the value keeps alive.
-type FanOuts = WeakMap<usize, FanOut>;
+#[derive(Default)]
+pub(crate) struct FanOuts(WeakMap<usize, FanOut>);
 
-impl FanOut {
-    pub(in crate::api::handlers) fn of(call: &Call) -> Arc<Self> {
-        let all = call.api.get_or_init_extension::<FanOuts>();
-        let mut all = all.lock();
-        all.get_or_insert(Arc::as_ptr(&call.kind) as usize, || Self {
-            kind: call.kind.clone(),
+impl FanOuts {
+    pub(crate) fn of(&self, kind: &Arc<Kind>) -> Arc<FanOut> {
+        self.0.lock().get_or_insert(Arc::as_ptr(kind) as usize, || FanOut {
+            kind: kind.clone(),
             selectables: Cache::new(),
             objects: Cache::new(),
         })
     }
+}
 
+impl FanOut {
     fn users(self: &Arc<Self>) -> Option<usize> {
         Some(Arc::strong_count(self)).filter(|users| *users >= USERS_MIN)
     }
 
     /// Returns the result of `step` on `input`, which `compute` provides unless another watch has.
-    pub(in crate::api::handlers) fn once(
+    pub(crate) fn once(
         self: &Arc<Self>,
         input: &Bytes,
         step: Step,
@@ -105,7 +105,7 @@ impl FanOut {
         slot.get_or_init(compute).clone()
     }
 
-    pub(super) fn selectable(
+    pub(crate) fn selectable(
         self: &Arc<Self>,
         entry: &Entry,
         fields: Fields,
@@ -117,7 +117,7 @@ impl FanOut {
     }
 
     /// Returns a built-in object in the requested version, with `revision` as its resourceVersion.
-    pub(super) fn object(self: &Arc<Self>, entry: &Entry, revision: u64) -> Result<Bytes> {
+    pub(crate) fn object(self: &Arc<Self>, entry: &Entry, revision: u64) -> Result<Bytes> {
         let mut stored = entry.value.clone();
         if revision != entry.mod_revision {
             let set_revision = || Ok(entry.value_at_revision(revision));
@@ -126,6 +126,6 @@ impl FanOut {
         if self.kind.is_stored() {
             return Ok(stored);
         }
-        self.once(&stored, Step::Convert, &|| convert::built_in_bytes(&self.kind, &stored))
+        self.once(&stored, Step::Convert, &|| versions::built_in_bytes(&self.kind, &stored))
     }
 }

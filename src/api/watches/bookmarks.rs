@@ -9,37 +9,41 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::api::state::Call;
-use crate::stdx::tasks::RESTART;
+use crate::client::User;
+use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Store};
 
 /// The time between two checks of the history, and the time over which the bookmarks are spread.
-pub(in crate::api::handlers) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The watches of one user are in the same group, so that their bookmarks share a write.
 const GROUPS: u32 = 256;
 
 type Groups = Arc<[Arc<Notify>]>;
 
 /// Returns whether a compacted history has advanced by half of its length since the revision `sent`.
-pub(in crate::api::handlers) fn is_leaving_history(sent: u64, oldest: u64, newest: u64) -> bool {
+pub(super) fn is_leaving_history(sent: u64, oldest: u64, newest: u64) -> bool {
     oldest > 0 && newest.saturating_sub(sent) * 2 > newest.saturating_sub(oldest)
 }
 
 #[derive(Default)]
-struct EarlyBookmarks(OnceLock<Groups>);
+pub(crate) struct EarlyBookmarks(OnceLock<Groups>);
 
-/// Returns the signal for the early bookmarks of the caller's watches.
-pub(super) fn signal(call: &Call) -> Arc<Notify> {
-    let start = || {
-        let groups: Groups = (0..GROUPS).map(|_| Arc::default()).collect();
-        let (store, shared) = (call.api.data.store().clone(), groups.clone());
-        call.api.tasks.spawn_loop("bookmarks", RESTART, move || run(store.clone(), shared.clone()));
-        groups
-    };
-    let mut hasher = DefaultHasher::new();
-    call.attributes.user.name.hash(&mut hasher);
-    let group = (hasher.finish() % u64::from(GROUPS)) as usize;
-    call.api.get_or_init_extension::<EarlyBookmarks>().0.get_or_init(start)[group].clone()
+impl EarlyBookmarks {
+    /// Returns the signal for the early bookmarks of a user's watches.
+    pub(crate) fn signal(&self, user: &User, store: &Store, tasks: &Tasks) -> Arc<Notify> {
+        let mut hasher = DefaultHasher::new();
+        user.name.hash(&mut hasher);
+        let group = (hasher.finish() % u64::from(GROUPS)) as usize;
+
+        self.0.get_or_init(|| start(store.clone(), tasks))[group].clone()
+    }
+}
+
+fn start(store: Store, tasks: &Tasks) -> Groups {
+    let groups: Groups = (0..GROUPS).map(|_| Arc::default()).collect();
+    let shared = groups.clone();
+    tasks.spawn_loop("bookmarks", RESTART, move || run(store.clone(), shared.clone()));
+    groups
 }
 
 async fn run(store: Store, groups: Groups) -> anyhow::Result<()> {

@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use crate::api::authn::service_account;
 use crate::api::authz::node::{NODES, node_of};
+use crate::api::context::{Attributes, RequestContext};
+use crate::api::kind::Kind;
 use crate::api::objects::weak_map::WeakMap;
-use crate::api::state::Call;
 
 /// Fewer identical watches are not paced.
 const WATCHES_MIN: u64 = 32;
@@ -25,7 +26,7 @@ const WINDOW_MICROS_MAX: u64 = 1 << 20;
 /// The instant from which offsets are counted. Its references count the identical watches.
 type Epoch = Arc<Instant>;
 
-struct IdenticalWatches {
+pub(crate) struct IdenticalWatches {
     epoch: Instant,
     /// By a hash of the user (all nodes count as one), resource, namespace, name and selectors.
     by_request: WeakMap<u64, Instant>,
@@ -37,7 +38,7 @@ impl Default for IdenticalWatches {
     }
 }
 
-pub(super) struct Pacing {
+pub(crate) struct Pacing {
     epoch: Epoch,
     offset: u64,
     last_turn: Option<Instant>,
@@ -50,33 +51,38 @@ fn hash(parts: &[&str]) -> u64 {
     hasher.finish()
 }
 
-impl Pacing {
+impl IdenticalWatches {
     /// Returns `None` unless the caller is a node or a service account.
-    pub(super) fn of(call: &Call) -> Option<Self> {
-        let attributes = &call.attributes;
+    pub(crate) fn pacing(
+        &self,
+        kind: &Kind,
+        attributes: &Attributes,
+        request: &RequestContext,
+    ) -> Option<Pacing> {
         let name = attributes.user.name.as_str();
         let (user, client) = match node_of(&attributes.user) {
             Some(node) => (NODES, node),
-            None if name.starts_with(service_account::USER_PREFIX) => (name, &*call.request.id),
+            None if name.starts_with(service_account::USER_PREFIX) => (name, &*request.id),
             None => return None,
         };
         let offset = hash(&[client]) % WINDOW_MICROS_MAX;
         let request = hash(&[
             user,
-            &call.kind.gvk.group,
-            &call.kind.resource,
+            &kind.gvk.group,
+            &kind.resource,
             &attributes.namespace,
             &attributes.name,
             &attributes.label_selector,
             &attributes.field_selector,
         ]);
-        let all = call.api.get_or_init_extension::<IdenticalWatches>();
-        let epoch = all.by_request.lock().get_or_insert(request, || all.epoch);
-        Some(Self { epoch, offset, last_turn: None, next_turn: None })
+        let epoch = self.by_request.lock().get_or_insert(request, || self.epoch);
+        Some(Pacing { epoch, offset, last_turn: None, next_turn: None })
     }
+}
 
+impl Pacing {
     /// Decides when to deliver an event that has just arrived.
-    pub(super) fn schedule_turn(&mut self) {
+    pub(crate) fn schedule_turn(&mut self) {
         let watches = Arc::strong_count(&self.epoch) as u64;
         if watches < WATCHES_MIN {
             return;
@@ -90,7 +96,7 @@ impl Pacing {
     }
 
     /// This method is cancel safe.
-    pub(super) async fn wait_for_turn(&mut self) {
+    pub(crate) async fn wait_for_turn(&mut self) {
         if let Some(at) = self.next_turn {
             tokio::time::sleep_until(at).await;
             self.next_turn = None;

@@ -1,0 +1,44 @@
+//! The list of built-in admission plug-ins.
+
+use std::sync::Arc;
+
+use super::{
+    Plugin, certificates, federation, ingress_class, limit_ranger, namespace_lifecycle,
+    node_restriction, node_taint, pod_resize, pod_security, priority, runtime_class,
+    service_account, storage_class, storage_protection, toleration_seconds,
+};
+use crate::api::authz::Authorizer;
+use crate::api::authz::rbac::Rbac;
+use crate::api::authz::rbac::escalation::Escalation;
+use crate::api::objects::SharedObjects;
+
+/// Returns the plug-ins that upstream enables by default, in the order of `AllOrderedPlugins`. RBAC
+/// escalation prevention comes last; upstream checks it in the role and binding storage.
+pub fn plugins(
+    objects: &SharedObjects,
+    authorizer: &Arc<dyn Authorizer>,
+    rbac: &Arc<Rbac>,
+) -> Vec<Arc<dyn Plugin>> {
+    let objects = || objects.clone();
+    vec![
+        Arc::new(namespace_lifecycle::NamespaceLifecycle::new(objects())),
+        Arc::new(limit_ranger::LimitRanger::new(objects())),
+        Arc::new(service_account::ServiceAccount::new(objects())),
+        Arc::new(node_restriction::NodeRestriction::new(objects(), authorizer.clone())),
+        Arc::new(node_taint::TaintNodesByCondition),
+        Arc::new(pod_security::PodSecurity::new(objects())),
+        Arc::new(priority::Priority::new(objects())),
+        Arc::new(toleration_seconds::DefaultTolerationSeconds),
+        Arc::new(storage_class::DefaultStorageClass::new(objects())),
+        Arc::new(storage_protection::InUseProtection),
+        Arc::new(storage_protection::ClaimResize(objects())),
+        Arc::new(runtime_class::RuntimeClass::new(objects())),
+        Arc::new(certificates::CertificateApproval(authorizer.clone())),
+        Arc::new(certificates::CertificateSigning(authorizer.clone())),
+        Arc::new(certificates::CertificateSubjectRestriction),
+        Arc::new(ingress_class::DefaultIngressClass::new(objects())),
+        Arc::new(pod_resize::PodResizeValidator(objects())),
+        Arc::new(federation::PropagatedWorkloads(objects())),
+        Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
+    ]
+}
