@@ -27,6 +27,7 @@ use crate::client::ListOptions;
 use crate::client::node::{SharedNodeStreams, full_body};
 use crate::object::quantity::Quantity;
 use crate::object::status::{Result, Status};
+use crate::object::well_known;
 use crate::object::{Gvk, Gvr, Value, meta, time};
 
 /// The number of nodes that are queried concurrently.
@@ -229,7 +230,7 @@ async fn fetch_metrics(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Re
             true => {
                 let pods = summary.get("pods")?.as_array()?;
                 // A node reports a mirror pod's usage under the uid of its static pod.
-                let mirror = &object["metadata"]["annotations"]["kubernetes.io/config.mirror"];
+                let mirror = &object["metadata"]["annotations"][well_known::annotation::MIRROR_POD];
                 let uid = mirror.as_str().unwrap_or(meta::uid(object));
                 pods.iter().find(|pod| meta::text(pod, &["podRef", "uid"]) == uid)?
             }

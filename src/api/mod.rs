@@ -21,8 +21,10 @@
 //! | [`virtual_resources`], [`reviews`], [`metrics`] | resources that are computed and never stored |
 //! | [`subresources`] | binding, eviction, logs, exec and proxies |
 //! | [`handlers`], [`table`] | one file per verb; `write` is the write path |
-//! | `state`, [`authz`], [`admission`], `backend` | shared state, authorizers, plugins, webhook calls |
-//! | [`registry`], [`resources`], [`kind`], `custom` | the built-in and custom kinds |
+//! | `state` | the state that all requests share |
+//! | [`authz`], [`admission`], `watches` | authorizers, plugins, and what watches share |
+//! | [`registry`], [`resources`], [`kind`], `custom`, `versions` | the built-in and custom kinds |
+//! | `backend` | calls to webhooks and extension API servers |
 //! | `flow_control` | API Priority and Fairness: priority levels, queues and seats |
 //! | `audit` | the audit log: policy, events, redaction and the log file |
 //! | [`authn`], [`pki`], [`allocate`], [`quota`] | credentials, certificates, IPs, ports and quota |
@@ -41,6 +43,7 @@ pub mod body;
 pub mod bootstrap;
 pub(crate) mod built_in;
 pub mod chain;
+mod compat;
 pub(crate) mod compiled;
 pub mod context;
 mod crd_controller;

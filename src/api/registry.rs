@@ -187,14 +187,6 @@ impl Subresource {
     }
 }
 
-// Former names, kept for compatibility.
-impl Kind {
-    #[doc(hidden)]
-    pub fn check_place(&self, at: &Attributes) -> Result<()> {
-        self.check_scope(at)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,6 +14,7 @@ use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::pki::{self, member};
 use crate::object::status::Result;
+use crate::object::well_known;
 use crate::object::{Gvr, Value, meta};
 
 const GROUP: &str = "certificates.k8s.io";
@@ -129,7 +130,7 @@ impl Plugin for CertificateSubjectRestriction {
     }
 
     async fn validate(&self, request: &Request) -> Result<()> {
-        const SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+        const SIGNER: &str = well_known::signer::API_CLIENT;
         let is_new = request.is(GROUP, RESOURCE) && request.operation == Operation::Create;
         let Some(object) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
         let parsed = parse_csr_subject(object);
@@ -211,7 +212,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn client_csr_for_system_masters_is_rejected() {
-        let signer = "kubernetes.io/kube-apiserver-client";
+        let signer = well_known::signer::API_CLIENT;
         for (organization, allowed) in [("users", true), (MASTERS, false)] {
             let csr = signing_request(signer, "eve", organization);
             let request = request(RESOURCE, GROUP, "", csr);

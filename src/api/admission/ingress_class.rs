@@ -6,11 +6,9 @@ use super::{Operation, Plugin, Request, default_class};
 use crate::api::objects::SharedObjects;
 use crate::object::meta;
 use crate::object::status::Result;
+use crate::object::well_known;
 
 const GROUP: &str = "networking.k8s.io";
-const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// The deprecated annotation that `spec.ingressClassName` replaced.
-const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 pub(super) struct DefaultIngressClass {
     objects: SharedObjects,
@@ -34,12 +32,14 @@ impl Plugin for DefaultIngressClass {
         let path = ["spec", "ingressClassName"];
         let has_class = meta::at(ingress, &path).is_some_and(|name| !name.is_null())
             || meta::annotations(ingress)
-                .is_some_and(|all| all.contains_key(LEGACY_CLASS_ANNOTATION));
+                .is_some_and(|all| all.contains_key(well_known::annotation::INGRESS_CLASS));
         if has_class {
             return Ok(());
         }
         let classes = self.objects.list("ingressclasses", GROUP, "");
-        if let Some(class) = default_class(classes, IS_DEFAULT) {
+        if let Some(class) =
+            default_class(classes, well_known::annotation::IS_DEFAULT_INGRESS_CLASS)
+        {
             meta::set(ingress, &path, meta::name(&class));
         }
         Ok(())
@@ -56,11 +56,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_an_ingress_without_any_class_gets_the_default() {
-        let class = json!({"metadata": {"name": "main", "annotations": {IS_DEFAULT: "true"}}});
+        let class = json!({"metadata": {"name": "main", "annotations": {well_known::annotation::IS_DEFAULT_INGRESS_CLASS: "true"}}});
         let objects = MemoryObjects::with([("ingressclasses", GROUP, class)]);
         let plugin = DefaultIngressClass::new(Arc::new(objects));
-        let annotated =
-            json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: "x"}}, "spec": {}});
+        let annotated = json!({"metadata": {"annotations": {well_known::annotation::INGRESS_CLASS: "x"}}, "spec": {}});
         for (ingress, expected) in [(json!({"spec": {}}), "main"), (annotated, "")] {
             let mut request = request("ingresses", GROUP, "ns", ingress);
             plugin.admit(&mut request).await.unwrap();

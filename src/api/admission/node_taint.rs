@@ -7,8 +7,7 @@ use serde_json::json;
 use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::object::meta;
 use crate::object::status::Result;
-
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
+use crate::object::well_known;
 
 pub(super) struct TaintNodesByCondition;
 
@@ -25,10 +24,10 @@ impl Plugin for TaintNodesByCondition {
         let Some(node) = &mut request.object else { return Ok(()) };
         let is_tainted = list_at_path(node, &["spec", "taints"]).iter().any(|taint| {
             let text = |field: &str| meta::text(taint, &[field]);
-            text("key") == NOT_READY && text("effect") == "NoSchedule"
+            text("key") == well_known::taint::NOT_READY && text("effect") == "NoSchedule"
         });
         if !is_tainted {
-            let taint = json!({"key": NOT_READY, "effect": "NoSchedule"});
+            let taint = json!({"key": well_known::taint::NOT_READY, "effect": "NoSchedule"});
             append_at_path(node, &["spec", "taints"], taint);
         }
         Ok(())
@@ -47,6 +46,9 @@ mod tests {
             TaintNodesByCondition.admit(&mut request).await.unwrap();
         }
         let node = request.object.unwrap();
-        assert_eq!(node["spec"]["taints"], json!([{"key": NOT_READY, "effect": "NoSchedule"}]));
+        assert_eq!(
+            node["spec"]["taints"],
+            json!([{"key": well_known::taint::NOT_READY, "effect": "NoSchedule"}])
+        );
     }
 }

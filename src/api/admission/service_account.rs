@@ -12,14 +12,13 @@ use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::api::authz::node::{ReferenceKind, references};
 use crate::api::objects::{Change, SharedObjects};
 use crate::object::status::Result;
+use crate::object::well_known;
 use crate::object::{Value, meta};
 use crate::stdx::ids;
 
 const DEFAULT: &str = "default";
 const VOLUME_PREFIX: &str = "kube-api-access-";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const MIRROR: &str = "kubernetes.io/config.mirror";
-const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
 /// Lifetime of the mounted token. Upstream uses this exact value to recognize injected tokens.
 const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 /// How long to wait for the default service account of a new namespace.
@@ -73,7 +72,8 @@ impl ServiceAccount {
 }
 
 fn is_mirror_pod(pod: &Value) -> bool {
-    meta::annotations(pod).is_some_and(|annotations| annotations.contains_key(MIRROR))
+    meta::annotations(pod)
+        .is_some_and(|annotations| annotations.contains_key(well_known::annotation::MIRROR_POD))
 }
 
 #[async_trait]
@@ -110,7 +110,10 @@ impl Plugin for ServiceAccount {
             return Err(request.forbidden(message));
         }
         let account = self.get_service_account(request, name).await?;
-        let enforced = meta::text(&account, &["metadata", "annotations", ENFORCE]);
+        let enforced = meta::text(
+            &account,
+            &["metadata", "annotations", well_known::annotation::ENFORCE_MOUNTABLE_SECRETS],
+        );
         if ["1", "t", "T", "true", "TRUE", "True"].contains(&enforced) {
             check_secrets(&account, pod, ephemeral)
                 .map_err(|message| request.forbidden(message))?;
@@ -350,7 +353,7 @@ mod tests {
     #[tokio::test]
     async fn missing_account_and_unlisted_secret_are_rejected() {
         let enforced = json!({"metadata": {"namespace": "ns", "name": "strict",
-            "annotations": {ENFORCE: "true"}}, "secrets": [{"name": "own"}]});
+            "annotations": {well_known::annotation::ENFORCE_MOUNTABLE_SECRETS: "true"}}, "secrets": [{"name": "own"}]});
         let (_, plugin) = plugin_with_accounts(vec![enforced]);
         let missing = admit(&plugin, json!({"serviceAccountName": "x"})).await.unwrap_err();
         assert_eq!(

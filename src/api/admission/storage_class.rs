@@ -5,10 +5,11 @@ use async_trait::async_trait;
 use super::{Operation, Plugin, Request};
 use crate::api::objects::SharedObjects;
 use crate::object::status::Result;
+use crate::object::well_known;
 use crate::object::{meta, storage_class};
 
 /// The deprecated annotation that `spec.storageClassName` replaced.
-pub(super) const LEGACY_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+pub(super) const LEGACY_CLASS_ANNOTATION: &str = well_known::annotation::BETA_STORAGE_CLASS;
 
 pub(super) struct DefaultStorageClass {
     objects: SharedObjects,

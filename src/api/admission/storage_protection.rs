@@ -7,13 +7,18 @@ use super::{Operation, Plugin, Request, append_at_path};
 use crate::api::objects::SharedObjects;
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
+use crate::object::well_known;
 use crate::object::{Value, meta};
 
 /// The group, resource and protection finalizer of each kind that must not be removed while in use.
 const FINALIZERS: [(&str, &str, &str); 3] = [
-    ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
-    ("", "persistentvolumes", "kubernetes.io/pv-protection"),
-    ("storage.k8s.io", "volumeattributesclasses", "kubernetes.io/vac-protection"),
+    ("", "persistentvolumeclaims", well_known::finalizer::CLAIM_PROTECTION),
+    ("", "persistentvolumes", well_known::finalizer::VOLUME_PROTECTION),
+    (
+        "storage.k8s.io",
+        "volumeattributesclasses",
+        well_known::finalizer::ATTRIBUTES_CLASS_PROTECTION,
+    ),
 ];
 
 /// Adds the protection finalizer to new objects.

@@ -7,9 +7,10 @@ use serde_json::json;
 use super::{Operation, Plugin, Request, append_at_path, list_at_path};
 use crate::object::meta;
 use crate::object::status::Result;
+use crate::object::well_known;
 
 const TOLERATION_SECONDS: i64 = 300;
-const TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+const TAINTS: [&str; 2] = [well_known::taint::NOT_READY, well_known::taint::UNREACHABLE];
 
 pub(super) struct DefaultTolerationSeconds;
 

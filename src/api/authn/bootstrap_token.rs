@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::{Accepted, AuthnError, TokenAuthenticator};
 use crate::api::objects::SharedObjects;
 use crate::client::User;
+use crate::object::well_known;
 use crate::object::{Value, meta, time};
 use crate::stdx::clock::SharedClock;
 
@@ -27,7 +28,7 @@ impl BootstrapTokens {
             STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok())
         };
         let is_usable = !meta::is_deleting(secret)
-            && meta::text(secret, &["type"]) == "bootstrap.kubernetes.io/token"
+            && meta::text(secret, &["type"]) == well_known::secret_type::BOOTSTRAP_TOKEN
             && data("token-id").as_deref() == Some(id)
             && data("usage-bootstrap-authentication").as_deref() == Some("true");
         let matches = data("token-secret")

@@ -27,10 +27,11 @@ use super::pki::Pki;
 use crate::client::User;
 use crate::object::Status;
 use crate::object::status::Result;
+use crate::object::well_known;
 use crate::stdx::clock::SharedClock;
 
 /// The key in a user's `extra` that identifies the credential.
-pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+pub const CREDENTIAL_ID: &str = well_known::user_extra::CREDENTIAL_ID;
 /// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
 /// The group of anonymous requests.

@@ -13,7 +13,6 @@ use http_body_util::BodyExt;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::resolve::Destination;
@@ -21,6 +20,7 @@ use super::tls::Settings;
 use crate::api::body::{Body, Reply};
 use crate::api::pki::Pki;
 use crate::client::node::{Connection, SharedNodeStreams};
+use crate::stdx::connector;
 use crate::stdx::tasks::Tasks;
 
 /// An idle connection is closed after one to two times this duration. Go servers usually allow 90 s.
@@ -128,11 +128,10 @@ impl Pool {
     }
 
     async fn connect(&self, key: &ConnectionKey) -> Result<SendRequest<Body>, String> {
-        let (connector, name) = key.tls.connector(self.pki.get().map(Arc::as_ref))?;
+        let (config, name) = key.tls.handshake_settings(self.pki.get().map(Arc::as_ref))?;
         let opening = async {
             let stream = dial(self.nodes.as_ref(), &key.destination).await?;
-            connector
-                .connect(name, stream)
+            connector::start_tls(config, name, stream)
                 .await
                 .map_err(|error| super::tls::describe_handshake_error(&error))
         };
@@ -184,7 +183,6 @@ async fn dial(
         (Destination::Host(host, port), _) => (host.clone(), *port),
     };
     let failed = |error| format!("dial tcp {host}:{port}: {error}");
-    let stream = TcpStream::connect((host.as_str(), port)).await.map_err(failed)?;
-    stream.set_nodelay(true).map_err(failed)?;
+    let stream = connector::dial((host.as_str(), port)).await.map_err(failed)?;
     Ok(Box::new(stream))
 }

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use rand::seq::SliceRandom;
 
 use crate::api::{object_store, storage};
+use crate::object::well_known;
 use crate::object::{Value, meta};
 use crate::store::{KeyRange, View};
-
-const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -111,7 +110,10 @@ impl ServicePortRef {
         view.range(&KeyRange::prefix(prefix), None)
             .filter(|entry| std::str::from_utf8(&entry.value).is_ok_and(|it| it.contains(&quoted)))
             .filter_map(|entry| object_store::decode(&entry.value).ok())
-            .filter(|slice| meta::text(slice, &["metadata", "labels", SERVICE_LABEL]) == self.name)
+            .filter(|slice| {
+                meta::text(slice, &["metadata", "labels", well_known::label::SERVICE_NAME])
+                    == self.name
+            })
             .collect()
     }
 }

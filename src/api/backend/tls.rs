@@ -6,14 +6,13 @@ use base64::Engine;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, Error};
-use tokio_rustls::TlsConnector;
 
 use crate::api::pki::{Leaf, Pki};
-use crate::stdx::tls::{TrustedCertificates, unverified_client_builder};
+use crate::stdx::tls::{TrustedCertificates, system_roots, unverified_client_builder};
 
 /// The host's trusted CAs, read when the first backend without a `caBundle` is called.
 static SYSTEM_ROOTS: LazyLock<Arc<[CertificateDer<'static>]>> =
-    LazyLock::new(|| rustls_native_certs::load_native_certs().certs.into());
+    LazyLock::new(|| system_roots().into());
 
 /// The TLS settings of a backend.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -29,16 +28,16 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Builds a TLS connector. It is built per connection, so that a renewed client certificate takes
-    /// effect immediately.
-    pub(super) fn connector(
+    /// Builds the client configuration and the server name. They are built per connection, so that a
+    /// renewed client certificate takes effect immediately.
+    pub(super) fn handshake_settings(
         &self,
         pki: Option<&Pki>,
-    ) -> Result<(TlsConnector, ServerName<'static>), String> {
+    ) -> Result<(rustls::ClientConfig, ServerName<'static>), String> {
         let name = ServerName::try_from(self.server_name.clone())
             .map_err(|_| format!("{:?} is not a valid host name", self.server_name))?;
         let config = self.client_config(pki).map_err(|error| error.to_string())?;
-        Ok((TlsConnector::from(Arc::new(config)), name))
+        Ok((config, name))
     }
 
     fn client_config(&self, pki: Option<&Pki>) -> anyhow::Result<rustls::ClientConfig> {

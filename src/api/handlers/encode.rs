@@ -28,6 +28,7 @@ use crate::api::websocket::WebSocketUpgrade;
 use crate::client::{Watch, WatchEvent};
 use crate::object::schema::encode;
 use crate::object::status::{Result, Status};
+use crate::object::well_known;
 use crate::object::{Gvk, Value, meta};
 use crate::stdx::clock::SharedClock;
 use crate::store::StoredEntry;
@@ -458,7 +459,7 @@ impl WatchEncoder {
 fn bookmark_object(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: bool) -> Value {
     let mut metadata = json!({ "resourceVersion": revision.to_string() });
     if initial_events_end {
-        metadata["annotations"] = json!({ "k8s.io/initial-events-end": "true" });
+        metadata["annotations"] = json!({ well_known::annotation::INITIAL_EVENTS_END: "true" });
     }
     match shape {
         Shape::Whole => {

@@ -320,10 +320,3 @@ pub use super::dispatch::handle_locally as handle;
 
 #[doc(hidden)]
 pub use self::wants_full_objects as is_whole;
-
-impl Request {
-    #[doc(hidden)]
-    pub fn wish(&self, formats: &[Format]) -> Result<NegotiatedFormat> {
-        self.negotiate(formats)
-    }
-}

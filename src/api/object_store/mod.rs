@@ -354,13 +354,6 @@ fn revision_too_new_error(requested: u64, current: u64) -> Status {
 #[doc(hidden)]
 pub use self::{ObjectStore as Data, StoreView as Moment};
 
-impl ObjectStore {
-    #[doc(hidden)]
-    pub async fn has_moved_on(&self, revision: u64) -> bool {
-        self.catch_up_past(revision).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

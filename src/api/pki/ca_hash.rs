@@ -16,6 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::tls::provider;
 use crate::stdx::ids::hex;
+use crate::stdx::tls::builder_with_verifier;
 
 /// Returns the CA hash for a join token: the SHA-256 of the certificate's DER, in hex.
 pub fn ca_cert_hash(certificate: &CertificateDer<'_>) -> String {
@@ -44,9 +45,7 @@ impl PinnedAuthority {
 
     /// Returns a TLS client configuration with this verifier and no client certificate.
     pub fn client_config(self: &Arc<Self>) -> Result<rustls::ClientConfig, Error> {
-        let builder = rustls::ClientConfig::builder_with_provider(self.provider.clone());
-        let builder = builder.with_safe_default_protocol_versions()?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(self.clone());
+        let builder = builder_with_verifier(self.clone())?;
         let mut config = builder.with_no_client_auth();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(config)

@@ -170,9 +170,7 @@ pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<Clien
         let certificate = certificate.map_err(|error| rustls::Error::General(error.to_string()))?;
         roots.add(certificate)?;
     }
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
+    let builder = crate::stdx::tls::client_builder()?.with_root_certificates(roots);
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {

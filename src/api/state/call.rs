@@ -77,11 +77,3 @@ impl Call {
         }
     }
 }
-
-// Former names, kept for compatibility.
-impl Call {
-    #[doc(hidden)]
-    pub fn again(&self, name: &str) -> Self {
-        self.for_name(name)
-    }
-}

@@ -17,7 +17,6 @@ use rand::Rng;
 use rustls::pki_types::ServerName;
 use std::io::Read;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tracing::Instrument;
 
 use super::rewrite::{self, LinkRewriteContext};
@@ -30,6 +29,7 @@ use crate::api::storage;
 use crate::client::node::Connection;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
+use crate::stdx::connector;
 use crate::stdx::relay::relay;
 use crate::stdx::tls::unverified_client_config;
 
@@ -235,8 +235,8 @@ async fn forward_to_pod(call: &Call, request: &mut Request, target: &ProxyTarget
         let name = ServerName::from(target.at.ip());
         // Upstream does not verify pods either.
         let config = unverified_client_config().map_err(Status::internal)?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-        let stream = connector.connect(name, stream).await.map_err(|e| unreachable(&e))?;
+        let stream =
+            connector::start_tls(config, name, stream).await.map_err(|e| unreachable(&e))?;
         send_upstream_request(call, stream, outgoing).await
     } else {
         send_upstream_request(call, stream, outgoing).await
@@ -260,7 +260,7 @@ async fn forward_to_pod(call: &Call, request: &mut Request, target: &ProxyTarget
 async fn connect_to_pod(call: &Call, target: &ProxyTarget) -> std::io::Result<Connection> {
     match &call.api.nodes {
         Some(nodes) => nodes.connect(&target.node, target.at).await,
-        None => Ok(Box::new(TcpStream::connect(target.at).await?)),
+        None => Ok(Box::new(connector::dial(target.at).await?)),
     }
 }
 

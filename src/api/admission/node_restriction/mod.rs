@@ -17,24 +17,25 @@ use crate::api::objects::SharedObjects;
 use crate::object::ingress::SERVING_LABEL;
 use crate::object::status::Result;
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
+use crate::object::well_known;
 use crate::object::{Gvr, Status, Value, meta};
 
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const MIRROR: &str = well_known::annotation::MIRROR_POD;
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// Labels in the `kubernetes.io` namespace that a kubelet may set on its Node.
 const KUBELET_LABELS: [&str; 11] = [
-    "kubernetes.io/hostname",
-    "topology.kubernetes.io/zone",
-    "topology.kubernetes.io/region",
-    "failure-domain.beta.kubernetes.io/zone",
-    "failure-domain.beta.kubernetes.io/region",
-    "beta.kubernetes.io/instance-type",
-    "node.kubernetes.io/instance-type",
-    "kubernetes.io/os",
-    "kubernetes.io/arch",
-    "beta.kubernetes.io/os",
-    "beta.kubernetes.io/arch",
+    well_known::label::HOSTNAME,
+    well_known::label::ZONE,
+    well_known::label::REGION,
+    well_known::label::BETA_ZONE,
+    well_known::label::BETA_REGION,
+    well_known::label::BETA_INSTANCE_TYPE,
+    well_known::label::INSTANCE_TYPE,
+    well_known::label::OS,
+    well_known::label::ARCH,
+    well_known::label::BETA_OS,
+    well_known::label::BETA_ARCH,
 ];
 
 pub(super) struct NodeRestriction {
@@ -484,7 +485,7 @@ fn check_resource_slice(node: &str, request: &Request) -> Check {
 /// Allows a node to request kubelet certificates only for its own name.
 fn check_csr(node: &str, request: &Request) -> Check {
     const SIGNERS: [&str; 2] =
-        ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+        [well_known::signer::KUBELET_SERVING, well_known::signer::KUBELET_CLIENT];
     let object = request.object.as_ref().unwrap_or(&Value::Null);
     let is_kubelet_signer = SIGNERS.contains(&meta::text(object, &["spec", "signerName"]));
     if request.operation != Operation::Create || !is_kubelet_signer {

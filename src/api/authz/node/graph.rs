@@ -11,6 +11,7 @@ use memchr::memmem;
 use crate::api::objects::SharedObjects;
 use crate::api::objects::indexes::PodsByNode;
 use crate::api::storage;
+use crate::object::well_known;
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
 use crate::store::{KeyRange, Keyspace, Store};
@@ -202,7 +203,7 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
 /// Returns the objects that a pod gives its node access to.
 fn granted_references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
     let is_mirror = meta::annotations(pod)
-        .is_some_and(|annotations| annotations.contains_key("kubernetes.io/config.mirror"));
+        .is_some_and(|annotations| annotations.contains_key(well_known::annotation::MIRROR_POD));
     // A node writes its own mirror pods and could refer to any object, so they grant the node no access.
     if is_mirror { HashSet::new() } else { references(pod) }
 }
