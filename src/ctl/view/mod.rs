@@ -13,6 +13,6 @@ pub(super) mod service;
 pub(super) mod workload;
 
 pub(super) use common::{
-    Condition, LabelSelector, Metadata, OwnerReference, Quantities, Strings, condition,
+    Condition, LabelSelector, Metadata, OwnerReference, Quantities, Requirement, Strings, condition,
 };
 pub(super) use lenient::{read, read_all};

@@ -7,15 +7,17 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use serde::Deserialize;
 use serde_json::json;
 
 use super::{Inputs, Output, Workload, push, push_new, short_hash};
 use crate::ctl::compose::model::Project;
 use crate::ctl::stack::objects::is_same;
 use crate::ctl::stack::{SERVICE_LABEL, annotation, items, kind, label};
-use crate::ctl::view;
 use crate::ctl::view::node::Node;
 use crate::ctl::view::pod::Pod;
+use crate::ctl::view::workload::Workload as WorkloadView;
+use crate::ctl::view::{self, Requirement};
 use crate::model::storage::SELECTED_NODE;
 use crate::object::well_known::label::HOSTNAME;
 use crate::object::{Value, meta, storage_class};
@@ -46,6 +48,19 @@ const READ_ONLY_SYSTEM_PATHS: [&str; 9] = [
 ];
 /// The same, but the directories below them may be an application's.
 const READ_ONLY_SYSTEM_DIRECTORIES: [&str; 4] = ["/", "/etc/ssl", "/var/log", "/var/run"];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Claim {
+    spec: ClaimSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSpec {
+    storage_class_name: Option<String>,
+    access_modes: Vec<String>,
+}
 
 /// What is known of the cluster. A list is empty if the user may not read it, or no cluster is contacted.
 #[derive(Default)]
@@ -88,7 +103,9 @@ impl Cluster {
         }
 
         let node = json!({"metadata": {"labels": {HOSTNAME: name}}});
-        let mut on_name = constraints.iter().filter(|constraint| constraint["key"] == HOSTNAME);
+        let mut on_name = constraints
+            .iter()
+            .filter(|constraint| view::read::<Requirement>(constraint).key == HOSTNAME);
         on_name.all(|constraint| meets(&node, constraint))
     }
 
@@ -107,12 +124,15 @@ impl Cluster {
 }
 
 fn meets(node: &Value, constraint: &Value) -> bool {
-    let value = &node["metadata"]["labels"][meta::text(constraint, &["key"])];
-    match meta::text(constraint, &["operator"]) {
-        "In" => items(&constraint["values"]).contains(value),
-        "NotIn" => !items(&constraint["values"]).contains(value),
-        "Exists" => !value.is_null(),
-        _ => value.is_null(),
+    let Requirement { key, operator, values } = view::read(constraint);
+    let labels = view::read::<Node>(node).metadata.labels;
+    let is_listed = labels.get(&key).is_some_and(|value| values.contains(value));
+
+    match operator.as_str() {
+        "In" => is_listed,
+        "NotIn" => !is_listed,
+        "Exists" => labels.contains_key(&key),
+        _ => !labels.contains_key(&key),
     }
 }
 
@@ -153,17 +173,18 @@ struct Member<'a> {
 
 impl<'a> Member<'a> {
     fn new(workload: &'a mut Workload, project: &Project) -> Self {
-        let pod = &workload.object["spec"]["template"]["spec"];
-        let mounts = items(&pod["containers"][0]["volumeMounts"]);
+        let template = view::read::<WorkloadView>(&workload.object).spec.template;
+        let Pod { spec, .. } = view::read(&template);
+        let mounts = spec.containers.first().map_or(&[][..], |container| &container.volume_mounts);
 
         let mut claims = BTreeSet::new();
         let mut paths = Vec::new();
-        for volume in items(&pod["volumes"]) {
-            claims.extend(volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned));
+        for volume in spec.volumes {
+            claims.extend(volume.persistent_volume_claim.map(|claim| claim.claim_name));
 
-            let mut own = mounts.iter().filter(|mount| mount["name"] == volume["name"]);
-            let is_read_only = own.all(|mount| mount["readOnly"] == true);
-            let path = volume["hostPath"]["path"].as_str().map(PathBuf::from);
+            let mut own = mounts.iter().filter(|mount| mount.name == volume.name);
+            let is_read_only = own.all(|mount| mount.read_only);
+            let path = volume.host_path.map(|host_path| PathBuf::from(host_path.path));
             paths.extend(path.filter(|path| !is_system_path(path, is_read_only)));
         }
 
@@ -254,8 +275,9 @@ impl Placer<'_> {
         for member in members {
             for name in std::mem::take(&mut member.claims) {
                 let Some(claim) = self.claim(&name) else { continue };
-                let class = claim["spec"]["storageClassName"].as_str();
-                let is_for_one_node = claim["spec"]["accessModes"] == json!(["ReadWriteOnce"]);
+                let Claim { spec } = view::read(claim);
+                let class = spec.storage_class_name;
+                let is_for_one_node = spec.access_modes == ["ReadWriteOnce"];
 
                 if is_for_one_node && class.is_none_or(|class| class == storage_class::BUILT_IN) {
                     member.claims.insert(name);
@@ -337,7 +359,8 @@ impl Placer<'_> {
 
             let names_node = items(&constraints)
                 .iter()
-                .any(|one| one["key"] == HOSTNAME && one["operator"] == "In");
+                .map(view::read::<Requirement>)
+                .any(|one| one.key == HOSTNAME && one.operator == "In");
             for member in group.iter().filter(|member| !member.paths.is_empty() && !names_node) {
                 let text = "the service may move to a node that lacks the files of its bind mounts; \
                             pass --local-node, or add a node.hostname constraint";
