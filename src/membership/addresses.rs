@@ -37,6 +37,7 @@ impl AddressBook {
         let cached = read_secret(&file)?.map(|text| serde_json::from_str(&text)).transpose();
         let cached: BTreeMap<String, MemberRecord> =
             cached.with_context(|| format!("{}", file.display()))?.unwrap_or_default();
+
         let known = cached.into_iter().filter_map(|(id, record)| Some((parse_id(&id)?, record)));
         Ok(Self { file: Mutex::new(file), known: watch::Sender::new(known.collect()) })
     }
@@ -68,6 +69,7 @@ impl AddressBook {
         if !changed {
             return;
         }
+
         let file = self.file.lock();
         let text: BTreeMap<String, MemberRecord> =
             self.known.borrow().iter().map(|(id, record)| (id_text(*id), record.clone())).collect();
@@ -79,14 +81,17 @@ impl AddressBook {
 
     /// Keeps the masters' addresses in sync with the member records in the store.
     pub fn follow(self: &Arc<Self>, store: &Store, tasks: &Tasks) {
-        let (book, store) = (self.clone(), store.clone());
+        let book = self.clone();
+        let store = store.clone();
         tasks.spawn_loop("address book", RESTART, move || {
-            let (book, store) = (book.clone(), store.clone());
+            let book = book.clone();
+            let store = store.clone();
             async move {
                 // Watch before listing, so that a concurrent change is seen twice rather than missed.
                 let range = KeyRange::prefix(records::PREFIX);
                 let mut watcher = store.watch(Keyspace::Internal, range, 0)?;
                 book.update(records::list(&store));
+
                 while let Some(events) = watcher.next().await {
                     let changed = events?;
                     book.update(
@@ -136,6 +141,7 @@ pub async fn store_peer_url(store: &Store, id: u64, url: &str) -> Result<(), sto
     let Some(entry) = view.get(records::key(id).as_bytes()) else { return Ok(()) };
     let known = records::decode(&entry).filter(|(_, known)| !known.removed && known.url != url);
     let Some((_, known)) = known else { return Ok(()) };
+
     // Losing this compare-and-swap is harmless: a concurrent writer either stores the same URL or marks
     // the member as removed.
     let unchanged = Compare::ModRevision { key: entry.key.clone(), equals: entry.mod_revision };
@@ -151,13 +157,15 @@ pub fn spawn_record_pruner(store: &Store, tasks: &Tasks) {
     tasks.spawn_loop("member record pruner", RESTART, move || {
         let store = store.clone();
         async move {
-            let (mut members, mut leadership) = (store.watch_members(), store.leadership());
+            let mut members = store.watch_members();
+            let mut leadership = store.leadership();
             loop {
                 members.mark_unchanged();
                 let is_leader = leadership.borrow_and_update().is_self;
                 if is_leader {
                     mark_removed_members(&store).await?;
                 }
+
                 tokio::select! {
                     changed = members.changed() => changed?,
                     changed = leadership.changed() => changed?,

@@ -34,11 +34,14 @@ impl Metrics for AlarmMetrics {
         const HELP: &str = "Whether a master's disk is nearly full (NOSPACE), or its state differs \
                             from the others' (CORRUPT).";
         let mut family = ScrapeTimeFamily::new(NAME, HELP);
-        let (own, raised) = (self.0.member_id(), self.0.alarms());
+        let own = self.0.member_id();
+        let raised = self.0.alarms();
+
         // Always export this master's alarm time series, even with value 0, so that alert rules can be
         // tested.
         let mut presented = BTreeSet::from(Alarm::ALL.map(|alarm| (own, alarm)));
         presented.extend(raised.iter().copied());
+
         for (member, alarm) in presented {
             let value = u8::from(raised.contains(&(member, alarm)));
             let labels = [("alarm_type", alarm.as_str()), ("server_id", &id_text(member))];
@@ -58,15 +61,20 @@ pub fn spawn_consistency_reporter(
     tasks: &Tasks,
 ) {
     // Like the kubelet, use the Node's name as the UID of the involved object.
-    let (name, uid) = (Some(node.to_owned()), Some(node.to_owned()));
+    let name = Some(node.to_owned());
+    let uid = Some(node.to_owned());
     let metadata = ObjectMeta { name, uid, ..ObjectMeta::default() };
     let node = reference_to(&Node { metadata, ..Node::default() });
+
     tasks.spawn_loop("alarms", RESTART, move || {
-        let (mut results, node, recorder) = (results.clone(), node.clone(), recorder.clone());
+        let mut results = results.clone();
+        let node = node.clone();
+        let recorder = recorder.clone();
         async move {
             loop {
                 results.changed().await?;
                 tokio::time::sleep(CONSISTENCY_CHECK_DELAY).await;
+
                 let differs = |one: &Consistency| one.id == own && one.agrees == Some(false);
                 let is_inconsistent = results.borrow_and_update().iter().any(differs);
                 if is_inconsistent {

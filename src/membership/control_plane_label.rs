@@ -7,11 +7,12 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
+use crate::object::well_known::label;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The control-plane role label. Its value is empty, as with kubeadm.
-const LABEL: &str = "node-role.kubernetes.io/control-plane";
+const LABEL: &str = label::CONTROL_PLANE;
 
 /// Adds the control-plane role label whenever the Node `name` lacks it. A value set by an administrator
 /// is preserved.
@@ -30,6 +31,7 @@ async fn run(name: String, nodes: Informer<Node>, client: SharedClient) -> anyho
             notify.send_replace(());
         }
     });
+
     loop {
         if nodes.get("", &name).is_some_and(|node| node.label(LABEL).is_none()) {
             let patch = json!({"metadata": {"labels": {LABEL: ""}}});

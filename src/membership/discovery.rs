@@ -30,15 +30,19 @@ pub fn kubernetes_slice_informer(client: SharedClient, tasks: &Tasks) -> Informe
 /// Publishes the masters' URLs whenever the EndpointSlice changes, omitting the caller's URL `own`.
 pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) -> MasterUrls {
     let (sender, known) = watch::channel(Vec::new());
-    let (sender, own) = (Arc::new(sender), own.to_owned());
+    let sender = Arc::new(sender);
+    let own = own.to_owned();
     tasks.spawn("API servers", RESTART, move |stop| {
-        let (slices, sender, own) = (slices.clone(), sender.clone(), own.clone());
+        let slices = slices.clone();
+        let sender = sender.clone();
+        let own = own.clone();
         async move {
             let _subscription = slices.subscribe(move |event| {
                 let Some(slice) = event.new else { return };
                 if (slice.namespace(), slice.name()) != SLICE {
                     return;
                 }
+
                 let mut urls = master_urls_from_slice(slice);
                 // Ignore an empty EndpointSlice: the previous list of masters is more useful than none.
                 if !urls.is_empty() {
@@ -50,6 +54,7 @@ pub fn watch_masters(slices: Informer<EndpointSlice>, own: &str, tasks: &Tasks) 
                     });
                 }
             });
+
             stop.cancelled().await;
             Ok(())
         }
@@ -61,11 +66,13 @@ fn master_urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
     let ports = slice.ports.as_deref().unwrap_or_default();
     let https = ports.iter().find(|port| port.name.as_deref() == Some("https"));
     let port = https.and_then(|port| u16::try_from(port.port?).ok()).unwrap_or(6443);
+
     let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| {
         endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
     });
     let addresses = endpoints.flat_map(|endpoint| &endpoint.addresses);
     let addresses = addresses.filter_map(|text| text.parse::<IpAddr>().ok());
+
     let mut urls: Vec<String> =
         addresses.map(|ip| format!("https://{}", SocketAddr::new(ip, port))).collect();
     urls.sort();

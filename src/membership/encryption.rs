@@ -51,12 +51,15 @@ fn read_value(store: &Store, key: &str) -> String {
 /// Executes rotation requests and reports this master's status until `tasks` stop. `member` is the
 /// master's member ID; `name` is only displayed.
 pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks) {
-    let (store, report_key, name) =
-        (store.clone(), format!("{REPORT_PREFIX}{member}"), name.to_owned());
+    let store = store.clone();
+    let report_key = format!("{REPORT_PREFIX}{member}");
+    let name = name.to_owned();
     let job = BackgroundJob::new(JobKind::KEY_ROTATION);
     tasks.spawn_loop("encryption", RESTART, move || {
         let job = job.clone();
-        let (store, report_key, name) = (store.clone(), report_key.clone(), name.clone());
+        let store = store.clone();
+        let report_key = report_key.clone();
+        let name = name.clone();
         async move {
             // Watch before reading, so that a concurrent rotation request is seen twice rather than
             // missed.
@@ -64,12 +67,10 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
             let mut state = store.encryption();
             loop {
                 let now = state.wait_for(Option::is_some).await?.clone();
-                let previous = serde_json::from_str::<MasterEncryptionStatus>(&read_value(
-                    &store,
-                    &report_key,
-                ))
-                .ok();
+                let report = read_value(&store, &report_key);
+                let previous = serde_json::from_str::<MasterEncryptionStatus>(&report).ok();
                 let request_id = read_value(&store, REQUEST_KEY);
+
                 // A master with no stored status yet skips the rotation: its key is newer than any
                 // request.
                 if previous.as_ref().is_some_and(|previous| previous.request_id != request_id) {
@@ -81,6 +82,7 @@ pub fn spawn_key_rotator(store: &Store, member: &str, name: &str, tasks: &Tasks)
                     publish_encryption_status(&store, &report_key, &name, request_id, &now).await?;
                     continue;
                 }
+
                 publish_encryption_status(&store, &report_key, &name, request_id, &now).await?;
                 tokio::select! {
                     changed = state.changed() => changed?,
@@ -109,6 +111,7 @@ async fn publish_encryption_status(
         since: time::seconds(now.since),
         settled: now.is_rotation_complete(),
     };
+
     let new = serde_json::to_string(&report)?;
     if read_value(store, report_key) != new {
         store.txn(Txn::new(Keyspace::Internal).then(Op::put(report_key.to_owned(), new))).await?;
@@ -132,6 +135,7 @@ impl Endpoint for EncryptionEndpoint {
             }
             _ => return Err(request.unknown_method()),
         }
+
         let view = store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
         let range = KeyRange::prefix(REPORT_PREFIX);
         let members = store.members();
@@ -139,6 +143,7 @@ impl Endpoint for EncryptionEndpoint {
             let id = std::str::from_utf8(&entry.key[REPORT_PREFIX.len()..]).ok().and_then(parse_id);
             id.is_some_and(|id| members.contains(id))
         };
+
         let reports = view.range(&range, None).filter(is_member);
         let reports = reports.map(|entry| serde_json::from_slice(&entry.value));
         let reports: Vec<MasterEncryptionStatus> =

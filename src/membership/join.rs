@@ -12,13 +12,15 @@ use http::{Method, Request, header};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
-use super::endpoints::join::JOIN;
 use crate::api::masters::records::{MemberRecord, MemberRecords};
 use crate::api::pki::Shared;
 use crate::api::pki::member::{id_text, parse_id};
 use crate::membership::agent::join::with_token_client;
 use crate::membership::token::JoinToken;
 use crate::object::Value;
+
+/// The path of the endpoint at which a master joins.
+pub const JOIN: &str = "/clusterd/v1/join";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinRequest {
@@ -60,6 +62,7 @@ pub async fn request(
     let mut join_request = serde_json::to_value(join_request)?;
     join_request["supports"] = crate::stdx::format::SUPPORTED.into();
     let body = Bytes::from(serde_json::to_vec(&join_request)?);
+
     let servers = [server.to_owned()];
     let response = with_token_client(&servers, token, async |http| {
         let request = Request::builder()
@@ -69,6 +72,7 @@ pub async fn request(
             .body(Full::new(body.clone()))?;
         Ok(http.call(request).await?)
     });
+
     let (response, _) = response.await?;
     serde_json::from_slice(&response).context("invalid join response")
 }

@@ -24,7 +24,9 @@ fn term_if_leader(leadership: &Leadership) -> Option<u64> {
 pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Start) {
     let parent = tasks.clone();
     tasks.spawn("leadership", RESTART, move |stop| {
-        let (mut leadership, start, parent) = (leadership.clone(), start.clone(), parent.clone());
+        let mut leadership = leadership.clone();
+        let start = start.clone();
+        let parent = parent.clone();
         async move {
             loop {
                 let term = term_if_leader(&leadership.borrow_and_update());
@@ -35,6 +37,7 @@ pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Star
                     }
                     continue;
                 };
+
                 tracing::info!(term, "became leader, starting controllers");
                 let group = parent.child();
                 let running = async {
@@ -48,6 +51,7 @@ pub fn spawn(leadership: watch::Receiver<Leadership>, tasks: &Tasks, start: Star
                     }
                     () = stop.cancelled() => Ok(()),
                 };
+
                 group.shutdown().await;
                 if stop.is_cancelled() {
                     return Ok(());

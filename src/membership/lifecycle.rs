@@ -7,6 +7,7 @@ use super::member_state::MemberState;
 use super::peers::Peers;
 use crate::api::masters::records::{self, MemberRecord};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::store::{Error, Keyspace, Store};
 
 /// Timeout for the leadership transfer at shutdown.
@@ -32,15 +33,15 @@ impl PromotionError {
 
 /// Waits until this master is a Raft voter, then writes its name and URL to the store.
 pub async fn become_voter(store: &Store, state: &MemberState, peers: &Peers) -> anyhow::Result<()> {
-    let mut failures = 0;
+    let mut retry = Retry::new(RETRY);
     while let Err(error) = try_become_voter(store, state.member, peers.record()).await {
         anyhow::ensure!(error.is_transient(), error);
-        failures += 1;
-        if failures == 1 {
+        if retry.failures() == 0 {
             tracing::info!(reason = %error, "waiting for a quorum and for replication to catch up");
         }
-        tokio::time::sleep(RETRY.delay(failures)).await;
+        retry.sleep().await;
     }
+
     peers.set_serving();
     Ok(())
 }
@@ -52,8 +53,10 @@ async fn try_become_voter(
 ) -> Result<(), PromotionError> {
     // A successful linearizable read proves that this master has caught up.
     store.linearizable_view(Keyspace::Internal).await?;
+
     // Two masters with the same name would both act as the kubelet of one Node.
     addresses::check_name(store, id, &own.name)?;
+
     if !store.members().voters.contains(&id) {
         store.promote(id).await?;
     }
@@ -66,6 +69,7 @@ pub async fn transfer_leadership(store: &Store) {
     if !is_leader || store.members().voters.len() < 2 {
         return;
     }
+
     // The leadership transfer is expected to fail when all masters shut down together.
     match tokio::time::timeout(TRANSFER_TIMEOUT, store.transfer_leadership(None)).await {
         Ok(Ok(())) => tracing::info!("transferred leadership before shutdown"),

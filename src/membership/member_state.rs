@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use super::addresses::AddressBook;
 use super::join::{self, JoinResponse};
@@ -55,6 +57,7 @@ impl MemberState {
     pub async fn open(options: &Options, own: &MemberRecord) -> anyhow::Result<Self> {
         let dir = options.data_dir.clone();
         let has_store = has_store(&dir)?;
+
         let pending = read_secret(&dir.join(JOINING))?;
         let mut joining = pending.is_some();
         if let Some(text) = pending {
@@ -72,11 +75,17 @@ impl MemberState {
         } else if !has_store {
             check_store_not_lost(&dir)?;
         }
+
         let settings = read_secret(&dir.join(SETTINGS))?.map(|text| serde_json::from_str(&text));
         let settings = settings.transpose().context(SETTINGS)?;
-        let (member, cluster, former_clusters) =
-            (member_id(&dir)?, cluster_id(&dir)?, former_clusters(&dir)?);
-        Ok(Self { member, cluster, former_clusters, joining, settings, dir })
+        Ok(Self {
+            member: member_id(&dir)?,
+            cluster: cluster_id(&dir)?,
+            former_clusters: former_clusters(&dir)?,
+            joining,
+            settings,
+            dir,
+        })
     }
 
     /// Deletes the saved join response once the local store exists. From then on, the store records that
@@ -113,15 +122,18 @@ async fn join_cluster(
         let store = dir.join(STORE);
         tracing::warn!(path = %store.display(), "store is missing, joining as a new member");
     }
+
     let token = token?.context(
         "--join requires a master token in --token-file or $CLUSTERD_TOKEN (create one on a \
          master: clusterd token create --master)",
     )?;
     let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
     check_token_matches_cluster(dir, &token)?;
+
     let id = joining_member_id(dir)?;
     tracing::info!(url, name = %own.name, "joining the cluster as a master");
     let response = join::request(url, &token, id, own).await?;
+
     remove_peer_state(dir)?;
     write_secret(&dir.join(JOINING), &serde_json::to_string(&response)?)?;
     write_join_response_files(dir, &response)
@@ -148,7 +160,6 @@ fn write_join_response_files(dir: &Path, response: &JoinResponse) -> anyhow::Res
 /// Checks that the CA in the data directory, if there is one, matches the join token's CA hash.
 fn check_token_matches_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<()> {
     let Some(pem) = read_secret(&dir.join("pki/ca.crt"))? else { return Ok(()) };
-    use rustls::pki_types::{CertificateDer, pem::PemObject};
     let authority = CertificateDer::from_pem_slice(pem.as_bytes());
     let authority = authority.map_err(|error| anyhow::anyhow!("ca.crt: {error}"))?;
     anyhow::ensure!(

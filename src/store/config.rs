@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::raft::Transport;
+use super::transport::Transport;
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::limits::HISTORY_AGE_MAX;
 

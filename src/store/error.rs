@@ -106,11 +106,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the error for a transaction that is malformed or exceeds a limit.
-    pub(super) fn invalid_txn(reason: String) -> Self {
-        Self::Invalid(format!("invalid transaction: {reason}"))
-    }
-
     /// Returns the error for a type tag that this release does not know, in data with a valid checksum.
     pub(super) fn unknown_tag(what: &str, tag: u8) -> Self {
         Self::UnsupportedVersion(format!("{what} {tag}"))
@@ -157,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_a_transaction_is_called_an_invalid_transaction() {
-        let error = Error::invalid_txn("empty key".to_owned());
+        let error = Error::from(crate::store::txn::InvalidTxn::EmptyKey);
         assert_eq!(error.to_string(), "invalid transaction: empty key");
         let error = crate::store::last_log_position(Path::new("/nonexistent")).unwrap_err();
         assert_eq!(error.to_string(), "/nonexistent holds no store");

@@ -5,39 +5,35 @@
 
 use std::fs::File;
 use std::panic::AssertUnwindSafe;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
 
 use rand::Rng;
-use rustix::fs::FlockOperation;
 use tokio::sync::oneshot;
 
 use super::config::Config;
 use super::disk::deferred_writes::DeferredWrites;
+use super::disk::lock::lock_data_dir;
 use super::disk::{Batch, Disk};
 use super::encoding::rows;
 use super::error::{Error, IoContext};
+use super::raft::apply::{Applier, ApplyRequest, CommittedEntry};
 use super::raft::inline_apply::SharedApplier;
 use super::raft::node::{Node, NodeArgs};
 use super::raft::storage::{
-    INITIAL_POSITION, LogStore, MemberIdentity, add_identity_to_batch, add_log_start,
+    INITIAL_POSITION, LogStore, MemberIdentity, Position, add_identity_to_batch, add_log_start,
     add_members_to_batch, add_snapshot_request, decode_members, encode_members,
     increment_session_number, read_identity, to_members,
 };
 use super::raft::{ConfState, HelperThreads, RaftThreadInput};
 use super::recovery::corruption;
 use super::shared::{Leadership, SessionInfo, SharedStoreState};
-use super::state::apply::{Applier, ApplyRequest, CommittedEntry};
 use super::state::machine::State;
-use super::version;
+use super::state::version;
+use crate::stdx::ids;
 use crate::stdx::tasks::{Policy, Tasks};
-use crate::stdx::{format, ids};
-
-/// The file that a process locks while it uses the directory.
-pub(super) const LOCK_FILE: &str = "lock";
 
 /// Write batch size for the initial state of a new cluster.
 const WRITE_BYTES: usize = 1024 * 1024;
@@ -55,16 +51,20 @@ pub(super) async fn start(
     let (recovered, recovery) = oneshot::channel();
     let (exit_tx, end) = oneshot::channel::<()>();
     let thread = RaftThreadArgs { config, inputs: inputs.clone(), tasks: tasks.clone() };
+
+    // The sender is dropped when the thread ends, however it ends.
     let body = move || {
         let _exit_tx = exit_tx;
         thread.run(&input_rx, recovered)
     };
     spawn_thread("store-raft", tasks, body)?;
     let shared = recovery.await.map_err(|_| Error::Closed)??;
+
     let mut end = Some(end);
     let stop_inputs = inputs.clone();
     tasks.spawn("store", Policy::Once, move |stop| {
-        let (end, inputs) = (end.take(), stop_inputs.clone());
+        let end = end.take();
+        let inputs = stop_inputs.clone();
         async move {
             stop.cancelled().await;
             let _ = inputs.send(RaftThreadInput::Stop);
@@ -75,6 +75,7 @@ pub(super) async fn start(
             Ok(())
         }
     });
+
     // A sole voter becomes leader immediately. But replaying the log may add members that are missing
     // from the state on disk. An election then needs their votes, so do not wait for it here.
     let mut leadership = shared.leadership.subscribe();
@@ -94,7 +95,8 @@ fn spawn_thread(
     tasks: &Tasks,
     body: impl FnOnce() -> Result<(), Error> + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, Error> {
-    let (label, tasks) = (name.to_owned(), tasks.clone());
+    let label = name.to_owned();
+    let tasks = tasks.clone();
     let run = move || match std::panic::catch_unwind(AssertUnwindSafe(body)) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tasks.fail(format!("{label}: {error}")),
@@ -130,6 +132,7 @@ impl RaftThreadArgs {
                 return Ok(());
             }
         };
+
         let (work, work_rx) = channel();
         let applier = SharedApplier::new(Applier {
             disk: disk.clone(),
@@ -140,6 +143,7 @@ impl RaftThreadArgs {
         });
         let helpers = Box::new(OsThreads(applier.clone()));
         let apply = spawn_thread("store-apply", &self.tasks, move || applier.run(&work_rx))?;
+
         let args = NodeArgs {
             config: self.config,
             disk,
@@ -149,13 +153,16 @@ impl RaftThreadArgs {
             inputs: self.inputs,
             helpers,
         };
+
         let _close_guard = CloseGuard(shared.clone());
         let end = Node::new(args).and_then(|node| {
             let _ = recovered.send(Ok(shared.clone()));
             node.run(inputs)
         });
+
         let _ = work.send(ApplyRequest::Stop);
         let _ = apply.join();
+
         match end {
             // The apply thread has already reported its error.
             Err(Error::Closed) => Ok(()),
@@ -176,6 +183,7 @@ pub(super) fn open_and_recover(config: &Config, salt: u64) -> Result<RecoveredSt
     let started = Instant::now();
     let disk = Arc::new(corruption::open_or_quarantine(config)?);
     let opened = started.elapsed();
+
     let mut recovery = recover(config, disk, salt)?;
     if recovery.has_corrupt_rows {
         let has_state = recovery.state.index > 0;
@@ -187,6 +195,7 @@ pub(super) fn open_and_recover(config: &Config, salt: u64) -> Result<RecoveredSt
         };
         recovery = recover(config, Arc::new(disk), salt)?;
     }
+
     let elapsed = started.elapsed();
     tracing::info!(index = recovery.state.index, ?opened, ?elapsed, "store recovered");
     Ok(recovery)
@@ -197,11 +206,13 @@ fn create_and_lock(config: &Config) -> Result<File, Error> {
     if config.node_id == 0 {
         return Err(Error::Invalid("the member id must not be 0".to_owned()));
     }
+
     std::fs::create_dir_all(&config.dir).io_context("create", &config.dir)?;
     // Sync the parent too, so that the directory entry survives a power loss.
     for dir in config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
         File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
     }
+
     lock_data_dir(&config.dir)
 }
 
@@ -209,11 +220,15 @@ fn create_and_lock(config: &Config) -> Result<File, Error> {
 pub(super) fn bootstrap_from_state(config: &Config, contents: State) -> Result<(), Error> {
     let _lock = create_and_lock(config)?;
     let disk = Disk::open(&config.dir)?;
+
     if let Some(found) = read_identity(&disk)? {
-        let what = "already holds a store of cluster";
-        let found = format!("{} {what} {}", config.dir.display(), found.cluster_id);
-        return Err(Error::Invalid(found));
+        return Err(Error::Invalid(format!(
+            "{} already holds a store of cluster {}",
+            config.dir.display(),
+            found.cluster_id
+        )));
     }
+
     bootstrap_cluster(config, &disk, contents).map(drop)
 }
 
@@ -237,19 +252,22 @@ pub(super) fn recover(
     let identity = match read_identity(&disk)? {
         Some(found) => check_identity(config, found)?,
         // The state on disk has applied entries, so this is not a new directory: its Raft log was lost.
-        None if disk.flushed_index()? > INITIAL_POSITION.0 => {
+        None if disk.flushed_index()? > INITIAL_POSITION.index => {
             return Err(Error::Corrupt("the log is missing".to_owned()));
         }
         None if config.joining => join_cluster(config, &disk)?,
         None => bootstrap_cluster(config, &disk, State::default())?,
     };
+
     let (state, has_corrupt_rows) = corruption::load_state(config, &disk)?;
     let members = to_members(&decode_members(&state.members)?);
     let MemberIdentity { cluster_id, node_id: member } = identity;
+
     let session =
         SessionInfo { member, session: increment_session_number(&disk)?, salt, cluster_id };
     let shared = Arc::new(SharedStoreState::new(session, members, state.clone()));
     let _ = shared.disk.set(Arc::downgrade(&disk));
+
     let log = LogStore::load(disk.clone(), shared.clone())?;
     Ok(RecoveredStore { disk, log, shared, state, has_corrupt_rows })
 }
@@ -287,27 +305,6 @@ impl Drop for CloseGuard {
     }
 }
 
-/// Locks a store's directory against other processes until the returned file is closed.
-pub(crate) fn lock_data_dir(dir: &Path) -> Result<File, Error> {
-    if let Some(what) =
-        format::describe_unsupported_format(dir).io_context("read the format marker in", dir)?
-    {
-        return Err(Error::UnsupportedVersion(what));
-    }
-    let path = dir.join(LOCK_FILE);
-    let file = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .io_context("open", &path)?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked(dir.to_owned())),
-        Err(error) => Err(Error::disk("lock", &path, &error)),
-    }
-}
-
 fn check_identity(config: &Config, found: MemberIdentity) -> Result<MemberIdentity, Error> {
     let foreign = |what, found: &str, expected: &str| Error::Foreign {
         dir: config.dir.clone(),
@@ -315,11 +312,13 @@ fn check_identity(config: &Config, found: MemberIdentity) -> Result<MemberIdenti
         found: found.to_owned(),
         expected: expected.to_owned(),
     };
+
     if !config.cluster_id.is_empty() && config.cluster_id != found.cluster_id {
         return Err(foreign("cluster", &found.cluster_id, &config.cluster_id));
     }
     if config.node_id != found.node_id {
-        let (found, expected) = (found.node_id.to_string(), config.node_id.to_string());
+        let found = found.node_id.to_string();
+        let expected = config.node_id.to_string();
         return Err(foreign("member", &found, &expected));
     }
     Ok(found)
@@ -330,11 +329,13 @@ fn join_cluster(config: &Config, disk: &Disk) -> Result<MemberIdentity, Error> {
     if config.cluster_id.is_empty() {
         return Err(Error::Invalid("joining a cluster requires its cluster id".to_owned()));
     }
+
     let identity =
         MemberIdentity { cluster_id: config.cluster_id.clone(), node_id: config.node_id };
+
     let mut batch = Batch::default();
     add_identity_to_batch(disk, &mut batch, &identity);
-    add_log_start(disk, &mut batch, (0, 0));
+    add_log_start(disk, &mut batch, Position::NONE);
     add_snapshot_request(disk, &mut batch);
     disk.write_log(batch, true)?;
     Ok(identity)
@@ -352,19 +353,23 @@ fn bootstrap_cluster(
         false => config.cluster_id.clone(),
     };
     let identity = MemberIdentity { cluster_id, node_id: config.node_id };
+
     let voters = match config.voters.is_empty() {
         true => vec![config.node_id],
         false => config.voters.clone(),
     };
     let members = ConfState { voters, ..ConfState::default() };
-    let (index, term) = INITIAL_POSITION;
+
+    let Position { index, term } = INITIAL_POSITION;
     let state = State { index, term, members: encode_members(&members).into(), ..contents };
     disk.set_min_required_version(version::stored_cluster_version(&state))?;
+
     // The cluster and member ids are written last. If they are missing after a crash, the next start
     // repeats the bootstrap.
     let mut batch = Batch::default();
     disk.add_delete_all_state(&mut batch);
     disk.write_state(batch)?;
+
     let mut rest = Some(Vec::new());
     while let Some(from) = rest {
         let mut batch = Batch::default();
@@ -374,10 +379,11 @@ fn bootstrap_cluster(
         disk.write_state(batch)?;
     }
     disk.flush_state()?;
+
     let mut batch = Batch::default();
     add_identity_to_batch(disk, &mut batch, &identity);
     add_log_start(disk, &mut batch, INITIAL_POSITION);
-    add_members_to_batch(disk, &mut batch, &members, INITIAL_POSITION.0);
+    add_members_to_batch(disk, &mut batch, &members, INITIAL_POSITION.index);
     disk.write_log(batch, true)?;
     Ok(identity)
 }

@@ -19,17 +19,20 @@ impl Store {
     }
 
     fn write_raft_metrics(&self, out: &mut String) {
-        let (shared, counters) = (&self.shared, &self.shared.counters);
+        let shared = &self.shared;
+        let counters = &self.shared.counters;
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let leadership = *shared.leadership.borrow();
         let is_learner = self.members().learners.contains(&shared.member);
         let pending: usize = shared.pending.lock().values().map(|batch| batch.waiters.len()).sum();
+
         let mut write = |name: &str, help: &str, value: u64| {
             write_value(out, &format!("etcd_server_{name}"), help, value as f64);
         };
         write("has_leader", "Whether a leader is known.", leadership.leader_id.is_some().into());
         write("is_leader", "Whether this member is the leader.", leadership.is_self.into());
         write("is_learner", "Whether this member has no vote yet.", is_learner.into());
+
         let help = "Number of elected leaders that this member has seen.";
         write("leader_changes_seen_total", help, load(&counters.leader_changes));
         let help = "Index of the last committed log entry.";
@@ -57,6 +60,7 @@ impl Store {
         ScrapeTimeFamily::untyped("etcd_debugging_mvcc_keys_total", "Number of keys.")
             .with_sample(&[], stats.keys as f64)
             .write(out);
+
         let revision = self.view(Keyspace::Kubernetes).revision();
         for (name, help, value) in [
             ("etcd_debugging_mvcc_current_revision", "The newest resourceVersion.", revision),

@@ -4,7 +4,7 @@
 //!
 //! The applied Raft state doubles as the watch cache, and its bytes are sent as responses, so the process
 //! holds each object once. A write goes from [`Store::txn`] to the Raft thread (`raft::node`: one batch,
-//! one fsync) and then to the apply thread (`state::apply`: apply, publish, reply, write rows). While
+//! one fsync) and then to the apply thread (`raft::apply`: apply, publish, reply, write rows). While
 //! that is idle, the Raft thread applies small writes itself (`raft::inline_apply`). A read loads one
 //! pointer ([`View`]). A watch reads history from its own cursor ([`Watcher`]).
 //!
@@ -13,17 +13,20 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `txn` | keyspaces, entries, transactions and events |
-//! | `view`, `watcher` | reads and watches of the published state |
-//! | `state` | the state machine, the apply thread, leases, key expiry, history retention |
-//! | `raft` | the Raft thread, log storage, snapshots, peer messages, consistency checks |
-//! | `members` | the membership API |
+//! | `txn`, `condition`, `lease` | keyspaces, entries, transactions, events and leases |
+//! | `view`, `watcher`, `stored` | reads and watches of the published state; packed entries |
+//! | `state` | the state machine and history retention |
+//! | `raft` | the Raft and apply threads, log storage, snapshots, peer messages, consistency checks |
+//! | `members`, `membership` | the member list; the API that changes it |
+//! | `transport` | the trait through which members reach each other |
+//! | `expiry` | the leader's tasks that expire keys and leases |
 //! | `encoding` | the binary formats of log entries and rows |
-//! | `disk` | log segments, RocksDB, deferred writes, free-space monitoring |
-//! | `encryption` | encryption at rest and key rotation |
+//! | `disk` | log segments, RocksDB, encryption at rest, deferred writes, free-space monitoring |
+//! | `encryption` | key rotation |
 //! | `recovery` | corruption repair, quorum-loss recovery, export and import |
 //! | `version` | the cluster version, which gates new encodings |
 //! | `lifecycle`, `shared` | startup and shutdown; data shared by the threads and the handles |
+//! | `compat` | deprecated names |
 //! | `tests`, `sim` | tests with real threads and disks; deterministic simulation |
 //!
 //! # Failure handling
@@ -47,18 +50,25 @@
 //! Transaction limits are in `txn`, all others in [`Config`]. History is the only buffer for watches: a
 //! watcher that falls behind compaction gets [`Error::Compacted`].
 
+mod compat;
+mod condition;
 mod config;
 mod disk;
 mod encoding;
 mod encryption;
 mod error;
+mod expiry;
+mod lease;
 mod lifecycle;
 mod members;
+mod membership;
 mod metrics;
 mod raft;
 mod recovery;
 mod shared;
 mod state;
+mod stored;
+mod transport;
 mod txn;
 mod version;
 mod view;
@@ -79,30 +89,30 @@ use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::stdx::tasks::Tasks;
 
+pub use condition::{Field, Nested, Relation};
 pub use config::Config;
+pub use disk::keyring::{Encryption, encryption_of};
+pub(crate) use disk::lock::lock_data_dir;
 pub(crate) use disk::space::Room;
-pub use encryption::keyring::{Encryption, encryption_of};
 pub use error::Error;
-pub(crate) use lifecycle::lock_data_dir;
+pub use lease::{Lease, LeaseOp};
 pub use members::{Consistency, Members, Progress};
+pub use raft::storage::Position;
 pub use recovery::corruption::quarantine;
 pub use recovery::export::{Export, Import};
 pub use recovery::quorum_loss::{
-    Position, force_new_cluster, last_flushed_position, last_log_position, recover_without_log,
+    force_new_cluster, last_flushed_position, last_log_position, recover_without_log,
 };
 pub use shared::{Alarm, Leadership, Stats};
-pub use state::condition::{Field, Nested, Relation};
-pub use state::lease::{Lease, LeaseOp};
-pub(crate) use state::stored::StoredEntry;
+pub(crate) use stored::StoredEntry;
+pub use transport::Transport;
 pub use txn::{
     Compare, Entry, Event, EventKind, KEY_BYTES_MAX, KeyRange, Keyspace, Op, OpResult, Slot,
     TXN_BYTES_MAX, TXN_OPERATIONS_MAX, Txn, TxnReply, VALUE_BYTES_MAX,
 };
+pub(crate) use version::MemberTooOld;
 pub use view::View;
 pub use watcher::Watcher;
-
-use encoding::command;
-pub use raft::Transport;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
@@ -110,11 +120,13 @@ pub use self::{
     force_new_cluster as recover_alone, last_flushed_position as look_without_log,
     last_log_position as look_alone, quarantine as set_aside,
 };
+
+use encoding::command;
 use raft::wire::{MessageError, PeerMessage};
 use raft::{Proposal, RaftThreadInput};
 use shared::{SharedStoreState, TxnWaiter};
 use state::machine::{self, State};
-use state::{expiry, lease};
+use txn::InvalidTxn;
 
 /// The number of bytes that one permit represents in the semaphore that limits in-flight proposals.
 const PERMIT_BYTES: usize = 1024;
@@ -140,8 +152,9 @@ impl Store {
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Store, Error> {
         let (shared, inputs) = lifecycle::start(config.clone(), tasks).await?;
         let store = Store::from_parts(shared, inputs, &config);
+
         expiry::spawn_key_expiry_task(&store, config.clock, tasks);
-        lease::spawn_lease_expiry_task(&store, tasks);
+        expiry::spawn_lease_expiry_task(&store, tasks);
         encryption::spawn_reencryption_task(&store, tasks);
         Ok(store)
     }
@@ -155,8 +168,11 @@ impl Store {
         let permits = (config.proposals_bytes_max / PERMIT_BYTES).max(1);
         let budget = Arc::new(Semaphore::new(permits));
         let budget_max = u32::try_from(permits).unwrap_or(u32::MAX);
-        let (read_timeout, txn_timeout) = (config.read_timeout, config.txn_timeout);
+
+        let read_timeout = config.read_timeout;
+        let txn_timeout = config.txn_timeout;
         let retry_interval = config.tick * config.heartbeat_ticks as u32;
+
         Store { shared, inputs, budget, budget_max, read_timeout, txn_timeout, retry_interval }
     }
 
@@ -185,25 +201,26 @@ impl Store {
     }
 
     async fn propose(&self, txn: Txn, uses_reserve: bool) -> Result<TxnReply, Error> {
-        txn.validate_limits().map_err(Error::invalid_txn)?;
+        txn.validate_limits()?;
         self.require_version(version::version_required_by_txn(
             &txn.compares,
             &txn.success,
             &txn.failure,
         ))?;
+
         let bytes = command::encode_txn(&txn);
         if bytes.len() > TXN_BYTES_MAX {
-            return Err(Error::invalid_txn(format!(
-                "its size of {} bytes exceeds the limit",
-                bytes.len()
-            )));
+            return Err(InvalidTxn::TooLarge(bytes.len()).into());
         }
+
         let permits = ((bytes.len() / PERMIT_BYTES) as u32 + 1).min(self.budget_max);
         let deadline = tokio::time::Instant::now() + self.txn_timeout;
         let deferrable = txn.patient;
+
         // The transaction may reference a connection's receive buffer. Drop it so that the buffer can be
         // reused while the commit is awaited.
         drop(txn);
+
         let permit = match self.budget.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
             Err(_) => {
@@ -212,16 +229,20 @@ impl Store {
                 permit.map_err(|_| Error::Timeout)?.map_err(|_| Error::Closed)?
             }
         };
+
         let (reply, response) = oneshot::channel();
         let waiter = TxnWaiter { reply, _permit: permit };
+        // The number of clones tells the Raft thread how many writers it can expect (`raft::group_commit`).
         let writer = (!deferrable).then(|| self.shared.writers.clone());
         let writers = writer.as_ref().map_or(0, |writer| Arc::strong_count(writer) - 1);
         let proposal = Proposal { bytes, uses_reserve, deferrable, writers, waiter };
         self.inputs.send(RaftThreadInput::Propose(proposal)).map_err(|_| Error::Closed)?;
+
         let result = match tokio::time::timeout_at(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Closed)?,
             Err(_) => Err(Error::Timeout),
         };
+
         if result.is_err() {
             self.shared.counters.failed_txns.fetch_add(1, Ordering::Relaxed);
         }
@@ -236,6 +257,7 @@ impl Store {
                 "a read-only transaction must not contain writes".to_owned(),
             ));
         }
+
         // Run the transaction on a private clone of the state. Cloning only copies a few pointers.
         let mut state = State::clone(&self.shared.state.load());
         machine::dry_run(&mut state, txn)
@@ -271,6 +293,7 @@ impl Store {
         if self.shared.sole_member.load(Ordering::SeqCst) {
             return Ok(self.view(keyspace));
         }
+
         let read = async {
             let (reply, response) = oneshot::channel();
             self.inputs.send(RaftThreadInput::Read(reply)).map_err(|_| Error::Closed)?;
@@ -289,6 +312,7 @@ impl Store {
         if *applied.borrow() == 0 {
             return Ok(false);
         }
+
         let end = self.shared.replay_end.load(Ordering::Relaxed);
         let replayed = applied.wait_for(|applied| *applied >= end);
         let replayed = tokio::time::timeout(REPLAY_TIMEOUT, replayed).await;
@@ -301,6 +325,7 @@ impl Store {
         let space = state.keyspace_state(keyspace);
         let requested = revision;
         space.check_revision(requested)?;
+
         if requested == space.revision {
             return Ok(View { revision, map: space.map.clone() });
         }
@@ -328,6 +353,18 @@ impl Store {
         Watcher::new(self.shared.clone(), keyspace, range, after)
     }
 
+    /// Returns how often a Raft snapshot has replaced the state since startup. Each time wakes all watchers.
+    pub(crate) fn installed_snapshots(&self) -> u64 {
+        self.shared.watchers.installed_snapshots()
+    }
+
+    /// Returns the first event of an applied revision, or `None` if it has been compacted.
+    pub(crate) fn event_at(&self, keyspace: Keyspace, revision: u64) -> Option<Event> {
+        let state = self.shared.state.load();
+        let mut events = watcher::events_at(state.keyspace_state(keyspace), revision);
+        events.next().map(|(_, event)| event.clone())
+    }
+
     /// Delivers a message sent by a peer's [`Transport`]. `from` is the authenticated id of the peer.
     /// Rejects a message from another cluster, for another member, or with a different sender id.
     pub fn deliver(&self, from: u64, message: &[u8]) -> Result<(), Error> {
@@ -346,12 +383,6 @@ impl Store {
     pub fn report_member_down(&self, member: u64) {
         // If the Raft thread has stopped, there is no election to start.
         let _ = self.inputs.send(RaftThreadInput::MemberDown(member));
-    }
-
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    pub fn has_ended(&self, member: u64) {
-        self.report_member_down(member);
     }
 
     /// Subscribes to leadership changes.

@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
 use super::disk::Disk;
-use super::encryption::keyring::Encryption;
+use super::disk::keyring::Encryption;
+use super::disk::space::Room;
 use super::error::Error;
 use super::members::{Consistency, Members, Progress};
-use super::raft::wire::cluster_tag;
 use super::state::lease::Lessor;
 use super::state::machine::{KeyspaceState, State};
+use super::transport::cluster_tag;
 use super::txn::{Event, EventKind, Keyspace, TxnReply};
 use super::view::View;
 use super::watcher::WatchRegistry;
@@ -194,12 +195,13 @@ pub(super) struct StoreCounters {
     pub(super) disk_memory_bytes: AtomicU64,
     pub(super) disk_full: AtomicBool,
     pub(super) disk_critical: AtomicBool,
-    pub(super) disk_room: Mutex<super::Room>,
+    pub(super) disk_room: Mutex<Room>,
 }
 
 impl SharedStoreState {
     pub(super) fn new(info: SessionInfo, members: Members, state: State) -> Self {
         let SessionInfo { member, session, salt, cluster_id } = info;
+
         let expiry = ExpiryIndex::default();
         expiry.load(&state);
         let lessor = Lessor::default();
@@ -208,6 +210,7 @@ impl SharedStoreState {
         watchers.publish(&state, std::iter::empty());
         let counters =
             StoreCounters { written_index: state.index.into(), ..StoreCounters::default() };
+
         Self {
             member,
             session,
@@ -266,6 +269,7 @@ impl SharedStoreState {
         if let Some((_, view)) = self.old_views.lock().iter().find(is_match) {
             return view.clone();
         }
+
         let view = View { revision, map: space.entries_at_revision(revision) };
         let mut cached = self.old_views.lock();
         cached.truncate(OLD_VIEWS_MAX - 1);
@@ -306,6 +310,7 @@ impl SharedStoreState {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let sum =
             |of: fn(&KeyspaceState) -> usize| state.spaces.iter().map(of).sum::<usize>() as u64;
+
         Stats {
             applied_index: state.index,
             flushed_index: load(&self.counters.flushed_index),
@@ -342,6 +347,7 @@ impl ExpiryIndex {
                 entry.expires_at_ms.map(|at| (at, keyspace, entry.key.clone()))
             }));
         }
+
         drop(due);
         self.earlier.notify_one();
     }
@@ -354,6 +360,7 @@ impl ExpiryIndex {
         if before == after {
             return;
         }
+
         let mut due = self.due.lock();
         if let Some(at) = before {
             due.remove(&(at, keyspace, event.entry.key.clone()));

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::state::condition::{Field, NESTING_MAX, Nested, Relation};
-use super::state::lease::{Lease, LeaseOp};
+use super::condition::{Field, NESTING_MAX, Nested, Relation};
+use super::error::Error;
+use super::lease::{Lease, LeaseOp};
 use super::view::View;
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 
@@ -251,6 +252,35 @@ pub const TXN_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum size of a value: the largest object plus what the server adds to it.
 pub const VALUE_BYTES_MAX: usize = OBJECT_BYTES_MAX + 64 * 1024;
 
+/// Why a transaction is malformed or exceeds a limit.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidTxn {
+    #[error("its size of {0} bytes exceeds the limit")]
+    TooLarge(usize),
+    #[error("{0} operations exceed the limit of {TXN_OPERATIONS_MAX}")]
+    TooManyOperations(usize),
+    #[error("leases are only supported in the etcd keyspace")]
+    LeaseOutsideEtcd,
+    #[error("a lease operation must be the only operation")]
+    LeaseOpNotAlone,
+    #[error("the lease id must not be 0")]
+    ZeroLeaseId,
+    #[error("empty key")]
+    EmptyKey,
+    #[error("key of {0} bytes is too long")]
+    KeyTooLong(usize),
+    #[error("value of {0} bytes is too large")]
+    ValueTooLarge(usize),
+    #[error("slot {slot} is outside a value of {length} bytes")]
+    SlotOutsideValue { slot: u32, length: usize },
+}
+
+impl From<InvalidTxn> for Error {
+    fn from(reason: InvalidTxn) -> Self {
+        Self::Invalid(format!("invalid transaction: {reason}"))
+    }
+}
+
 impl Txn {
     /// Creates an empty transaction without a term or a request id.
     pub fn new(keyspace: Keyspace) -> Self {
@@ -301,59 +331,60 @@ impl Txn {
         self
     }
 
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn patient(self) -> Self {
-        self.deferrable()
+    /// Iterates over the operations of the success and failure branches.
+    fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.success.iter().chain(&self.failure)
+    }
+
+    /// Returns whether `test` holds for any operation, including nested ones.
+    fn has_op(&self, test: fn(&Op) -> bool) -> bool {
+        self.ops().any(|op| op.any_op_matches(&test))
     }
 
     /// Returns whether the transaction adds no data. Such transactions are allowed on a nearly full disk.
     pub(super) fn only_deletes(&self) -> bool {
-        use LeaseOp::Grant;
-        let adds =
-            |op: &Op| matches!(op, Op::Put { .. } | Op::PutLeased { .. } | Op::Lease(Grant { .. }));
-        !self.success.iter().chain(&self.failure).any(|op| op.any_op_matches(&adds))
+        !self.has_op(|op| {
+            matches!(op, Op::Put { .. } | Op::PutLeased { .. } | Op::Lease(LeaseOp::Grant { .. }))
+        })
     }
 
     pub(super) fn only_reads(&self) -> bool {
-        let writes = |op: &Op| !matches!(op, Op::Get { .. } | Op::Look { .. } | Op::Nested(_));
-        !self.success.iter().chain(&self.failure).any(|op| op.any_op_matches(&writes))
+        !self.has_op(|op| !matches!(op, Op::Get { .. } | Op::Look { .. } | Op::Nested(_)))
     }
 
     /// Validates the transaction against all limits, so that applying it cannot fail halfway.
-    pub(super) fn validate_limits(&self) -> Result<(), String> {
-        let ops = || self.success.iter().chain(&self.failure);
+    pub(super) fn validate_limits(&self) -> Result<(), InvalidTxn> {
         let operations =
-            self.compares.len() + ops().map(|op| op.count_ops_and_compares(0)).sum::<usize>();
+            self.compares.len() + self.ops().map(|op| op.count_ops_and_compares(0)).sum::<usize>();
         if operations > TXN_OPERATIONS_MAX {
-            return Err(format!(
-                "{operations} operations exceed the limit of {TXN_OPERATIONS_MAX}"
-            ));
+            return Err(InvalidTxn::TooManyOperations(operations));
         }
-        let leased = |op: &Op| matches!(op, Op::Lease(_) | Op::PutLeased { .. });
-        if self.keyspace != Keyspace::Etcd && ops().any(|op| op.any_op_matches(&leased)) {
-            return Err("leases are only supported in the etcd keyspace".to_owned());
+
+        if self.keyspace != Keyspace::Etcd
+            && self.has_op(|op| matches!(op, Op::Lease(_) | Op::PutLeased { .. }))
+        {
+            return Err(InvalidTxn::LeaseOutsideEtcd);
         }
-        if operations > 1 && ops().any(|op| op.any_op_matches(&|op| matches!(op, Op::Lease(_)))) {
-            return Err("a lease operation must be the only operation".to_owned());
+        if operations > 1 && self.has_op(|op| matches!(op, Op::Lease(_))) {
+            return Err(InvalidTxn::LeaseOpNotAlone);
         }
-        ops().try_for_each(Op::validate_limits)?;
+
+        self.ops().try_for_each(Op::validate_limits)?;
         self.compares.iter().filter_map(Compare::key).try_for_each(check_key)
     }
 }
 
-fn check_key(key: &Bytes) -> Result<(), String> {
+fn check_key(key: &Bytes) -> Result<(), InvalidTxn> {
     match key.len() {
-        0 => Err("empty key".to_owned()),
-        length if length > KEY_BYTES_MAX => Err(format!("key of {length} bytes is too long")),
+        0 => Err(InvalidTxn::EmptyKey),
+        length if length > KEY_BYTES_MAX => Err(InvalidTxn::KeyTooLong(length)),
         _ => Ok(()),
     }
 }
 
-fn check_value(value: &Bytes) -> Result<(), String> {
+fn check_value(value: &Bytes) -> Result<(), InvalidTxn> {
     match value.len() {
-        length if length > VALUE_BYTES_MAX => Err(format!("value of {length} bytes is too large")),
+        length if length > VALUE_BYTES_MAX => Err(InvalidTxn::ValueTooLarge(length)),
         _ => Ok(()),
     }
 }
@@ -398,7 +429,7 @@ impl Op {
         })
     }
 
-    fn validate_limits(&self) -> Result<(), String> {
+    fn validate_limits(&self) -> Result<(), InvalidTxn> {
         match self {
             Op::PutLeased { key, value, .. } => {
                 check_key(key)?;
@@ -408,14 +439,15 @@ impl Op {
                 nested.ops().try_for_each(Op::validate_limits)?;
                 nested.compares.iter().filter_map(Compare::key).try_for_each(check_key)
             }
-            Op::Lease(LeaseOp::Grant { id: 0, .. }) => Err("the lease id must not be 0".to_owned()),
+            Op::Lease(LeaseOp::Grant { id: 0, .. }) => Err(InvalidTxn::ZeroLeaseId),
             Op::Look { .. } | Op::Compact { .. } | Op::Lease(_) => Ok(()),
             Op::Put { key, value, slot, .. } => {
                 check_key(key)?;
                 check_value(value)?;
+
                 match slot {
                     Some(slot) if *slot as usize > value.len() => {
-                        Err(format!("slot {slot} is outside a value of {} bytes", value.len()))
+                        Err(InvalidTxn::SlotOutsideValue { slot: *slot, length: value.len() })
                     }
                     _ => Ok(()),
                 }

@@ -8,14 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::state::machine::State;
-use super::{Compare, Entry, Error, KeyRange, Keyspace, Op, Store, Txn};
+pub(super) use super::state::version::CLUSTER_KEY;
+use super::state::version::{SPACE, parse_version_entry, stored_cluster_version};
+use super::{Compare, Error, KeyRange, Op, Store, Txn};
 use crate::stdx::format::INITIAL;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-const SPACE: Keyspace = Keyspace::Internal;
-/// The key that holds the cluster version. It does not exist while the cluster is at the initial version.
-pub(super) const CLUSTER_KEY: &str = "version/cluster";
 /// A write to this key makes each member report the newest cluster version that it supports.
 const POLL_KEY: &str = "version/poll";
 const REPORT_PREFIX: &str = "version/members/";
@@ -23,26 +21,19 @@ const REPORT_PREFIX: &str = "version/members/";
 /// The newest version that each member supports; `None` for a member that did not report.
 pub(crate) type Reports = BTreeMap<u64, Option<u32>>;
 
-fn parse_version_entry(entry: &Entry) -> Option<u32> {
-    std::str::from_utf8(&entry.value).ok()?.parse().ok()
+/// A master's release is older than the data of the cluster that it wants to join.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster's data was written by a newer release (cluster version {version}): a master that \
+         supports version {supported} must be upgraded first"
+)]
+pub(crate) struct MemberTooOld {
+    version: u32,
+    supported: u32,
 }
 
 fn member_version_key(member: u64) -> String {
     format!("{REPORT_PREFIX}{member:016x}")
-}
-
-/// Returns the cluster version of a state.
-pub(super) fn stored_cluster_version(state: &State) -> u32 {
-    let entry = state.keyspace_state(SPACE).get(CLUSTER_KEY.as_bytes());
-    entry.map_or(INITIAL, |entry| parse_version_entry(&entry).unwrap_or(u32::MAX))
-}
-
-/// Rejects a state whose cluster version is above `supported`.
-pub(super) fn check_version_supported(state: &State, supported: u32) -> Result<(), Error> {
-    match stored_cluster_version(state) {
-        version if version <= supported => Ok(()),
-        version => Err(Error::UnsupportedVersion(format!("data of cluster version {version}"))),
-    }
 }
 
 /// Returns the minimum cluster version needed to encode a transaction. The `match` expressions are
@@ -56,6 +47,7 @@ pub(super) fn version_required_by_txn(compares: &[Compare], success: &[Op], fail
         | Compare::RangeEmpty { .. }
         | Compare::Each { .. } => INITIAL,
     });
+
     let ops = success.iter().chain(failure).map(|op| match op {
         Op::Nested(inner) => {
             version_required_by_txn(&inner.compares, &inner.success, &inner.failure)
@@ -69,6 +61,7 @@ pub(super) fn version_required_by_txn(compares: &[Compare], success: &[Op], fail
         | Op::Compact { .. }
         | Op::Lease(_) => INITIAL,
     });
+
     compares.chain(ops).max().unwrap_or(INITIAL)
 }
 
@@ -83,6 +76,7 @@ impl Store {
         if version == INITIAL || version <= self.cluster_version() {
             return Ok(());
         }
+
         Err(Error::Invalid(format!(
             "this write needs cluster version {version}: upgrade all masters, then run `clusterd member \
              version --raise`"
@@ -90,15 +84,12 @@ impl Store {
     }
 
     /// Rejects a member whose release does not support the current cluster version.
-    pub(crate) fn check_member_version(&self, supported: u32) -> Result<(), String> {
+    pub(crate) fn check_member_version(&self, supported: u32) -> Result<(), MemberTooOld> {
         let version = self.cluster_version();
         if supported >= version {
             return Ok(());
         }
-        Err(format!(
-            "the cluster's data was written by a newer release (cluster version {version}): a \
-             master that supports version {supported} must be upgraded first"
-        ))
+        Err(MemberTooOld { version, supported })
     }
 
     /// Starts the task that reports this member's supported version each time [`POLL_KEY`] is written. It
@@ -121,7 +112,8 @@ impl Store {
     }
 
     async fn report_version(&self) -> Result<(), Error> {
-        let (view, key) = (self.view(SPACE), member_version_key(self.member_id()));
+        let view = self.view(SPACE);
+        let key = member_version_key(self.member_id());
         let revision = |key: &str| view.get(key.as_bytes()).map(|entry| entry.mod_revision);
         if revision(POLL_KEY) > revision(&key) {
             let supported = self.shared.supported_version.load(Ordering::Relaxed);
@@ -135,19 +127,21 @@ impl Store {
     pub(crate) async fn poll_versions(&self, timeout: Duration) -> Result<Reports, Error> {
         let clear = Op::DeleteRange { range: KeyRange::prefix(REPORT_PREFIX) };
         self.txn(Txn::new(SPACE).then(clear).then(Op::put(POLL_KEY, ""))).await?;
-        let reports = || -> Reports {
-            let view = self.view(SPACE);
-            let report = |id| {
-                view.get(member_version_key(id).as_bytes())
-                    .and_then(|entry| parse_version_entry(&entry))
-            };
-            self.members().ids().map(|id| (id, report(id))).collect()
-        };
+
         let mut applied = self.shared.applied.subscribe();
-        let complete = applied.wait_for(|_| reports().values().all(Option::is_some));
+        let complete = applied.wait_for(|_| self.version_reports().values().all(Option::is_some));
         // After a timeout, the result shows which members did not report.
         drop(tokio::time::timeout(timeout, complete).await);
-        Ok(reports())
+        Ok(self.version_reports())
+    }
+
+    fn version_reports(&self) -> Reports {
+        let view = self.view(SPACE);
+        let report = |id| {
+            view.get(member_version_key(id).as_bytes())
+                .and_then(|entry| parse_version_entry(&entry))
+        };
+        self.members().ids().map(|id| (id, report(id))).collect()
     }
 
     /// Returns the newest cluster version that all members have reported.
@@ -166,6 +160,7 @@ impl Store {
     pub(crate) async fn raise_cluster_version(&self, reports: &Reports) -> Result<(), Error> {
         let current = self.linearizable_view(SPACE).await?.get(CLUSTER_KEY.as_bytes());
         let target = self.common_version(reports);
+
         if target > self.cluster_version() {
             let equals = current.map_or(0, |entry| entry.mod_revision);
             let unchanged = Compare::ModRevision { key: CLUSTER_KEY.into(), equals };

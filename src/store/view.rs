@@ -6,7 +6,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::state::stored::{Entries, StoredEntry};
+use super::stored::{Entries, StoredEntry};
 use super::txn::{Entry, KeyRange};
 
 /// An immutable snapshot of a keyspace at one revision. Clones are cheap.
@@ -63,6 +63,7 @@ impl View {
         if let Some(after) = start_after.filter(|after| *after >= &range.start[..]) {
             lower = Bound::Excluded(after);
         }
+
         // `OrdMap::range` panics if start > end, and a continue token can lie past the end of the range.
         let crossed = range.is_empty()
             || matches!((lower, upper), (Bound::Excluded(from), Bound::Excluded(to)) if from >= to);

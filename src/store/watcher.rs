@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
-use super::Store;
 use super::error::Error;
 use super::shared::SharedStoreState;
 use super::state::machine::{EventId, KeyspaceState, State};
@@ -80,8 +79,10 @@ impl WatchGroup {
         if until <= after || until > space.revision {
             return;
         }
+
         // The log is not locked meanwhile, because the apply thread would wait for it.
         let earlier = changes_newest_first(space, &self.range, after, until);
+
         let mut change_log = self.change_log.lock();
         if change_log.last_compacted == until {
             earlier.into_iter().for_each(|revision| change_log.changes.push_front(revision));
@@ -91,7 +92,10 @@ impl WatchGroup {
 }
 
 /// Iterates over the events of one revision.
-fn events_at(space: &KeyspaceState, revision: u64) -> impl Iterator<Item = (&EventId, &Event)> {
+pub(super) fn events_at(
+    space: &KeyspaceState,
+    revision: u64,
+) -> impl Iterator<Item = (&EventId, &Event)> {
     space.history.range((revision, 0)..).take_while(move |(event_id, _)| event_id.0 == revision)
 }
 
@@ -103,6 +107,7 @@ fn changes_newest_first(
     mut until: u64,
 ) -> Vec<u64> {
     let mut changes = Vec::new();
+
     // The versions of a single key link to each other, back to its creation.
     let current = space.map.get(&range.start).filter(|_| range.is_single_key());
     let mut version = current.map(|current| current.header());
@@ -118,6 +123,7 @@ fn changes_newest_first(
             events_at(space, entry.mod_revision).find(|(_, event)| event.entry.key == entry.key);
         version = written.and_then(|(_, event)| event.prev.as_deref());
     }
+
     let linked = changes.len();
     let events = space.history.range((after + 1, 0)..).take_while(|(id, _)| id.0 <= until);
     changes
@@ -181,6 +187,7 @@ impl WatchRegistry {
         if let Some(group) = groups.find(keyspace, range) {
             return group;
         }
+
         groups.remove_unwatched_ranges();
         let group = Arc::new(WatchGroup {
             keyspace,
@@ -192,6 +199,7 @@ impl WatchRegistry {
                 changes: VecDeque::new(),
             }),
         });
+
         let member = Arc::downgrade(&group);
         if range.is_single_key() {
             groups.keys[keyspace.index()].insert(range.start.clone(), member);
@@ -214,6 +222,7 @@ impl WatchRegistry {
         let mut groups = self.groups.lock();
         groups.batch += 1;
         let mut dispatch = WakeupCollector { state, batch: groups.batch, woken: Vec::new() };
+
         for (keyspace, revision, key) in events {
             if let Some(group) = groups.keys[keyspace.index()].get(key).and_then(Weak::upgrade) {
                 dispatch.record_range_change(group, revision);
@@ -229,10 +238,12 @@ impl WatchRegistry {
                 .filter(|group| group.keyspace == keyspace && group.range.contains(key))
                 .for_each(|group| dispatch.record_range_change(group, revision));
         }
+
         let mut was_behind = false;
         for (recorded, space) in self.recorded.iter().zip(&state.spaces) {
             was_behind |= recorded.swap(space.revision, Ordering::AcqRel) < space.compacted;
         }
+
         // If history was compacted past the events recorded here, watchers are waiting to learn whether
         // they missed an event. Wake all of them, whether or not their ranges changed.
         match was_behind {
@@ -251,12 +262,14 @@ impl WatchRegistry {
                     ChangeLog { last_compacted: compacted, changes: VecDeque::new() };
             }
         }
+
         let events = Keyspace::ALL.into_iter().flat_map(|keyspace| {
             let from = (recorded[keyspace.index()] + 1, 0);
             let events = state.keyspace_state(keyspace).history.range(from..);
             events.map(move |(event_id, event)| (keyspace, event_id.0, &event.entry.key[..]))
         });
         self.publish(state, events);
+
         self.snapshots.fetch_add(1, Ordering::SeqCst);
         self.wake_all(false);
     }
@@ -276,6 +289,11 @@ impl WatchRegistry {
     pub(super) fn wake_all(&self, closed: bool) {
         self.closed.fetch_or(closed, Ordering::SeqCst);
         self.groups.lock().all().for_each(|group| group.wake.notify_waiters());
+    }
+
+    /// Returns the number of Raft snapshots installed since startup.
+    pub(super) fn installed_snapshots(&self) -> u64 {
+        self.snapshots.load(Ordering::SeqCst)
     }
 
     /// Returns the number of watched ranges.
@@ -312,10 +330,12 @@ impl WatchGroupIndex {
         if self.len() < self.sweep_at {
             return;
         }
+
         self.others.retain(|group| group.strong_count() > 0);
         self.keys.iter_mut().chain(&mut self.prefixes).for_each(|hashed| {
             hashed.retain(|_, group| group.strong_count() > 0);
         });
+
         self.sweep_at = (self.len() * 2).max(SWEEP_RANGES_MIN);
         self.lengths = self.prefixes.iter().flat_map(HashMap::keys).map(Bytes::len).collect();
     }
@@ -338,12 +358,14 @@ impl Watcher {
         after: u64,
     ) -> Result<Self, Error> {
         let group = shared.watchers.register(keyspace, &range);
+
         let state = shared.state.load();
         let space = state.keyspace_state(keyspace);
         let cursor = if after == 0 { space.revision } else { after };
         if cursor < space.compacted {
             return Err(Error::Compacted { requested: cursor, oldest: space.compacted });
         }
+
         drop(state);
         Ok(Self { shared, group, cursor, ended: false })
     }
@@ -355,11 +377,13 @@ impl Watcher {
             if self.ended {
                 return None;
             }
+
             let group = self.group.clone();
             let woken = group.wake.notified();
             tokio::pin!(woken);
             // Register before checking for events, so that an event between check and wait is not missed.
             woken.as_mut().enable();
+
             match self.take() {
                 Ok(events) if events.is_empty() => {}
                 Ok(events) => return Some(Ok(events)),
@@ -368,6 +392,7 @@ impl Watcher {
                     return Some(Err(error));
                 }
             }
+
             if self.is_closed() {
                 self.ended = true;
                 return None;
@@ -380,12 +405,6 @@ impl Watcher {
     /// stopped. To drive many watchers from one task, call this, then [`Self::take`], then await it.
     pub fn changed(&self) -> OwnedNotified {
         self.group.wake.clone().notified_owned()
-    }
-
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    pub fn news(&self) -> OwnedNotified {
-        self.changed()
     }
 
     /// Returns the events that are available now, possibly none, without waiting.
@@ -402,10 +421,12 @@ impl Watcher {
     pub(crate) fn take_up_to(&mut self, limit: usize) -> Result<Vec<Event>, Error> {
         let state = self.shared.state.load_full();
         let space = state.keyspace_state(self.group.keyspace);
+
         let mut events: Vec<Event> = Vec::new();
         if !self.skip_compacted(space)? || self.cursor >= space.revision {
             return Ok(events);
         }
+
         for ((revision, _), event) in self.candidates(space, limit + 1) {
             // Never split a revision across batches, so that a transaction is seen atomically.
             let full = events.len() >= limit;
@@ -417,6 +438,7 @@ impl Watcher {
                 events.push(event.clone());
             }
         }
+
         self.cursor = space.revision;
         Ok(events)
     }
@@ -441,16 +463,19 @@ impl Watcher {
         if behind <= LOOKUP_COST_EVENTS {
             return None;
         }
+
         self.group.extend_change_log(space, self.cursor);
         // A state is published before its events are recorded, and may have been replaced since.
         let recorded = &self.shared.watchers.recorded[self.group.keyspace.index()];
         let recorded = recorded.load(Ordering::Acquire).min(space.revision).max(self.cursor);
+
         let log = self.group.change_log.lock();
         let first = log.changes.partition_point(|revision| *revision <= self.cursor);
         let count = log.changes.partition_point(|revision| *revision <= recorded) - first;
         if self.cursor < log.last_compacted || count as u64 * LOOKUP_COST_EVENTS >= behind {
             return None;
         }
+
         let logged = log.changes.range(first..first + count.min(wanted)).copied().collect();
         Some((logged, if count > wanted { log.changes[first + wanted] - 1 } else { recorded }))
     }
@@ -461,6 +486,7 @@ impl Watcher {
         if self.cursor >= space.compacted {
             return Ok(true);
         }
+
         let Some(last_compacted) =
             self.shared.watchers.last_compacted_change(&self.group, space.compacted)
         else {
@@ -469,6 +495,7 @@ impl Watcher {
         if last_compacted > self.cursor {
             return Err(Error::Compacted { requested: self.cursor, oldest: space.compacted });
         }
+
         self.cursor = space.compacted;
         Ok(true)
     }
@@ -492,20 +519,6 @@ impl Watcher {
     }
 }
 
-impl Store {
-    /// Returns how often a Raft snapshot has replaced the state since startup. Each time wakes all watchers.
-    pub(crate) fn installed_snapshots(&self) -> u64 {
-        self.shared.watchers.snapshots.load(Ordering::SeqCst)
-    }
-
-    /// Returns the first event of an applied revision, or `None` if it has been compacted.
-    pub(crate) fn event_at(&self, keyspace: Keyspace, revision: u64) -> Option<Event> {
-        let state = self.shared.state.load();
-        let mut events = events_at(state.keyspace_state(keyspace), revision);
-        events.next().map(|(_, event)| event.clone())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
@@ -513,6 +526,7 @@ mod tests {
 
     use super::*;
     use crate::stdx::tasks::Tasks;
+    use crate::store::Store;
     use crate::store::{Config, Op, Txn};
 
     const SPACE: Keyspace = Keyspace::Kubernetes;

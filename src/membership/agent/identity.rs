@@ -76,6 +76,7 @@ impl Files {
         if let Some(pem) = self.read("node.key")? {
             return pki::read_key_pair(&pem).with_context(|| format!("{}", path.display()));
         }
+
         let key = KeyPair::generate()?;
         pki::write_secret(&path, &key.serialize_pem())?;
         Ok(key)
@@ -94,6 +95,7 @@ impl Files {
         let Some(info) = CertificateInfo::from_certificate_pem(&pem) else {
             return unusable("the stored certificate is corrupt".to_owned());
         };
+
         if info.user != node_user_name(node) {
             return unusable(format!("the stored certificate belongs to {}", info.user));
         }
@@ -141,7 +143,8 @@ impl CertificateInfo {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
         let user = pki::common_name(parsed.subject())?.to_owned();
         let validity = parsed.validity();
-        let (start, end) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let start = validity.not_before.timestamp();
+        let end = validity.not_after.timestamp();
         Some(Self { user, start, end })
     }
 

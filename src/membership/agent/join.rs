@@ -3,7 +3,6 @@
 //! The master is authenticated first: its CA must match the hash in the token. Only then is the token
 //! sent, and only to request a certificate. The certificate authenticates all later requests.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,7 +13,6 @@ use http_body_util::Full;
 use jiff::Timestamp;
 use rcgen::KeyPair;
 use serde_json::json;
-use tokio_rustls::TlsConnector;
 
 use super::identity;
 use crate::api::pki::ca_hash::PinnedAuthority;
@@ -25,8 +23,11 @@ use crate::client::servers::{Server, run_hedged_attempts};
 use crate::client::{Client, ListOptions, Target, WatchEvent, WriteOptions};
 use crate::membership::outage::MasterOutageTracker;
 use crate::membership::token::JoinToken;
+use crate::object::well_known::signer;
 use crate::object::{Gvr, Status, Value, meta};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::connector;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for the TCP connect, and again for the TLS handshake.
@@ -83,15 +84,15 @@ pub async fn with_token_client<T>(
     token: &JoinToken,
     what: impl AsyncFn(&Http) -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, String)> {
-    let (mut failures, mut outage) = (0, MasterOutageTracker::default());
+    let mut retry = Retry::new(RETRY);
+    let mut outage = MasterOutageTracker::default();
     loop {
         match attempt_with_pinned_ca(servers, token, &what).await {
             Ok(response) => return Ok(response),
             Err(JoinError::Permanent(error)) => return Err(error),
             Err(JoinError::Transient(error)) => {
-                failures += 1;
                 outage.log("failed to join the cluster, retrying", &servers.join(","), &error);
-                tokio::time::sleep(RETRY.delay(failures)).await;
+                retry.sleep().await;
             }
         }
     }
@@ -106,6 +107,7 @@ async fn attempt_with_pinned_ca<T>(
         fetch_pinned_ca(&server, &token.pin).await.map(|ca_pem| (server, ca_pem))
     });
     let (server, ca_pem) = probing.await.map_err(combine_errors)?;
+
     let access = Access {
         server,
         others: servers.to_vec(),
@@ -113,6 +115,7 @@ async fn attempt_with_pinned_ca<T>(
         token: Some(token.bearer()),
         ..Access::default()
     };
+
     let tasks = Tasks::new();
     let http = Http::new(&access, AGENT, tasks.clone())?;
     let result = async {
@@ -120,9 +123,11 @@ async fn attempt_with_pinned_ca<T>(
         what(&http).await
     };
     let result = result.await;
+
     // Close the client's idle connection, which would otherwise delay the shutdown of its tasks.
     drop(http);
     tasks.shutdown().await;
+
     match result {
         Ok(response) => Ok((response, ca_pem)),
         Err(error) => Err(match error.downcast_ref::<Status>() {
@@ -159,14 +164,16 @@ async fn fetch_pinned_ca(server: &str, pin: &str) -> Result<String, JoinError> {
         Ok(tcp) => tcp.map_err(transient)?,
         Err(elapsed) => return Err(transient(elapsed.into())),
     };
+
     let authority = PinnedAuthority::new(pin);
     let config = authority.client_config().context("failed to build the TLS configuration")?;
-    let handshake = TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp);
+    let handshake = connector::start_tls(config, master.name.clone(), tcp);
     match tokio::time::timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => return Err(explain_tls_error(server, error)),
         Err(elapsed) => return Err(transient(elapsed.into())),
     }
+
     let found = authority.found().context("the master presented no certificate")?;
     Ok(pem("CERTIFICATE", &found))
 }
@@ -178,6 +185,7 @@ fn explain_tls_error(server: &str, error: std::io::Error) -> JoinError {
     let Some(rustls::Error::InvalidCertificate(reason)) = tls else {
         return JoinError::Transient(anyhow::anyhow!("{server}: {error}"));
     };
+
     let now = Timestamp::now();
     let text = match reason {
         CertError::UnknownIssuer => format!(
@@ -208,6 +216,7 @@ async fn check_clock_skew(http: &Http) -> anyhow::Result<()> {
     let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
     let Some(masters) = date.map(|date| date.timestamp()) else { return Ok(()) };
+
     let ahead = Timestamp::now().as_second() - masters.as_second();
     anyhow::ensure!(
         ahead.abs() <= CLOCK_SKEW_MAX_SECONDS,
@@ -233,10 +242,11 @@ pub async fn certificate(http: &Http, node: &str, key: &KeyPair) -> anyhow::Resu
         "metadata": {"generateName": "node-csr-"},
         "spec": {
             "request": request,
-            "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+            "signerName": signer::KUBELET_CLIENT,
             "usages": ["digital signature", "client auth"],
         },
     });
+
     let all = Target::all(&csr_gvr(), "");
     let result = http.create(&all, body, &WriteOptions::default()).await?;
     wait_for_certificate(http, meta::name(&result), meta::resource_version(&result).to_owned())
@@ -255,6 +265,7 @@ pub(super) async fn wait_for_certificate(
         decided = &mut waiting => return decided,
         () = tokio::time::sleep(APPROVAL_HINT_DELAY) => {}
     }
+
     tracing::info!(
         "certificate request is pending; to approve it, run: kubectl certificate approve {name}"
     );
@@ -283,6 +294,7 @@ async fn wait_for_csr_result(
                 WatchEvent::Deleted(_) => anyhow::bail!("the request {name} was deleted"),
                 WatchEvent::Bookmark { .. } => continue,
             };
+
             meta::resource_version(&object).clone_into(&mut revision);
             if let Some(end) = issuance_result(&object) {
                 return end;
@@ -306,6 +318,7 @@ fn issuance_result(request: &Value) -> Option<anyhow::Result<String>> {
         };
         return Some(Err(anyhow::anyhow!("{what}: {reason}")));
     }
+
     let certificate = meta::text(request, &["status", "certificate"]);
     if certificate.is_empty() {
         return None;

@@ -65,14 +65,17 @@ impl MasterList {
         let (sender, tunnels) = watch::channel(self.join.clone());
         let sender = std::sync::Arc::new(sender);
         tasks.spawn_loop("masters", RESTART, move || {
-            let (this, http) = (self.clone(), http.clone());
-            let (mut known, sender) = (known.clone(), sender.clone());
+            let this = self.clone();
+            let http = http.clone();
+            let mut known = known.clone();
+            let sender = sender.clone();
             async move {
                 loop {
                     let masters = known.borrow_and_update().clone();
                     if !masters.is_empty() {
                         let text = masters.join("\n") + "\n";
                         http.servers().replace(&this.with_join_urls(masters.clone()))?;
+
                         let others = unlisted_join_urls(&masters, &this.join).await;
                         tracing::info!(masters = masters.join(" "), "discovered masters");
                         sender.send_replace([masters, others].concat());
@@ -80,6 +83,7 @@ impl MasterList {
                             pki::write_secret(&this.file, &text)?;
                         }
                     }
+
                     known.changed().await?;
                 }
             }
@@ -91,7 +95,11 @@ impl MasterList {
 async fn resolve_url_addresses(url: &str) -> HashSet<SocketAddr> {
     let Ok(server) = Server::parse(url, None) else { return HashSet::new() };
     let found = tokio::net::lookup_host((server.host.as_str(), server.port)).await;
-    found.into_iter().flatten().collect()
+    found
+        .inspect_err(|error| tracing::debug!(url, %error, "failed to resolve a master"))
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Returns the `join` URLs that resolve to none of `masters`, such as a NAT address when the masters'
@@ -101,6 +109,7 @@ async fn unlisted_join_urls(masters: &[String], join: &[String]) -> Vec<String> 
     for url in masters {
         known.extend(resolve_url_addresses(url).await);
     }
+
     let mut others = Vec::new();
     for url in join {
         let own = resolve_url_addresses(url).await;

@@ -44,6 +44,7 @@ pub async fn load_or_bootstrap(
     clock: &SharedClock,
 ) -> anyhow::Result<Arc<Identity>> {
     rotation::install_pending_key(directory)?;
+
     if let CertificateState::Unusable(reason) = files.check_certificate(name, clock.now())? {
         let token = identity::read_token(token_file)?.with_context(|| {
             format!(
@@ -52,9 +53,11 @@ pub async fn load_or_bootstrap(
             )
         })?;
         let token = JoinToken::parse(&token).map_err(anyhow::Error::msg)?;
+
         tracing::info!(node = name, servers = servers.join(","), %reason, "joining the cluster");
         let key = files.key()?;
         let joined = join::join(servers, &token, name, &key).await?;
+
         if files.authority()?.as_ref() != Some(&joined.ca_pem) {
             // The cached list of masters and other cached state belong to the previous cluster.
             masters.clear().context("cannot remove the previous cluster's list of masters")?;
@@ -69,6 +72,7 @@ pub async fn load_or_bootstrap(
         // Not fatal: it may be this machine's clock that is wrong, and only until NTP has set it.
         tracing::warn!("the node's certificate is not valid yet, and was not replaced: {error:#}");
     }
+
     Identity::load(files, name)
 }
 

@@ -54,15 +54,19 @@ pub(crate) async fn rotate_keys(directory: &Path, servers: &[String]) -> anyhow:
     if let CertificateState::Unusable(reason) = files.check_certificate(node, Timestamp::now())? {
         bail!("{reason}: start the agent with a join token first, which gets it a certificate");
     }
+
     let mut urls = MasterList::open(directory, servers)?.all()?;
     ensure!(!urls.is_empty(), "this agent knows no master: pass --join URL");
     let credentials = Identity::load(&files, node)?.api_client_credentials();
     let access = Access { server: urls.remove(0), others: urls, ..credentials };
-    let (http, key) = (Http::new(&access, USER_AGENT, Tasks::new())?, KeyPair::generate()?);
+
+    let http = Http::new(&access, USER_AGENT, Tasks::new())?;
+    let key = KeyPair::generate()?;
     let issued = tokio::time::timeout(ISSUANCE_TIMEOUT, join::certificate(&http, node, &key)).await;
     let certificate = issued.unwrap_or_else(|elapsed| Err(elapsed.into())).context(
         "nothing was changed, because no master issued a certificate (--join URL adds an address)",
     )?;
+
     let pending = serde_json::to_string(&[key.serialize_pem(), certificate])?;
     write_secret(&directory.join(PENDING), &pending)?;
     install_pending_key(directory)
@@ -72,9 +76,11 @@ pub(crate) async fn rotate_keys(directory: &Path, servers: &[String]) -> anyhow:
 pub(super) fn install_pending_key(directory: &Path) -> anyhow::Result<()> {
     let path = directory.join(PENDING);
     let Some(text) = read_secret(&path)? else { return Ok(()) };
+
     // Discard the JSON parser's error, which could quote the private key.
     let pending = serde_json::from_str::<[String; 2]>(&text).ok();
     let [key, certificate] = pending.with_context(|| format!("{} is corrupt", path.display()))?;
+
     write_secret(&directory.join("node.key"), &key)?;
     write_secret(&directory.join("node.crt"), &certificate)?;
     for name in ["kubelet.crt", "kubelet.key", PENDING] {

@@ -56,14 +56,17 @@ impl ServingCertificate {
                 key
             }
         };
+
         let digest = Sha256::new()
             .chain_update(format!("{} {} {}", owner.name, owner.ip, owner.ca_pem))
             .chain_update(key.subject_public_key_info());
         let digest = format!("{:x}", digest.finalize());
         let request = format!("kubelet-serving-{digest:.16}");
+
         let file = directory.join("kubelet.crt");
         let job = BackgroundJob::with_target(JobKind::CERTIFICATE_RENEWAL, "kubelet");
         let serving = Self { owner, key, request, file, current: Arc::default(), job };
+
         match serving.load_stored_certificate() {
             Some((pem, _)) => serving.install_certificate(pem)?,
             None => serving.install_certificate(
@@ -82,7 +85,11 @@ impl ServingCertificate {
 
     /// Returns the stored certificate, unless it is corrupt or for another name, address, key or cluster.
     fn load_stored_certificate(&self) -> Option<(String, CertificateInfo)> {
-        let text = pki::read_secret(&self.file).ok()??;
+        let text = pki::read_secret(&self.file)
+            .inspect_err(
+                |error| tracing::debug!(%error, "failed to read the kubelet's certificate"),
+            )
+            .ok()??;
         let pem = text.strip_prefix(&self.request)?.trim_start();
         Some((pem.to_owned(), CertificateInfo::from_certificate_pem(pem)?))
     }
@@ -143,6 +150,7 @@ impl ServingCertificate {
                 "usages": ["digital signature", "server auth"],
             },
         });
+
         let created =
             http.create(&Target::all(&requests, ""), body, &WriteOptions::default()).await;
         let revision = match created {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::Method;
-use serde_json::json;
 
 use super::EndpointState;
 use crate::api::authz::{Authorizer, Decision};
@@ -17,15 +16,13 @@ use crate::api::object_store::failure;
 use crate::api::pki::member::{id_text, parse_id};
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::membership::addresses;
+pub use crate::membership::join::JOIN;
 use crate::membership::join::{JoinRequest, JoinResponse};
 use crate::object::node_identity::IDENTITY_KEY;
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
 use crate::stdx::format;
 use crate::store::Keyspace;
-
-/// The path of [`JoinEndpoint`].
-pub const JOIN: &str = "/clusterd/v1/join";
 
 /// The group of users authenticated with a master token.
 pub const GROUP: &str = "system:bootstrappers:clusterd:masters";
@@ -62,12 +59,14 @@ impl Endpoint for JoinEndpoint {
         if !request.user.groups.iter().any(|group| group == GROUP) {
             return Err(forbidden(NOT_A_MASTER_TOKEN));
         }
+
         let supports = request.body["supports"].as_u64().and_then(|n| u32::try_from(n).ok());
         let join_request = serde_json::from_value::<JoinRequest>(request.body);
         let join_request = join_request.map_err(|error| Status::bad_request(error.to_string()))?;
         let id = parse_id(&join_request.id);
         let id = id.ok_or_else(|| Status::bad_request("invalid member ID"))?;
         let record = MemberRecord { removed: false, ..join_request.record };
+
         let masters = &*self.0;
         // Do a linearizable read first, so that the checks below see the current membership.
         masters.store.linearizable_view(Keyspace::Internal).await.map_err(failure)?;
@@ -75,12 +74,14 @@ impl Endpoint for JoinEndpoint {
         masters
             .store
             .check_member_version(supports.unwrap_or(format::INITIAL))
-            .map_err(forbidden)?;
+            .map_err(|error| forbidden(error.to_string()))?;
+
         masters.store.add_learner(id).await.map_err(failure)?;
         // Add the Raft learner before storing its member record (name and URL), because the leader marks
         // the records of non-members as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
         tracing::info!(master = %record.name, url = %record.url, from = ?request.source, "master joined as a learner");
+
         let members = records::list(&masters.store).into_iter();
         let join_response = JoinResponse {
             cluster_id: masters.store.cluster_id().to_owned(),
@@ -96,6 +97,14 @@ fn forbidden(reason: impl Into<String>) -> Status {
     Status::failure(403, "Forbidden", reason)
 }
 
+/// Returns whether a Node is ready and bound to an agent's key.
+fn is_ready_agent(node: &Value) -> bool {
+    let conditions = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
+    let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == "True";
+    !meta::text(node, &["metadata", "annotations", IDENTITY_KEY]).is_empty()
+        && conditions.is_some_and(|all| all.iter().any(is_ready))
+}
+
 impl EndpointState {
     /// Checks that a master may join with this ID, name and URL.
     fn check_join_allowed(&self, id: u64, record: &MemberRecord) -> Result<()> {
@@ -107,10 +116,12 @@ impl EndpointState {
                 own_port.unwrap_or(6443)
             )));
         }
+
         let known = records::list(&self.store);
         if known.get(&id).is_some_and(|known| known.removed) {
             return Err(forbidden("this master was removed: empty its data directory first"));
         }
+
         let members = self.store.members();
         if members.contains(id) && !members.learners.contains(&id) {
             // Only voters reach this point: a master that retries an interrupted join is still a learner.
@@ -120,17 +131,12 @@ impl EndpointState {
                  (clusterd member remove {id}) and empty its data directory"
             )));
         }
+
         addresses::check_name(&self.store, id, &record.name)
             .map_err(|conflict| forbidden(conflict.to_string()))?;
+
         let node = self.objects.get("nodes", "", "", &record.name);
-        let is_ready_agent = node.as_ref().is_some_and(|node| {
-            let conditions = meta::at(node, &["status", "conditions"]).and_then(Value::as_array);
-            let ready = json!("True");
-            let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == ready;
-            !meta::text(node, &["metadata", "annotations", IDENTITY_KEY]).is_empty()
-                && conditions.is_some_and(|all| all.iter().any(is_ready))
-        });
-        if is_ready_agent {
+        if node.as_ref().is_some_and(|node| is_ready_agent(node)) {
             let name = &record.name;
             return Err(forbidden(format!("an agent is running as node {name}: stop it first")));
         }

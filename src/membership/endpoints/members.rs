@@ -37,9 +37,12 @@ const FORWARDED: &str = "passed";
 impl EndpointState {
     /// Returns the member list as this master sees it.
     fn list_members(&self) -> Value {
-        let (members, records) = (self.store.members(), records::list(&self.store));
+        let members = self.store.members();
+        let records = records::list(&self.store);
         let leader = self.store.leadership().borrow().leader_id;
-        let (progress, consistency) = (self.store.progress(), self.store.consistency());
+        let progress = self.store.progress();
+        let consistency = self.store.consistency();
+
         let row = |id: &u64| {
             let record = records.get(id).cloned().unwrap_or_default();
             let is_voter = members.voters.contains(id);
@@ -49,6 +52,7 @@ impl EndpointState {
                 (false, true) => "leaving",
                 (false, false) => "learner",
             };
+
             let mut row = json!({"id": id_text(*id), "name": record.name, "url": record.url,
                 "role": role, "leader": leader == Some(*id)});
             if let Some(progress) = progress.iter().find(|one| one.id == *id) {
@@ -60,6 +64,7 @@ impl EndpointState {
             }
             row
         };
+
         let rows: Vec<Value> = member_ids(&members).iter().map(row).collect();
         json!({"clusterId": self.store.cluster_id(), "asked": id_text(self.store.member_id()),
             "members": rows})
@@ -70,6 +75,7 @@ impl EndpointState {
         if let Some(id) = parse_id(text).filter(|id| self.store.members().contains(*id)) {
             return Ok(id);
         }
+
         let matching = addresses::find_by_name(&self.store, text);
         match matching[..] {
             [id] => Ok(id),
@@ -98,6 +104,7 @@ impl EndpointState {
                 let leader = self.transfer_leadership().await?;
                 return self.forward_to_leader(leader, request).await;
             }
+
             let with_name = |mut status: Status| {
                 let name = meta::text(&request.body, &["member"]);
                 status.message = status.message.replace(&id.to_string(), name);
@@ -113,6 +120,7 @@ impl EndpointState {
     /// Transfers leadership and returns the ID of the new leader.
     async fn transfer_leadership(&self) -> Result<u64> {
         self.store.transfer_leadership(None).await.map_err(failure)?;
+
         let own = self.store.member_id();
         let other = |leader: Option<u64>| leader.filter(|id| *id != own);
         let mut leadership = self.store.leadership();
@@ -131,6 +139,7 @@ impl EndpointState {
         let record = records::list(&self.store).remove(&leader);
         let record =
             record.ok_or_else(|| unreachable_leader("its address is unknown".to_owned()))?;
+
         let identity = self.pki.identity(Leaf::Admin).map_err(Status::internal)?;
         let access = Access {
             server: record.url,
@@ -138,9 +147,11 @@ impl EndpointState {
             identity: Some((identity.certificate_pem.into(), identity.key_pem.into())),
             ..Access::default()
         };
+
         let tasks = Tasks::new();
         let agent = concat!("clusterd-master/", env!("CARGO_PKG_VERSION"));
         let http = Http::new(&access, agent, tasks.clone()).map_err(Status::internal)?;
+
         let body = match &request.body {
             Value::Null => Bytes::new(),
             body => crate::api::body::to_bytes(body).into(),
@@ -151,10 +162,12 @@ impl EndpointState {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(Status::internal)?;
+
         let response = tokio::time::timeout(LEADER_TIMEOUT, http.call(request)).await;
         // Close the client's idle connection, which would otherwise delay the shutdown of its tasks.
         drop(http);
         tasks.shutdown().await;
+
         let response = response.map_err(|elapsed| unreachable_leader(elapsed.to_string()))??;
         serde_json::from_slice(&response).map_err(Status::internal)
     }
@@ -171,6 +184,7 @@ impl Endpoint for MembersEndpoint {
         if !is_read && ![Method::POST, Method::DELETE].contains(&request.method) {
             return Err(request.unknown_method());
         }
+
         let leader = masters.store.leadership().borrow().leader_id;
         let leader = leader.filter(|id| *id != masters.store.member_id());
         match leader.filter(|_| !request.query.flag(FORWARDED)) {

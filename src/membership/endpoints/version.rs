@@ -39,6 +39,7 @@ impl VersionEndpoint {
         if self.store.common_version(reports) <= self.store.cluster_version() {
             return Ok(None);
         }
+
         let snapshot = (self.save_snapshot)().await.map_err(|error| {
             Status::internal(format!(
                 "the cluster version is unchanged, because no snapshot could be saved: {error:#}"
@@ -55,10 +56,12 @@ impl Endpoint for VersionEndpoint {
         if request.method != Method::POST {
             return Err(request.unknown_method());
         }
+
         let store = &self.store;
         let reports = store.poll_versions(POLL_TIMEOUT).await.map_err(failure)?;
         let records = records::list(store);
         let name = |id: &u64| records.get(id).map_or(id_text(*id), |record| record.name.clone());
+
         let mut snapshot = Value::Null;
         if request.body["raise"] == true {
             let missing = reports.iter().filter(|(_, version)| version.is_none());
@@ -71,11 +74,13 @@ impl Endpoint for VersionEndpoint {
                 );
                 return Err(Status::failure(409, "Conflict", message));
             }
+
             if let Some(path) = self.raise(&reports).await? {
                 snapshot =
                     json!({"master": name(&store.member_id()), "path": path.to_string_lossy()});
             }
         }
+
         let members: Vec<Value> = reports
             .iter()
             .map(|(id, version)| json!({"name": name(id), "id": id_text(*id), "supports": version}))

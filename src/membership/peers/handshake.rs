@@ -1,6 +1,5 @@
 //! The peer handshake: mutual TLS, then one JSON request and one JSON response.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,14 +8,14 @@ use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::api::pki::member;
 use crate::api::pki::{self, ClientTlsOptions, Leaf};
-use crate::stdx::format;
+use crate::stdx::{connector, format};
+use crate::store::MemberTooOld;
 
 /// TCP connect timeout. It is short because masters are expected to be close to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,12 +78,13 @@ pub(super) struct ClusterMismatch {
 impl Peers {
     fn build_hello(&self) -> Hello {
         let is_serving = self.serving.load(Ordering::Acquire);
-        let (cluster, record) = (self.own.cluster.clone(), self.own.record.clone());
+        let cluster = self.own.cluster.clone();
+        let record = self.own.record.clone();
         Hello { cluster, is_serving, supports: Some(format::SUPPORTED), record }
     }
 
     /// Rejects a peer whose clusterd release is too old to read the cluster's data.
-    fn check_version(&self, peer: &Hello) -> Result<(), String> {
+    fn check_version(&self, peer: &Hello) -> Result<(), MemberTooOld> {
         let supports = peer.supports.unwrap_or(format::INITIAL);
         self.started.get().map_or(Ok(()), |(store, _)| store.check_member_version(supports))
     }
@@ -100,22 +100,25 @@ impl Peers {
         let (_, pki) = self.started.get().context("peer transport is not started")?;
         let (host, port) =
             to.host_port().with_context(|| format!("invalid peer URL {:?}", to.url))?;
-        let connecting = timeout(CONNECT_TIMEOUT, TcpStream::connect((&*host, port)));
+        let connecting = timeout(CONNECT_TIMEOUT, connector::dial((&*host, port)));
         let tcp = connecting
             .await
             .with_context(|| format!("timed out connecting to {host}:{port}"))??;
-        tcp.set_nodelay(true)?;
+
         let identity = Some(pki.identity(Leaf::Member)?);
         let config = ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity };
         let config = pki::client_config(&config, &[ALPN])?;
+
         let handshake = async {
-            let connector = TlsConnector::from(Arc::new(config));
-            let mut stream = connector.connect(ServerName::try_from(member::ANY)?, tcp).await?;
+            let mut stream =
+                connector::start_tls(config, ServerName::try_from(member::ANY)?, tcp).await?;
             let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let other = presented.and_then(member::of_certificate);
             let other = other.context("the server did not present a member certificate")?;
+
             wire::write(&mut stream, &serde_json::to_vec(&self.build_hello())?).await?;
             let response = wire::read(&mut stream, &AtomicBool::default()).await?;
+
             match serde_json::from_slice(&response)? {
                 HelloResponse::Rejected(reason) => anyhow::bail!(reason),
                 HelloResponse::ClusterMismatch { cluster, supersedes_caller } => {
@@ -131,7 +134,7 @@ impl Peers {
                     anyhow::bail!("this master was removed")
                 }
                 HelloResponse::Hello(hello) => {
-                    self.check_version(&hello).map_err(anyhow::Error::msg)?;
+                    self.check_version(&hello)?;
                     self.cluster_is_live.fetch_or(hello.is_serving, Ordering::AcqRel);
                     anyhow::ensure!(
                         self.book.update_from_peer(other, hello.record),
@@ -172,6 +175,7 @@ impl Peers {
                 return HelloResponse::Rejected(format!("invalid peer handshake: {error}"));
             }
         };
+
         if self.own.cluster != hello.cluster {
             let supersedes_caller = self.own.former_clusters.contains(&hello.cluster);
             return HelloResponse::ClusterMismatch {
@@ -179,11 +183,12 @@ impl Peers {
                 supersedes_caller,
             };
         }
+
         if !self.book.update_from_peer(id, hello.record.clone()) {
             return HelloResponse::Removed;
         }
         if let Err(reason) = self.check_version(hello) {
-            return HelloResponse::Rejected(reason);
+            return HelloResponse::Rejected(reason.to_string());
         }
         HelloResponse::Hello(self.build_hello())
     }

@@ -12,6 +12,7 @@ use crate::api::server::Protocol;
 use crate::client::User;
 use crate::client::node::Connection;
 use crate::membership::addresses;
+use crate::stdx::retry::Retry;
 use crate::store::Store;
 
 /// The error of an inbound handshake.
@@ -46,7 +47,8 @@ impl Peers {
     /// the address.
     async fn store_peer_url(&self, store: &Store, id: u64, url: &str) {
         let mut leadership = store.leadership();
-        let mut failures = 0;
+        let mut retry = Retry::new(RETRY);
+
         // Writing the peer's URL to the store needs a Raft leader, so wait for one.
         while leadership.wait_for(|now| now.leader_id.is_some()).await.is_ok() {
             match addresses::store_peer_url(store, id, url).await {
@@ -55,8 +57,7 @@ impl Peers {
                     tracing::debug!(master = %self.member_display_name(id), %error, "failed to store the peer's address");
                 }
             }
-            failures += 1;
-            tokio::time::sleep(RETRY.delay(failures)).await;
+            retry.sleep().await;
         }
     }
 }
@@ -72,11 +73,13 @@ impl Protocol for Peers {
             return tracing::warn!(%from, user = %user.name, "rejected peer connection without a member certificate");
         };
         let Some((store, _)) = self.started.get() else { return };
+
         let handshake = async {
             let hello = wire::read(&mut stream, &AtomicBool::default()).await?;
             let hello = serde_json::from_slice::<Hello>(&hello);
             let response = self.respond_to_hello(id, hello.as_ref());
             wire::write(&mut stream, &serde_json::to_vec(&response)?).await?;
+
             match response {
                 HelloResponse::Hello(_) => Ok(hello?.record),
                 HelloResponse::Removed => Err(HandshakeError::Removed),
@@ -90,9 +93,11 @@ impl Protocol for Peers {
             Ok(record) => record,
             Err(error) => return error.log(&self.member_display_name(id), from),
         };
+
         if let Some(link) = self.links.read().get(&id) {
             link.inbound_connected.notify_waiters();
         }
+
         let deliver = |message: &[u8]| {
             store.deliver(id, message).or_else(|error| match error {
                 crate::store::Error::Closed => Err(std::io::Error::other(error)),
@@ -103,6 +108,7 @@ impl Protocol for Peers {
                 }
             })
         };
+
         let stop = self.tasks.stop_token();
         let mut known = self.book.watch();
         // Retry storing the peer's URL only while it is connected: afterwards the URL may be outdated.

@@ -32,6 +32,7 @@ use crate::api::pki::member::id_text;
 use crate::membership::addresses::{self, AddressBook};
 use crate::membership::outage::MasterOutageTracker;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Store, Transport};
 
@@ -85,6 +86,7 @@ impl Transport for Peers {
         let Some(link) = links.get(&to).filter(|link| link.up.load(Ordering::Acquire)) else {
             return false;
         };
+
         let size = message.len();
         let waiting = link.queued.fetch_add(size, Ordering::AcqRel);
         let has_capacity = waiting == 0 || waiting + size <= QUEUE_BYTES_MAX;
@@ -127,12 +129,16 @@ impl Peers {
         if self.started.set((store.clone(), pki.clone())).is_err() {
             return;
         }
+
         self.book.follow(store, &self.tasks);
         addresses::spawn_record_pruner(store, &self.tasks);
         store.spawn_version_reporter(&self.tasks);
-        let (this, store) = (self.clone(), store.clone());
+
+        let this = self.clone();
+        let store = store.clone();
         self.tasks.spawn_loop("peer links", RESTART, move || {
-            let (this, mut members) = (this.clone(), store.watch_members());
+            let this = this.clone();
+            let mut members = store.watch_members();
             async move {
                 let mut known = this.book.watch();
                 loop {
@@ -142,6 +148,7 @@ impl Peers {
                     if records.get(&this.own.id).is_some_and(|own| own.removed) {
                         this.stop_as_removed();
                     }
+
                     // Also connect to masters that are in the address book but not in the local Raft
                     // configuration. This master may have missed the configuration change that added
                     // them, and may only learn of it from them.
@@ -152,6 +159,7 @@ impl Peers {
                             wanted.insert(id);
                         }
                     }
+
                     this.sync_peer_connections(&wanted);
                     tokio::select! {
                         changed = members.changed() => changed?,
@@ -172,6 +180,7 @@ impl Peers {
             }
             is_wanted
         });
+
         for id in wanted {
             links.entry(*id).or_insert_with(|| self.open_peer_connection(*id));
         }
@@ -186,7 +195,9 @@ impl Peers {
             inbound_connected: Notify::new(),
             stop: self.tasks.stop_token().child_token(),
         });
-        let (this, task_link) = (self.clone(), link.clone());
+
+        let this = self.clone();
+        let task_link = link.clone();
         self.tasks.spawn_once(format!("connection to master {}", id_text(id)), async move {
             let stop = task_link.stop.clone();
             tokio::select! {
@@ -212,8 +223,11 @@ impl Peers {
         queue: &mut mpsc::Receiver<Vec<u8>>,
     ) {
         let mut known = self.book.watch();
-        let (mut failures, mut outage) = (0, MasterOutageTracker::default());
-        let (mut was_connected, mut was_mismatch) = (false, false);
+        let mut retry = Retry::new(RETRY);
+        let mut outage = MasterOutageTracker::default();
+        let mut was_connected = false;
+        let mut was_mismatch = false;
+
         loop {
             let record = known.borrow_and_update().get(&id).cloned();
             let peer_connected = link.inbound_connected.notified();
@@ -221,13 +235,16 @@ impl Peers {
                 Some(record) => self.connect(record, Some(id)).await,
                 None => Err(anyhow::anyhow!("peer address is not known yet")),
             };
+
             match connected {
                 Ok((stream, _)) => {
-                    (failures, outage) = (0, MasterOutageTracker::default());
+                    retry.reset();
+                    outage = MasterOutageTracker::default();
                     // Discard stale messages from the previous connection.
                     while let Ok(old) = queue.try_recv() {
                         link.queued.fetch_sub(old.len(), Ordering::AcqRel);
                     }
+
                     tracing::info!(master = %self.member_display_name(id), "connected to peer");
                     self.set_connected(id, link, true);
                     let on_dequeue = |bytes: usize| {
@@ -235,6 +252,7 @@ impl Peers {
                     };
                     let end = wire::send_frames(stream, queue, on_dequeue).await;
                     self.set_connected(id, link, false);
+
                     was_connected = true;
                     let reason =
                         end.err().map_or_else(|| "closed".to_owned(), |reason| reason.to_string());
@@ -248,6 +266,7 @@ impl Peers {
                             store.report_member_down(id);
                         }
                     }
+
                     let is_mismatch = error.is::<ClusterMismatch>();
                     if is_mismatch && !was_mismatch {
                         tracing::warn!(master = %self.member_display_name(id), %error, "peer belongs to another cluster");
@@ -261,8 +280,8 @@ impl Peers {
                     was_mismatch = is_mismatch;
                 }
             }
-            failures += 1;
-            let backoff = tokio::time::sleep(RETRY.delay(failures));
+
+            let backoff = tokio::time::sleep(retry.next_delay());
             let moved = known.wait_for(|known| known.get(&id) != record.as_ref());
             tokio::select! {
                 () = backoff => {}
@@ -301,17 +320,18 @@ impl Peers {
             ),
             Err(error) => tracing::debug!(url, "failed to reach the --join address: {error:#}"),
         }
+
         let this = self.clone();
         self.tasks.spawn_loop("master rediscovery", RESTART, move || {
-            let (this, target) = (this.clone(), target.clone());
+let this = this.clone();
+let target = target.clone();
             async move {
                 let mut connected_peers = this.connected_peers.subscribe();
-                let mut failures = 0;
+let mut retry = Retry::new(RETRY);
                 loop {
-                    failures += 1;
                     let found =
                         async { connected_peers.wait_for(|ids| !ids.is_empty()).await.map(drop) };
-                    if tokio::time::timeout(RETRY.delay(failures), found).await.is_ok() {
+if tokio::time::timeout(retry.next_delay(), found).await.is_ok() {
                         return std::future::pending().await;
                     }
                     match this.connect(&target, None).await {
@@ -330,31 +350,37 @@ impl Peers {
         tasks: &Tasks,
     ) -> anyhow::Result<watch::Receiver<Vec<IpAddr>>> {
         let (store, _) = self.started.get().context("peer transport is not started")?;
-        let (own, members) = (self.own.id, store.watch_members());
-        let (connected_peers, known) = (self.connected_peers.subscribe(), self.book.watch());
+        let own = self.own.id;
+        let members = store.watch_members();
+        let connected_peers = self.connected_peers.subscribe();
+        let known = self.book.watch();
+
         let own_ip = self.own.record.ip();
         let (sender, addresses) = watch::channel(own_ip.into_iter().collect());
         tasks.spawn_loop("reachable masters", RESTART, move || {
             let sender = sender.clone();
-            let (mut members, mut connected_peers, mut known) =
-                (members.clone(), connected_peers.clone(), known.clone());
+            let mut members = members.clone();
+            let mut connected_peers = connected_peers.clone();
+            let mut known = known.clone();
             async move {
                 loop {
                     let voters = members.borrow_and_update().voters.clone();
                     let mut all: BTreeMap<u64, IpAddr> =
                         own_ip.map(|ip| (own, ip)).into_iter().collect();
                     {
-                        let (connected_peers, known) =
-                            (connected_peers.borrow_and_update(), known.borrow_and_update());
+                        let connected_peers = connected_peers.borrow_and_update();
+                        let known = known.borrow_and_update();
                         let others = voters.iter().filter(|id| connected_peers.contains(id));
                         all.extend(others.filter_map(|id| Some((*id, known.get(id)?.ip()?))));
                     }
+
                     let all: Vec<IpAddr> = all.into_values().collect();
                     sender.send_if_modified(|before| {
                         let changed = *before != all;
                         *before = all;
                         changed
                     });
+
                     tokio::select! {
                         changed = members.changed() => changed?,
                         changed = connected_peers.changed() => changed?,

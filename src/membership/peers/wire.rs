@@ -54,6 +54,7 @@ pub async fn read(
     if length > FRAME_BYTES_MAX {
         return Err(invalid_data(format!("frame of {length} bytes exceeds the limit")));
     }
+
     let mut frame = Vec::with_capacity(length.min(CHUNK_BYTES));
     while frame.len() < length {
         let mut rest = (&mut *from).take((length - frame.len()).min(CHUNK_BYTES) as u64);
@@ -84,16 +85,19 @@ pub async fn send_frames(
                     None
                 }
             };
+
             while let Some(frame) = next {
                 on_dequeue(frame.len());
                 append_frame(&mut buffer, &frame);
                 next = if buffer.len() < CHUNK_BYTES { queue.try_recv().ok() } else { None };
             }
+
             writer.write_all(&buffer).await?;
             writer.flush().await?;
             buffer.clear();
         }
     };
+
     let receive_frames = async {
         let received = AtomicBool::new(false);
         loop {
@@ -102,6 +106,7 @@ pub async fn send_frames(
             }
         }
     };
+
     tokio::select! {
         end = send_frames => end,
         end = receive_frames => end,
@@ -115,6 +120,7 @@ pub async fn receive_frames(
 ) -> std::io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let received = AtomicBool::new(true);
+
     let receive_frames = async {
         loop {
             let frame = read(&mut reader, &received).await?;
@@ -123,6 +129,7 @@ pub async fn receive_frames(
             }
         }
     };
+
     let heartbeats = async {
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
@@ -132,6 +139,7 @@ pub async fn receive_frames(
             }
         }
     };
+
     tokio::select! {
         end = receive_frames => end,
         end = heartbeats => end,

@@ -73,9 +73,11 @@ impl DefaultToken {
         sync: impl DefaultTokenReconciler,
         tasks: &Tasks,
     ) {
-        let (this, sync) = (Arc::new(self), Arc::new(sync));
+        let this = Arc::new(self);
+        let sync = Arc::new(sync);
         tasks.spawn_loop(name, RESTART, move || {
-            let (this, sync) = (this.clone(), sync.clone());
+            let this = this.clone();
+            let sync = sync.clone();
             async move {
                 let mut changes = this.informer.changes();
                 loop {
@@ -103,9 +105,11 @@ pub async fn ensure_exists(
             if default_token.newest_token().is_some() {
                 return Ok(());
             }
+
             let secret = secret(&JoinToken::generate(&default_token.pin));
             let target = Target::all(&secrets(), NAMESPACE);
             let created = self.0.create(&target, secret, &WriteOptions::default()).await?;
+
             // Wait until the informer sees the new Secret, or the next sync would create a second token.
             default_token
                 .informer
@@ -115,8 +119,9 @@ pub async fn ensure_exists(
         }
     }
 
-    let (default_token, creator) =
-        (DefaultToken::from_informer(informers, pin).await, DefaultTokenCreator(client));
+    let default_token = DefaultToken::from_informer(informers, pin).await;
+    let creator = DefaultTokenCreator(client);
+
     creator.sync(&default_token).await?;
     default_token.spawn_reconciler("join token", creator, tasks);
     Ok(())
@@ -143,10 +148,12 @@ pub async fn mirror_to_file(
         }
     }
 
-    let (default_token, mirror) =
-        (DefaultToken::from_informer(informers, pin).await, TokenFileWriter(data_dir.join(FILE)));
+    let default_token = DefaultToken::from_informer(informers, pin).await;
+    let mirror = TokenFileWriter(data_dir.join(FILE));
+
     let mut changes = default_token.informer.changes();
     changes.wait_for(|_| default_token.newest_token().is_some()).await?;
+
     mirror.sync(&default_token).await?;
     default_token.spawn_reconciler("join token file", mirror, tasks);
     Ok(())

@@ -15,6 +15,7 @@ use rand::Rng;
 use serde_json::json;
 
 use crate::client::Target;
+use crate::object::well_known::secret_type;
 use crate::object::{Gvr, Value, meta, time};
 
 /// Token prefix: "K1" is the format version, and "0" means that a hash follows.
@@ -26,7 +27,7 @@ const PIN_LENGTH: usize = 64;
 /// Lengths of the token ID and secret, as upstream.
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
-pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
+pub const SECRET_TYPE: &str = secret_type::BOOTSTRAP_TOKEN;
 /// Name prefix of bootstrap token Secrets.
 const SECRET_PREFIX: &str = "bootstrap-token-";
 pub const NAMESPACE: &str = "kube-system";
@@ -70,6 +71,7 @@ impl JoinToken {
         let rest = text.trim().strip_prefix(PREFIX).ok_or(INVALID)?;
         let (pin, token) = rest.split_once(SEPARATOR).ok_or(INVALID)?;
         let (id, secret) = token.split_once('.').ok_or(INVALID)?;
+
         let is_alphanumeric = |text: &str, length: usize| {
             let known = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
             text.len() == length && text.bytes().all(known)
@@ -99,12 +101,14 @@ impl JoinToken {
             "usage-bootstrap-authentication": "true",
             "usage-bootstrap-signing": "true",
         });
+
         if !description.is_empty() {
             data["description"] = json!(description);
         }
         if let Some(end) = end {
             data["expiration"] = json!(time::seconds(end));
         }
+
         json!({
             "apiVersion": "v1",
             "kind": "Secret",

@@ -42,11 +42,12 @@ impl ClusterDirectory {
 impl NodeDirectory for ClusterDirectory {
     fn names(&self) -> Vec<String> {
         let start = storage::key("nodes", "", "", "");
-        let (view, range) =
-            (self.store.view(Keyspace::Kubernetes), KeyRange::prefix(start.clone()));
+        let view = self.store.view(Keyspace::Kubernetes);
+        let range = KeyRange::prefix(start.clone());
         let nodes = view.range(&range, None);
         let mut names: BTreeSet<String> =
             nodes.map(|it| String::from_utf8_lossy(&it.key[start.len()..]).into_owned()).collect();
+
         names.extend(self.masters().into_iter().map(|(id, it)| self.unique_name(id, it.name)));
         names.into_iter().collect()
     }

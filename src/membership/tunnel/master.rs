@@ -85,6 +85,7 @@ impl Protocol for TunnelAcceptor {
         };
         drop(user);
         let node = node.as_str();
+
         let (requests, connection) = if self.has_sessions {
             let sessions = Arc::<Sessions>::default();
             let requests = Requests::Sessions(sessions.clone());
@@ -98,9 +99,11 @@ impl Protocol for TunnelAcceptor {
             };
             (Requests::Shared(sender), dispatcher.map(|end| end.map_err(io::Error::other)).boxed())
         };
+
         let remote = Arc::new(TunnelledNode { requests, tasks: self.tasks.clone() });
         let id = self.nodes.register(node, remote);
         tracing::info!(node, %from, "tunnel from node established");
+
         let stop = self.tasks.stop_token();
         tokio::select! {
             end = connection => match end {
@@ -131,11 +134,28 @@ impl Requests {
             Self::Shared(sender) => return Ok(sender.clone().send_request(request).await?),
             Self::Sessions(sessions) => sessions.open()?,
         };
+
         let (mut sender, dispatcher) = start_http2(Box::new(session)).await?;
         // Without its sender, the connection ends with the request's stream.
         let response = async move { sender.send_request(request).await };
         Ok(tokio::join!(biased; response, dispatcher).0?)
     }
+}
+
+/// Why a CONNECT stream to a node could not be opened.
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("{to}: {source}")]
+    InvalidTarget { to: String, source: http::uri::InvalidUri },
+    #[error("{0}")]
+    Send(anyhow::Error),
+    #[error(transparent)]
+    Upgrade(#[from] hyper::Error),
+    /// The node's own explanation.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    UnreadableRefusal(Box<dyn std::error::Error + Send + Sync>),
 }
 
 fn connection_failed(error: impl std::fmt::Display) -> Status {
@@ -153,19 +173,22 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
 }
 
 impl TunnelledNode {
-    async fn open_connect_stream(&self, to: &str) -> std::result::Result<Connection, String> {
+    async fn open_connect_stream(&self, to: &str) -> std::result::Result<Connection, ConnectError> {
         let mut request = Request::new(full_body(""));
         *request.method_mut() = Method::CONNECT;
-        *request.uri_mut() = to.parse().map_err(|error| format!("{to}: {error}"))?;
-        let sent = self.requests.send(request).await;
-        let mut response = sent.map_err(|error| error.to_string())?;
+        *request.uri_mut() = to
+            .parse()
+            .map_err(|source| ConnectError::InvalidTarget { to: to.to_owned(), source })?;
+
+        let mut response = self.requests.send(request).await.map_err(ConnectError::Send)?;
         if response.status().is_success() {
-            let stream = hyper::upgrade::on(&mut response).await.map_err(|it| it.to_string())?;
+            let stream = hyper::upgrade::on(&mut response).await?;
             return Ok(Box::new(NodeStream::new(TokioIo::new(stream))));
         }
+
         let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
-        let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
-        Err(text.unwrap_or_else(|error| error.to_string()))
+        let body = body.map_err(ConnectError::UnreadableRefusal)?.to_bytes();
+        Err(ConnectError::Refused(String::from_utf8_lossy(&body).into_owned()))
     }
 
     async fn send(&self, request: Request<NodeBody>) -> Result<Response<Incoming>> {
@@ -173,6 +196,7 @@ impl TunnelledNode {
         remove_hop_by_hop_headers(&mut parts.headers);
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
         let uri: Uri = format!("http://{KUBELET}{path}").parse().map_err(Status::internal)?;
+
         let mut outgoing = Request::new(body);
         *outgoing.method_mut() = parts.method;
         *outgoing.uri_mut() = uri;
@@ -186,11 +210,13 @@ impl TunnelledNode {
         let stream = self.open_connect_stream(KUBELET).await.map_err(connection_failed)?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(connection_failed)?;
+
         self.tasks.spawn_once("node stream", async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "stream to node failed");
             }
         });
+
         let (parts, body) = request.into_parts();
         let mut outgoing = Request::new(body);
         *outgoing.method_mut() = parts.method;
@@ -198,6 +224,7 @@ impl TunnelledNode {
         *outgoing.headers_mut() = parts.headers;
         let host = header::HeaderValue::from_static(KUBELET);
         outgoing.headers_mut().insert(header::HOST, host);
+
         let mut response = sender.send_request(outgoing).await.map_err(connection_failed)?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let Some(client) = client
@@ -219,6 +246,7 @@ impl NodeStreams for TunnelledNode {
             true => self.send_upgrade(request).await?,
             false => self.send(request).await?,
         };
+
         let kind = response.headers().get(header::CONTENT_TYPE);
         if kind.is_some_and(|kind| kind == STATUS_MEDIA_TYPE) {
             let code = response.status().as_u16();

@@ -38,6 +38,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The HTTP/2 flow-control window of the connection. It is large, so that many stalled streams do not
 /// block the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
+
 /// Copies bytes in both directions until the streams close or fail.
 pub async fn copy_both_directions(
     mut one: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,

@@ -18,7 +18,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::api::pki::{self, ClientTlsOptions};
@@ -32,7 +31,9 @@ use crate::membership::tunnel::{
 };
 use crate::object::Status;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::connector;
 use crate::stdx::http2::omit_body;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Reconnect backoff. It is short because the master cannot reach this node's pods in the meantime.
@@ -69,8 +70,10 @@ pub fn start(
     let service = TunnelRequestHandler { node: node.into(), streams, tasks: tasks.clone() };
     let parent = tasks.clone();
     tasks.spawn("tunnels to the masters", RESTART, move |stop| {
-        let (service, credentials) = (service.clone(), credentials.clone());
-        let (mut masters, parent) = (masters.clone(), parent.clone());
+        let service = service.clone();
+        let credentials = credentials.clone();
+        let mut masters = masters.clone();
+        let parent = parent.clone();
         async move {
             let mut active: HashMap<String, Tasks> = HashMap::new();
             loop {
@@ -82,6 +85,7 @@ pub fn start(
                         group
                     });
                 }
+
                 let removed: Vec<Tasks> = active
                     .extract_if(|url, _| !wanted.contains(url))
                     .map(|(_, group)| group)
@@ -89,11 +93,13 @@ pub fn start(
                 for group in removed {
                     group.shutdown().await;
                 }
+
                 tokio::select! {
                     Ok(()) = masters.changed() => {}
                     () = stop.cancelled() => break,
                 }
             }
+
             for group in active.into_values() {
                 group.shutdown().await;
             }
@@ -109,28 +115,34 @@ fn spawn_tunnel(
     credentials: &Credentials,
     tasks: &Tasks,
 ) {
-    let (url, service, credentials) = (url.to_owned(), service.clone(), credentials.clone());
+    let url = url.to_owned();
+    let service = service.clone();
+    let credentials = credentials.clone();
     tasks.spawn(format!("tunnel to {url}"), RESTART, move |stop| {
-        let (url, service, credentials) = (url.clone(), service.clone(), credentials.clone());
+        let url = url.clone();
+        let service = service.clone();
+        let credentials = credentials.clone();
         async move {
-            let (mut failures, mut outage) = (0, MasterOutageTracker::default());
+            let mut retry = Retry::new(RECONNECT);
+            let mut outage = MasterOutageTracker::default();
             loop {
                 let mut connected_at = None;
                 let end = tokio::select! {
                     end = run(service.clone(), &url, &credentials, &mut connected_at) => end,
                     () = stop.cancelled() => return Ok(()),
                 };
+
                 let reason = end.err().unwrap_or_else(|| anyhow::anyhow!("closed by the master"));
                 let was_stable =
                     connected_at.is_some_and(|since: Instant| since.elapsed() > STABLE_AFTER);
-                failures = if was_stable { 1 } else { failures + 1 };
                 if was_stable {
+                    retry.reset();
                     outage = MasterOutageTracker::default();
                 }
+
                 outage.log("tunnel to master is down, retrying", &url, &reason);
-                tokio::select! {
-                    () = tokio::time::sleep(RECONNECT.delay(failures)) => {}
-                    () = stop.cancelled() => return Ok(()),
+                if retry.wait(&stop).await.is_err() {
+                    return Ok(());
                 }
             }
         }
@@ -149,6 +161,7 @@ async fn run(
             .await??;
     tracing::info!(master = url, "tunnel to master established");
     *connected_at = Some(Instant::now());
+
     if stream.get_ref().1.alpn_protocol() == Some(SESSIONS_ALPN) {
         return Ok(serve_sessions(service, Box::new(stream)).await?);
     }
@@ -192,7 +205,7 @@ async fn connect_to_master(
     let master = Server::parse(url, None)?;
     let config = pki::client_config(credentials, &[SESSIONS_ALPN, ALPN])?;
     let tcp = master.connect().await?;
-    Ok(TlsConnector::from(Arc::new(config)).connect(master.name.clone(), tcp).await?)
+    Ok(connector::start_tls(config, master.name.clone(), tcp).await?)
 }
 
 impl TunnelRequestHandler {
@@ -200,6 +213,7 @@ impl TunnelRequestHandler {
         if request.method() != Method::CONNECT {
             return self.forward_to_stream_server(request).await;
         }
+
         let to = request.uri().authority().map(ToString::to_string);
         match to.as_deref() {
             Some(KUBELET) => self.serve_http1(request),
@@ -236,6 +250,7 @@ impl TunnelRequestHandler {
                 let service = service.clone();
                 async move { Ok::<_, Infallible>(service.forward_to_stream_server(request).await) }
             });
+
             let connection = http1::Builder::new().serve_connection(stream, handler);
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "tunnelled request failed");
@@ -250,7 +265,7 @@ impl TunnelRequestHandler {
         mut request: Request<Incoming>,
         to: SocketAddr,
     ) -> Response<NodeBody> {
-        let remote = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
+        let remote = match tokio::time::timeout(CONNECT_TIMEOUT, connector::dial(to)).await {
             Ok(Ok(remote)) => remote,
             Ok(Err(error)) => {
                 return text_response(StatusCode::BAD_GATEWAY, format!("dial tcp {to}: {error}"));
@@ -262,7 +277,7 @@ impl TunnelRequestHandler {
                 );
             }
         };
-        let _ = remote.set_nodelay(true);
+
         let upgrade = hyper::upgrade::on(&mut request);
         self.tasks.spawn_once("tunnelled connection", async move {
             if let Ok(local) = upgrade.await {

@@ -92,6 +92,7 @@ impl Sessions {
         if state.open.len() >= SESSIONS_MAX || state.unsent.len() >= 4 * UNSENT_BYTES_MAX {
             return Err(io::Error::other("too many open requests; retry later"));
         }
+
         let id = state.last_id.wrapping_add(1);
         state.last_id = id;
         // It is sent together with the session's first data.
@@ -111,12 +112,14 @@ impl Sessions {
         connection: Connection,
         accept: Option<Accept<'_>>,
     ) -> io::Result<()> {
-        let (_close, (reader, writer)) = (CloseOnDrop(self), tokio::io::split(connection));
+        let _close = CloseOnDrop(self);
+        let (reader, writer) = tokio::io::split(connection);
         let end = tokio::select! {
             biased;
             end = self.receive(reader, accept) => end,
             end = self.send(writer) => end,
         };
+
         match end {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             end => end,
@@ -130,6 +133,7 @@ impl Sessions {
             if !self.state.lock().open.is_empty() {
                 tokio::task::yield_now().await;
             }
+
             let records = self.state.lock().take_unsent();
             writer.write_all(&records).await?;
             writer.flush().await?;
@@ -158,6 +162,7 @@ impl Sessions {
                 result?;
                 continue;
             }
+
             self.send_keep_alive(PING);
             timeout(KEEP_ALIVE_TIMEOUT - delay, record).await.map_err(silent)??;
         }
@@ -171,9 +176,12 @@ impl Sessions {
         let mut header = [0; 7];
         reader.read_exact(&mut header).await?;
         let [kind, id @ .., high, low] = header;
-        let (id, length) = (u32::from_be_bytes(id), u16::from_be_bytes([high, low]));
+        let id = u32::from_be_bytes(id);
+        let length = u16::from_be_bytes([high, low]);
+
         let mut payload = vec![0; length.into()];
         reader.read_exact(&mut payload).await?;
+
         match (kind, accept) {
             (OPEN, Some(accept)) => {
                 let session = self.add(&mut self.state.lock(), id);
@@ -230,12 +238,14 @@ impl AsyncWrite for Session {
         if !state.open.contains_key(&self.id) {
             return Poll::Ready(Ok(bytes.len()));
         }
+
         if state.unsent.len() >= UNSENT_BYTES_MAX {
             if !state.blocked.iter().any(|waker| waker.will_wake(context.waker())) {
                 state.blocked.push(context.waker().clone());
             }
             return Poll::Pending;
         }
+
         let length = bytes.len().min(PAYLOAD_BYTES_MAX);
         state.append(DATA, self.id, &bytes[..length]);
         self.tunnel.has_unsent.notify_one();
@@ -258,6 +268,7 @@ impl Drop for Session {
             state.append(CLOSE, self.id, &[]);
             self.tunnel.has_unsent.notify_one();
         }
+
         if state.open.is_empty() {
             state.open = HashMap::new();
         }

@@ -54,6 +54,7 @@ impl DeferredWrites {
     pub(crate) fn buffer_changes(&mut self, state: &State, applied: AppliedEffects) {
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let next = ChangeBatch { after: state.without_data(), applied, bytes };
+
         match self.later.back_mut().filter(|last| last.bytes < CHUNK_BYTES) {
             Some(last) => last.merge(next),
             None => self.later.push_back(next),
@@ -65,6 +66,7 @@ impl DeferredWrites {
         let buffered = self.later.iter().map(|chunk| chunk.bytes).sum::<usize>();
         let is_due =
             |batch: &ChangeBatch| batch.bytes >= COMPACTED_BYTES_MAX || buffered < BUSY_BYTES;
+
         buffered > BUFFER_BYTES_MAX
             || self.compacted.as_ref().is_some_and(is_due)
             || self.later.front().is_some_and(|next| next.is_compacted(now))
@@ -83,8 +85,10 @@ impl DeferredWrites {
         if !all && !is_full && (BUSY_BYTES..=BUFFER_BYTES_MAX).contains(&buffered) {
             return None;
         }
+
         let mut taken = self.compacted.take();
         self.positions = HashMap::default();
+
         while let Some(next) = self.later.pop_front() {
             let fits = taken.as_ref().is_none_or(|taken| taken.bytes < WRITE_BYTES_MAX);
             let is_due = all || buffered > BUFFER_BYTES_MAX;
@@ -92,12 +96,14 @@ impl DeferredWrites {
                 self.later.push_front(next);
                 break;
             }
+
             buffered -= next.bytes;
             match &mut taken {
                 Some(taken) => taken.merge(next),
                 None => taken = Some(next),
             }
         }
+
         taken.map(|taken| taken.without_compacted(now))
     }
 
@@ -108,19 +114,24 @@ impl DeferredWrites {
             let Some(mut next) = is_due.then(|| self.later.pop_front()).flatten() else {
                 return false;
             };
+
+            // Merge everything but the events, which are deduplicated by key below.
             let events = std::mem::take(&mut next.applied.events);
             next.bytes = 0;
             if let Some(mut earlier) = self.compacted.take() {
                 earlier.merge(next);
                 next = earlier;
             }
+
             let ChangeBatch { applied, bytes, .. } = self.compacted.insert(next);
             for (keyspace, event_id, mut event) in events {
                 let compacted = now.keyspace_state(keyspace).compacted;
                 // Only a history row needs the previous value.
                 event.prev = event.prev.take().filter(|_| event_id.0 > compacted);
                 *bytes += event.entry.estimated_size();
-                let (key, end) = ((keyspace, event.entry.key.clone()), applied.events.len());
+
+                let key = (keyspace, event.entry.key.clone());
+                let end = applied.events.len();
                 let position = self.positions.entry(key).or_insert(end);
                 match applied.events.get_mut(*position).filter(|(_, id, _)| id.0 <= compacted) {
                     Some(overwritten) => {
@@ -134,6 +145,7 @@ impl DeferredWrites {
                 }
             }
         }
+
         true
     }
 

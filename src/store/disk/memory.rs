@@ -85,7 +85,8 @@ impl SimDisk {
     pub(in crate::store) fn simulate_process_crash(&self) {
         let mut contents = self.0.lock();
         contents.run += 1;
-        (contents.fault, contents.failed) = (None, false);
+        contents.fault = None;
+        contents.failed = false;
         contents.flushing = None;
         contents.state = contents.flushed.clone();
     }
@@ -130,7 +131,8 @@ impl SimDisk {
     /// Clears all injected faults and sets the free space.
     pub(in crate::store) fn clear_faults(&self, free: u64) {
         let mut contents = self.0.lock();
-        (contents.fault, contents.free) = (None, free);
+        contents.fault = None;
+        contents.free = free;
     }
 
     /// Sets the free space. At 0, log writes fail.
@@ -154,14 +156,17 @@ impl SimDisk {
         if rows.is_empty() {
             return false;
         }
+
         let nth = choose(rows.len());
-        let Some((key, value)) = rows.iter().nth(nth).map(|(k, v)| (k.clone(), v.to_vec())) else {
+        let Some((key, mut value)) = rows.iter().nth(nth).map(|(k, v)| (k.clone(), v.to_vec()))
+        else {
             return false;
         };
-        let mut value = value;
+
         let bit = choose(value.len() * 8);
         value[bit / 8] ^= 1 << (bit % 8);
         rows.insert(key, value.into());
+
         match location {
             RowLocation::Log => *crash_versions = vec![log.clone()],
             RowLocation::State(_) => *state = flushed.clone(),
@@ -246,13 +251,16 @@ impl Engine for SimDiskHandle {
             contents.failed = true;
             return Err(Error::Disk("no space left on device".to_owned()));
         }
+
         contents.apply(batch.memory);
         let log = contents.log.clone();
         let fault = if sync { contents.next_fault() } else { None };
+
         if sync && fault != Some(FsyncFault::Lost) {
             contents.crash_versions.clear();
         }
         contents.crash_versions.push(log);
+
         contents.failed = fault.is_some();
         match fault {
             None => Ok(()),
@@ -285,6 +293,7 @@ impl Engine for SimDiskHandle {
             contents.flushed = contents.state.clone();
             return Ok(true);
         }
+
         drop(contents);
         Ok(self.sim_disk.begin_flush())
     }

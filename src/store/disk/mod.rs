@@ -13,6 +13,8 @@
 pub(super) mod deferred_writes;
 mod inodes;
 mod journal;
+pub(super) mod keyring;
+pub(super) mod lock;
 #[cfg(test)]
 pub(super) mod memory;
 mod reencrypt;
@@ -31,8 +33,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use rocks::RocksDbEngine;
 pub(super) use rocks::{JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 
+use self::keyring::{Keyring, RowCipher};
 use super::encoding::rows::{POSITION_KEY, RowChange, StateLoader, Table, decode_applied_index};
-use super::encryption::keyring::{self, Keyring, RowCipher};
 use super::error::{Error, IoContext};
 use crate::stdx::format;
 
@@ -127,9 +129,10 @@ pub(super) struct Disk {
     /// The keys for encryption at rest. `None` disables encryption, which the simulation needs in order
     /// to be deterministic.
     keyring: Option<Keyring>,
-    /// Locks that keep writers and background re-encryption ([`reencrypt`]) from running concurrently:
-    /// one for the Raft log and one for the state database.
-    write_locks: [Mutex<()>; 2],
+    /// Keeps writers of the Raft log and background re-encryption ([`reencrypt`]) from running concurrently.
+    log_lock: Mutex<()>,
+    /// The same for writers of the state database.
+    state_lock: Mutex<()>,
     /// The path of the data directory. `None` for a simulated disk.
     dir: Option<PathBuf>,
     /// The durations of synced log writes, in seconds.
@@ -144,7 +147,11 @@ impl Disk {
         if let Ok(disk) = rustix::fs::statvfs(dir) {
             reserve::Reserve::in_dir(dir).make_room_to_open(disk.f_bavail * disk.f_frsize);
             // If no inode can be freed, opening the store reports the lack of space.
-            inodes::SpareInodes::in_dir(dir).release_until_free(inodes::NEEDED_TO_OPEN).ok();
+            if let Err(error) =
+                inodes::SpareInodes::in_dir(dir).release_until_free(inodes::NEEDED_TO_OPEN)
+            {
+                tracing::debug!(%error, "failed to free spare inodes");
+            }
         }
 
         Self::with_encryption(dir, RocksDbEngine::open(dir)?)
@@ -170,16 +177,14 @@ impl Disk {
     }
 
     fn with_engine(engine: Box<dyn Engine>, keyring: Option<Keyring>) -> Self {
-        // etcd's buckets, from 1 ms to 8 s.
-        let [log_syncs, state_writes] =
-            [(); 2].map(|()| Histogram::new(exponential_buckets(0.001, 2.0, 14)));
         Self {
             engine,
             keyring,
-            write_locks: Default::default(),
+            log_lock: Mutex::default(),
+            state_lock: Mutex::default(),
             dir: None,
-            log_syncs,
-            state_writes,
+            log_syncs: disk_latency_histogram(),
+            state_writes: disk_latency_histogram(),
         }
     }
 
@@ -200,6 +205,7 @@ impl Disk {
         let Some(keyring) = &self.keyring else {
             return self.engine.add(batch, location, Change::Put(key, value));
         };
+
         let cipher = batch.cipher.get_or_insert_with(|| keyring.current_cipher());
         let stored = cipher.encrypt(location.associated_data_tag(), key, value);
         self.engine.add(batch, location, Change::Put(key, &stored));
@@ -249,7 +255,7 @@ impl Disk {
 
     /// Writes a batch to the state database. It becomes durable with the next memtable flush.
     pub(super) fn write_state(&self, batch: Batch) -> Result<(), Error> {
-        let _lock = self.write_locks[1].lock();
+        let _lock = self.state_lock.lock();
         let started = Instant::now();
         self.engine.write_state(batch)?;
         self.state_writes.observe(started.elapsed().as_secs_f64());
@@ -269,7 +275,7 @@ impl Disk {
     /// Writes log rows. With `sync`, they are durable when this returns. An error must terminate the
     /// process, because the kernel may drop dirty pages after a failed fsync.
     pub(super) fn write_log(&self, batch: Batch, sync: bool) -> Result<(), Error> {
-        let _lock = self.write_locks[0].lock();
+        let _lock = self.log_lock.lock();
         let started = Instant::now();
         self.engine.write_log(batch, sync)?;
         if sync {
@@ -280,7 +286,7 @@ impl Disk {
 
     /// Records how far the log is synced, so that recovery reports missing records as corruption.
     pub(super) fn mark_log_synced(&self) -> Result<(), Error> {
-        let _lock = self.write_locks[0].lock();
+        let _lock = self.log_lock.lock();
         self.engine.mark_log_synced()
     }
 
@@ -339,7 +345,13 @@ impl Disk {
 
     /// Returns the size of the state database's files.
     pub(super) fn state_bytes(&self) -> Option<u64> {
-        let files = std::fs::read_dir(self.dir.as_ref()?.join(STATE_DIR)).ok()?;
+        let files = std::fs::read_dir(self.dir.as_ref()?.join(STATE_DIR))
+            .inspect_err(
+                |error| tracing::debug!(%error, "failed to list the state database's files"),
+            )
+            .ok()?;
+
+        // RocksDB may delete a file between the listing and this call.
         Some(files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum())
     }
 
@@ -347,6 +359,11 @@ impl Disk {
     pub(super) fn free_bytes(&self) -> Result<u64, Error> {
         self.engine.free_bytes()
     }
+}
+
+/// Returns a histogram with etcd's buckets, from 1 ms to 8 s.
+fn disk_latency_histogram() -> Histogram {
+    Histogram::new(exponential_buckets(0.001, 2.0, 14))
 }
 
 /// Returns whether a directory without a key file holds unencrypted rows. Fails if it holds encrypted

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::MutexGuard;
 
 use super::{Batch, Disk, RowLocation};
-use crate::store::encryption::keyring::{Encryption, RowCipher};
+use crate::store::disk::keyring::{Encryption, RowCipher};
 use crate::store::error::Error;
 
 /// The maximum number of records that re-encryption scans while it holds the write lock.
@@ -35,8 +35,10 @@ impl Disk {
         should_stop: &dyn Fn() -> bool,
     ) -> Result<bool, Error> {
         let Some(keyring) = &self.keyring else { return Ok(true) };
+
         while !keyring.encryption_status().is_rotation_complete() {
             let cipher = keyring.current_cipher();
+
             // A write batch that was started before the key rotation may still write rows with an old key
             // into a range that this pass has already scanned. In that case the rows are scanned again.
             let old_key_in_use = keyring.old_key_in_use();
@@ -52,6 +54,7 @@ impl Disk {
             if old_key_in_use {
                 continue;
             }
+
             for location in RowLocation::ALL {
                 self.engine.compact(location)?;
                 if should_stop() {
@@ -70,33 +73,37 @@ impl Disk {
         from: &[u8],
         cipher: &Arc<RowCipher>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let log = location == RowLocation::Log;
-        let lock = self.write_locks[usize::from(!log)].lock();
+        let is_log = location == RowLocation::Log;
+        let lock = if is_log { self.log_lock.lock() } else { self.state_lock.lock() };
+
         let mut batch = Batch { cipher: Some(cipher.clone()), ..Batch::default() };
-        let (mut rows, mut bytes, mut any, mut next) = (0, 0, false, None);
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut has_changes = false;
+        let mut next = None;
         self.engine.scan(location, from, &mut |key, stored| {
             if rows == STEP_ROWS_MAX || bytes >= STEP_BYTES_MAX {
                 next = Some(key.to_vec());
                 return Ok(false);
             }
-            (rows, bytes) = (rows + 1, bytes + stored.len());
+
+            rows += 1;
+            bytes += stored.len();
             if !cipher.matches_key_id(stored) {
-                self.add_encrypted_row(
-                    &mut batch,
-                    location,
-                    key,
-                    &self.decrypt_row(location, key, stored)?,
-                );
-                any = true;
+                let value = self.decrypt_row(location, key, stored)?;
+                self.add_encrypted_row(&mut batch, location, key, &value);
+                has_changes = true;
             }
             Ok(true)
         })?;
-        if any {
-            match log {
+
+        if has_changes {
+            match is_log {
                 true => self.engine.write_log(batch, false)?,
                 false => self.engine.write_state(batch)?,
             }
         }
+
         // Hand the write lock to a waiting writer, so that re-encryption cannot starve it.
         MutexGuard::unlock_fair(lock);
         Ok(next)

@@ -59,9 +59,11 @@ impl Reserve {
 
     /// Tops up the disk's `free` bytes, so that a master can start and take the deletions that free more.
     pub fn make_room_to_open(&self, free: u64) {
-        if free < OPEN_BYTES {
-            // If there is no reserve, opening the store reports the lack of space.
-            self.release(OPEN_BYTES - free).ok();
+        // If there is no reserve, opening the store reports the lack of space.
+        if free < OPEN_BYTES
+            && let Err(error) = self.release(OPEN_BYTES - free)
+        {
+            tracing::debug!(%error, "failed to release the reserve");
         }
     }
 

@@ -104,17 +104,20 @@ fn db_options() -> Options {
     options.create_missing_column_families(true);
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_paranoid_checks(true);
+
     options.set_max_background_jobs(BACKGROUND_JOBS);
     options.set_max_open_files(OPEN_FILES_MAX);
     // Files are read sequentially, so the kernel should read ahead.
     options.set_advise_random_on_open(false);
     options.set_max_file_opening_threads(1);
+
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1024 * 1024);
     options.set_skip_stats_update_on_db_open(true);
+
     options.set_max_manifest_file_size(4 * 1024 * 1024);
     options
 }
@@ -123,17 +126,20 @@ fn column_family_options(of: Table, cache: &Cache) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
+
     let mut options = Options::default();
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     options.set_max_write_buffer_number(3);
     options.set_target_file_size_base(MEMTABLE_BYTES as u64);
+
     if of != Table::Meta {
         table.set_block_size(SCANNED_BLOCK_BYTES);
         options.set_level_zero_file_num_compaction_trigger(FILES_PER_COMPACTION);
         options.set_level_zero_slowdown_writes_trigger(4 * FILES_PER_COMPACTION);
         options.set_level_zero_stop_writes_trigger(6 * FILES_PER_COMPACTION);
     }
+
     options.set_block_based_table_factory(&table);
     options
 }
@@ -146,6 +152,7 @@ fn open(
     if families.iter().all(|family| family.name() != DEFAULT_COLUMN_FAMILY_NAME) {
         families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, Options::default()));
     }
+
     DB::open_cf_descriptors(options, dir, families).map_err(|error| {
         let text = error.to_string();
         let locked = text.contains("lock hold by") || text.contains("While lock file");
@@ -178,11 +185,13 @@ fn migrate_legacy_log(old: &Path, log: &Journal) -> Result<(), Error> {
             changes.add(&Change::Put(&key, &value));
         }
         log.write(changes, true)?;
+
         drop(database);
         // The deletion of the legacy log must be durable before newer entries are written to the journal.
         fs::remove_file(&current).io_context("remove", &current)?;
         fs::File::open(old).and_then(|old| old.sync_all()).io_context("sync", old)?;
     }
+
     if old.exists() { fs::remove_dir_all(old).io_context("remove", old) } else { Ok(()) }
 }
 
@@ -206,11 +215,13 @@ impl RocksDbEngine {
         state.set_atomic_flush(true);
         state.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
         state.set_paranoid_checks(intact);
+
         let families = TABLES.map(|table| {
             let mut options = column_family_options(table, &cache);
             options.set_disable_auto_compactions(!intact);
             ColumnFamilyDescriptor::new(table_name(table), options)
         });
+
         let state = open(&dir.join(STATE_DIR), &state, families.into())?;
         Ok(Self { dir: dir.to_owned(), log: open_log(dir), state, cache })
     }
@@ -231,16 +242,23 @@ impl RocksDbEngine {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+
         let mut old_files = self.table_files(table)?;
         for _ in 0..COMPACTION_ATTEMPTS_MAX {
-            let all = (None::<&[u8]>, None::<&[u8]>);
-            self.state.compact_range_cf_opt(self.column_family(table), all.0, all.1, &options);
+            self.state.compact_range_cf_opt(
+                self.column_family(table),
+                None::<&[u8]>,
+                None::<&[u8]>,
+                &options,
+            );
+
             let live_files = self.table_files(table)?;
             old_files.retain(|name| live_files.contains(name));
             if old_files.is_empty() {
                 return Ok(());
             }
         }
+
         Err(Error::Disk(format!(
             "failed to compact {}: old files remain; the file LOG there has the cause",
             self.state.path().display()
@@ -265,7 +283,9 @@ impl RocksDbEngine {
 impl Engine for RocksDbEngine {
     fn add(&self, batch: &mut Batch, location: RowLocation, change: Change) {
         let RowLocation::State(table) = location else { return batch.journal.add(&change) };
-        let (rows, family) = (&mut batch.rocks.0, self.column_family(table));
+
+        let rows = &mut batch.rocks.0;
+        let family = self.column_family(table);
         match change {
             Change::Put(key, value) => rows.put_cf(family, key, value),
             Change::Delete(key) => rows.delete_cf(family, key),
@@ -302,6 +322,7 @@ impl Engine for RocksDbEngine {
     fn flush_state(&self, wait: bool) -> Result<bool, Error> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
+
         let [state, history, meta] = TABLES.map(|table| self.column_family(table));
         match self.state.flush_cfs_opt(&[&state, &history, &meta], &options) {
             Ok(()) => Ok(true),
@@ -313,6 +334,7 @@ impl Engine for RocksDbEngine {
 
     fn scan(&self, location: RowLocation, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let RowLocation::State(table) = location else { return self.log()?.scan(from, row) };
+
         let mut rows = self.state.raw_iterator_cf_opt(self.column_family(table), scan_options());
         rows.seek(from);
         while let Some((key, value)) = rows.item() {
@@ -321,6 +343,7 @@ impl Engine for RocksDbEngine {
             }
             rows.next();
         }
+
         rows.status().map_err(|error| read_error("read", self.state.path(), &error))
     }
 
@@ -335,6 +358,7 @@ impl Engine for RocksDbEngine {
         let state = TABLES
             .map(|table| self.state.property_int_value_cf(self.column_family(table), MEMTABLES));
         let state = state.into_iter().filter_map(|size| size.ok().flatten()).sum::<u64>();
+
         let log = self.log.as_ref().map_or(0, Journal::memory_bytes);
         state + self.cache.get_usage() as u64 + log
     }

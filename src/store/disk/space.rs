@@ -89,7 +89,8 @@ impl SpaceMonitor {
     /// Creates a free-space monitor for `dir`. The first check that finds enough space creates the
     /// ballast file.
     pub(crate) fn new(
-        (dir, disk): (&Path, Arc<Disk>),
+        dir: &Path,
+        disk: Arc<Disk>,
         clock: SharedClock,
         min: u64,
         ballast_bytes: u64,
@@ -140,6 +141,7 @@ impl SpaceMonitor {
                 return;
             }
         };
+
         let now = FreeSpaceDecision { reject: self.low.is_some(), ballast: self.ballast };
         let next = plan(free, self.min, self.ballast_bytes, now);
         if next.reject != now.reject {
@@ -149,6 +151,7 @@ impl SpaceMonitor {
                 false => tracing::info!(free, "disk space recovered, accepting writes"),
             }
         }
+
         self.low = next.reject.then_some(free);
         self.update_reserve(free);
 

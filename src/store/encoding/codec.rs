@@ -6,11 +6,12 @@
 
 use bytes::Bytes;
 
+use crate::stdx::varint;
 use crate::store::error::Error;
 
 /// The format byte that marks an encoded record as a plaintext payload followed by a CRC-32.
 const FORMAT_PLAIN: u8 = 1;
-/// The format byte that marks an encoded record as encrypted (see `encryption::keyring`).
+/// The format byte that marks an encoded record as encrypted (see `disk::keyring`).
 pub(crate) const FORMAT_ENCRYPTED: u8 = 2;
 /// The encryption key id in the header of a record that is not encrypted.
 const KEY_NONE: u8 = 0;
@@ -27,6 +28,7 @@ pub(crate) fn encode_with_checksum(payload: impl FnOnce(&mut Writer)) -> Vec<u8>
     let mut writer = Writer(Vec::with_capacity(ROW_BYTES));
     writer.0.extend_from_slice(&[FORMAT_PLAIN, KEY_NONE]);
     payload(&mut writer);
+
     let mut bytes = writer.0;
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
@@ -39,10 +41,12 @@ pub(crate) fn verify_envelope(bytes: &[u8]) -> Result<&[u8], Error> {
     if bytes.len() < ENVELOPE_BYTES {
         return Err(corrupt("a row is too short"));
     }
+
     let (body, checksum) = bytes.split_at(bytes.len() - 4);
     if crc32fast::hash(body).to_le_bytes() != checksum {
         return Err(corrupt("a row's checksum does not match"));
     }
+
     match body[..2] {
         [FORMAT_PLAIN, KEY_NONE] => Ok(&body[2..]),
         [format, key] => Err(Error::UnsupportedVersion(format!("a row of format {format}.{key}"))),
@@ -59,12 +63,8 @@ impl Writer {
         self.0.push(byte);
     }
 
-    pub(crate) fn write_varint(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.0.push(number as u8 | 0x80);
-            number >>= 7;
-        }
-        self.0.push(number as u8);
+    pub(crate) fn write_varint(&mut self, number: u64) {
+        varint::write(&mut self.0, number);
     }
 
     pub(crate) fn write_varints(&mut self, numbers: &[u64]) {
@@ -73,8 +73,7 @@ impl Writer {
 
     pub(crate) fn write_byte_string(&mut self, bytes: &[u8]) {
         self.reserve(bytes.len());
-        self.write_varint(bytes.len() as u64);
-        self.0.extend_from_slice(bytes);
+        varint::write_bytes(&mut self.0, bytes);
     }
 
     /// Reserves capacity for `bytes`, plus some spare if the buffer grows. Otherwise the few bytes after
@@ -91,14 +90,19 @@ impl Writer {
     }
 }
 
+fn truncated() -> Error {
+    Error::Corrupt("a record is truncated".to_owned())
+}
+
 /// Reads values from a buffer. Malformed input is [`Error::Corrupt`].
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], Error> {
         if length > self.0.len() {
-            return Err(Error::Corrupt("a record is truncated".to_owned()));
+            return Err(truncated());
         }
+
         let (taken, rest) = self.0.split_at(length);
         self.0 = rest;
         Ok(taken)
@@ -109,15 +113,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_varint(&mut self) -> Result<u64, Error> {
-        let mut number = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.read_byte()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(number);
-            }
-        }
-        Err(Error::Corrupt("a varint is too long".to_owned()))
+        varint::read(&mut self.0).map_err(|error| match error {
+            varint::Error::Truncated => truncated(),
+            varint::Error::TooLong => Error::Corrupt(error.to_string()),
+        })
     }
 
     pub(crate) fn read_byte_slice(&mut self) -> Result<&'a [u8], Error> {

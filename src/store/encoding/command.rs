@@ -6,9 +6,9 @@
 //! concatenates the buffers.
 
 use super::codec::{Reader, Writer};
+use crate::store::condition::{Field, NESTING_MAX, Nested, Relation};
 use crate::store::error::Error;
-use crate::store::state::condition::{Field, NESTING_MAX, Nested, Relation};
-use crate::store::state::lease::LeaseOp;
+use crate::store::lease::LeaseOp;
 use crate::store::txn::{Compare, KeyRange, Keyspace, Op, Txn};
 
 /// The format version of the payload of a Raft log entry.
@@ -57,8 +57,12 @@ impl TxnBatchId {
     }
 
     pub(crate) fn read(reader: &mut Reader) -> Result<Self, Error> {
-        let (member, session) = (reader.read_varint()?, reader.read_varint()?);
-        Ok(Self { member, session, group: reader.read_varint()?, oldest: reader.read_varint()? })
+        Ok(Self {
+            member: reader.read_varint()?,
+            session: reader.read_varint()?,
+            group: reader.read_varint()?,
+            oldest: reader.read_varint()?,
+        })
     }
 
     /// Decodes a Raft entry's `context` field. Returns `None` for an entry without transactions.
@@ -77,11 +81,13 @@ pub(crate) fn encode<'a>(
     let size = txns.clone().map(<[u8]>::len).sum::<usize>();
     let mut writer = Writer(Vec::with_capacity(size + 16 + compact.len() * 10));
     writer.write_byte(VERSION);
+
     writer.write_varint(compact.len() as u64);
     for (keyspace, revision) in compact {
         writer.write_byte(keyspace.byte());
         writer.write_varint(*revision);
     }
+
     writer.write_varint(txns.len() as u64);
     txns.for_each(|txn| writer.0.extend_from_slice(txn));
     writer.0
@@ -93,12 +99,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     if version != VERSION {
         return Err(Error::unknown_tag("a log entry of version", version));
     }
+
     let compact = (0..reader.read_item_count()?)
         .map(|_| Ok((read_keyspace(&mut reader)?, reader.read_varint()?)))
         .collect::<Result<_, Error>>()?;
     let txns = (0..reader.read_item_count()?)
         .map(|_| read_txn(&mut reader))
         .collect::<Result<_, Error>>()?;
+
     reader.expect_end_of_input()?;
     Ok(Command { compact, txns })
 }
@@ -107,6 +115,7 @@ pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
     let mut writer = Writer::default();
     writer.write_byte(txn.keyspace.byte());
     writer.write_optional_varint(txn.term);
+
     match txn.request_id {
         None => writer.write_byte(0),
         Some(id) => {
@@ -114,6 +123,7 @@ pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
             writer.0.extend_from_slice(&id.to_be_bytes());
         }
     }
+
     write_branches(&mut writer, &txn.compares, &txn.success, &txn.failure);
     writer.0
 }
@@ -133,6 +143,7 @@ fn read_branches(reader: &mut Reader, depth: usize) -> Result<Nested, Error> {
     if depth > NESTING_MAX {
         return Err(Error::Corrupt("a transaction is nested too deep".to_owned()));
     }
+
     let compares =
         (0..reader.read_item_count()?).map(|_| read_compare(reader)).collect::<Result<_, _>>()?;
     let success =
@@ -154,6 +165,7 @@ fn read_txn(reader: &mut Reader) -> Result<Txn, Error> {
         0 => None,
         _ => Some(u128::from_be_bytes(reader.take(16)?.try_into().unwrap_or_default())),
     };
+
     let Nested { compares, success, failure } = read_branches(reader, 0)?;
     Ok(Txn { keyspace, term, request_id, compares, success, failure, patient: false })
 }
@@ -193,6 +205,7 @@ fn write_compare(writer: &mut Writer, compare: &Compare) {
             return write_field(writer, field);
         }
     };
+
     writer.write_byte(tag);
     writer.write_byte_string(key);
     writer.write_varint(equals);
@@ -209,6 +222,7 @@ fn write_field(writer: &mut Writer, field: &Field) {
             return writer.write_byte_string(value);
         }
     };
+
     writer.write_byte(tag);
     writer.write_varint(number.cast_unsigned());
 }
@@ -218,6 +232,7 @@ fn read_field(reader: &mut Reader) -> Result<Field, Error> {
     if tag == 5 {
         return Ok(Field::Value(reader.read_owned_bytes()?));
     }
+
     let number = reader.read_varint()?.cast_signed();
     match tag {
         1 => Ok(Field::CreateRevision(number)),
@@ -229,18 +244,7 @@ fn read_field(reader: &mut Reader) -> Result<Field, Error> {
 }
 
 fn read_compare(reader: &mut Reader) -> Result<Compare, Error> {
-    let tag = reader.read_byte()?;
-    if tag == 5 {
-        return Ok(Compare::RangeEmpty { range: read_range(reader)? });
-    }
-    if tag == 6 {
-        let range = read_range(reader)?;
-        let byte = reader.read_byte()?;
-        let relation = Relation::from_byte(byte)
-            .ok_or_else(|| Error::unknown_tag("a log entry with relation", byte))?;
-        return Ok(Compare::Each { range, field: read_field(reader)?, relation });
-    }
-    match tag {
+    match reader.read_byte()? {
         1 => Ok(Compare::ModRevision {
             key: reader.read_owned_bytes()?,
             equals: reader.read_varint()?,
@@ -256,7 +260,15 @@ fn read_compare(reader: &mut Reader) -> Result<Compare, Error> {
             key: reader.read_owned_bytes()?,
             equals: reader.read_owned_bytes()?,
         }),
-        _ => Err(Error::unknown_tag("a log entry with comparison", tag)),
+        5 => Ok(Compare::RangeEmpty { range: read_range(reader)? }),
+        6 => {
+            let range = read_range(reader)?;
+            let byte = reader.read_byte()?;
+            let relation = Relation::from_byte(byte)
+                .ok_or_else(|| Error::unknown_tag("a log entry with relation", byte))?;
+            Ok(Compare::Each { range, field: read_field(reader)?, relation })
+        }
+        tag => Err(Error::unknown_tag("a log entry with comparison", tag)),
     }
 }
 
@@ -284,6 +296,7 @@ fn write_op(writer: &mut Writer, op: &Op) {
         Op::PutLeased { key, value, lease } => {
             writer.write_byte(5);
             writer.write_byte_string(key);
+            // The two lowest bits say whether a value and a lease follow.
             writer.write_byte(u8::from(value.is_some()) | u8::from(lease.is_some()) << 1);
             value.iter().for_each(|value| writer.write_byte_string(value));
             lease.iter().for_each(|lease| writer.write_varint(lease.cast_unsigned()));
@@ -310,8 +323,10 @@ fn write_lease(writer: &mut Writer, op: &LeaseOp) {
         LeaseOp::Renew { id } => (10, id),
         LeaseOp::Revoke { id, .. } => (11, id),
     };
+
     writer.write_byte(tag);
     writer.write_varint(id.cast_unsigned());
+
     match op {
         LeaseOp::Grant { ttl, .. } => writer.write_varint(*ttl),
         LeaseOp::Renew { .. } => {}
@@ -332,7 +347,8 @@ fn read_lease_op(tag: u8, reader: &mut Reader) -> Result<Op, Error> {
 fn read_op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
     match reader.read_byte()? {
         1 => {
-            let (key, value) = (reader.read_owned_bytes()?, reader.read_owned_bytes()?);
+            let key = reader.read_owned_bytes()?;
+            let value = reader.read_owned_bytes()?;
             let slot = reader.read_optional_varint()?.map(u32::try_from).transpose();
             let slot = slot.map_err(|_| Error::Corrupt("a slot is too large".to_owned()))?;
             Ok(Op::Put { key, value, slot, expires_at_ms: reader.read_optional_varint()? })
@@ -341,7 +357,8 @@ fn read_op(reader: &mut Reader, depth: usize) -> Result<Op, Error> {
         3 => Ok(Op::DeleteRange { range: read_range(reader)? }),
         4 => Ok(Op::Get { key: reader.read_owned_bytes()? }),
         5 => {
-            let (key, parts) = (reader.read_owned_bytes()?, reader.read_byte()?);
+            let key = reader.read_owned_bytes()?;
+            let parts = reader.read_byte()?;
             let value = if parts & 1 == 0 { None } else { Some(reader.read_owned_bytes()?) };
             let lease =
                 if parts & 2 == 0 { None } else { Some(reader.read_varint()?.cast_signed()) };

@@ -15,13 +15,13 @@ use foldhash::{HashMap, HashMapExt, HashSet, HashSetExt};
 use super::codec::{Reader, Writer, encode_with_checksum, verify_envelope};
 use crate::stdx::format;
 use crate::store::error::Error;
-use crate::store::state::lease::Lease;
+use crate::store::lease::Lease;
 use crate::store::state::machine::{
     AppliedEffects, AppliedTxnBatches, EventId, RequestOutcome, State,
 };
-use crate::store::state::stored;
+use crate::store::state::version;
+use crate::store::stored;
 use crate::store::txn::{Entry, Event, EventKind, Keyspace, Slot};
-use crate::store::version;
 
 /// The column family of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
@@ -95,6 +95,7 @@ fn write_entry(writer: &mut Writer, entry: &Entry) {
     writer.write_optional_varint(entry.slot.map(|slot| u64::from(slot.offset)));
     writer.write_byte(entry.slot.map_or(0, |slot| slot.digits));
     writer.write_byte_string(&entry.value);
+
     // The lease id is optional and last, so that rows written before leases existed still decode.
     if entry.lease != 0 {
         writer.write_varint(entry.lease.cast_unsigned());
@@ -110,6 +111,7 @@ fn read_entry(key: Bytes, reader: &mut Reader) -> Result<Entry, Error> {
     let digits = reader.read_byte()?;
     let value = reader.read_owned_bytes()?;
     let lease = if reader.0.is_empty() { 0 } else { reader.read_varint()?.cast_signed() };
+
     let slot = offset.map(|offset| Slot { offset: offset as u32, digits });
     if slot.is_some_and(|slot| slot.offset as usize + slot.digits as usize > value.len()) {
         return Err(Error::Corrupt("a revision slot is outside its value".to_owned()));
@@ -203,11 +205,13 @@ pub(crate) fn emit_changed_rows(
     applied: &AppliedEffects,
     mut emit: impl FnMut(RowChange),
 ) {
+    // Newest first, because only the last event of each key determines its row.
     let mut newer = HashSet::with_capacity(applied.events.len());
     for (keyspace, event_id, event) in applied.events.iter().rev() {
         if event_id.0 > state.keyspace_state(*keyspace).compacted {
             emit(event_row(*keyspace, *event_id, event));
         }
+
         if !newer.insert((*keyspace, &event.entry.key)) {
             continue;
         }
@@ -218,6 +222,7 @@ pub(crate) fn emit_changed_rows(
             }
         }
     }
+
     let compacted: BTreeMap<Keyspace, u64> = applied.compacted.iter().copied().collect();
     for (keyspace, revision) in compacted {
         let from = history_key(keyspace, (0, 0));
@@ -227,23 +232,27 @@ pub(crate) fn emit_changed_rows(
             history_key(keyspace, (revision + 1, 0)),
         ));
     }
+
     for (id, outcome) in &applied.requests {
         emit(match outcome {
             Some(outcome) => request_outcome_row(*id, outcome),
             None => RowChange::Delete(Table::Meta, request_key(*id)),
         });
     }
+
     for member in &applied.applied_groups {
         if let Some(applied_groups) = state.applied_groups.get(member) {
             emit(applied_groups_row(*member, applied_groups));
         }
     }
+
     for (id, lease) in &applied.leases {
         emit(match lease {
             Some(lease) => lease_row(lease),
             None => RowChange::Delete(Table::Meta, lease_key(*id)),
         });
     }
+
     emit(applied_position_row(state));
 }
 
@@ -264,6 +273,7 @@ pub(crate) fn emit_row_page(
     mut emit: impl FnMut(RowChange),
 ) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = 0;
+
     // Emits one record. Returns the next page's cursor once this page's size limit is reached.
     let mut push = |row: RowChange| {
         let RowChange::Put(table, key, value) = &row else { return None };
@@ -272,15 +282,20 @@ pub(crate) fn emit_row_page(
         emit(row);
         cursor
     };
+
+    // A cursor is the table and key of the last row that was emitted.
     let mut reader = Reader(cursor);
     let table = if cursor.is_empty() { Table::State as u8 } else { reader.read_byte()? };
-    let (mut first, mut key, mut lease) = (Keyspace::ALL[0], None, None);
+    let mut first = Keyspace::ALL[0];
+    let mut key = None;
+    let mut lease = None;
     if table == Table::Meta as u8 {
         lease = Some(decode_lease_id(reader.0)?);
     } else if !reader.0.is_empty() {
         first = read_keyspace(&mut reader)?;
         key = Some(reader.0);
     }
+
     if table == Table::State as u8 {
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
             let from = key.take().map_or(Bound::Unbounded, Bound::Excluded);
@@ -293,6 +308,7 @@ pub(crate) fn emit_row_page(
         }
         first = Keyspace::ALL[0];
     }
+
     if table <= Table::History as u8 {
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
             let from = key.take().map(parse_event_id).transpose()?;
@@ -305,6 +321,7 @@ pub(crate) fn emit_row_page(
             }
         }
     }
+
     if lease.is_none() {
         // Request ids and applied transaction groups are emitted in one page, because their numbers are
         // bounded.
@@ -315,11 +332,13 @@ pub(crate) fn emit_row_page(
             drop(push(applied_groups_row(*member, applied_groups)))
         });
     }
+
     for lease in state.leases.iter_after_id(lease) {
         if let Some(cursor) = push(lease_row(lease)) {
             return Ok(Some(cursor));
         }
     }
+
     push(applied_position_row(state));
     Ok(None)
 }
@@ -381,6 +400,7 @@ impl StateLoader {
                 let mut row = Reader(key);
                 let keyspace = read_keyspace(&mut row)?;
                 let entry = read_entry(Bytes::copy_from_slice(row.0), reader)?;
+
                 self.state.leases.attach_key(entry.lease, &entry.key);
                 let map = &mut self.state.keyspace_state_mut(keyspace).map;
                 stored::insert_loaded(keyspace, map, entry);
@@ -407,21 +427,23 @@ impl StateLoader {
                 if key.len() == APPLIED_GROUPS_KEY_BYTES && key[0] == APPLIED_GROUPS_PREFIX =>
             {
                 let member = u64::from_be_bytes(key[1..].try_into().unwrap_or_default());
-                let (session, below) = (reader.read_varint()?, reader.read_varint()?);
+                let session = reader.read_varint()?;
+                let below = reader.read_varint()?;
                 let out_of_order = (0..reader.read_item_count()?)
                     .map(|_| reader.read_varint())
-                    .collect::<Result<_, _>>();
-                self.state.applied_groups.insert(
-                    member,
-                    AppliedTxnBatches { session, below, out_of_order: out_of_order? },
-                );
+                    .collect::<Result<_, _>>()?;
+                self.state
+                    .applied_groups
+                    .insert(member, AppliedTxnBatches { session, below, out_of_order });
             }
             Table::Meta if key.len() == LEASE_KEY_BYTES && key[0] == LEASE_PREFIX => {
-                let (ttl, renewed) = (reader.read_varint()?, reader.read_varint()?);
+                let ttl = reader.read_varint()?;
+                let renewed = reader.read_varint()?;
                 self.state.leases.put(Lease { id: decode_lease_id(key)?, ttl, renewed });
             }
             Table::Meta => return Err(Error::UnsupportedVersion("a metadata row".to_owned())),
         }
+
         reader
             .expect_end_of_input()
             .map_err(|_| Error::UnsupportedVersion("a row with more fields".to_owned()))
@@ -434,11 +456,13 @@ impl StateLoader {
             space.revision = reader.read_varint()?;
             space.compacted = reader.read_varint()?;
         }
+
         self.state.members = reader.read_owned_bytes()?;
         for space in &mut self.state.spaces {
             space.logical_compacted =
                 if reader.0.is_empty() { space.compacted } else { reader.read_varint()? };
         }
+
         self.has_position = true;
         Ok(())
     }
@@ -449,17 +473,24 @@ impl StateLoader {
         if !self.has_position {
             let empty = self.events.is_empty()
                 && self.state.spaces.iter().all(|space| space.map.is_empty());
-            let lost = || Error::Corrupt("the state has rows but no position row".to_owned());
-            return if empty { Ok(None) } else { Err(lost()) };
+            return if empty {
+                Ok(None)
+            } else {
+                Err(Error::Corrupt("the state has rows but no position row".to_owned()))
+            };
         }
+
+        // Newest first, because the value after an event is the value before the key's next one.
         self.events
             .sort_by_key(|(keyspace, event_id, _)| std::cmp::Reverse((*keyspace, *event_id)));
+
         let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> =
             HashMap::with_capacity(self.events.len());
         for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
             let space = self.state.keyspace_state_mut(keyspace);
             let slot = (keyspace, raw.key.clone());
             let after = newer.insert(slot, raw.prev.clone()).unwrap_or_else(|| space.get(&raw.key));
+
             let entry = match raw.kind {
                 EventKind::Put => after.filter(|entry| entry.mod_revision == event_id.0),
                 EventKind::Delete => raw.prev.clone(),
@@ -467,6 +498,7 @@ impl StateLoader {
             let entry = entry.ok_or_else(|| {
                 Error::Corrupt(format!("history at {} does not match the state", event_id.0))
             })?;
+
             let event = Event { revision: event_id.0, kind: raw.kind, entry, prev: raw.prev };
             space.push_event(event_id, event);
         }
@@ -490,9 +522,11 @@ fn parse_event_id(row: &[u8]) -> Result<EventId, Error> {
 fn read_raw_event(reader: &mut Reader, current: &stored::Entries) -> Result<RawEvent, Error> {
     let kind = if reader.read_byte()? == 0 { EventKind::Put } else { EventKind::Delete };
     let key = reader.read_byte_slice()?;
+
     // All versions of a key share one key buffer.
     let shared = current.get_key_value(key).map(|(key, _)| key.clone());
     let key = shared.unwrap_or_else(|| Bytes::copy_from_slice(key));
+
     let prev = match reader.read_byte()? {
         0 => None,
         _ => Some(Arc::new(read_entry(key.clone(), reader)?)),

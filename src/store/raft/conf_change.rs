@@ -53,12 +53,15 @@ impl Node {
             let _ = reply.send(status);
             return Ok(());
         }
+
         // No leader is known, so drop the reply channel. The caller retries the membership request.
         let Some(leader) = self.leader() else { return Ok(()) };
+
         let request_id = self.next_request_id;
         self.next_request_id += 1;
         self.membership_requests.retain(|_, reply| !reply.is_closed());
         self.membership_requests.insert(request_id, reply);
+
         self.send_to(leader, &PeerMessage::MembershipRequest { request_id, goal });
         Ok(())
     }
@@ -84,6 +87,7 @@ impl Node {
             || self.raw.raft.has_pending_conf()
             || !members.outgoing.is_empty()
             || !self.accepts_writes();
+
         let (id, kind, changes_voters) = match goal {
             MembershipGoal::Learner(0) => return reject("the member id must not be 0".to_owned()),
             MembershipGoal::Learner(id) if members.contains(id) => return Ok(ChangeStatus::Done),
@@ -118,15 +122,18 @@ impl Node {
             MembershipGoal::Removed(id) => (id, ConfChangeType::RemoveNode, false),
             MembershipGoal::Leader(to) => return self.transfer_leadership(&members, to),
         };
+
         if busy {
             return Ok(ChangeStatus::InProgress);
         }
+
         tracing::info!(member = id, ?kind, "proposing membership change");
         let single = ConfChangeSingle { change_type: kind.into(), node_id: id };
         let mut change = ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
         if changes_voters {
             change.set_transition(ConfChangeTransition::Implicit);
         }
+
         match self.raw.propose_conf_change(Vec::new(), change) {
             Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(ChangeStatus::InProgress),
             Err(error) => Err(raft_error(error)),
@@ -150,6 +157,7 @@ impl Node {
         if rest.is_empty() {
             return Some(RemovalBlocker::Rejected(format!("{id} is the last voter")));
         }
+
         let timeout = self.config.election_ticks as u64;
         let now = self.ticks;
         self.removals.retain(|_, removal| now - removal.last <= timeout);
@@ -157,6 +165,7 @@ impl Node {
             self.raw.ping();
             PendingRemoval { first: now, last: now }
         });
+
         // Ignore messages received in the first tick after the removal request: they may have been sent
         // before it.
         let has_responded = |voter: &u64| {
@@ -164,14 +173,17 @@ impl Node {
                 || self.last_heard.get(voter).is_some_and(|tick| *tick > removal.first + 1)
         };
         let active = rest.iter().filter(|voter| has_responded(voter)).count();
-        let (all, needed) = (rest.len(), rest.len() / 2 + 1);
+        let all = rest.len();
+        let needed = rest.len() / 2 + 1;
         if active >= needed {
             return None;
         }
+
         if now - removal.first <= timeout {
             self.removals.insert(id, PendingRemoval { last: now, ..removal });
             return Some(RemovalBlocker::AwaitingResponses);
         }
+
         Some(RemovalBlocker::Rejected(format!(
             "without {id} only {active} of {all} voters would answer, and {needed} are needed: \
              remove those that do not answer first"
@@ -188,6 +200,7 @@ impl Node {
         if to == Some(self_id) {
             return Ok(ChangeStatus::Done);
         }
+
         let matched = |id: u64| self.raw.raft.prs().get(id).map_or(0, |progress| progress.matched);
         let others = || members.voters.iter().copied().filter(|id| *id != self_id);
         let target = match to {
@@ -202,6 +215,7 @@ impl Node {
                 .filter(|id| self.is_peer_recently_active(*id))
                 .max_by_key(|id| matched(*id)),
         };
+
         if let Some(target) = target {
             self.raw.transfer_leader(target);
         }

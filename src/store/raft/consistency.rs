@@ -78,6 +78,7 @@ impl Node {
         if self.ticks - self.checks.last_check_tick < self.config.check_ticks {
             return Ok(());
         }
+
         if self.members_to_hash_check().len() < 2 {
             // There is no other member to compare with.
             self.checks.hashes.clear();
@@ -87,6 +88,7 @@ impl Node {
         if !self.accepts_writes() {
             return Ok(());
         }
+
         self.checks.last_check_tick = self.ticks;
         match self.raw.propose(CONTEXT.to_vec(), Vec::new()) {
             Ok(()) | Err(::raft::Error::ProposalDropped) => Ok(()),
@@ -101,9 +103,11 @@ impl Node {
         if state.index < self.checks.startup_index {
             return Ok(());
         }
+
         if std::mem::replace(&mut self.checks.running, true) {
             return Ok(());
         }
+
         let inputs = self.inputs.clone();
         let job = move || {
             let _ = inputs.send(RaftThreadInput::Hashed(state.index, hash(&state)));
@@ -118,7 +122,9 @@ impl Node {
         hash: Result<Hash, Error>,
     ) -> Result<(), Error> {
         self.checks.running = false;
-        let (self_id, hash) = (self.config.node_id, hash?);
+        let self_id = self.config.node_id;
+        let hash = hash?;
+
         for id in self.members_to_hash_check().into_iter().filter(|id| *id != self_id) {
             self.send_to(id, &PeerMessage::Hash { index, hash });
         }
@@ -136,13 +142,16 @@ impl Node {
         let members = self.members_to_hash_check();
         let hashes = &mut self.checks.hashes;
         hashes.retain(|id, _| members.contains(id));
+
         // A slow or restarted member may report a hash for an earlier check.
         let is_late = hashes.values().any(|reported| reported.index > index);
         if is_late || !members.contains(&id) {
             return Ok(());
         }
+
         let before = hashes.get(&id).and_then(|reported| reported.agrees);
         hashes.insert(id, MemberHash { index, hash, agrees: before });
+
         let current: Vec<Hash> = hashes
             .values()
             .filter(|reported| reported.index == index)
@@ -151,6 +160,7 @@ impl Node {
         let count = |hash: &Hash| current.iter().filter(|other| *other == hash).count();
         let majority = current.iter().find(|hash| count(hash) * 2 > members.len());
         let differ = current.iter().any(|other| *other != hash);
+
         let mut mismatched = Vec::new();
         for (id, reported) in hashes.iter_mut() {
             let verdict = match majority {
@@ -166,8 +176,10 @@ impl Node {
             // earlier mismatch stays until a later hash matches.
             reported.agrees = verdict.or(reported.agrees.filter(|same| !same));
         }
+
         let has_majority = majority.is_some();
         self.publish_consistency();
+
         if !self.is_leader() || mismatched.is_empty() {
             return Ok(());
         }
@@ -175,6 +187,7 @@ impl Node {
             tracing::error!(index, members = ?mismatched, "state hashes differ and none has a majority");
             return Ok(());
         }
+
         for id in mismatched {
             tracing::error!(member = id, index, "member's state hash differs from the majority");
             self.repair_diverged_member(id)?;
@@ -187,6 +200,7 @@ impl Node {
             self.send_to(id, &PeerMessage::HashMismatch);
             return Ok(());
         }
+
         self.checks.diverged = true;
         self.transfer_leadership(&self.members(), None).map(|_| ())
     }
@@ -207,6 +221,7 @@ impl Node {
             agrees: hashes.agrees,
         });
         let results: Vec<Consistency> = results.collect();
+
         self.shared.consistency.send_if_modified(|reported| {
             let changed = *reported != results;
             *reported = results;

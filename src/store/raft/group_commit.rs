@@ -53,6 +53,7 @@ impl Node {
             }
             return;
         }
+
         self.group_commit.writers = self.group_commit.writers.max(proposal.writers);
         self.proposals.push(proposal);
     }

@@ -9,11 +9,11 @@ use std::sync::mpsc::Receiver;
 
 use parking_lot::Mutex;
 
+use super::apply::{Applier, ApplyRequest, CommittedEntry};
 use super::node::Node;
 use crate::store::encoding::command;
 use crate::store::error::Error;
-use crate::store::state::apply::{Applier, ApplyRequest, CommittedEntry};
-use crate::store::state::lease::LeaseOp;
+use crate::store::lease::LeaseOp;
 use crate::store::state::machine::State;
 use crate::store::txn::{Compare, Keyspace, Op};
 
@@ -37,11 +37,13 @@ impl SharedApplier {
         loop {
             let next = work.recv().unwrap_or(ApplyRequest::Stop);
             let mut slot = self.0.lock();
+
             // If it is gone, the Raft thread has failed and reports the error.
             let Some(mut applier) = slot.take() else { return Ok(()) };
             if !applier.handle_request(next)? {
                 return applier.close();
             }
+
             *slot = Some(applier);
         }
     }
@@ -53,6 +55,7 @@ impl SharedApplier {
     ) -> Result<bool, Error> {
         let Some(mut slot) = self.0.try_lock() else { return Ok(false) };
         let Some(mut applier) = slot.take() else { return Ok(false) };
+
         let is_done = apply_if_cheap(&mut applier, entries)?;
         *slot = Some(applier);
         Ok(is_done)
@@ -68,6 +71,7 @@ pub(in crate::store) fn apply_if_cheap(
     if !matches!(&entries[..], [entry] if is_next(entry, &applier.state) && is_cheap(entry)) {
         return Ok(false);
     }
+
     applier.apply_entries(std::mem::take(entries))?;
     Ok(!applier.deferred_writes.has_due_changes(&applier.state))
 }
@@ -82,6 +86,7 @@ fn is_cheap(entry: &CommittedEntry) -> bool {
     if entry.members.is_some() || entry.check || entry.data.len() > ENTRY_BYTES_MAX {
         return false;
     }
+
     let Ok(command) = command::decode(&entry.data) else { return false };
     let mut steps = 0;
     command.compact.is_empty()
@@ -134,11 +139,11 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
+    use crate::store::condition::{Field, Relation};
     use crate::store::disk::deferred_writes::DeferredWrites;
     use crate::store::disk::memory::SimDisk;
     use crate::store::lifecycle::{RecoveredStore, recover};
     use crate::store::shared::SharedStoreState;
-    use crate::store::state::condition::{Field, Relation};
     use crate::store::{Config, KeyRange, Txn, version};
 
     const SPACE: Keyspace = Keyspace::Etcd;

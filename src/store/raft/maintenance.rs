@@ -4,9 +4,9 @@
 
 use std::sync::atomic::Ordering;
 
+use super::apply::ApplyRequest;
 use super::node::Node;
 use crate::store::error::Error;
-use crate::store::state::apply::ApplyRequest;
 
 /// The number of already flushed entries that Raft log truncation keeps, so that a slightly lagging
 /// follower needs no snapshot.
@@ -30,9 +30,11 @@ impl Node {
         if !self.ticks.is_multiple_of(IDLE_CHECK_TICKS) {
             return Ok(());
         }
+
         let txns = self.shared.counters.txns.load(Ordering::Relaxed);
         let idle = txns - self.idle_check_txns < IDLE_TXNS_MAX;
         self.idle_check_txns = txns;
+
         if idle && !self.shared.is_disk_critical() && self.disk.memory_bytes() > IDLE_MEMORY_BYTES {
             self.disk.start_state_flush()?;
         }
@@ -49,8 +51,10 @@ impl Node {
         if !over_limit && !self.ticks.is_multiple_of(METRICS_TICKS) {
             return Ok(());
         }
+
         self.disk.mark_log_synced()?;
         let flushed = self.disk.flushed_index()?;
+
         let counters = &self.shared.counters;
         counters.flushed_index.store(flushed, Ordering::Relaxed);
         counters.log_first_index.store(store.first_log_index(), Ordering::Relaxed);
@@ -59,6 +63,8 @@ impl Node {
         if !over_limit {
             return Ok(());
         }
+
+        // Entries after the flushed index are the only durable copy of their writes.
         let tail = LOG_TAIL_ENTRIES.min(self.config.log_entries_max / 2);
         let mut keep_from =
             store.suffix_start_within_limits(tail, self.config.log_bytes_max / 2).min(flushed + 1);
@@ -67,6 +73,7 @@ impl Node {
         if let Some(oldest) = store.offers.borrow().oldest_snapshot_index().filter(|_| can_retain) {
             keep_from = keep_from.min(oldest + 1);
         }
+
         // Full memtables flush automatically, but many small entries can fill the log first. Run one
         // flush at a time, or small files pile up faster than they are compacted.
         let needs_flush = entries > self.config.log_entries_max
@@ -74,6 +81,7 @@ impl Node {
         if needs_flush && !self.shared.is_disk_critical() {
             self.request_flush(flushed, entries)?;
         }
+
         if keep_from > self.raw.store().first_log_index() {
             self.raw.mut_store().truncate(keep_from - 1)?;
         }
@@ -92,6 +100,7 @@ impl Node {
         if unflushed <= entries / 2 {
             return Ok(());
         }
+
         if applied.saturating_sub(written) > unflushed / 2 {
             if written >= self.write_target {
                 self.write_target = written + 1;

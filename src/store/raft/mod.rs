@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `node` | the Raft thread: takes inputs, syncs the log, passes on committed entries |
+//! | `apply` | the apply thread: applies entries, publishes the state, replies, writes rows |
 //! | `writes`, `reads` | proposing and forwarding transactions; ReadIndex requests |
 //! | `full_disk` | which entries a member with a nearly full disk still takes |
 //! | `group_commit` | how long a write waits for concurrent ones |
@@ -14,8 +15,10 @@
 //! | `wire`, `logger` | the encoding of peer messages; the slog adapter |
 //!
 //! raft-rs is a plain state machine, so one thread drives it. Whatever arrives during an fsync forms the
-//! next batch. A single member runs the same code as a cluster of one voter, without a [`Transport`].
+//! next batch. A single member runs the same code as a cluster of one voter, without a
+//! [`Transport`](super::Transport).
 
+pub(super) mod apply;
 mod conf_change;
 mod consistency;
 mod election_timeout;
@@ -39,8 +42,8 @@ use tokio::sync::oneshot;
 use super::error::Error;
 use super::members::{ChangeStatus, MembershipGoal};
 use super::shared::TxnWaiter;
-use super::state::apply::CommittedEntry;
 use super::state::machine::State;
+use apply::CommittedEntry;
 use wire::PeerMessage;
 
 pub(super) use ::raft::eraftpb::ConfState;
@@ -89,12 +92,4 @@ pub(super) trait HelperThreads {
     fn wait(&self, done: &Receiver<()>) -> Result<(), Error>;
     /// Calls [`inline_apply::apply_if_cheap`] if the apply thread is idle. Returns false otherwise.
     fn try_apply(&self, entries: &mut Vec<CommittedEntry>) -> Result<bool, Error>;
-}
-
-/// Carries encoded messages to peers. The receiving side passes them to [`super::Store::deliver`].
-pub trait Transport: Send + Sync {
-    /// Sends a message without blocking. Returns false if the member is unreachable. Messages are at most
-    /// slightly larger than 1 MiB. They may be dropped, as the store resends them, but those to one
-    /// member must not be reordered.
-    fn send(&self, to: u64, message: Vec<u8>) -> bool;
 }

@@ -16,6 +16,7 @@ use ::raft::{RawNode, Ready, SnapshotStatus, StateRole};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
+use super::apply::ApplyRequest;
 use super::conf_change::PendingRemoval;
 use super::consistency::HashChecks;
 use super::election_timeout::{self, AdaptiveTimeout};
@@ -32,7 +33,6 @@ use crate::store::disk::{Batch, Disk};
 use crate::store::error::Error;
 use crate::store::members::{ChangeStatus, Members};
 use crate::store::shared::{Leadership, SharedStoreState};
-use crate::store::state::apply::ApplyRequest;
 use crate::store::state::machine::State;
 use crate::store::state::retention::Retention;
 
@@ -65,7 +65,7 @@ pub(in crate::store) struct Node {
     /// The sequence number of the next transaction batch that this member proposes.
     pub(super) next_group: u64,
     /// The term and leader to which pending transactions were submitted; a change resubmits them.
-    submitted_to: (u64, u64),
+    submitted_to: TermLeader,
     pub(super) reads: PendingReads,
     /// Membership requests forwarded to the leader, by request id.
     pub(super) membership_requests: HashMap<u64, oneshot::Sender<ChangeStatus>>,
@@ -81,13 +81,11 @@ pub(in crate::store) struct Node {
     last_tick: Duration,
     /// The tick of the last message from each member.
     pub(super) last_heard: HashMap<u64, u64>,
-    /// The term and tick of the last message from the leader.
-    leader_heard: (u64, u64),
+    /// When the last message from the leader arrived.
+    leader_heard: LeaderContact,
     pub(super) checks: HashChecks,
     timeout: AdaptiveTimeout,
-    /// `((term, multiplier), ticks)`: the randomized election timeout, and the term and timeout
-    /// multiplier for which it was computed.
-    election: ((u64, u64), usize),
+    election: ElectionTimeout,
     /// Limits how often a leader with a nearly full disk transfers leadership.
     pub(super) transfer_backoff: LeaderTransferBackoff,
     /// During shutdown, the tick at which to stop even if the leadership transfer has not finished.
@@ -98,6 +96,27 @@ pub(in crate::store) struct Node {
     pub(super) write_target: u64,
     /// The Raft index that RocksDB must have flushed before another memtable flush starts.
     pub(super) flush_target: u64,
+}
+
+/// A term and its leader.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct TermLeader {
+    term: u64,
+    leader_id: u64,
+}
+
+/// The term and tick in which a message from the leader arrived.
+#[derive(Clone, Copy, Default)]
+struct LeaderContact {
+    term: u64,
+    tick: u64,
+}
+
+/// The randomized election timeout, and the term and timeout multiplier for which it was computed.
+struct ElectionTimeout {
+    term: u64,
+    multiplier: u64,
+    ticks: usize,
 }
 
 /// The arguments of [`Node::new`].
@@ -124,6 +143,7 @@ impl Node {
             0 => log.skipped_index,
             index => index,
         };
+
         let raft = ::raft::Config {
             id: config.node_id,
             election_tick: config.election_ticks,
@@ -137,13 +157,19 @@ impl Node {
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             ..::raft::Config::default()
         };
+
         let checks = HashChecks::new(log.last_log_index());
         let raw = RawNode::new(&raft, log, &logger::logger()).map_err(raft_error)?;
-        let target = (config.dir.as_path(), disk.clone());
-        let (min, ballast) = (config.disk_free_bytes_min, config.ballast_bytes);
+
         let mut node = Self {
             raw,
-            space: SpaceMonitor::new(target, config.clock.clone(), min, ballast),
+            space: SpaceMonitor::new(
+                &config.dir,
+                disk.clone(),
+                config.clock.clone(),
+                config.disk_free_bytes_min,
+                config.ballast_bytes,
+            ),
             retention: Retention::new(config.history_age_max, config.history_bytes_max),
             last_tick: config.clock.monotonic(),
             fragmenter: Fragmenter::new(shared.cluster_tag),
@@ -157,7 +183,7 @@ impl Node {
             deferrable: Vec::new(),
             group_commit: GroupCommit::default(),
             next_group: 0,
-            submitted_to: (0, 0),
+            submitted_to: TermLeader::default(),
             reads: PendingReads::default(),
             membership_requests: HashMap::new(),
             next_request_id: 0,
@@ -166,16 +192,17 @@ impl Node {
             received: Vec::new(),
             ticks: 0,
             last_heard: HashMap::new(),
-            leader_heard: (0, 0),
+            leader_heard: LeaderContact::default(),
             checks,
             timeout: AdaptiveTimeout::default(),
-            election: ((u64::MAX, 0), 0),
+            election: ElectionTimeout { term: u64::MAX, multiplier: 0, ticks: 0 },
             transfer_backoff: LeaderTransferBackoff::default(),
             stop_deadline: None,
             idle_check_txns: 0,
             write_target: 0,
             flush_target: 0,
         };
+
         // Check the free space before the log is replayed, because replay may write rows.
         node.update_disk_full_flags();
         if node.is_sole_voter() {
@@ -189,6 +216,7 @@ impl Node {
     pub(in crate::store) fn run(mut self, inputs: &Receiver<RaftThreadInput>) -> Result<(), Error> {
         let mut next_tick = Instant::now() + self.config.tick;
         let mut is_running = self.run_once(None, inputs, false)?;
+
         while is_running {
             let wait = next_tick.saturating_duration_since(Instant::now());
             let input = match inputs.recv_timeout(wait) {
@@ -196,12 +224,14 @@ impl Node {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
+
             let tick = Instant::now() >= next_tick;
             if tick {
                 // After a stall (a slow disk, a paused machine), tick once instead of catching up. This
                 // member must not start an election because of its own delay.
                 next_tick = Instant::now() + self.config.tick;
             }
+
             is_running = self.run_once(input, inputs, tick)?;
             self.group_commit.end_round(Instant::now());
         }
@@ -227,10 +257,12 @@ impl Node {
                 input = inputs.try_recv().ok();
             }
         }
+
         if tick {
             self.tick()?;
         }
         self.process_pending_work()?;
+
         let transferred = || !self.is_leader() && self.shared.pending.lock().is_empty();
         Ok(self.stop_deadline.is_none_or(|latest| self.ticks < latest && !transferred()))
     }
@@ -254,13 +286,14 @@ impl Node {
     fn handle_message(&mut self, from: u64, wire: PeerMessage) -> Result<(), Error> {
         self.last_heard.insert(from, self.ticks);
         if self.leader() == Some(from) {
-            let now = (self.raw.raft.term, self.ticks);
-            let (term, before) = std::mem::replace(&mut self.leader_heard, now);
-            if term == now.0 {
+            let now = LeaderContact { term: self.raw.raft.term, tick: self.ticks };
+            let before = std::mem::replace(&mut self.leader_heard, now);
+            if before.term == now.term {
                 let base = self.config.election_ticks as u64;
-                self.timeout.record_delay(now.1, now.1 - before, base);
+                self.timeout.record_delay(now.tick, now.tick - before.tick, base);
             }
         }
+
         match wire {
             PeerMessage::Raft(message) if message.get_msg_type() == MessageType::MsgSnapshot => {
                 self.handle_snapshot_offer(message);
@@ -271,7 +304,7 @@ impl Node {
             PeerMessage::Raft(message) => self.step(*message),
             PeerMessage::Write(write) => self.handle_forwarded_write(from, write)?,
             PeerMessage::WriteRejected { session, group, attempt, reason } => {
-                self.handle_write_rejected((session, group, attempt), reason);
+                self.handle_write_rejected(session, group, attempt, reason);
             }
             PeerMessage::ChunkRequest { index, cursor } => {
                 self.handle_chunk_request(from, index, cursor)
@@ -289,21 +322,22 @@ impl Node {
             PeerMessage::Hash { index, hash } => self.record_hash(from, index, hash)?,
             PeerMessage::HashMismatch => self.handle_hash_mismatch(from),
             PeerMessage::Fragment { message, number, count, bytes } => {
-                let Some(complete) =
+                if let Some(complete) =
                     self.fragmenter.reassemble(from, (message, number, count), bytes)
-                else {
-                    return Ok(());
-                };
-                match PeerMessage::decode(
-                    &complete,
-                    self.shared.cluster_tag,
-                    (from, self.config.node_id),
-                ) {
-                    Ok(PeerMessage::Fragment { .. }) => {}
-                    Ok(wire) => self.handle_message(from, wire)?,
-                    Err(error) => tracing::warn!(from, %error, "rejected peer message"),
+                {
+                    self.handle_reassembled_message(from, &complete)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn handle_reassembled_message(&mut self, from: u64, bytes: &[u8]) -> Result<(), Error> {
+        match PeerMessage::decode(bytes, self.shared.cluster_tag, (from, self.config.node_id)) {
+            // Fragments do not nest, which bounds the recursion.
+            Ok(PeerMessage::Fragment { .. }) => {}
+            Ok(wire) => self.handle_message(from, wire)?,
+            Err(error) => tracing::warn!(from, %error, "rejected peer message"),
         }
         Ok(())
     }
@@ -324,19 +358,23 @@ impl Node {
         self.handle_leader_change()?;
         self.propose()?;
         self.send_read_index();
+
         loop {
             while self.raw.has_ready() {
                 self.on_ready()?;
             }
+
             let applied = self.applied_index();
             if applied != 0 {
                 self.raw.advance_apply_to(applied);
             }
+
             // `advance_apply_to` may have proposed the entry that leaves joint consensus.
             if !self.raw.has_ready() {
                 break;
             }
         }
+
         self.received.clear();
         self.set_election_timeout();
         self.publish_leadership();
@@ -345,10 +383,11 @@ impl Node {
 
     /// Resubmits all pending reads and writes after a leader change.
     fn handle_leader_change(&mut self) -> Result<(), Error> {
-        let now = (self.raw.raft.term, self.raw.raft.leader_id);
+        let now = TermLeader { term: self.raw.raft.term, leader_id: self.raw.raft.leader_id };
         if self.leader().is_none() || now == self.submitted_to {
             return Ok(());
         }
+
         self.submitted_to = now;
         self.reads.requeue_all();
         self.resubmit(true)
@@ -385,6 +424,7 @@ impl Node {
         if self.is_leader() {
             self.transfer_leadership(&self.members(), None)?;
         }
+
         if self.raw.raft.lead_transferee.is_some() {
             self.stop_deadline = Some(self.ticks + self.config.election_ticks as u64);
         }
@@ -397,30 +437,38 @@ impl Node {
             self.shared.sole_member.store(false, Ordering::SeqCst);
             self.retention.clear_proposed_compactions();
         }
+
+        // A leader sends its entries before its own fsync, so that followers write in parallel.
         self.send_raft_messages(ready.take_messages());
         for read in ready.take_read_states() {
             self.complete_reads(&read.request_ctx, read.index);
         }
+
         if !ready.snapshot().is_empty() {
             let snapshot = ready.snapshot().clone();
             self.install(&snapshot)?;
         }
+
         let mut committed = ready.take_committed_entries();
-        let is_change = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
-        if !committed.iter().any(is_change) {
+        if committed.iter().all(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
             // Let the apply thread process these entries during the fsync. A batch with a configuration
             // change must wait until this `Ready` is persisted.
             self.dispatch_committed(std::mem::take(&mut committed))?;
         }
+
+        // Votes and acknowledgements may only be sent once what they promise is durable.
         self.persist(&ready)?;
         self.send_raft_messages(ready.take_persisted_messages());
+
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().hard_state.commit = commit;
         }
         self.send_raft_messages(light.take_messages());
+
         committed.append(&mut light.take_committed_entries());
         self.dispatch_committed(committed)?;
+
         if self.is_leader() && self.raw.raft.prs().get(self.config.node_id).is_none() {
             // An earlier leader's entry removed this member. Step down, or raft-rs would panic.
             let term = self.raw.raft.term;
@@ -434,6 +482,7 @@ impl Node {
         if ready.entries().is_empty() && ready.hs().is_none() {
             return Ok(());
         }
+
         let store = self.raw.mut_store();
         let mut batch = Batch::default();
         if let Some(hard_state) = ready.hs() {
@@ -441,6 +490,7 @@ impl Node {
         }
         store.append(&mut batch, ready.entries());
         store.add_hard_state(&mut batch);
+
         self.disk.write_log(batch, ready.must_sync())?;
         if ready.must_sync() {
             self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
@@ -453,9 +503,11 @@ impl Node {
             self.mark_if_disk_full(&mut message);
             let to = message.to;
             let kind = message.get_msg_type();
+
             if self.send_to(to, &PeerMessage::Raft(Box::new(message))) {
                 continue;
             }
+
             self.raw.report_unreachable(to);
             self.reads.send_failed |= kind == MessageType::MsgReadIndex;
             if kind == MessageType::MsgSnapshot {
@@ -469,11 +521,13 @@ impl Node {
         if self.awaits_snapshot() {
             return self.skip_entries_in_snapshot(&entries);
         }
+
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             let members = self.change_members(&entry)?;
             committed.push(to_committed_entry(entry, members));
         }
+
         self.raw.mut_store().trim_cache(last);
         self.apply(committed)
     }
@@ -498,6 +552,7 @@ impl Node {
                 ConfChangeV2::decode(&entry.data[..]).map_err(unreadable)?
             }
         };
+
         // Linearizable reads must go through ReadIndex again before other members can vote.
         self.shared.sole_member.store(false, Ordering::SeqCst);
         let members = match self.raw.apply_conf_change(&change) {
@@ -508,6 +563,7 @@ impl Node {
                 return Ok(None);
             }
         };
+
         let encoded = encode_members(&members);
         self.raw.mut_store().set_members(members, entry.index)?;
         Ok(Some(encoded.into()))
@@ -515,26 +571,32 @@ impl Node {
 
     fn tick(&mut self) -> Result<(), Error> {
         self.ticks += 1;
+
         let base = self.config.election_ticks as u64;
         let now = self.config.clock.monotonic();
         let since = now.saturating_sub(std::mem::replace(&mut self.last_tick, now));
         let stall = since.as_nanos() / self.config.tick.as_nanos().max(1);
         self.timeout.record_delay(self.ticks, u64::try_from(stall).unwrap_or(u64::MAX), base);
+
         let factor = self.timeout.timeout_multiplier(self.ticks, base);
         if self.is_leader() && !self.ticks.is_multiple_of(factor) {
             // Stretch the CheckQuorum interval by the same multiplier, to give followers more time.
             let elapsed = &mut self.raw.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(1);
         }
+
         self.raw.tick();
         self.enqueue_deferred_proposals();
         self.retry_reads();
         self.resubmit(false)?;
+
         self.check_snapshot_timeouts();
         self.request_snapshot_if_needed()?;
         self.yield_if_disk_full()?;
+
         self.propose_due_compaction()?;
         self.propose_hash_check()?;
+
         self.publish_progress();
         self.flush_if_idle()?;
         self.truncate_log()
@@ -549,11 +611,12 @@ impl Node {
         let others = voters.into_iter().filter(|voter| *voter != id);
         let rank = others.into_iter().position(|voter| voter == self.config.node_id);
         let Some(rank) = rank.filter(|_| self.leader() == Some(id)) else { return };
+
         let raft = &mut self.raw.raft;
         raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());
         let delay = self.config.heartbeat_ticks * (rank + 1);
         // The shortened election timeout stays in effect for this term if the election fails.
-        self.election.1 = (raft.election_elapsed + delay).min(self.election.1);
+        self.election.ticks = (raft.election_elapsed + delay).min(self.election.ticks);
     }
 
     /// Sets the election timeout to between one and two times the base, derived from member id, term and
@@ -561,12 +624,15 @@ impl Node {
     /// round, because raft-rs also picks new timeouts within a term.
     fn set_election_timeout(&mut self) {
         let base = self.config.election_ticks as u64;
-        let key = (self.raw.raft.term, self.timeout.timeout_multiplier(self.ticks, base));
-        if key != self.election.0 {
-            let seed = [self.config.node_id, self.shared.salt, key.0];
-            self.election = (key, election_timeout::randomize(base * key.1, &seed));
+        let term = self.raw.raft.term;
+        let multiplier = self.timeout.timeout_multiplier(self.ticks, base);
+        if term != self.election.term || multiplier != self.election.multiplier {
+            let seed = [self.config.node_id, self.shared.salt, term];
+            let ticks = election_timeout::randomize(base * multiplier, &seed);
+            self.election = ElectionTimeout { term, multiplier, ticks };
         }
-        self.raw.raft.set_randomized_election_timeout(self.election.1);
+
+        self.raw.raft.set_randomized_election_timeout(self.election.ticks);
     }
 
     fn publish_leadership(&mut self) {
@@ -574,6 +640,7 @@ impl Node {
         let caught_up = self.shared.state.load().term == raft.term;
         let is_self = self.is_leader() && raft.commit_to_current_term() && caught_up;
         let now = Leadership { leader_id: self.leader(), term: raft.term, is_self };
+
         self.shared.sole_member.store(is_self && self.is_sole_member(), Ordering::SeqCst);
         self.shared.counters.committed_index.store(raft.raft_log.committed, Ordering::Relaxed);
         self.shared.set_leadership(now);

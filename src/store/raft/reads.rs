@@ -53,11 +53,13 @@ impl Node {
             // raft-rs would silently drop the ReadIndex request now, so keep the reads queued.
             return;
         }
+
         let term = self.raw.raft.term;
         let counter = self.reads.next;
         self.reads.next += 1;
         let mut context = Writer::default();
         context.write_varints(&[self.config.node_id, self.shared.session, term, counter]);
+
         let waiters = std::mem::take(&mut self.reads.queued);
         let request = ReadRequest { term, sent_tick: self.ticks, waiters };
         self.reads.in_flight.insert(counter, request);
@@ -68,8 +70,10 @@ impl Node {
     /// Requests are lost silently if there is no leader, if it has not committed an entry in its term
     /// yet, or if a message is dropped. The retry uses a new context.
     pub(super) fn retry_reads(&mut self) {
-        let (now, timeout) = (self.ticks, self.config.election_ticks as u64);
+        let now = self.ticks;
+        let timeout = self.config.election_ticks as u64;
         let send_failed = std::mem::take(&mut self.reads.send_failed);
+
         let PendingReads { queued, in_flight, .. } = &mut self.reads;
         in_flight.retain(|_, request| {
             let lost = send_failed || now - request.sent_tick > timeout;
@@ -84,11 +88,14 @@ impl Node {
         let mut reader = Reader(context);
         let mut next = || reader.read_varint().unwrap_or(u64::MAX);
         let ours = (self.config.node_id, self.shared.session) == (next(), next());
-        let (term, counter) = (next(), next());
+        let term = next();
+        let counter = next();
+
         let in_flight = &mut self.reads.in_flight;
         if !ours || in_flight.get(&counter).is_none_or(|request| request.term != term) {
             return;
         }
+
         let waiters = in_flight.remove(&counter).map(|request| request.waiters);
         for waiter in waiters.into_iter().flatten() {
             let _ = waiter.send(Ok(index));

@@ -13,13 +13,13 @@ use std::sync::mpsc::channel;
 use ::raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use ::raft::{INVALID_INDEX, ProgressState, SnapshotStatus};
 
+use super::apply::ApplyRequest;
 use super::node::Node;
-use super::storage::{decode_members, to_members};
+use super::storage::{Position, decode_members, to_members};
 use super::wire::PeerMessage;
 use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::Error;
 use crate::store::shared::SharedStoreState;
-use crate::store::state::apply::ApplyRequest;
 use crate::store::state::machine::State;
 
 /// Ticks without progress after which both sender and receiver abandon a transfer.
@@ -87,10 +87,13 @@ impl OutgoingSnapshots {
         if state.index < needed || !to_members(&members).contains(to) {
             return Ok(None);
         }
+
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (state.index, state.term);
+        metadata.index = state.index;
+        metadata.term = state.term;
         metadata.set_conf_state(members);
+
         let offer =
             OutgoingSnapshot { state, last_request: self.now, sent_all: false, reported: false };
         self.by_member.insert(to, offer);
@@ -107,6 +110,7 @@ impl OutgoingSnapshots {
     ) -> Result<Option<Chunk>, Error> {
         let offer = self.by_member.get_mut(&to).filter(|offer| offer.state.index == index);
         let Some(offer) = offer else { return Ok(None) };
+
         offer.last_request = self.now;
         let (rows, next) = rows::serialize_row_page(&offer.state, &cursor, bytes_max)?;
         Ok(Some(Chunk { index, cursor, next, rows }))
@@ -123,17 +127,20 @@ impl Node {
     /// the snapshot data.
     pub(super) fn handle_snapshot_offer(&mut self, message: Box<Message>) {
         let metadata = message.get_snapshot().get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         let raft = &self.raw.raft;
         let redundant = index < raft.raft_log.committed
             || (raft.pending_request_snapshot == 0 && raft.raft_log.match_term(index, term));
         if message.term < raft.term || redundant {
             return self.step(*message);
         }
+
         if self.update_disk_full_flags().is_some() {
             // The disk is too full for a snapshot. The leader will resend its `MsgSnapshot`.
             return;
         }
+
         let now = self.ticks;
         match &mut self.incoming {
             // The leader resent the same `MsgSnapshot` after a lost chunk. Resume the transfer.
@@ -142,12 +149,10 @@ impl Node {
             }
             _ => {
                 tracing::info!(from = message.from, index, "receiving snapshot from the leader");
-                let (loader, cursor) = (StateLoader::default(), Vec::new());
-                let offer = message;
                 self.incoming = Some(IncomingSnapshot {
-                    offer,
-                    loader,
-                    cursor,
+                    offer: message,
+                    loader: StateLoader::default(),
+                    cursor: Vec::new(),
                     last_chunk: now,
                     last_request: now,
                 });
@@ -159,6 +164,7 @@ impl Node {
     fn request_chunk(&mut self) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.last_request = self.ticks;
+
         let request =
             PeerMessage::ChunkRequest { index: incoming.index(), cursor: incoming.cursor.clone() };
         let from = incoming.offer.from;
@@ -178,6 +184,7 @@ impl Node {
                 PeerMessage::ChunkUnavailable { index }
             }
         };
+
         let last = matches!(&response, PeerMessage::Chunk(chunk) if chunk.next.is_none());
         if self.send_to(to, &response) && last {
             self.report_snapshot_status(to, SnapshotStatus::Finish);
@@ -187,7 +194,8 @@ impl Node {
     /// Reports a transfer's outcome, so that Raft resumes replicating to the member or probes it.
     fn report_snapshot_status(&mut self, to: u64, status: SnapshotStatus) {
         if let Some(offer) = self.raw.store().offers.borrow_mut().by_member.get_mut(&to) {
-            (offer.sent_all, offer.reported) = (status == SnapshotStatus::Finish, true);
+            offer.sent_all = status == SnapshotStatus::Finish;
+            offer.reported = true;
         }
         self.raw.report_snapshot(to, status);
     }
@@ -200,6 +208,7 @@ impl Node {
         if expected != (from, chunk.index, &chunk.cursor) {
             return Ok(());
         }
+
         incoming.last_chunk = now;
         if let Err(error) = incoming.loader.load_serialized_rows(&chunk.rows) {
             if matches!(error, Error::UnsupportedVersion(_)) {
@@ -209,6 +218,7 @@ impl Node {
             self.incoming = None;
             return Ok(());
         }
+
         match chunk.next {
             Some(next) => {
                 incoming.cursor = next;
@@ -229,6 +239,7 @@ impl Node {
         let Some(IncomingSnapshot { offer, loader, .. }) = self.incoming.take() else { return };
         let metadata = offer.get_snapshot().get_metadata();
         let expected = (metadata.index, metadata.term);
+
         match loader.finish() {
             Ok(Some(state)) if (state.index, state.term) == expected => {
                 self.received.push(state);
@@ -247,19 +258,24 @@ impl Node {
         let missing =
             || Error::Corrupt("raft accepted a snapshot whose data was not received".to_owned());
         let state = Box::new(self.received.swap_remove(received.ok_or_else(missing)?));
-        let position = (state.index, state.term);
+
+        let position = Position::of(&state);
         let members = decode_members(&state.members)?;
+
+        // The marker must be durable first, because a crash may leave a state that the log lacks.
         self.raw.store().mark_snapshot_installing(position)?;
         let (done, installed) = channel();
         self.work.send(ApplyRequest::Install { state, done }).map_err(|_| Error::Closed)?;
         self.helpers.wait(&installed)?;
+
         self.checks.diverged = false;
         self.raw.mut_store().reset_to_snapshot(position, members)
     }
 
     /// Retries stalled snapshot transfers, and abandons those that have timed out.
     pub(super) fn check_snapshot_timeouts(&mut self) {
-        let (now, timeout) = (self.ticks, self.config.election_ticks as u64);
+        let now = self.ticks;
+        let timeout = self.config.election_ticks as u64;
         if let Some(incoming) = &self.incoming {
             if now - incoming.last_chunk > TRANSFER_TIMEOUT_TICKS {
                 self.incoming = None;
@@ -267,6 +283,7 @@ impl Node {
                 self.request_chunk();
             }
         }
+
         let mut timed_out = Vec::new();
         {
             let mut offers = self.raw.store().offers.borrow_mut();
@@ -280,6 +297,7 @@ impl Node {
                 idle <= max
             });
         }
+
         for to in timed_out {
             let progress = self.raw.raft.prs().get(to);
             if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
@@ -295,6 +313,7 @@ impl Node {
         if self.awaits_snapshot() && self.is_leader() {
             return self.transfer_to_member_with_state();
         }
+
         let wanted = self.awaits_snapshot() || self.checks.diverged;
         if wanted && self.raw.store().last_log_index() > 0 && self.incoming.is_none() {
             // raft-rs rejects a snapshot request until an entry of the leader's term has arrived. The
@@ -307,13 +326,15 @@ impl Node {
     /// Transfers leadership to a member that has state machine data. A member without that data is only
     /// elected because it has the longest log; the target takes over once it has replicated that log.
     fn transfer_to_member_with_state(&mut self) -> Result<(), Error> {
-        let (self_id, members) = (self.config.node_id, self.members());
+        let self_id = self.config.node_id;
+        let members = self.members();
         let candidate = |id: &u64| {
             let progress = self.raw.raft.prs().get(*id)?;
             // A member that lacks state machine data has a pending snapshot request.
             let has_state = progress.pending_request_snapshot == INVALID_INDEX;
             (progress.recent_active && has_state).then_some((progress.matched, *id))
         };
+
         let next = members.voters.iter().filter(|id| **id != self_id).filter_map(candidate).max();
         match next.filter(|_| self.raw.raft.lead_transferee.is_none()) {
             Some((_, id)) => self.transfer_leadership(&members, Some(id)).map(drop),
@@ -339,6 +360,7 @@ impl Node {
         if !self.members().voters.is_empty() {
             entries.iter().try_for_each(|entry| self.change_members(entry).map(drop))?;
         }
+
         let store = self.raw.mut_store();
         store.skipped_index = entries.last().map_or(store.skipped_index, |entry| entry.index);
         Ok(())

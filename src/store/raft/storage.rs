@@ -22,6 +22,7 @@ use ::raft::util::limit_size;
 use ::raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use prost::Message;
 
+use super::apply::CommittedEntry;
 use super::consistency::CONTEXT as CHECK;
 use super::snapshot::OutgoingSnapshots;
 use crate::store::disk::{Batch, Disk};
@@ -30,7 +31,7 @@ use crate::store::encoding::command::TxnBatchId;
 use crate::store::error::Error;
 use crate::store::members::Members;
 use crate::store::shared::SharedStoreState;
-use crate::store::state::apply::CommittedEntry;
+use crate::store::state::machine::State;
 
 /// The size limit of the in-memory cache of log entries. Uncommitted entries stay cached even above it.
 const CACHE_BYTES_MAX: usize = 1024 * 1024;
@@ -47,7 +48,26 @@ const ENTRY_PREFIX: u8 = b'e';
 
 /// The index and term after which a new cluster's log starts. Because the index is not 0, a member that
 /// joins with an empty log always gets a snapshot, and with it the membership.
-pub(in crate::store) const INITIAL_POSITION: (u64, u64) = (1, 1);
+pub(in crate::store) const INITIAL_POSITION: Position = Position { term: 1, index: 1 };
+
+/// A position in the Raft log. Positions are ordered by term, then by index.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Position {
+    /// The term of the entry.
+    pub term: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+impl Position {
+    /// The position before any entry.
+    pub(in crate::store) const NONE: Self = Self { term: 0, index: 0 };
+
+    /// Returns the position of the last entry that was applied to `state`.
+    pub(in crate::store) fn of(state: &State) -> Self {
+        Self { term: state.term, index: state.index }
+    }
+}
 
 /// The persistent Raft log.
 pub(in crate::store) struct LogStore {
@@ -61,7 +81,7 @@ pub(in crate::store) struct LogStore {
     /// included in `members`.
     pub(super) skipped_index: u64,
     /// The index and term of the last truncated entry.
-    truncated: (u64, u64),
+    truncated: Position,
     /// The size on disk of each log entry, oldest first.
     sizes: VecDeque<u32>,
     bytes: u64,
@@ -140,11 +160,11 @@ pub(in crate::store) fn add_identity_to_batch(
     disk.add_log_row(batch, IDENTITY_KEY, &row);
 }
 
-/// Adds to `batch` the records of an empty log that starts after the committed entry `truncated` (index,
-/// term).
-pub(in crate::store) fn add_log_start(disk: &Disk, batch: &mut Batch, truncated: (u64, u64)) {
+/// Adds to `batch` the records of an empty log that starts after the committed entry `truncated`.
+pub(in crate::store) fn add_log_start(disk: &Disk, batch: &mut Batch, truncated: Position) {
     add_index_term_to_batch(disk, batch, TRUNCATED_KEY, truncated);
-    let hard_state = HardState { term: truncated.1, commit: truncated.0, ..HardState::default() };
+    let hard_state =
+        HardState { term: truncated.term, commit: truncated.index, ..HardState::default() };
     disk.add_log_row(batch, HARD_STATE_KEY, &encode(&hard_state));
 }
 
@@ -173,6 +193,7 @@ fn read_membership_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
     let Some(row) = disk.read_log_row(MEMBERS_KEY)? else {
         return Ok((ConfState::default(), None));
     };
+
     let mut reader = Reader(verify_envelope(&row)?);
     let members = decode_members(reader.read_byte_slice()?)?;
     let at = if reader.0.is_empty() { None } else { Some(reader.read_varint()?) };
@@ -181,7 +202,7 @@ fn read_membership_row(disk: &Disk) -> Result<(ConfState, Option<u64>), Error> {
 
 /// Records that this member needs a snapshot before it can apply anything (see [`awaits_snapshot`]).
 pub(in crate::store) fn add_snapshot_request(disk: &Disk, batch: &mut Batch) {
-    add_index_term_to_batch(disk, batch, INSTALL_KEY, (0, 0));
+    add_index_term_to_batch(disk, batch, INSTALL_KEY, Position::NONE);
 }
 
 /// Increments and persists the session number, which distinguishes this process's proposals from those
@@ -191,6 +212,7 @@ pub(in crate::store) fn increment_session_number(disk: &Disk) -> Result<u64, Err
         Some(row) => Reader(verify_envelope(&row)?).read_varint()? + 1,
         None => 1,
     };
+
     let mut batch = Batch::default();
     add_session_to_batch(disk, &mut batch, session);
     disk.write_log(batch, true)?;
@@ -211,28 +233,33 @@ pub(in crate::store) fn awaits_snapshot(disk: &Disk) -> Result<bool, Error> {
     Ok(disk.read_log_row(INSTALL_KEY)?.is_some())
 }
 
-fn add_index_term_to_batch(disk: &Disk, batch: &mut Batch, key: &[u8], (index, term): (u64, u64)) {
+fn add_index_term_to_batch(disk: &Disk, batch: &mut Batch, key: &[u8], position: Position) {
     let row = encode_with_checksum(|writer| {
-        writer.write_varint(index);
-        writer.write_varint(term);
+        writer.write_varint(position.index);
+        writer.write_varint(position.term);
     });
     disk.add_log_row(batch, key, &row);
 }
 
-fn read_index_and_term(disk: &Disk, key: &[u8]) -> Result<Option<(u64, u64)>, Error> {
+fn read_index_and_term(disk: &Disk, key: &[u8]) -> Result<Option<Position>, Error> {
     let Some(row) = disk.read_log_row(key)? else { return Ok(None) };
     let mut reader = Reader(verify_envelope(&row)?);
-    Ok(Some((reader.read_varint()?, reader.read_varint()?)))
+    let index = reader.read_varint()?;
+    let term = reader.read_varint()?;
+    Ok(Some(Position { term, index }))
+}
+
+fn missing_log_start() -> Error {
+    Error::Corrupt("the log's hard state or start position is missing".to_owned())
 }
 
 /// Returns the index and term of the last log entry.
-pub(in crate::store) fn last_index_and_term(disk: &Disk) -> Result<(u64, u64), Error> {
-    let missing = || Error::Corrupt("the log's hard state or start position is missing".to_owned());
-    let mut last = read_index_and_term(disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
+pub(in crate::store) fn last_index_and_term(disk: &Disk) -> Result<Position, Error> {
+    let mut last = read_index_and_term(disk, TRUNCATED_KEY)?.ok_or_else(missing_log_start)?;
     disk.load_log(|key, value| {
         if key.first() == Some(&ENTRY_PREFIX) {
             let entry: Entry = decode(value)?;
-            last = (entry.index, entry.term);
+            last = Position { term: entry.term, index: entry.index };
         }
         Ok(())
     })?;
@@ -272,22 +299,20 @@ impl LogStore {
     ) -> Result<Self, Error> {
         let state = shared.state.load_full();
         let members = decode_members(&state.members)?;
-        let applied = (state.index, state.term);
+        let applied = Position::of(&state);
 
-        let missing =
-            || Error::Corrupt("the log's hard state or start position is missing".to_owned());
         let mut hard_state: HardState =
-            decode(&disk.read_log_row(HARD_STATE_KEY)?.ok_or_else(missing)?)?;
-        let truncated = read_index_and_term(&disk, TRUNCATED_KEY)?.ok_or_else(missing)?;
+            decode(&disk.read_log_row(HARD_STATE_KEY)?.ok_or_else(missing_log_start)?)?;
+        let truncated = read_index_and_term(&disk, TRUNCATED_KEY)?.ok_or_else(missing_log_start)?;
         let installing = read_index_and_term(&disk, INSTALL_KEY)?;
 
-        let sizes = verify_entries(&disk, truncated.0 + 1)?;
+        let sizes = verify_entries(&disk, truncated.index + 1)?;
         let bytes = sizes.iter().copied().map(u64::from).sum();
-        let last = truncated.0 + sizes.len() as u64;
+        let last = truncated.index + sizes.len() as u64;
 
         // The commit index is only persisted with the next batch, so the flushed state may be ahead of
         // it. Everything that was applied was committed.
-        hard_state.commit = hard_state.commit.max(applied.0);
+        hard_state.commit = hard_state.commit.max(applied.index);
         shared.replay_end.store(hard_state.commit, std::sync::atomic::Ordering::Relaxed);
 
         let mut log = Self {
@@ -306,19 +331,19 @@ impl LogStore {
 
         // If the log contains the last applied entry, log and state are consistent. A snapshot
         // installation marker for that index is then a leftover from a snapshot that never arrived.
-        let within = (log.truncated.0..=last).contains(&applied.0);
-        if applied.0 == 0 {
+        let within = (log.truncated.index..=last).contains(&applied.index);
+        if applied.index == 0 {
             log.load_without_state()?;
             return Ok(log);
         }
 
-        if within && log.term_at(applied.0)? == applied.1 {
+        if within && log.term_at(applied.index)? == applied.term {
             let mut batch = Batch::default();
             if installing.is_some() {
                 log.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
             }
             // A power loss may have dropped the unsynced record of the last membership change.
-            add_members_to_batch(&log.disk, &mut batch, &log.members, applied.0);
+            add_members_to_batch(&log.disk, &mut batch, &log.members, applied.index);
             log.disk.write_log(batch, false)?;
             return Ok(log);
         }
@@ -332,8 +357,8 @@ impl LogStore {
 
         Err(Error::Corrupt(format!(
             "the state is at entry {} of term {}, but the log holds entries {} to {last}",
-            applied.0,
-            applied.1,
+            applied.index,
+            applied.term,
             log.first_log_index()
         )))
     }
@@ -343,26 +368,30 @@ impl LogStore {
     /// committed after the stored membership's index are scanned again for configuration changes. A
     /// membership stored without an index may be outdated and is ignored.
     fn load_without_state(&mut self) -> Result<(), Error> {
-        self.hard_state.commit = self.hard_state.commit.max(self.truncated.0);
+        self.hard_state.commit = self.hard_state.commit.max(self.truncated.index);
         self.skipped_index = self.hard_state.commit;
+
         let (members, Some(at)) = read_membership_row(&self.disk)? else { return Ok(()) };
-        let (skipped_index, last) = (at.max(self.truncated.0), self.last_log_index());
+        let skipped_index = at.max(self.truncated.index);
+        let last = self.last_log_index();
         if skipped_index > last {
             let text =
                 format!("the log ends at entry {last}, but entry {skipped_index} was committed");
             return Err(Error::Corrupt(text));
         }
-        (self.members, self.skipped_index) = (members, skipped_index);
+
+        self.members = members;
+        self.skipped_index = skipped_index;
         self.hard_state.commit = self.hard_state.commit.max(skipped_index);
         Ok(())
     }
 
     pub(super) fn first_log_index(&self) -> u64 {
-        self.truncated.0 + 1
+        self.truncated.index + 1
     }
 
     pub(in crate::store) fn last_log_index(&self) -> u64 {
-        self.truncated.0 + self.sizes.len() as u64
+        self.truncated.index + self.sizes.len() as u64
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
@@ -383,6 +412,7 @@ impl LogStore {
             }
             self.disk.delete_log_range(batch, &entry_key(first), &entry_key(old_last + 1));
         }
+
         for entry in entries {
             let row = encode(entry);
             self.disk.add_log_row(batch, &entry_key(entry.index), &row);
@@ -421,18 +451,20 @@ impl LogStore {
     /// Discards the log entries up to and including `index`. Their effects must already be flushed to the
     /// state database.
     pub(super) fn truncate(&mut self, index: u64) -> Result<(), Error> {
-        if index <= self.truncated.0 || index > self.last_log_index() {
+        if index <= self.truncated.index || index > self.last_log_index() {
             return Ok(());
         }
+
         let term = self.term_at(index)?;
         let mut batch = Batch::default();
         self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(index + 1));
-        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
+        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, Position { term, index });
         self.disk.write_log(batch, false)?;
-        for size in self.sizes.drain(..(index - self.truncated.0) as usize) {
+
+        for size in self.sizes.drain(..(index - self.truncated.index) as usize) {
             self.bytes -= u64::from(size);
         }
-        self.truncated = (index, term);
+        self.truncated = Position { term, index };
         while self.cache.front().is_some_and(|entry| entry.index <= index) {
             let removed = self.cache.pop_front();
             self.cache_bytes -= removed.map_or(0, |entry| entry.data.len());
@@ -441,8 +473,8 @@ impl LogStore {
     }
 
     /// Writes the snapshot installation marker: a durable record that the state is about to be replaced
-    /// by the snapshot at `at` (index, term), before the log is reset.
-    pub(in crate::store) fn mark_snapshot_installing(&self, at: (u64, u64)) -> Result<(), Error> {
+    /// by the snapshot at `at`, before the log is reset.
+    pub(in crate::store) fn mark_snapshot_installing(&self, at: Position) -> Result<(), Error> {
         let mut batch = Batch::default();
         add_index_term_to_batch(&self.disk, &mut batch, INSTALL_KEY, at);
         self.disk.write_log(batch, true)
@@ -451,23 +483,28 @@ impl LogStore {
     /// Discards all entries and restarts the log after an installed snapshot.
     pub(in crate::store) fn reset_to_snapshot(
         &mut self,
-        (index, term): (u64, u64),
+        position: Position,
         members: ConfState,
     ) -> Result<(), Error> {
+        let Position { term, index } = position;
         let mut batch = Batch::default();
         self.disk.delete_log_range(&mut batch, &entry_key(0), &entry_key(u64::MAX));
         self.disk.delete_log_range(&mut batch, INSTALL_KEY, b"t");
-        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, (index, term));
+        add_index_term_to_batch(&self.disk, &mut batch, TRUNCATED_KEY, position);
         add_members_to_batch(&self.disk, &mut batch, &members, index);
-        self.truncated = (index, term);
+
+        self.truncated = position;
         self.members = members;
         self.hard_state.commit = self.hard_state.commit.max(index);
         if self.hard_state.term < term {
-            (self.hard_state.term, self.hard_state.vote) = (term, 0);
+            self.hard_state.term = term;
+            self.hard_state.vote = 0;
         }
         self.sizes.clear();
         self.cache.clear();
-        (self.bytes, self.cache_bytes) = (0, 0);
+        self.bytes = 0;
+        self.cache_bytes = 0;
+
         self.add_hard_state(&mut batch);
         self.disk.write_log(batch, true)
     }
@@ -502,7 +539,7 @@ impl LogStore {
 
     fn term_at(&self, index: u64) -> Result<u64, Error> {
         match self.cached_entry(index) {
-            _ if index == self.truncated.0 => Ok(self.truncated.1),
+            _ if index == self.truncated.index => Ok(self.truncated.term),
             Some(entry) => Ok(entry.term),
             None => Ok(self.entry(index)?.term),
         }
@@ -540,6 +577,7 @@ impl Storage for LogStore {
         if high > self.last_log_index() + 1 {
             return Err(::raft::Error::Store(StorageError::Unavailable));
         }
+
         let max_size = max_size.into();
         let mut size = 0;
         let mut entries = Vec::new();
@@ -551,12 +589,13 @@ impl Storage for LogStore {
                 break;
             }
         }
+
         limit_size(&mut entries, max_size);
         Ok(entries)
     }
 
     fn term(&self, index: u64) -> ::raft::Result<u64> {
-        if index < self.truncated.0 {
+        if index < self.truncated.index {
             return Err(::raft::Error::Store(StorageError::Compacted));
         }
         if index > self.last_log_index() {
@@ -574,7 +613,7 @@ impl Storage for LogStore {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> ::raft::Result<Snapshot> {
-        let needed = request_index.max(self.truncated.0).max(self.replay_end);
+        let needed = request_index.max(self.truncated.index).max(self.replay_end);
         // If the applied state is too old to serve as the snapshot, raft-rs retries later.
         let unavailable = ::raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable);
         self.offers

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use ::raft::eraftpb::Message;
 use prost::Message as _;
-use sha2::{Digest, Sha256};
 
 use super::consistency::Hash;
 use super::snapshot::Chunk;
@@ -96,13 +95,6 @@ impl From<MessageError> for Error {
     }
 }
 
-/// Returns the 8 bytes, derived from the cluster id, that identify the cluster in each peer message.
-pub(in crate::store) fn cluster_tag(cluster_id: &str) -> [u8; 8] {
-    let mut cluster_tag = [0; 8];
-    cluster_tag.copy_from_slice(&Sha256::digest(cluster_id)[..8]);
-    cluster_tag
-}
-
 impl PeerMessage {
     /// Encodes the message for member `to`, without fragmenting it.
     pub(in crate::store) fn encode(&self, cluster_tag: [u8; 8], to: u64) -> Vec<u8> {
@@ -110,6 +102,7 @@ impl PeerMessage {
         writer.write_byte(self.kind());
         writer.0.extend_from_slice(&cluster_tag);
         writer.write_varint(to);
+
         match self {
             PeerMessage::Raft(message) => {
                 writer.0.reserve(message.encoded_len());
@@ -157,6 +150,7 @@ impl PeerMessage {
                 writer.0.extend_from_slice(bytes);
             }
         }
+
         writer.0
     }
 
@@ -188,10 +182,12 @@ impl PeerMessage {
         if reader.take(cluster_tag.len())? != cluster_tag {
             return Err(MessageError::WrongCluster { from });
         }
+
         let recipient = reader.read_varint()?;
         if recipient != to {
             return Err(MessageError::WrongRecipient { from, recipient, to });
         }
+
         let decoded = Self::read(kind, &mut reader)?;
         let claimed = match &decoded {
             PeerMessage::Raft(message) => message.from,
@@ -212,30 +208,21 @@ impl PeerMessage {
                 Message::decode(read_remaining(reader)).map_err(malformed)?,
             )),
             2 => {
-                let (origin, attempt) = (TxnBatchId::read(reader)?, reader.read_varint()?);
+                let origin = TxnBatchId::read(reader)?;
+                let attempt = reader.read_varint()?;
                 let uses_reserve = reader.read_byte()? != 0;
                 let data = Arc::new(read_remaining(reader).to_vec());
                 command::decode(&data)?;
                 PeerMessage::Write(ForwardedWrite { origin, attempt, uses_reserve, data })
             }
-            3 => {
-                let (session, group) = (reader.read_varint()?, reader.read_varint()?);
-                let attempt = reader.read_varint()?;
-                let reason = match reader.0.is_empty() {
-                    true => RejectReason::NotLeader,
-                    false => {
-                        let free = reader.read_varint()?;
-                        RejectReason::DiskFull { free, needed: reader.read_varint()? }
-                    }
-                };
-                PeerMessage::WriteRejected { session, group, attempt, reason }
-            }
+            3 => read_write_rejection(reader)?,
             4 => PeerMessage::ChunkRequest {
                 index: reader.read_varint()?,
                 cursor: reader.read_byte_slice()?.to_vec(),
             },
             5 => {
-                let (index, cursor) = (reader.read_varint()?, reader.read_byte_slice()?.to_vec());
+                let index = reader.read_varint()?;
+                let cursor = reader.read_byte_slice()?.to_vec();
                 let next = Some(reader.read_byte_slice()?.to_vec()).filter(|next| !next.is_empty());
                 PeerMessage::Chunk(Chunk {
                     index,
@@ -254,9 +241,10 @@ impl PeerMessage {
                 status: read_change_status(reader)?,
             },
             9 => {
-                let (message, number) = (reader.read_varint()?, reader.read_varint()? as usize);
-                let (count, bytes) =
-                    (reader.read_varint()? as usize, read_remaining(reader).to_vec());
+                let message = reader.read_varint()?;
+                let number = reader.read_varint()? as usize;
+                let count = reader.read_varint()? as usize;
+                let bytes = read_remaining(reader).to_vec();
                 PeerMessage::Fragment { message, number, count, bytes }
             }
             10 => {
@@ -269,9 +257,24 @@ impl PeerMessage {
             11 => PeerMessage::HashMismatch,
             _ => return Err(Error::Invalid(format!("unknown message type {kind}"))),
         };
+
         reader.expect_end_of_input()?;
         Ok(decoded)
     }
+}
+
+fn read_write_rejection(reader: &mut Reader) -> Result<PeerMessage, Error> {
+    let session = reader.read_varint()?;
+    let group = reader.read_varint()?;
+    let attempt = reader.read_varint()?;
+    let reason = match reader.0.is_empty() {
+        true => RejectReason::NotLeader,
+        false => {
+            let free = reader.read_varint()?;
+            RejectReason::DiskFull { free, needed: reader.read_varint()? }
+        }
+    };
+    Ok(PeerMessage::WriteRejected { session, group, attempt, reason })
 }
 
 fn read_remaining<'a>(reader: &mut Reader<'a>) -> &'a [u8] {
@@ -290,7 +293,8 @@ fn write_membership_goal(writer: &mut Writer, goal: MembershipGoal) {
 }
 
 fn read_membership_goal(reader: &mut Reader) -> Result<MembershipGoal, Error> {
-    let (kind, id) = (reader.read_byte()?, reader.read_varint()?);
+    let kind = reader.read_byte()?;
+    let id = reader.read_varint()?;
     match kind {
         1 => Ok(MembershipGoal::Learner(id)),
         2 => Ok(MembershipGoal::Voter(id)),
@@ -346,12 +350,15 @@ impl Fragmenter {
         if encoded.len() <= FRAGMENT_BYTES_MAX {
             return vec![encoded];
         }
+
         self.next += 1;
-        let (message, count) = (self.next, encoded.len().div_ceil(FRAGMENT_BYTES_MAX));
+        let message = self.next;
+        let count = encoded.len().div_ceil(FRAGMENT_BYTES_MAX);
         let fragment = |(number, bytes): (usize, &[u8])| {
             PeerMessage::Fragment { message, number, count, bytes: bytes.to_vec() }
                 .encode(self.cluster_tag, to)
         };
+
         encoded.chunks(FRAGMENT_BYTES_MAX).enumerate().map(fragment).collect()
     }
 
@@ -366,11 +373,13 @@ impl Fragmenter {
         if number == 0 {
             self.partial.insert(from, (message, Vec::new()));
         }
+
         let (partial, fragments) = self.partial.get_mut(&from)?;
         if *partial != message || fragments.len() != number || count > FRAGMENTS_MAX {
             self.partial.remove(&from);
             return None;
         }
+
         fragments.push(bytes);
         if fragments.len() < count {
             return None;

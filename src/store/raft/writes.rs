@@ -62,13 +62,16 @@ impl Node {
         if self.proposals.is_empty() {
             return Ok(());
         }
+
         self.enqueue_deferred_proposals();
         self.yield_if_disk_full()?;
+
         let mut proposals = std::mem::take(&mut self.proposals);
         if self.accepts_writes() {
             proposals = self.reject_if_disk_full(proposals);
             return self.submit_in_batches(proposals);
         }
+
         // A leader with a nearly full disk accepts only what may use the reserve, so group that separately.
         let (essential, others) = proposals.into_iter().partition(|proposal| proposal.uses_reserve);
         self.submit_in_batches(essential)?;
@@ -93,6 +96,7 @@ impl Node {
         {
             return Ok(());
         }
+
         let next = self.next_active_voter(&self.members());
         if next.is_some() {
             self.transfer_leadership(&self.members(), next)?;
@@ -111,6 +115,7 @@ impl Node {
     pub(super) fn update_disk_full_flags(&mut self) -> Option<u64> {
         let low = self.space.free_bytes_if_low();
         self.shared.counters.disk_full.store(low.is_some(), Ordering::Relaxed);
+
         let critical = low.is_some_and(|free| free < self.space.required_free_bytes() / 2);
         self.shared.counters.disk_critical.store(critical, Ordering::Relaxed);
         *self.shared.counters.disk_room.lock() = self.space.room();
@@ -120,6 +125,7 @@ impl Node {
     fn reject_if_disk_full(&mut self, proposals: Vec<Proposal>) -> Vec<Proposal> {
         let Some(free) = self.update_disk_full_flags() else { return proposals };
         let needed = self.space.required_free_bytes();
+
         let (pass, reject): (Vec<_>, Vec<_>) =
             proposals.into_iter().partition(|proposal| proposal.uses_reserve);
         for proposal in reject {
@@ -139,6 +145,7 @@ impl Node {
                 bytes = 0;
             }
         }
+
         match group.is_empty() {
             true => Ok(()),
             false => self.submit_new_batch(group),
@@ -151,11 +158,13 @@ impl Node {
             true => self.retention.take_due_compactions(&self.shared.state.load()),
             false => Vec::new(),
         };
+
         let data = command::encode(&compact, group.iter().map(|proposal| &proposal.bytes[..]));
         let data = Arc::new(data);
         let uses_reserve = group.iter().all(|proposal| proposal.uses_reserve);
         let number = self.next_group;
         self.next_group += 1;
+
         // A sole voter cannot lose the entry to another leader, so it needs no copy to resend.
         let copy = (!self.is_sole_voter()).then(|| data.clone());
         let waiters = group.into_iter().map(|proposal| proposal.waiter).collect();
@@ -167,6 +176,7 @@ impl Node {
             rejected: 0,
             retry_at: NEVER,
         };
+
         // Register the waiters before proposing, because the apply thread may apply the entry before this
         // function returns.
         self.shared.pending.lock().insert(number, group);
@@ -189,8 +199,10 @@ impl Node {
             group.into_iter().for_each(|group| group.reject(attempt, &full));
             return Ok(());
         }
+
         let oldest = self.shared.pending.lock().keys().next().copied().unwrap_or(number);
-        let (member, session) = (self.config.node_id, self.shared.session);
+        let member = self.config.node_id;
+        let session = self.shared.session;
         let origin = TxnBatchId { member, session, group: number, oldest: oldest.min(number) };
         let timeout = (self.config.election_ticks as u64) << attempt.min(RETRY_DOUBLINGS_MAX);
         let retry_at = if self.accepts_writes() {
@@ -201,6 +213,7 @@ impl Node {
             let sent = leader.is_some_and(|leader| self.send_to(leader, &write));
             sent.then_some(self.ticks + timeout)
         };
+
         if let Some(group) = self.shared.pending.lock().get_mut(&number) {
             group.attempts = attempt + u64::from(retry_at.is_some());
             group.retry_at = retry_at.unwrap_or(self.ticks + 1);
@@ -229,6 +242,7 @@ impl Node {
         if !self.accepts_writes() || !self.retention.is_compaction_due(&state) {
             return Ok(());
         }
+
         let data =
             command::encode(&self.retention.take_due_compactions(&state), std::iter::empty());
         match self.raw.propose(Vec::new(), data) {
@@ -244,11 +258,13 @@ impl Node {
         let is_accepting = self.accepts_writes();
         let mut due = Vec::new();
         let mut lost = Vec::new();
+
         {
             let mut pending = self.shared.pending.lock();
             pending.retain(|_, group| group.waiters.iter().any(|waiter| !waiter.reply.is_closed()));
             for (number, group) in pending.iter().filter(|(_, g)| new_leader || g.retry_at <= now) {
-                let (attempt, uses_reserve) = (group.attempts, group.uses_reserve);
+                let attempt = group.attempts;
+                let uses_reserve = group.uses_reserve;
                 match &group.data {
                     Some(data) => {
                         let data = data.clone();
@@ -259,10 +275,12 @@ impl Node {
                     None => {}
                 }
             }
+
             lost.into_iter().filter_map(|number| pending.remove(&number)).for_each(|group| {
                 group.fail(&Error::Unknown);
             });
         }
+
         due.into_iter().try_for_each(|due| self.propose_or_forward(due))
     }
 
@@ -274,6 +292,7 @@ impl Node {
     ) -> Result<(), Error> {
         let ForwardedWrite { origin, attempt, uses_reserve, data } = write;
         let low = self.lacks_space_for_batch(uses_reserve, &data);
+
         let reason = if !self.accepts_writes() {
             RejectReason::NotLeader
         } else if let Some(free) = low {
@@ -283,6 +302,7 @@ impl Node {
         } else {
             RejectReason::NotLeader
         };
+
         let TxnBatchId { session, group, .. } = origin;
         self.send_to(from, &PeerMessage::WriteRejected { session, group, attempt, reason });
         Ok(())
@@ -291,13 +311,16 @@ impl Node {
     /// Handles a `WriteRejected` response to a write that this member forwarded.
     pub(super) fn handle_write_rejected(
         &mut self,
-        (session, number, attempt): (u64, u64, u64),
+        session: u64,
+        number: u64,
+        attempt: u64,
         reason: RejectReason,
     ) {
         let mut pending = self.shared.pending.lock();
         // Ignore a rejection that answers an earlier attempt to forward this batch.
         let group = pending.get_mut(&number).filter(|group| group.attempts == attempt + 1);
         let Some(group) = group.filter(|_| session == self.shared.session) else { return };
+
         match reason {
             RejectReason::NotLeader => {
                 group.rejected += u64::from(group.rejected == attempt);

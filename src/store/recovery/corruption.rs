@@ -12,6 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::store::config::Config;
+use crate::store::disk::lock::lock_data_dir;
 use crate::store::disk::{Batch, Disk, JOURNAL_DIR, OLD_LOG_DIR, STATE_DIR};
 use crate::store::encoding::rows::{self, StateLoader};
 use crate::store::error::{Error, IoContext};
@@ -27,7 +28,9 @@ pub(crate) fn open_or_quarantine(config: &Config) -> Result<Disk, Error> {
         Err(Error::Corrupt(text)) => text,
         other => return other,
     };
+
     let corrupt = |_: Error| Error::Corrupt(text.clone());
+    // The database opens without its checks, so the log can say whether there are peers.
     if let Ok(disk) = Disk::open_corrupt(dir) {
         let has_peers = has_other_voters(config, &disk).map_err(corrupt)?;
         // Close the database before its files are moved.
@@ -37,8 +40,12 @@ pub(crate) fn open_or_quarantine(config: &Config) -> Result<Disk, Error> {
             false => open_without_history(dir).map_err(corrupt),
         };
     }
-    let (state, target) = (dir.join(STATE_DIR), quarantine_path(dir)?);
+
+    // The log can only be read once the database is out of the way.
+    let state = dir.join(STATE_DIR);
+    let target = quarantine_path(dir)?;
     fs::rename(&state, &target).io_context("quarantine", &state)?;
+
     let reopened = Disk::open(dir).and_then(|disk| match has_other_voters(config, &disk)? {
         true => Ok(disk),
         false => Err(Error::Corrupt(text.clone())),
@@ -67,6 +74,7 @@ pub(crate) fn open_without_state(dir: &Path) -> Result<Disk, Error> {
 pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     let disk = Disk::open_corrupt(dir)?;
     let state = load_without_history(&disk)?;
+
     // Persist the compacted revisions before deleting the history, so that a crash cannot leave a store
     // that serves watches with events missing.
     let mut batch = Batch::default();
@@ -75,6 +83,7 @@ pub(crate) fn open_without_history(dir: &Path) -> Result<Disk, Error> {
     });
     disk.write_state(batch)?;
     disk.flush_state()?;
+
     drop(disk);
     Disk::drop_history(dir)?;
     tracing::error!(index = state.index, "discarded corrupt history");
@@ -86,6 +95,7 @@ fn load_without_history(disk: &Disk) -> Result<State, Error> {
     let mut loader = StateLoader::default();
     disk.load_state_rows(false, &mut loader)?;
     let mut state = finish_loading_state(loader)?;
+
     for space in &mut state.spaces {
         space.compacted = space.revision;
     }
@@ -112,6 +122,7 @@ pub(crate) fn load_local_state(disk: &Disk) -> Result<State, Error> {
 pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), Error> {
     let mut loader = StateLoader::default();
     let read = disk.load_state_rows(true, &mut loader);
+
     // An interrupted snapshot installation leaves valid but incomplete rows, which do not count as
     // corruption.
     let has_corrupt_rows = matches!(read, Err(Error::Corrupt(_)));
@@ -120,6 +131,7 @@ pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), 
         Err(Error::Corrupt(text)) => text,
         Err(error) => return Err(error),
     };
+
     if awaits_snapshot(disk)? {
         return Ok((State::default(), has_corrupt_rows));
     }
@@ -127,6 +139,7 @@ pub(crate) fn load_state(config: &Config, disk: &Disk) -> Result<(State, bool), 
         let state = load_local_state(disk).map_err(|_| Error::Corrupt(cause))?;
         return Ok((state, true));
     }
+
     tracing::error!(%cause, "state is corrupt, requesting a snapshot from the leader");
     let mut batch = Batch::default();
     add_snapshot_request(disk, &mut batch);
@@ -154,7 +167,7 @@ fn quarantine_path(dir: &Path) -> Result<PathBuf, Error> {
 /// Moves a store that cannot be opened into a subdirectory of `dir`, and returns its path. The master can
 /// then rejoin with a new member id. The directory must not be in use.
 pub fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
-    let _lock = crate::store::lifecycle::lock_data_dir(dir)?;
+    let _lock = lock_data_dir(dir)?;
     move_to_quarantine(dir, &[JOURNAL_DIR, STATE_DIR, OLD_LOG_DIR])
 }
 
@@ -166,10 +179,12 @@ pub(crate) fn quarantine_log(dir: &Path) -> Result<(), Error> {
 fn move_to_quarantine(dir: &Path, parts: &[&str]) -> Result<PathBuf, Error> {
     let target = quarantine_path(dir)?;
     fs::create_dir(&target).io_context("create", &target)?;
+
     for part in parts.iter().filter(|part| dir.join(part).exists()) {
         let path = dir.join(part);
         fs::rename(&path, target.join(part)).io_context("quarantine", &path)?;
     }
+
     fs::File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
     Ok(target)
 }

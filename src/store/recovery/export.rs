@@ -46,9 +46,11 @@ impl Store {
         for space in &mut state.spaces {
             space.reset_history(space.revision);
         }
+
         // Omit the request ids kept for deduplication: only members of the old cluster could retry those
         // requests.
-        (state.requests, state.requests_by_order) = (OrdMap::new(), OrdMap::new());
+        state.requests = OrdMap::new();
+        state.requests_by_order = OrdMap::new();
         state.applied_groups = OrdMap::new();
         Export { state, next: Some(Vec::new()) }
     }
@@ -68,12 +70,6 @@ impl Export {
         self.next = next;
         Ok(Some(chunk))
     }
-
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    pub fn part(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Error> {
-        self.next_chunk(bytes)
-    }
 }
 
 /// Restores a store from the chunks of an [`Export`].
@@ -91,6 +87,7 @@ impl Import {
     pub fn restore(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
         let missing = || Error::Corrupt("the snapshot is incomplete".to_owned());
         let mut state = self.0.finish()?.ok_or_else(missing)?;
+
         for keyspace in Keyspace::ALL {
             let space = state.keyspace_state_mut(keyspace);
             bump_revision(space, &config.clock)?;
@@ -100,18 +97,8 @@ impl Import {
                 excluded.iter().for_each(|key| drop(space.map.remove(key)));
             }
         }
+
         lifecycle::bootstrap_from_state(config, state)
-    }
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    pub fn part(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.add_chunk(bytes)
-    }
-
-    #[doc(hidden)]
-    pub fn found(self, config: &Config, without: &[(Keyspace, KeyRange)]) -> Result<(), Error> {
-        self.restore(config, without)
     }
 }
 

@@ -13,33 +13,24 @@ use super::export::bump_revision;
 use crate::stdx::ids;
 use crate::store::config::Config;
 use crate::store::disk::deferred_writes::DeferredWrites;
+use crate::store::disk::lock::{LOCK_FILE, lock_data_dir};
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::rows;
 use crate::store::error::Error;
 use crate::store::lifecycle::{self, RecoveredStore};
 use crate::store::raft::ConfState;
+use crate::store::raft::apply::{Applier, ApplyRequest};
 use crate::store::raft::storage::{
-    INITIAL_POSITION, MemberIdentity, add_identity_to_batch, add_log_start, add_members_to_batch,
-    add_session_to_batch, encode_members, last_index_and_term, read_identity,
+    INITIAL_POSITION, MemberIdentity, Position, add_identity_to_batch, add_log_start,
+    add_members_to_batch, add_session_to_batch, encode_members, last_index_and_term, read_identity,
 };
-use crate::store::state::apply::{Applier, ApplyRequest};
 use crate::store::state::machine::AppliedEffects;
 use crate::store::txn::Keyspace;
-
-/// A position in the Raft log. Positions are ordered by term, then by index.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Position {
-    /// The term of the entry.
-    pub term: u64,
-    /// The index of the entry.
-    pub index: u64,
-}
 
 /// Returns the position of the last log entry of the stopped store in `dir`, without modifying it.
 pub fn last_log_position(dir: &Path) -> Result<Position, Error> {
     let _lock = lock_existing_store(dir)?;
-    let (index, term) = last_index_and_term(&Disk::open_corrupt(dir)?)?;
-    Ok(Position { term, index })
+    last_index_and_term(&Disk::open_corrupt(dir)?)
 }
 
 /// Returns the position of the state on disk, for a stopped store whose log is unreadable. Without a
@@ -48,7 +39,7 @@ pub fn last_log_position(dir: &Path) -> Result<Position, Error> {
 pub fn last_flushed_position(dir: &Path) -> Result<Position, Error> {
     let _lock = lock_existing_store(dir)?;
     let state = corruption::load_local_state(&Disk::open_corrupt(dir)?)?;
-    Ok(Position { term: state.term, index: state.index })
+    Ok(Position::of(&state))
 }
 
 fn no_store_error(dir: &Path) -> Error {
@@ -57,8 +48,8 @@ fn no_store_error(dir: &Path) -> Error {
 
 /// Locks the data directory of an existing store against other processes.
 fn lock_existing_store(dir: &Path) -> Result<File, Error> {
-    match dir.join(lifecycle::LOCK_FILE).is_file() {
-        true => lifecycle::lock_data_dir(dir),
+    match dir.join(LOCK_FILE).is_file() {
+        true => lock_data_dir(dir),
         false => Err(no_store_error(dir)),
     }
 }
@@ -86,6 +77,7 @@ pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
         let text = format!("{} has no state; recover another member instead", dir.display());
         return Err(Error::Invalid(text));
     }
+
     // Change the cluster id first, to isolate this member from the old cluster.
     let cluster_id = ids::uid();
     let mut batch = Batch::default();
@@ -107,49 +99,56 @@ pub fn force_new_cluster(dir: &Path) -> Result<String, Error> {
         applier.handle_request(ApplyRequest::Entries(entries))?;
     }
     applier.write_deferred_changes(true)?;
+
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };
     let mut state = applier.state;
     state.members = encode_members(&members).into();
+
     // Clients may have seen revisions that this member never received.
     let mut applied = AppliedEffects::default();
     for keyspace in Keyspace::ALL {
         bump_revision(state.keyspace_state_mut(keyspace), &config.clock)?;
         applied.compacted.push((keyspace, state.keyspace_state(keyspace).revision));
     }
+
     let mut batch = Batch::default();
     rows::emit_changed_rows(&state, &applied, |row| disk.add_state_row(&mut batch, row));
     disk.write_state(batch)?;
     disk.flush_state()?;
-    log.reset_to_snapshot((state.index, state.term), members)?;
+    log.reset_to_snapshot(Position::of(&state), members)?;
     Ok(cluster_id)
 }
 
 /// Like [`force_new_cluster`], for member `node_id` whose log is unreadable. It quarantines the log and
 /// continues from [`last_flushed_position`].
 pub fn recover_without_log(dir: &Path, node_id: u64) -> Result<String, Error> {
-    let Position { term, index } = last_flushed_position(dir)?;
-    if index <= INITIAL_POSITION.0 {
+    let flushed = last_flushed_position(dir)?;
+    if flushed.index <= INITIAL_POSITION.index {
         let text = "no data was ever flushed, so nothing can be recovered without the log";
         return Err(Error::Invalid(format!("{}: {text}; restore a snapshot", dir.display())));
     }
+
     let lock_file = lock_existing_store(dir)?;
     // If this process dies before a new Raft log is written, the store refuses to start and the recovery
     // can be rerun.
     corruption::quarantine_log(dir)?;
     let config = Config { node_id, ..Config::new(dir) };
     let disk = corruption::open_or_quarantine(&config)?;
+
     // The session number (the count of process starts) was lost with the log. Recover it from the state,
     // because writes with a lower number would be dropped as duplicates.
     let applied_groups = corruption::load_local_state(&disk)?.applied_groups;
     let session = applied_groups.get(&node_id).map_or(0, |last| last.session);
+
     let members = ConfState { voters: vec![node_id], ..ConfState::default() };
     let mut batch = Batch::default();
     // Use a new cluster id: this member has forgotten its votes and acknowledgements in the old one.
     add_identity_to_batch(&disk, &mut batch, &MemberIdentity { cluster_id: ids::uid(), node_id });
-    add_log_start(&disk, &mut batch, (index, term));
-    add_members_to_batch(&disk, &mut batch, &members, index);
+    add_log_start(&disk, &mut batch, flushed);
+    add_members_to_batch(&disk, &mut batch, &members, flushed.index);
     add_session_to_batch(&disk, &mut batch, session);
     disk.write_log(batch, true)?;
+
     drop((disk, lock_file));
     force_new_cluster(dir)
 }

@@ -16,7 +16,7 @@ use super::faults::{Fault, FaultKind};
 use super::linearizability::NEVER;
 use super::watch_client::WatchClient;
 use super::world::{SimCluster, TICK_MS, TestNotification, Timer};
-use crate::store::state::expiry;
+use crate::store::expiry;
 use crate::store::{Config, KeyRange, Keyspace, Op, Store, Txn};
 
 /// The duration of the fault injection phase.

@@ -144,7 +144,10 @@ fn stale_install_marker_does_not_discard_the_log() {
     let disk = Arc::new(world.member(1).sim_disk.open());
     let config = Config::new("/nowhere");
     let recovery = recover(&config, disk, 1).expect("an intact disk");
-    recovery.log.mark_snapshot_installing((state.index, state.term)).expect("an intact disk");
+    recovery
+        .log
+        .mark_snapshot_installing(crate::store::Position::of(&state))
+        .expect("an intact disk");
     world.start(1);
     world.wait_for_leader();
     assert_eq!(world.linearizable_read(1).expect("a read").revision(), revision);

@@ -21,10 +21,11 @@ use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::memory::SimDisk;
 use crate::store::error::Error;
 use crate::store::lifecycle::{RecoveredStore, recover};
+use crate::store::raft::apply::{Applier, ApplyRequest, CommittedEntry};
 use crate::store::raft::inline_apply::apply_if_cheap;
 use crate::store::raft::node::{Node, NodeArgs};
-use crate::store::raft::{HelperThreads, RaftThreadInput, Transport};
-use crate::store::state::apply::{Applier, ApplyRequest, CommittedEntry};
+use crate::store::raft::{HelperThreads, RaftThreadInput};
+use crate::store::transport::Transport;
 use crate::store::{Config, Store};
 
 /// The Unix time in milliseconds at which every run starts.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::store::encoding::command;
 use crate::store::encoding::rows::{self, RowChange};
+use crate::store::raft::apply::CommittedEntry;
 use crate::store::raft::storage::decode_members;
-use crate::store::state::apply::CommittedEntry;
 use crate::store::state::machine::{self, AppliedEffects, State};
 use crate::store::{Event, EventKind, KeyRange, Keyspace};
 

@@ -15,48 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::stdx::tasks::{RESTART, Tasks};
-use crate::store::error::Error;
-use crate::store::txn::{Event, EventKind, Keyspace, Op, Txn};
-use crate::store::{Leadership, Store};
+use crate::store::lease::Lease;
+use crate::store::txn::{Event, EventKind};
 
 /// The maximum number of leases revoked per pass.
 const REVOCATIONS_PER_PASS_MAX: usize = 500;
-
-/// The replicated state of a lease.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lease {
-    /// The lease id, never 0.
-    pub id: i64,
-    /// The time to live in seconds.
-    pub ttl: u64,
-    /// The index of the Raft log entry that granted or last renewed the lease.
-    pub renewed: u64,
-}
-
-/// An operation on a lease. It must be the only operation of its transaction.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum LeaseOp {
-    /// Creates a lease. Does nothing if the id is already in use.
-    Grant {
-        /// The lease id. Must not be 0.
-        id: i64,
-        /// The time to live in seconds.
-        ttl: u64,
-    },
-    /// Restarts the lease's TTL.
-    Renew {
-        /// The lease to renew.
-        id: i64,
-    },
-    /// Deletes the lease and its keys.
-    Revoke {
-        /// The lease to revoke.
-        id: i64,
-        /// If set, the lease is only revoked if its last renewal has this log index.
-        renewed: Option<u64>,
-    },
-}
 
 /// All leases and their keys.
 #[derive(Clone, PartialEq, Default)]
@@ -121,7 +84,7 @@ impl Leases {
 #[derive(Default)]
 pub(crate) struct Lessor {
     deadlines: Mutex<LeaseDeadlines>,
-    changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 #[derive(Default)]
@@ -179,7 +142,7 @@ impl Lessor {
     }
 
     /// Restarts the TTL of every lease.
-    fn restart_all_ttls(&self) {
+    pub(crate) fn restart_all_ttls(&self) {
         let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
         deadlines.apply_pending(now);
@@ -188,10 +151,11 @@ impl Lessor {
     }
 
     /// Returns the expired leases and the earliest deadline.
-    fn expired_and_next_deadline(&self) -> (Vec<Lease>, Option<Instant>) {
+    pub(crate) fn expired_and_next_deadline(&self) -> (Vec<Lease>, Option<Instant>) {
         let mut deadlines = self.deadlines.lock();
         let now = Instant::now();
         deadlines.apply_pending(now);
+
         let expired = deadlines
             .due
             .iter()
@@ -201,58 +165,4 @@ impl Lessor {
             expired.filter_map(|(_, id)| deadlines.by_id.get(id).map(|(_, lease)| *lease));
         (expired.collect(), deadlines.due.first().map(|(deadline, _)| *deadline))
     }
-}
-
-/// Starts the task that tracks lease deadlines and, on the leader, revokes expired leases.
-pub(crate) fn spawn_lease_expiry_task(store: &Store, tasks: &Tasks) {
-    let store = store.clone();
-    tasks.spawn_loop("store leases", RESTART, move || {
-        let store = store.clone();
-        async move { run(&store).await.map_err(anyhow::Error::from) }
-    });
-}
-
-async fn run(store: &Store) -> Result<(), Error> {
-    let mut leadership = store.leadership();
-    let lessor = &store.shared.lessor;
-    let mut leader_term = None;
-    loop {
-        let Leadership { is_self, term, .. } = *leadership.borrow_and_update();
-        if is_self && leader_term != Some(term) {
-            lessor.restart_all_ttls();
-            leader_term = Some(term);
-        }
-        let (expired, next) = lessor.expired_and_next_deadline();
-        if is_self && !expired.is_empty() {
-            revoke(store, term, expired).await?;
-            continue;
-        }
-        tokio::select! {
-            () = sleep_until(next.filter(|_| is_self)) => {}
-            () = lessor.changed.notified() => {}
-            changed = leadership.changed() => changed.map_err(|_| Error::Closed)?,
-        }
-    }
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn revoke(store: &Store, term: u64, expired: Vec<Lease>) -> Result<(), Error> {
-    let revocations = expired.into_iter().map(|lease| {
-        let op = LeaseOp::Revoke { id: lease.id, renewed: Some(lease.renewed) };
-        store.txn(Txn::new(Keyspace::Etcd).then(Op::Lease(op)).in_term(term))
-    });
-    for outcome in futures::future::join_all(revocations).await {
-        match outcome {
-            // If leadership was lost, the next leader revokes the expired leases.
-            Ok(_) | Err(Error::Fenced { .. } | Error::Unknown) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
 }

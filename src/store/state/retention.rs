@@ -39,7 +39,8 @@ pub(crate) struct Retention {
 
 impl Retention {
     pub(crate) fn new(age_max: Duration, bytes_max: usize) -> Self {
-        let (proposed, aged) = ([0; 3], [0; 3]);
+        let proposed = [0; 3];
+        let aged = [0; 3];
         Self { age_max, bytes_max, samples: VecDeque::new(), proposed, aged }
     }
 
@@ -49,6 +50,7 @@ impl Retention {
         if self.samples.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= step) {
             self.samples.push_back((now, state.spaces.each_ref().map(|space| space.revision)));
         }
+
         while let Some((at, revisions)) = self.samples.front()
             && now.saturating_sub(*at) >= self.age_max
         {
@@ -90,6 +92,7 @@ impl Retention {
     fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
         let space = state.keyspace_state(keyspace);
         let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
+
         // etcd clients read at the last revision they saw and then watch from it. In the etcd keyspace,
         // compaction therefore stops one revision short, and always keeps the latest event.
         let retained = u64::from(keyspace == Keyspace::Etcd);
@@ -101,6 +104,7 @@ impl Retention {
         {
             revision = revision.min(*step_end);
         }
+
         // Compact by size only if no proposed compaction is in flight, because `history_bytes` still
         // includes what that one will free.
         let limit = self.limit(keyspace, space.map.len());
@@ -108,6 +112,7 @@ impl Retention {
             let bytes = limit - (limit / 4).min(STEP_BYTES_MAX);
             revision = revision.max(compaction_for_size(space, bytes).min(last));
         }
+
         (revision > compacted_to).then_some(revision)
     }
 }

@@ -12,22 +12,30 @@ use crate::store::txn::EventKind;
 
 /// Gives `state`, which has just been published, the trees of the state that was published before it, and
 /// repeats the changes on them. `applied` must be exactly the changes from `previous` to `state`.
-pub(super) fn switch(state: &mut State, previous: Arc<State>, applied: &mut AppliedEffects) {
+pub(in crate::store) fn switch(
+    state: &mut State,
+    previous: Arc<State>,
+    applied: &mut AppliedEffects,
+) {
     let mut maps = previous.spaces.each_ref().map(|space| space.map.clone());
     drop(previous);
+
     for (keyspace, _, event) in &applied.events {
-        let (map, entry) = (&mut maps[keyspace.index()], &event.entry);
+        let map = &mut maps[keyspace.index()];
+        let entry = &event.entry;
         match event.kind {
             EventKind::Put => map.insert(entry.key.clone(), entry.clone().into()),
             EventKind::Delete => map.remove(&entry.key),
         };
     }
+
     // Both trees must hold the packed form, or the whole value would stay in memory.
     for (keyspace, key) in std::mem::take(&mut applied.packed) {
         if let Some(stored) = state.keyspace_state(keyspace).map.get(&key) {
             maps[keyspace.index()].insert(key, stored.clone());
         }
     }
+
     // Unchanged keyspaces switch too: otherwise their second tree would be dropped.
     for (space, map) in state.spaces.iter_mut().zip(maps) {
         debug_assert_eq!(space.map.len(), map.len());
@@ -44,7 +52,7 @@ mod tests {
     use super::*;
     use crate::store::encoding::command::Command;
     use crate::store::state::machine::apply;
-    use crate::store::state::stored::StoredEntry;
+    use crate::store::stored::StoredEntry;
     use crate::store::txn::{Keyspace, Op, Txn};
 
     const SPACE: Keyspace = Keyspace::Kubernetes;

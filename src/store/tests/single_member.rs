@@ -539,7 +539,7 @@ fn move_state_ahead_of_log(dir: &std::path::Path, announce: bool) {
         lifecycle::recover(&test_store_config(dir), disk, 0).unwrap();
     state.index += 1_000;
     if announce {
-        log.mark_snapshot_installing((state.index, state.term)).unwrap();
+        log.mark_snapshot_installing(crate::store::Position::of(&state)).unwrap();
     }
     let mut batch = disk::Batch::default();
     rows::emit_all_rows(&state, |row| disk.add_state_row(&mut batch, row));

@@ -48,6 +48,13 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const DELETE_RANGE: u8 = 3;
 
+/// Identifies a segment and where its last record ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct SegmentEnd {
+    generation: u64,
+    offset: u32,
+}
+
 /// The header of a record. All numbers are little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct RecordHeader {
@@ -58,7 +65,7 @@ struct RecordHeader {
     /// The generation (sequence number) of the oldest segment that still holds live rows.
     oldest: u64,
     /// The generation and end offset of the previous segment.
-    previous: (u64, u32),
+    previous: SegmentEnd,
     /// The offset up to which this segment had been synced when the record was written.
     synced: u32,
 }
@@ -72,9 +79,10 @@ impl RecordHeader {
         record[4..8].copy_from_slice(&self.length.to_le_bytes());
         record[8..16].copy_from_slice(&self.generation.to_le_bytes());
         record[16..24].copy_from_slice(&self.oldest.to_le_bytes());
-        record[24..32].copy_from_slice(&self.previous.0.to_le_bytes());
-        record[32..36].copy_from_slice(&self.previous.1.to_le_bytes());
+        record[24..32].copy_from_slice(&self.previous.generation.to_le_bytes());
+        record[32..36].copy_from_slice(&self.previous.offset.to_le_bytes());
         record[36..40].copy_from_slice(&self.synced.to_le_bytes());
+
         let end = Self::BYTES + self.length as usize;
         let checksum = crc32fast::hash(&record[4..end]);
         record[..4].copy_from_slice(&checksum.to_le_bytes());
@@ -82,20 +90,24 @@ impl RecordHeader {
 
     /// Parses the header at the start of `bytes`. Returns `None` unless the record is valid.
     fn read(bytes: &[u8]) -> Option<Self> {
-        let read_u32 =
-            |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
-        let read_u64 =
-            |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-        let (length, generation) = (read_u32(4)?, read_u64(8)?);
+        let length = u32_at(bytes, 4)?;
+        let generation = u64_at(bytes, 8)?;
+
         // Fast path for preallocated space, which is all zeros.
         if generation == 0 {
             return None;
         }
+
         let record = bytes.get(4..Self::BYTES.checked_add(length as usize)?)?;
-        let intact = crc32fast::hash(record) == read_u32(0)?;
-        let previous = (read_u64(24)?, read_u32(32)?);
-        let header =
-            Self { length, generation, oldest: read_u64(16)?, previous, synced: read_u32(36)? };
+        let intact = crc32fast::hash(record) == u32_at(bytes, 0)?;
+
+        let header = Self {
+            length,
+            generation,
+            oldest: u64_at(bytes, 16)?,
+            previous: SegmentEnd { generation: u64_at(bytes, 24)?, offset: u32_at(bytes, 32)? },
+            synced: u32_at(bytes, 36)?,
+        };
         intact.then_some(header)
     }
 
@@ -103,6 +115,14 @@ impl RecordHeader {
     fn offset_to_next_record(&self) -> usize {
         (Self::BYTES + self.length as usize).next_multiple_of(ALIGNMENT)
     }
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 /// Row changes that are written atomically as one WAL record.
@@ -115,11 +135,13 @@ impl ChangeBatch {
         if writer.0.is_empty() {
             writer.0.resize(RecordHeader::BYTES, 0);
         }
+
         let (tag, key, more) = match change {
             Change::Put(key, value) => (PUT, key, Some(value)),
             Change::Delete(key) => (DELETE, key, None),
             Change::DeleteRange(from, to) => (DELETE_RANGE, from, Some(to)),
         };
+
         writer.write_byte(tag);
         writer.write_byte_string(key);
         more.into_iter().for_each(|more| writer.write_byte_string(more));
@@ -180,7 +202,7 @@ struct JournalState {
     newest: u64,
     created_here: bool,
     /// The generation and end offset of the segment before the last.
-    previous: (u64, u32),
+    previous: SegmentEnd,
     /// The offset up to which the newest segment is synced. `marked_synced` is the synced offset stored
     /// in that segment's last record header.
     synced: u64,
@@ -197,7 +219,8 @@ struct JournalState {
 
 /// Returns all valid records in a file, including stale ones of older generations.
 fn parse_valid_records(bytes: &[u8]) -> Vec<Record> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while at < bytes.len() {
         let header = RecordHeader::read(&bytes[at..]);
         found.extend(header.map(|header| (at, header)));
@@ -211,6 +234,7 @@ impl Journal {
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
         fs::create_dir_all(dir).io_context("create", dir)?;
         let files = fs::read_dir(dir).io_context("list", dir)?;
+
         let mut inner = JournalState {
             dir: dir.to_owned(),
             segments: BTreeMap::new(),
@@ -218,7 +242,7 @@ impl Journal {
             rows: BTreeMap::new(),
             newest: 0,
             created_here: false,
-            previous: (0, 0),
+            previous: SegmentEnd::default(),
             synced: 0,
             marked_synced: 0,
             oldest: 0,
@@ -226,6 +250,7 @@ impl Journal {
             rewriting: false,
             failed: false,
         };
+
         let mut found = ScanResult::default();
         for file in files {
             let path = file.io_context("list", dir)?.path();
@@ -235,14 +260,17 @@ impl Journal {
             }
         }
         inner.replay(found)?;
+
         // An earlier run may have created a file or the directory and crashed before syncing its name.
         for dir in dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()) {
             File::open(dir).and_then(|dir| dir.sync_all()).io_context("sync", dir)?;
         }
+
         let live = inner.segments.values().map(|segment| segment.live).sum::<u64>();
         let well_filled = 2 * live / SEGMENT_BYTES;
         let is_fragmented = inner.segments.len() as u64 > SPARSE_SEGMENTS_MAX + well_filled;
         let journal = Self(Mutex::new(inner));
+
         if is_fragmented {
             journal.rewrite_live_rows()?;
         }
@@ -273,15 +301,18 @@ impl Journal {
     /// Visits the rows in key order, starting at key `from`, until the visitor returns false.
     pub(super) fn scan(&self, from: &[u8], row: ScanVisitor) -> Result<(), Error> {
         let inner = self.0.lock();
+
         // Adjacent rows are usually in the same segment.
-        let (mut of, mut bytes) = (0, Vec::new());
+        let mut loaded_generation = 0;
+        let mut bytes = Vec::new();
         for (key, position) in
             inner.rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
         {
-            if of != position.generation {
+            if loaded_generation != position.generation {
                 bytes = inner.read_segment(position.generation)?;
-                of = position.generation;
+                loaded_generation = position.generation;
             }
+
             let at = position.at as usize;
             if !row(key, &bytes[at..at + position.length as usize])? {
                 break;
@@ -297,12 +328,10 @@ impl Journal {
             let last = inner.newest;
             inner.rotate().map(|()| last)
         })?;
+
         // Release the lock between steps, so that writers do not wait for the whole rewrite.
-        let step = |inner: &mut JournalState| match inner.next_rewrite_batch(last)? {
-            Some(rows) => inner.write(rows, false).map(|()| true),
-            None => Ok(false),
-        };
-        while self.0.lock().write_unless_failed(step)? {}
+        while self.0.lock().write_unless_failed(|inner| inner.rewrite_next_batch(last))? {}
+
         self.0.lock().write_unless_failed(|inner| {
             // This record marks the old segments as obsolete.
             inner.append(ChangeBatch::default(), true)?;
@@ -340,6 +369,7 @@ impl JournalState {
         if self.failed {
             return Err(self.write_error(&io::Error::other("an earlier write failed")));
         }
+
         let done = work(self);
         self.failed = done.is_err();
         done.map_err(|error| self.write_error(&error))
@@ -351,6 +381,8 @@ impl JournalState {
         let mut found = parse_valid_records(&bytes);
         let generation = found.iter().map(|(_, header)| header.generation).max().unwrap_or(0);
         found.retain(|(_, header)| header.generation == generation);
+
+        // The segment ends at the first gap between its records.
         let mut end = 0;
         let contiguous = found.iter().take_while(|(at, header)| {
             let follows = *at == end;
@@ -358,14 +390,17 @@ impl JournalState {
             follows
         });
         let contiguous = contiguous.count();
+
         // Only unsynced records may follow a torn record; otherwise the segment is corrupt.
         if found[contiguous..].iter().any(|(_, header)| header.synced as usize > end) {
             let text = format!("{}: the record at byte {end} is damaged", segment.path.display());
             files.corrupt = files.corrupt.take().max(Some((generation, text)));
         }
+
         found.truncate(contiguous);
         segment.end = end as u64;
         self.newest = self.newest.max(generation);
+
         match contiguous {
             0 => self.spare.push(segment),
             _ => {
@@ -381,15 +416,21 @@ impl JournalState {
         let newest =
             records.last_key_value().map(|(last, found)| (*last, found[found.len() - 1].1));
         self.oldest = newest.map_or(0, |(_, header)| header.oldest);
+
         // Ignore corruption in obsolete segments: a reused file looks corrupt if its first write was
         // torn.
         if let Some((_, text)) = corrupt.filter(|(generation, _)| *generation >= self.oldest) {
             return Err(Error::Corrupt(text));
         }
+
         let Some((last, header)) = newest else { return Ok(()) };
-        let (mut generation, mut chain) = (last, vec![last]);
+
+        // Each segment names the one before it, so a missing or shortened one breaks the chain.
+        let mut generation = last;
+        let mut chain = vec![last];
         while generation > header.oldest {
-            let (previous, end) = records[&generation][0].1.previous;
+            let SegmentEnd { generation: previous, offset: end } =
+                records[&generation][0].1.previous;
             if self.segments.get(&previous).is_none_or(|segment| segment.end < u64::from(end)) {
                 let text = format!("{}: segment {previous} is damaged", self.dir.display());
                 return Err(Error::Corrupt(text));
@@ -397,6 +438,7 @@ impl JournalState {
             chain.push(previous);
             generation = previous;
         }
+
         for generation in chain.into_iter().rev() {
             let bytes = self.read_segment(generation)?;
             for (at, header) in &records[&generation] {
@@ -434,7 +476,8 @@ impl JournalState {
     ) -> Result<(), Error> {
         let mut reader = Reader(changes);
         while !reader.0.is_empty() {
-            let (tag, key) = (reader.read_byte()?, reader.read_byte_slice()?);
+            let tag = reader.read_byte()?;
+            let key = reader.read_byte_slice()?;
             match tag {
                 PUT => {
                     let length = reader.read_byte_slice()?.len();
@@ -465,11 +508,13 @@ impl JournalState {
             Some(position) => self.rows.insert(key.into(), position),
             None => self.rows.remove(key),
         };
+
         if let Some(segment) =
             position.and_then(|position| self.segments.get_mut(&position.generation))
         {
             segment.live += position.as_ref().map_or(0, row_size);
         }
+
         if let Some(old) = old
             && let Some(segment) = self.segments.get_mut(&old.generation)
         {
@@ -483,12 +528,14 @@ impl JournalState {
         if !self.created_here || (end > 0 && end + changes.0.0.len() as u64 > SEGMENT_BYTES) {
             self.rotate()?;
         }
+
         self.append(changes, sync)
     }
 
     /// Starts a new segment.
     fn rotate(&mut self) -> io::Result<()> {
         if let Some((generation, last)) = self.segments.last_key_value() {
+            // The new segment's records name the end of this one, so it must be durable up to there.
             if !self.created_here {
                 // After a failed fsync in an earlier run, pages may exist only in the page cache and be
                 // marked clean. Writing them again makes sure that they are synced.
@@ -496,12 +543,15 @@ impl JournalState {
                 last.file.read_exact_at(&mut records, 0)?;
                 last.file.write_all_at(&records, 0)?;
             }
+
             if !self.created_here || self.synced < last.end {
                 last.file.sync_data()?;
             }
-            self.previous = (*generation, last.end as u32);
+
+            self.previous = SegmentEnd { generation: *generation, offset: last.end as u32 };
             self.needed = self.oldest;
         }
+
         self.recycle_obsolete_segments()?;
         self.newest += 1;
         let mut segment = match self.spare.pop() {
@@ -512,10 +562,13 @@ impl JournalState {
                 new
             }
         };
+
         if segment.length > SEGMENT_BYTES {
             segment.file.set_len(SEGMENT_BYTES)?;
             segment.length = SEGMENT_BYTES;
         }
+
+        // Find the oldest segments that hold little enough to be copied forward.
         let mut live_bytes = 0;
         let mut copy_until = 0;
         for (generation, segment) in &self.segments {
@@ -525,11 +578,24 @@ impl JournalState {
             }
             copy_until = *generation;
         }
+
         self.segments.insert(self.newest, segment);
-        (self.created_here, self.synced, self.marked_synced) = (true, 0, 0);
+        self.created_here = true;
+        self.synced = 0;
+        self.marked_synced = 0;
+
         match self.next_rewrite_batch(copy_until)? {
             Some(changes) => self.append(changes, false),
             None => Ok(()),
+        }
+    }
+
+    /// Copies the next live rows of generations up to `last` to the newest segment. Returns false if none
+    /// were left.
+    fn rewrite_next_batch(&mut self, last: u64) -> io::Result<bool> {
+        match self.next_rewrite_batch(last)? {
+            Some(rows) => self.write(rows, false).map(|()| true),
+            None => Ok(false),
         }
     }
 
@@ -563,6 +629,7 @@ impl JournalState {
             return Err(io::Error::other("there is no segment"));
         };
         let segment = segment.get_mut();
+
         let mut record = changes.0.0;
         record.resize(record.len().max(RecordHeader::BYTES), 0);
         let changes = RecordHeader::BYTES..record.len();
@@ -575,18 +642,26 @@ impl JournalState {
         };
         header.write_to(&mut record);
         record.resize(header.offset_to_next_record(), 0);
-        let (at, end) = (segment.end, segment.end + record.len() as u64);
+
+        // A file that is too short grows by a whole step, with zeros after the record.
+        let at = segment.end;
+        let end = segment.end + record.len() as u64;
         if end > segment.length {
             segment.length = end.next_multiple_of(GROWTH_BYTES);
             record.resize((segment.length - at) as usize, 0);
             Reserve::beside(&self.dir).allocate(&segment.file, at, segment.length - at);
         }
+
         segment.file.write_all_at(&record, at)?;
-        (segment.end, self.marked_synced) = (end, self.synced);
+        segment.end = end;
+        self.marked_synced = self.synced;
+
         if sync {
             segment.file.sync_data()?;
-            (self.synced, self.needed) = (end, self.oldest);
+            self.synced = end;
+            self.needed = self.oldest;
         }
+
         let from = at as usize + changes.start;
         self.index_record_changes(self.newest, from, &record[changes]).map_err(io::Error::other)
     }

@@ -2,9 +2,11 @@
 //! reuse a value or lease, and leases.
 
 use super::*;
+use crate::store::condition::{NESTING_MAX, Nested};
 use crate::store::encoding::command::Command;
-use crate::store::state::lease::{Lease, LeaseOp};
+use crate::store::lease::{Lease, LeaseOp};
 use crate::store::state::machine::{AppliedEffects, State, apply};
+use crate::store::txn::Compare;
 use crate::store::txn::{EventKind, Keyspace, OpResult, Txn, TxnReply};
 
 const SPACE: Keyspace = Keyspace::Etcd;

@@ -11,10 +11,11 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 use super::condition::{first_key_failing_compare, validate_ops};
-use super::lease::{Lease, LeaseOp, Leases};
-use super::stored::{self, Entries, StoredEntry};
+use super::lease::Leases;
 use crate::store::encoding::command::{Command, TxnBatchId};
 use crate::store::error::Error;
+use crate::store::lease::{Lease, LeaseOp};
+use crate::store::stored::{self, Entries, StoredEntry};
 use crate::store::txn::{
     Compare, Entry, Event, EventKind, KeyRange, Keyspace, Op, OpResult, Slot, Txn, TxnReply,
     concat_with_revision,
@@ -133,11 +134,15 @@ impl AppliedTxnBatches {
             *self =
                 Self { session: origin.session, below: origin.oldest, out_of_order: Vec::new() };
         }
+
         if !self.is_new(origin) {
             return false;
         }
+
         let position = self.out_of_order.partition_point(|group| *group < origin.group);
         self.out_of_order.insert(position, origin.group);
+
+        // Move `below` past the batches that now follow it without a gap.
         self.below = self.below.max(origin.oldest);
         let below = &mut self.below;
         self.out_of_order.retain(|group| {
@@ -177,11 +182,13 @@ impl KeyspaceState {
         if revision <= self.compacted {
             return false;
         }
+
         self.compacted = revision;
         while let Some((event_id, event)) = self.history.get_min() {
             if event_id.0 > revision {
                 break;
             }
+
             self.history_bytes -= event.estimated_size();
             if stored::pack_if_current(keyspace, &mut self.map, &event.entry) {
                 applied.packed.push((keyspace, event.entry.key.clone()));
@@ -194,8 +201,10 @@ impl KeyspaceState {
 
     /// Discards all history, and sets both `compacted` and `logical_compacted` to `revision`.
     pub(crate) fn reset_history(&mut self, revision: u64) {
-        (self.history, self.history_bytes) = (OrdMap::new(), 0);
-        (self.compacted, self.logical_compacted) = (revision, revision);
+        self.history = OrdMap::new();
+        self.history_bytes = 0;
+        self.compacted = revision;
+        self.logical_compacted = revision;
     }
 
     /// Fails if a revision is compacted or in the future.
@@ -277,7 +286,8 @@ impl State {
             logical_compacted: space.logical_compacted,
             ..KeyspaceState::new()
         });
-        let (members, applied_groups) = (self.members.clone(), self.applied_groups.clone());
+        let members = self.members.clone();
+        let applied_groups = self.applied_groups.clone();
         Self {
             index: self.index,
             term: self.term,
@@ -295,6 +305,7 @@ impl State {
         self.requests.insert(id, outcome);
         self.requests_by_order.insert(order, id);
         applied.requests.push((id, Some(outcome)));
+
         if self.requests.len() > REQUEST_IDS_MAX
             && let Some((order, oldest)) = self.requests_by_order.get_min().copied()
         {
@@ -329,8 +340,10 @@ pub(crate) fn apply(
     command: Option<Command>,
     applied: &mut AppliedEffects,
 ) {
-    (state.index, state.term) = (index, term);
+    state.index = index;
+    state.term = term;
     let Some(command) = command else { return };
+
     for (keyspace, revision) in command.compact {
         let space = state.keyspace_state_mut(keyspace);
         if space.compact(keyspace, revision, applied) {
@@ -338,6 +351,7 @@ pub(crate) fn apply(
             applied.compacted.push((keyspace, compacted));
         }
     }
+
     for txn in command.txns {
         let outcome = apply_txn(state, term, txn, applied);
         applied.outcomes.push(outcome);
@@ -359,6 +373,7 @@ fn apply_txn(
     if let Some(expected) = txn.term.filter(|expected| *expected != term) {
         return Err(Error::Fenced { expected, current: term });
     }
+
     if let Some(existing) = txn.request_id.and_then(|id| state.requests.get(&id)) {
         return Ok(TxnReply {
             succeeded: existing.succeeded,
@@ -368,24 +383,32 @@ fn apply_txn(
             repeated: true,
         });
     }
+
     // The proposing member has validated the transaction too, but may run a release with other limits.
-    txn.validate_limits().map_err(Error::invalid_txn)?;
-    let (index, leases) = (state.index, &mut state.leases);
+    txn.validate_limits()?;
+
+    let index = state.index;
+    let leases = &mut state.leases;
     let space = &mut state.spaces[txn.keyspace.index()];
+    // Every comparison is evaluated, so that the reply lists all conflicts.
     let mut conflicts = Vec::new();
     let mut succeeded = true;
     for compare in &txn.compares {
         succeeded &= evaluate_compare(space, compare, &mut conflicts);
     }
+
     let branch = if succeeded { txn.success } else { txn.failure };
     let mut nested = VecDeque::new();
     validate_ops(space, leases, &branch, &mut nested)?;
-    let (keyspace, base) = (txn.keyspace, space.revision);
+
+    let keyspace = txn.keyspace;
+    let base = space.revision;
     let mut executor =
         TxnExecutor { keyspace, base, sub: 0, index, nested, space, leases, applied };
     let results = branch.into_iter().map(|op| executor.execute_op(op)).collect();
     let revision = executor.space.revision;
     let reply = TxnReply { succeeded, revision, results, conflicts, repeated: false };
+
     if let Some(id) = txn.request_id {
         state.record_request_outcome(id, &reply, applied);
     }
@@ -399,6 +422,7 @@ pub(crate) fn evaluate_compare(
 ) -> bool {
     let number =
         |key: &Bytes, of: fn(&Entry) -> u64| space.map.get(key).map_or(0, |e| of(e.header()));
+
     let (key, matches) = match compare {
         Compare::ModRevision { key, equals } => (key, number(key, |e| e.mod_revision) == *equals),
         Compare::CreateRevision { key, equals } => {
@@ -422,6 +446,7 @@ pub(crate) fn evaluate_compare(
             return false;
         }
     };
+
     if !matches {
         conflicts.push((key.clone(), space.get(key)));
     }
@@ -457,7 +482,8 @@ impl TxnExecutor<'_> {
                 let current = self.space.get(&key);
                 let value = value.or_else(|| current.as_ref().map(|current| current.value.clone()));
                 let lease = lease.or_else(|| current.as_ref().map(|current| current.lease));
-                let (value, lease) = (value.unwrap_or_default(), lease.unwrap_or_default());
+                let value = value.unwrap_or_default();
+                let lease = lease.unwrap_or_default();
                 let (entry, prev) = self.put(key, value, None, None, lease);
                 OpResult::Put { entry, prev }
             }
@@ -468,7 +494,8 @@ impl TxnExecutor<'_> {
                 OpResult::Nested { succeeded, results }
             }
             Op::Look { .. } => {
-                let (revision, map) = (self.space.revision, self.space.map.clone());
+                let revision = self.space.revision;
+                let map = self.space.map.clone();
                 OpResult::Look(View { revision, map })
             }
             Op::Compact { revision } => {
@@ -511,6 +538,7 @@ impl TxnExecutor<'_> {
     ) -> (Arc<Entry>, Option<Arc<Entry>>) {
         let event_id = self.next_event_id();
         let revision = event_id.0;
+
         let (value, slot) = match slot {
             None => (value, None),
             Some(offset) => {
@@ -519,6 +547,7 @@ impl TxnExecutor<'_> {
                 (value, Some(Slot { offset, digits }))
             }
         };
+
         let stored = self.space.map.get_mut(&key);
         let prev = stored.as_deref().map(StoredEntry::entry);
         // All versions of a key share one key buffer.
@@ -533,10 +562,12 @@ impl TxnExecutor<'_> {
             expires_at_ms,
             lease,
         });
+
         match stored {
             Some(stored) => *stored = entry.clone().into(),
             None => drop(self.space.map.insert(entry.key.clone(), entry.clone().into())),
         }
+
         self.record_event(event_id, EventKind::Put, entry.clone(), prev.clone());
         (entry, prev)
     }
@@ -552,6 +583,7 @@ impl TxnExecutor<'_> {
     fn execute_lease_op(&mut self, op: &LeaseOp) -> Option<Lease> {
         let (LeaseOp::Grant { id, .. } | LeaseOp::Renew { id } | LeaseOp::Revoke { id, .. }) = op;
         let existing = self.leases.get(*id);
+
         let next = match op {
             LeaseOp::Grant { id, ttl } if existing.is_none() => {
                 Some(Lease { id: *id, ttl: *ttl, renewed: self.index })
@@ -571,6 +603,7 @@ impl TxnExecutor<'_> {
                 None
             }
         };
+
         match next {
             Some(lease) => self.leases.put(lease),
             None => self.leases.remove(*id),

@@ -2,8 +2,8 @@
 //! by Raft term, and inserting the revision into values.
 
 use super::*;
+use crate::store::condition::Nested;
 use crate::store::encoding::rows::{self, RowChange, StateLoader, Table};
-use crate::store::state::condition::Nested;
 
 const SPACE: Keyspace = Keyspace::Kubernetes;
 

@@ -59,12 +59,6 @@ impl Encryption {
     pub fn is_rotation_complete(&self) -> bool {
         self.old_keys.is_empty() && !self.clear_rows
     }
-
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    pub fn is_settled(&self) -> bool {
-        self.is_rotation_complete()
-    }
 }
 
 #[derive(Clone)]
@@ -79,6 +73,15 @@ struct StoredKey {
 struct KeyFile {
     clear: bool,
     generations: Vec<StoredKey>,
+}
+
+/// What is wrong with a key file. It never includes the file's contents.
+#[derive(Debug, thiserror::Error)]
+enum KeyFileError {
+    #[error("line {0} is damaged")]
+    DamagedLine(usize),
+    #[error("the file has no keys")]
+    NoKeys,
 }
 
 /// Encrypts rows with a key that is derived for this process from a stored key and a random salt.
@@ -107,6 +110,17 @@ impl StoredKey {
         Self { id, created, secret }
     }
 
+    /// Parses a line of the key file: id, creation time and secret.
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.split(' ');
+        let id = words.next()?;
+        let created = words.next()?.parse().ok()?;
+        let secret = STANDARD.decode(words.next()?).ok()?;
+
+        let key = Self::new(Secret::try_from(secret).ok()?, created);
+        (id == ids::hex(&key.id)).then_some(key)
+    }
+
     fn generate() -> Self {
         Self::new(aead::random(), Timestamp::now())
     }
@@ -129,15 +143,16 @@ impl KeyFile {
             text.push_str(PLAINTEXT_MARKER);
             text.push('\n');
         }
+
         for stored in &self.generations {
-            let (id, secret) = (ids::hex(&stored.id), STANDARD.encode(stored.secret));
+            let id = ids::hex(&stored.id);
+            let secret = STANDARD.encode(stored.secret);
             text.push_str(&format!("{id} {} {secret}\n", stored.created));
         }
         text
     }
 
-    /// Parses the key file. Errors give the line number but never the contents.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys = Self { clear: false, generations: Vec::new() };
         for (at, line) in text.lines().enumerate() {
             if line.is_empty() || line.starts_with('#') {
@@ -147,19 +162,11 @@ impl KeyFile {
                 keys.clear = true;
                 continue;
             }
-            let invalid = || format!("line {} is damaged", at + 1);
-            let mut words = line.split(' ');
-            let (id, created, secret) = (words.next(), words.next(), words.next());
-            let created = created.and_then(|created| created.parse().ok()).ok_or_else(invalid)?;
-            let secret = secret.and_then(|secret| STANDARD.decode(secret).ok());
-            let secret = secret.and_then(|secret| Secret::try_from(secret).ok());
-            let generation = StoredKey::new(secret.ok_or_else(invalid)?, created);
-            if id != Some(ids::hex(&generation.id).as_str()) {
-                return Err(invalid());
-            }
-            keys.generations.push(generation);
+
+            keys.generations.push(StoredKey::parse(line).ok_or(KeyFileError::DamagedLine(at + 1))?);
         }
-        if keys.generations.is_empty() { Err("the file has no keys".to_owned()) } else { Ok(keys) }
+
+        if keys.generations.is_empty() { Err(KeyFileError::NoKeys) } else { Ok(keys) }
     }
 
     fn read(dir: &Path) -> Result<Option<Self>, Error> {
@@ -179,7 +186,8 @@ impl KeyFile {
     }
 
     fn encryption_status(&self) -> Encryption {
-        let (newest, old) = (self.newest(), &self.generations[..self.generations.len() - 1]);
+        let newest = self.newest();
+        let old = &self.generations[..self.generations.len() - 1];
         Encryption {
             key: ids::hex(&newest.id),
             since: newest.created,
@@ -239,13 +247,18 @@ impl Keyring {
                 false => corrupt("found an unencrypted row in an encrypted store"),
             };
         }
+
         let Some((header, ciphertext)) = stored.split_at_checked(HEADER_BYTES) else {
             return corrupt("an encrypted row is too short");
         };
-        let (mut id, mut salt, mut number) = (KeyId::default(), Salt::default(), [0; 8]);
+
+        let mut id = KeyId::default();
+        let mut salt = Salt::default();
+        let mut number = [0; 8];
         id.copy_from_slice(&header[1..=ID_BYTES]);
         salt.copy_from_slice(&header[1 + ID_BYTES..HEADER_BYTES - 8]);
         number.copy_from_slice(&header[HEADER_BYTES - 8..]);
+
         let derived_key = self.derive_key(id, salt)?;
         match derived_key.open(
             u64::from_be_bytes(number),
@@ -263,6 +276,7 @@ impl Keyring {
         if let Some(known) = derived.get(&(id, salt)) {
             return Ok(known.clone());
         }
+
         let Some(generation) = keys.generations.iter().find(|stored| stored.id == id) else {
             let what = format!(
                 "the data needs key {}, which is not in this file; restore the key file that belongs to \
@@ -271,6 +285,7 @@ impl Keyring {
             );
             return Err(Error::Keys { path: self.path.clone(), what });
         };
+
         let key = Arc::new(aead::Key::derive(&generation.secret, &salt, PURPOSE));
         if derived.len() >= DERIVED_MAX {
             derived.clear();
@@ -289,7 +304,9 @@ impl Keyring {
         let mut keys = self.keys.write();
         let mut updated = keys.clone();
         updated.generations.push(StoredKey::generate());
+        // The key must be durable before any row is encrypted with it.
         updated.write(&self.path)?;
+
         let old = self.current.swap(Arc::new(updated.newest().cipher()));
         self.retired.lock().push(Arc::downgrade(&old));
         *keys = updated;
@@ -307,11 +324,13 @@ impl Keyring {
     /// encrypted with them.
     pub(crate) fn delete_keys_before(&self, cipher: &RowCipher) -> Result<(), Error> {
         let mut keys = self.keys.write();
+
         let mut updated = keys.clone();
         let at = updated.generations.iter().position(|stored| stored.id == cipher.id).unwrap_or(0);
         updated.generations.drain(..at);
         updated.clear = false;
         updated.write(&self.path)?;
+
         *keys = updated;
         self.derived
             .lock()
@@ -344,10 +363,12 @@ impl RowCipher {
     pub(crate) fn encrypt(&self, location: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let mut stored = Vec::with_capacity(HEADER_BYTES + value.len() + aead::TAG_BYTES);
+
         stored.push(FORMAT_ENCRYPTED);
         stored.extend_from_slice(&self.id);
         stored.extend_from_slice(&self.salt);
         stored.extend_from_slice(&number.to_be_bytes());
+
         self.key.seal(number, &associated_data(location, key), value, &mut stored);
         stored
     }

@@ -9,18 +9,18 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 
-use super::machine::{self, AppliedEffects, State};
-use super::spare_map;
+use super::RaftThreadInput;
+use super::storage::{decode_members, to_members};
 use crate::store::disk::deferred_writes::DeferredWrites;
 use crate::store::disk::{Batch, Disk};
 use crate::store::encoding::command::{self, TxnBatchId};
 use crate::store::encoding::rows;
 use crate::store::error::Error;
-use crate::store::raft::RaftThreadInput;
-use crate::store::raft::storage::{decode_members, to_members};
 use crate::store::shared::SharedStoreState;
+use crate::store::state::machine::{self, AppliedEffects, State};
+use crate::store::state::spare_map;
+use crate::store::state::version;
 use crate::store::txn::TxnReply;
-use crate::store::version;
 
 /// The maximum number of log entries applied before the new state is made visible to readers.
 const ENTRIES_PER_PUBLISH_MAX: usize = 256;
@@ -62,7 +62,11 @@ pub(crate) struct Applier {
     pub(crate) deferred_writes: DeferredWrites,
 }
 
-type Replies = Vec<(u64, Vec<Result<TxnReply, Error>>)>;
+/// The results of a batch of transactions that this process has submitted.
+struct BatchOutcomes {
+    group: u64,
+    outcomes: Vec<Result<TxnReply, Error>>,
+}
 
 impl Applier {
     /// Writes and flushes all deferred state changes at shutdown.
@@ -72,6 +76,7 @@ impl Applier {
         if self.shared.is_disk_critical() {
             return Ok(());
         }
+
         self.write_deferred_changes(true)?;
         self.disk.flush_state()
     }
@@ -85,6 +90,7 @@ impl Applier {
                     self.apply_entries(entries)?;
                     entries = rest;
                 }
+
                 if !self.shared.is_disk_critical() {
                     self.write_deferred_changes(false)?;
                 }
@@ -102,14 +108,16 @@ impl Applier {
     /// Applies entries, publishes the state and replies. Writes no rows.
     pub(crate) fn apply_entries(&mut self, entries: Vec<CommittedEntry>) -> Result<(), Error> {
         let mut applied = AppliedEffects::default();
-        let mut replies: Replies = Vec::new();
+        let mut replies = Vec::new();
         let before = (self.state.term, self.state.members.clone());
+
         for entry in entries {
             let cluster_version = version::stored_cluster_version(&self.state);
             let mut command = match entry.data.is_empty() {
                 true => None,
                 false => Some(command::decode(&entry.data)?),
             };
+
             let repeated =
                 |origin| !machine::mark_group_applied(&mut self.state, origin, &mut applied);
             if entry.origin.as_ref().is_some_and(repeated)
@@ -117,6 +125,7 @@ impl Applier {
             {
                 command.txns.clear();
             }
+
             machine::apply(&mut self.state, (entry.index, entry.term), command, &mut applied);
             if version::stored_cluster_version(&self.state) != cluster_version {
                 version::check_version_supported(
@@ -125,28 +134,34 @@ impl Applier {
                 )?;
                 self.disk.set_min_required_version(version::stored_cluster_version(&self.state))?;
             }
+
             if let Some(members) = entry.members {
                 self.state.members = members;
             }
             if entry.check {
                 let _ = self.inputs.send(RaftThreadInput::HashState(Arc::new(self.state.clone())));
             }
+
             let outcomes = std::mem::take(&mut applied.outcomes);
             self.shared.counters.txns.fetch_add(outcomes.len() as u64, Ordering::Relaxed);
             let run = (self.shared.member, self.shared.session);
             if let Some(origin) = entry.origin.filter(|from| (from.member, from.session) == run) {
-                replies.push((origin.group, outcomes));
+                replies.push(BatchOutcomes { group: origin.group, outcomes });
             }
         }
+
+        // Publish before replying, so that a caller can read its own write.
         let previous = self.shared.state.load_full();
         self.publish_applied_state(&applied);
         self.send_txn_replies(replies);
         spare_map::switch(&mut self.state, previous, &mut applied);
+
         let changed = before != (self.state.term, self.state.members.clone());
         if changed {
             self.publish_members()?;
             let _ = self.inputs.send(RaftThreadInput::Applied);
         }
+
         self.deferred_writes.buffer_changes(&self.state, applied);
         Ok(())
     }
@@ -162,6 +177,7 @@ impl Applier {
     fn write_batch(&mut self, all: bool) -> Result<bool, Error> {
         let taken = self.deferred_writes.take_oldest_changes(&self.state, all);
         let Some((after, applied)) = taken else { return Ok(false) };
+
         let bytes = applied.events.iter().map(|(_, _, event)| event.entry.estimated_size()).sum();
         let mut batch = Batch::with_capacity(bytes);
         rows::emit_changed_rows(&after, &applied, |row| self.disk.add_state_row(&mut batch, row));
@@ -196,15 +212,16 @@ impl Applier {
         Ok(())
     }
 
-    fn send_txn_replies(&self, replies: Replies) {
+    fn send_txn_replies(&self, replies: Vec<BatchOutcomes>) {
         let mut ready = Vec::with_capacity(replies.len());
         let mut pending = self.shared.pending.lock();
-        for (group, outcomes) in replies {
+        for BatchOutcomes { group, outcomes } in replies {
             if let Some(group) = pending.remove(&group) {
                 ready.push((group, outcomes));
             }
         }
         drop(pending);
+
         for (group, outcomes) in ready {
             // A resent duplicate entry is skipped and has no results. Callers still wait for it only if
             // the original entry arrived inside a snapshot; they get `Error::Unknown`.
@@ -219,6 +236,7 @@ impl Applier {
     fn install_snapshot_state(&mut self, state: State) -> Result<(), Error> {
         self.disk.set_min_required_version(version::stored_cluster_version(&state))?;
         self.state = state;
+
         // The row with the applied index is written last. After a crash before that, the member requests
         // a new snapshot.
         let mut batch = Batch::default();
@@ -231,8 +249,10 @@ impl Applier {
             self.disk.write_state(std::mem::take(&mut batch))?;
         }
         self.disk.flush_state()?;
+
         self.deferred_writes.clear();
         self.shared.counters.written_index.store(self.state.index, Ordering::Relaxed);
+
         self.shared.state.store(Arc::new(self.state.clone()));
         self.shared.evict_all_views();
         self.shared.expiry.load(&self.state);

@@ -3,8 +3,6 @@
 //! The re-encryption task starts automatically. It resumes a rotation that a restart interrupted, and
 //! encrypts directories that were written without encryption.
 
-pub(super) mod keyring;
-
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,7 +10,7 @@ use tokio::sync::watch;
 
 use super::Store;
 use super::disk::Disk;
-use super::encryption::keyring::Encryption;
+use super::disk::keyring::Encryption;
 use super::error::Error;
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -58,6 +56,7 @@ impl Store {
         cancelled: impl Fn() -> bool + Send + 'static,
     ) -> Result<bool, Error> {
         let Some(disk) = self.disk() else { return Ok(true) };
+
         let shared = self.shared.clone();
         let reencrypt = move || disk.reencrypt(&|| cancelled() || shared.is_disk_full());
         let done = run_blocking(reencrypt).await?;
@@ -93,6 +92,7 @@ pub(crate) fn spawn_reencryption_task(store: &Store, tasks: &Tasks) {
                         false => pause = DISK_FULL_PAUSE,
                     }
                 }
+
                 tokio::select! {
                     () = stop.cancelled() => return Ok(()),
                     changed = state.changed() => changed?,

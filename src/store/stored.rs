@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 
+use super::txn::{Entry, Keyspace};
 use crate::stdx::delta;
-use crate::store::txn::{Entry, Keyspace};
 
 /// A keyspace with fewer keys is not packed.
 const KEYS_MIN: usize = if cfg!(test) { 4 } else { 16 * 1024 };
@@ -81,6 +81,7 @@ fn packed(map: &Entries, entry: &Arc<Entry>) -> Option<StoredEntry> {
     let key = Excluded(&entry.key[..]);
     let before = || map.range::<_, [u8]>((Unbounded, key)).rev().map(|(_, it)| it);
     let after = || map.range::<_, [u8]>((key, Unbounded)).map(|(_, it)| it);
+
     let against = |base: &Arc<Entry>| {
         let value = delta::encode(&base.value, &entry.value)?.into();
         Some(StoredEntry { entry: with_value(entry, value), base: Some(base.clone()) })
@@ -92,6 +93,7 @@ fn packed(map: &Entries, entry: &Arc<Entry>) -> Option<StoredEntry> {
     };
     let with_new_base =
         |next: Option<&StoredEntry>| against(&next.filter(|it| it.base.is_none())?.entry);
+
     with_shared_base(&mut before())
         .or_else(|| with_shared_base(&mut after()))
         .or_else(|| with_new_base(before().next()))
