@@ -8,7 +8,8 @@ use std::panic::AssertUnwindSafe;
 
 use tokio::sync::mpsc;
 
-use super::storage::Producer;
+/// A function that writes a snapshot to the given writer.
+pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
 
 /// A chunk of output, or the error that ended it.
 pub type Chunk = io::Result<Vec<u8>>;
@@ -25,6 +26,7 @@ pub fn spawn_producer(produce: Producer, length: usize) -> mpsc::Receiver<Chunk>
             Ok(Err(error)) => Err(io::Error::other(format!("{error:#}"))),
             Err(_) => Err(io::Error::other("the writer panicked")),
         };
+
         // The receiver may already have been dropped.
         let _ = out.sender.blocking_send(last);
     });
@@ -44,6 +46,7 @@ impl Write for ChunkWriter {
             let sent = self.sender.blocking_send(Ok(chunk));
             sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         }
+
         let taken = bytes.len().min(self.length - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..taken]);
         Ok(taken)

@@ -83,6 +83,13 @@ pub enum SnapshotPart {
     End,
 }
 
+/// A snapshot file or S3 object that is open for reading.
+pub struct OpenedSnapshot {
+    pub reader: Box<dyn Read + Send>,
+    /// The snapshot's size in bytes, if it is known.
+    pub size: Option<u64>,
+}
+
 /// A passphrase. It does not implement `Debug`, so it cannot be logged.
 pub struct Passphrase(Vec<u8>);
 
@@ -155,10 +162,12 @@ impl<W: Write> Writer<W> {
         let header = Header { passphrase: passphrase.map(|_| derivation()), ..header.clone() };
         let mut line = serde_json::to_vec(&header)?;
         line.push(b'\n');
+
         let mut cipher = None;
         if let (Some(passphrase), Some(derivation)) = (passphrase, &header.passphrase) {
             cipher = Some(SnapshotCipher::new(passphrase.derive_key(derivation)?, &line));
         }
+
         let mut writer = Self { out, checksum: Sha256::new(), cipher };
         writer.write_and_checksum(FIRST_LINE.as_bytes())?;
         writer.write_and_checksum(&line)?;
@@ -186,6 +195,7 @@ impl<W: Write> Writer<W> {
             }
             SnapshotPart::End => compressed.write_all(b"e")?,
         }
+
         self.write_compressed_part(&compressed.finish()?)
     }
 
@@ -200,6 +210,7 @@ impl<W: Write> Writer<W> {
                 &encrypted
             }
         };
+
         let length = u32::try_from(written.len()).context("a snapshot part exceeds 4 GiB")?;
         self.write_and_checksum(&length.to_be_bytes())?;
         self.write_and_checksum(written)?;
@@ -238,6 +249,7 @@ impl<R: Read> Reader<R> {
         let is_newer = matches!(format, Some([b'2'..=b'9', b'\n'] | [b'1'..=b'9', b'0'..=b'9']));
         ensure!(!is_newer, newer_release_message("the snapshot"));
         ensure!(known, "not a clusterd snapshot");
+
         let mut line = Vec::new();
         let mut byte = [0];
         while byte != *b"\n" {
@@ -245,6 +257,7 @@ impl<R: Read> Reader<R> {
             input.read_exact(&mut byte).context("the snapshot's header is truncated")?;
             line.push(byte[0]);
         }
+
         let header = serde_json::from_slice(&line).context("the snapshot's header is corrupt")?;
         let checksum = Sha256::new().chain_update(first).chain_update(&line);
         Ok(Self { input, checksum, header, line, cipher: None, legacy_passphrase: None })
@@ -273,6 +286,7 @@ impl<R: Read> Reader<R> {
         self.input.read_exact(&mut length).context(TRUNCATED)?;
         self.checksum.update(length);
         let length = u64::from(u32::from_be_bytes(length));
+
         if length == 0 {
             let mut checksum = [0; CHECKSUM_BYTES];
             self.input.read_exact(&mut checksum).context(TRUNCATED)?;
@@ -282,10 +296,12 @@ impl<R: Read> Reader<R> {
             ensure!(more == 0, "the snapshot has trailing data");
             return Ok(None);
         }
+
         ensure!(
             length <= PART_BYTES_MAX,
             "the snapshot is corrupt: a part of {length} bytes exceeds the limit"
         );
+
         let mut part = Vec::new();
         (&mut self.input).take(length).read_to_end(&mut part)?;
         ensure!(part.len() as u64 == length, TRUNCATED);
@@ -297,6 +313,7 @@ impl<R: Read> Reader<R> {
     pub fn read_compressed_part(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let Some(part) = self.read_raw_part()? else { return Ok(None) };
         let Some(derivation) = &self.header.passphrase else { return Ok(Some(part)) };
+
         let cipher = self.cipher.as_mut();
         let cipher = cipher.context("the snapshot is encrypted: use --passphrase-file")?;
         let number = cipher.next_part_number();
@@ -305,6 +322,7 @@ impl<R: Read> Reader<R> {
             cipher.key = legacy.derive_key(derivation)?;
             opened = cipher.key.open(number, &cipher.header, &part);
         }
+
         opened.map(Some).context(
             "wrong passphrase or corrupt snapshot (`clusterd snapshot inspect` verifies the \
              checksum)",
@@ -314,12 +332,14 @@ impl<R: Read> Reader<R> {
     /// Returns the snapshot's next decoded part, or `None` at the end of a complete snapshot.
     pub fn part(&mut self) -> anyhow::Result<Option<SnapshotPart>> {
         let compressed = self.read_compressed_part()?.context("the snapshot has no end marker")?;
+
         let mut plain = Vec::new();
         DeflateDecoder::new(&compressed[..])
             .take(PART_BYTES_MAX + 1)
             .read_to_end(&mut plain)
             .context("the snapshot is corrupt: failed to decompress a part")?;
         ensure!(plain.len() as u64 <= PART_BYTES_MAX, "a part of the snapshot is too long");
+
         let unknown = || anyhow::anyhow!("the snapshot contains an invalid part");
         match plain.first().ok_or_else(unknown)? {
             b'f' => {

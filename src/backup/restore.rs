@@ -55,6 +55,7 @@ pub fn finish_pending_restore(data: &Path) -> anyhow::Result<()> {
         // secrets.
         return remove_dir(&staging);
     }
+
     ensure!(
         !staging.exists(),
         "a restore into {} was interrupted: run `clusterd snapshot restore` again, or remove {} to \
@@ -93,6 +94,7 @@ pub fn restore(
         data.display(),
         store.display()
     );
+
     let mut reader = Reader::open(input)?;
     if let Some(passphrase) = passphrase {
         reader.set_passphrase(passphrase)?;
@@ -103,8 +105,10 @@ pub fn restore(
     };
 
     validate_settings(&settings)?;
+
     make_dir(data)?;
-    let (staging, committed) = (data.join(RESTORING), data.join(RESTORED));
+    let staging = data.join(RESTORING);
+    let committed = data.join(RESTORED);
     remove_dir(&committed)?;
     remove_dir(&staging)?;
     let built =
@@ -115,6 +119,7 @@ pub fn restore(
         remove_dir(&staging)?;
     }
     built?;
+
     std::fs::rename(&staging, &committed).context("failed to commit the restore")?;
     install_committed_restore(data)?;
     Ok((reader.header().clone(), files.config.map(|_| data.join(OLD_CONFIG))))
@@ -133,11 +138,13 @@ fn stage_data_dir(
     let old = header.cluster_id.as_deref();
     let (node_id, cluster_id) = files::init_restored(staging, data, settings, old)?;
     super::upgrade::record_executable(staging)?;
+
     let names: String = header.names.iter().map(|name| format!("{name}\n")).collect();
     write_secret(&staging.join(OLD_NAMES), &names)?;
     if let Some(text) = old_config {
         write_secret(&staging.join(OLD_CONFIG), text)?;
     }
+
     let config = store::Config { node_id, cluster_id, ..store::Config::new(staging.join(STORE)) };
     // Omit the store entries that describe the old masters, which are not members of the new cluster.
     let without = [records::PREFIX, ENCRYPTION_PREFIX]
@@ -151,7 +158,9 @@ fn install_committed_restore(data: &Path) -> anyhow::Result<()> {
     if !committed.exists() {
         return Ok(());
     }
-    let (new, store) = (committed.join(STORE), data.join(STORE));
+
+    let new = committed.join(STORE);
+    let store = data.join(STORE);
     ensure!(
         !(new.exists() && store.exists()),
         "{} contains both a cluster and a pending restore: remove {} to keep the cluster, or move \
@@ -160,6 +169,7 @@ fn install_committed_restore(data: &Path) -> anyhow::Result<()> {
         committed.display(),
         store.display()
     );
+
     files::remove_peer_state(data)?;
     for entry in std::fs::read_dir(&committed)? {
         let name = entry?.file_name();
@@ -167,10 +177,12 @@ fn install_committed_restore(data: &Path) -> anyhow::Result<()> {
             std::fs::rename(committed.join(&name), data.join(&name))?;
         }
     }
+
     // Move the store last: a directory with a store is considered ready to start.
     if new.exists() {
         std::fs::rename(&new, &store)?;
     }
+
     std::fs::File::open(data)?.sync_all()?;
     remove_dir(&committed)
 }
@@ -188,7 +200,8 @@ fn remove_dir(dir: &Path) -> anyhow::Result<()> {
 fn read_snapshot_content(
     reader: &mut Reader<Box<dyn Read + Send>>,
 ) -> anyhow::Result<(Import, SnapshotFiles)> {
-    let (mut import, mut files) = (Import::default(), SnapshotFiles::default());
+    let mut import = Import::default();
+    let mut files = SnapshotFiles::default();
     while let Some(part) = reader.part()? {
         match part {
             SnapshotPart::Store(rows) => import

@@ -25,6 +25,7 @@ use crate::object::schedule::Schedule;
 use crate::object::time;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 use crate::store::{Keyspace, Op, Store, Txn};
 
@@ -108,7 +109,7 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
 
     tokio::time::sleep(plan.start_delay).await;
 
-    let mut failures = 0;
+    let mut retry = Retry::new(RETRY);
     loop {
         let now = source.clock.now();
         match time_until_due(latest_plausible_time(last_taken, now), &plan.schedule, now) {
@@ -126,15 +127,14 @@ async fn run(source: &Source, plan: &ScheduleConfig, jobs: &Jobs, term: u64) -> 
             Ok(newest) => {
                 jobs.saving.succeeded_at(newest.taken_at);
                 last_taken = Some(newest.taken_at);
-                failures = 0;
+                retry.reset();
 
                 prune(plan, &newest, &jobs.pruning).await;
             }
             Err(error) => {
                 jobs.saving.failed(&error);
-                failures += 1;
 
-                let backoff = RETRY.delay(failures);
+                let backoff = retry.next_delay();
                 tracing::warn!(storage = %plan.storage, ?backoff, "failed to take a scheduled snapshot: {error:#}");
                 tokio::time::sleep(backoff).await;
             }
@@ -190,13 +190,16 @@ async fn ensure_snapshot(
     plan: &ScheduleConfig,
     term: u64,
 ) -> anyhow::Result<Name> {
-    let (cluster, now) = (source.store.cluster_id(), source.clock.now());
+    let cluster = source.store.cluster_id();
+    let now = source.clock.now();
+
     // Continue if listing fails, because the bucket credentials may be write-only.
     let existing = plan.storage.list().await.unwrap_or_else(|error| {
         let storage = &plan.storage;
         tracing::warn!(%storage, "failed to list snapshots, taking a new one: {error:#}");
         Vec::new()
     });
+
     let existing = existing.into_iter().map(|(name, _)| name);
     let existing = existing.filter(|name| name.belongs_to_cluster(cluster) && !name.manual);
     let existing = existing.filter(|name| name.taken_at <= now + CLOCK_SKEW_MAX);

@@ -83,8 +83,11 @@ impl Source {
                 .await
                 .context("failed to read the latest state of the cluster")?;
         }
-        let (export, now) = (self.store.export(), self.clock.now());
+
+        let export = self.store.export();
+        let now = self.clock.now();
         let now = Timestamp::from_second(now.as_second())?;
+
         let mut files = vec![
             (restore::KEYS, serde_json::to_string(&self.pki.shared()?)?),
             (restore::SETTINGS, self.settings.to_string()),
@@ -98,6 +101,7 @@ impl Source {
                 }
             }
         }
+
         let view = export.view(Keyspace::Kubernetes);
         let mut objects = BTreeMap::new();
         for entry in view.range(&KeyRange::all(), None) {
@@ -105,6 +109,7 @@ impl Source {
             let resource = String::from_utf8_lossy(resource).into_owned();
             *objects.entry(resource).or_insert(0) += 1;
         }
+
         let header = Header {
             cluster: ca_cert_hash(self.pki.ca().certificate()),
             cluster_id: Some(self.store.cluster_id().to_owned()),
@@ -148,6 +153,7 @@ impl Endpoint for Source {
         if request.method != Method::GET {
             return Err(request.unknown_method());
         }
+
         // A snapshot contains the cluster's keys, so permission to get non-resource URLs is not enough.
         if !request.user.groups.iter().any(|group| group == MASTERS) {
             let reason = format!(
@@ -155,12 +161,14 @@ impl Endpoint for Source {
             );
             return Err(Status::failure(403, "Forbidden", reason));
         }
+
         let taken = self.take(request.query.flag("stale")).await;
         let taken = taken.map_err(|error| match error.downcast_ref::<Error>() {
             Some(known) => failure(known.clone()),
             None => Status::internal(format!("{error:#}")),
         })?;
         tracing::info!(user = %request.user.name, "serving a snapshot download");
+
         let write = move |out: &mut dyn Write| taken.write(out, None);
         let chunks = ReceiverStream::new(chunks::spawn_producer(Box::new(write), CHUNK_BYTES));
         let mut reply = Reply::new(body::stream(chunks.map(|chunk| chunk.map(Bytes::from))));

@@ -6,7 +6,7 @@
 //! time, because a clock may have been wrong while revisions only increase.
 
 use std::fmt;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +15,9 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
+pub use super::chunks::Producer;
 use super::format::Header;
+pub use super::format::OpenedSnapshot;
 use super::s3::Bucket;
 use crate::api::pki::make_dir;
 use crate::object::time;
@@ -78,7 +80,9 @@ impl Name {
     /// Parses a file name. Returns `None` if it is not a snapshot name.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-');
-        let (cluster, time, revision) = (parts.next()?, parts.next()?, parts.next()?);
+        let cluster = parts.next()?;
+        let time = parts.next()?;
+        let revision = parts.next()?;
         let taken_at = DateTime::strptime(TIME, time).ok()?.to_zoned(TimeZone::UTC).ok()?;
         let name = Self {
             cluster: cluster.to_owned(),
@@ -100,16 +104,6 @@ impl fmt::Display for Name {
         }
         out.write_str(SUFFIX)
     }
-}
-
-/// A function that writes a snapshot to the given writer.
-pub type Producer = Box<dyn FnOnce(&mut dyn Write) -> anyhow::Result<()> + Send>;
-
-/// A snapshot file or S3 object that is open for reading.
-pub struct OpenedSnapshot {
-    pub reader: Box<dyn Read + Send>,
-    /// The snapshot's size in bytes, if it is known.
-    pub size: Option<u64>,
 }
 
 /// The place where snapshots are stored: a local directory or an S3 bucket.
@@ -135,6 +129,7 @@ impl Storage {
             Self::Directory(dir) => list_files_with_sizes(dir)?,
             Self::Bucket(bucket) => bucket.list().await?,
         };
+
         let known = |(name, size): (String, u64)| Some((Name::parse(&name)?, size));
         let mut found: Vec<_> = files.into_iter().filter_map(known).collect();
         found.sort();
@@ -145,7 +140,8 @@ impl Storage {
     pub async fn save(&self, name: &Name, produce: Producer) -> anyhow::Result<()> {
         match self {
             Self::Directory(dir) => {
-                let (dir, name) = (dir.clone(), name.to_string());
+                let dir = dir.clone();
+                let name = name.to_string();
                 let write = move || write_file(&dir, &name, FREE_BYTES_MIN, produce);
                 tokio::task::spawn_blocking(write).await?
             }
@@ -187,6 +183,7 @@ impl Storage {
         let is_candidate =
             |name: &Name| taken.is_none_or(|taken| taken.cluster == name.cluster && !name.manual);
         let names: Vec<Name> = names.filter(is_candidate).collect();
+
         let mut deleted = Vec::new();
         for group in names.chunk_by(|left, right| left.cluster == right.cluster) {
             let old = &group[..group.len().saturating_sub(keep)];
@@ -237,12 +234,14 @@ fn write_file(
     if let Err(error) = remove_partial_files(dir, name) {
         tracing::warn!(dir = %dir.display(), %error, "failed to remove partial snapshot files");
     }
+
     let path = dir.join(name);
     let failed = || format!("cannot write {path:?}");
     let file = AtomicFile::create(&path).with_context(failed)?;
     let file = FreeSpaceGuard { file, dir: dir.to_owned(), free_bytes_min };
     let mut out = BufWriter::with_capacity(WRITE_BYTES, file);
     produce(&mut out).with_context(failed)?;
+
     let written = out.into_inner().map_err(io::IntoInnerError::into_error);
     written.and_then(|written| written.file.commit()).with_context(failed)
 }
@@ -317,6 +316,8 @@ fn list_files_with_sizes(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 

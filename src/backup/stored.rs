@@ -52,6 +52,7 @@ impl StoredSnapshots {
                 "takenAt": time::seconds(name.taken_at), "manual": name.manual})
         };
         let snapshots: Vec<Value> = storage.list().await?.iter().map(entry).collect();
+
         let store = &self.source.store;
         let master = records::list(store).remove(&store.member_id()).unwrap_or_default();
         Ok(json!({
@@ -67,10 +68,12 @@ impl StoredSnapshots {
     async fn save(&self) -> anyhow::Result<Value> {
         let storage = Storage::parse(&self.settings.location)?;
         let passphrase = read_passphrase_file(self.settings.passphrase_file.as_deref())?;
+
         let taken = self.source.take(false).await?;
         let name = Name { manual: true, ..taken.name.clone() };
         let write = move |out: &mut dyn Write| taken.write(out, passphrase.as_ref());
         storage.save(&name, Box::new(write)).await?;
+
         tracing::info!(%name, %storage, "manual snapshot taken");
         Ok(json!({"name": name.to_string(), "location": storage.to_string()}))
     }
@@ -90,6 +93,7 @@ impl Endpoint for StoredSnapshots {
             }
             _ => return Err(request.unknown_method()),
         };
+
         result.map_err(|error| match error.downcast_ref::<store::Error>() {
             Some(known) => failure(known.clone()),
             None => Status::internal(format!("{error:#}")),

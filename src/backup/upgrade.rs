@@ -71,6 +71,7 @@ impl UpgradeSnapshots {
         if read_secret(&self.data_dir.join(LAST_EXECUTABLE))? == Some(executable_id()?) {
             return Ok(());
         }
+
         if self.source.store.wait_for_log_replay().await? {
             self.save(true).await?;
         }
@@ -85,11 +86,14 @@ impl UpgradeSnapshots {
     async fn save(&self, stale: bool) -> anyhow::Result<PathBuf> {
         let (passphrase_file, passphrase) = self.passphrase()?;
         let snapshot = self.source.take(stale).await?;
-        let (name, dir) = (snapshot.name.clone(), self.data_dir.join(DIR));
+
+        let name = snapshot.name.clone();
+        let dir = self.data_dir.join(DIR);
         let path = dir.join(name.to_string());
         let storage = Storage::Directory(dir);
         let write = move |out: &mut dyn Write| snapshot.write(out, Some(&passphrase));
         storage.save(&name, Box::new(write)).await?;
+
         let passphrase_file = passphrase_file.display();
         tracing::info!(path = %path.display(), %passphrase_file, "saved an upgrade snapshot");
         if let Err(error) = storage.prune(RETAINED, Some(&name)).await {

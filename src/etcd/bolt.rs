@@ -71,6 +71,7 @@ fn pack_into_tree_nodes(
         }
         *page
     };
+
     for i in 0..count {
         let (key, size) = key_and_size(i);
         if used == 0 || used + size > PAGE_BYTES {
@@ -80,6 +81,7 @@ fn pack_into_tree_nodes(
         }
         used += size;
     }
+
     if nodes.is_empty() {
         let page = close(&mut nodes, 0);
         nodes.push(TreeNode { page, pages: 0, first: 0, key: Vec::new() });
@@ -96,6 +98,7 @@ impl BucketTree {
             let size = ELEMENT_BYTES + key.len() + value.len();
             (key, size)
         });
+
         let mut levels = vec![leaves];
         while let Some(below) = levels.last().filter(|level| level.len() > 1) {
             let branches = pack_into_tree_nodes(below.len(), page, |i| {
@@ -174,6 +177,7 @@ fn encode_page(page: u64, pages: usize, kind: u16, elements: Vec<PageElement>) -
             }
         }
     }
+
     bytes.extend_from_slice(&data);
     bytes.resize(pages * PAGE_BYTES, 0);
     bytes
@@ -204,6 +208,7 @@ impl DatabaseFileLayout {
             out.write_all(&self.encode_meta_page(number))?;
         }
         out.write_all(&encode_page(FREELIST_PAGE, 1, FREELIST, Vec::new()))?;
+
         let roots = buckets.iter().zip(&self.trees).map(|(bucket, tree)| {
             let mut value = tree.root_page_id().to_le_bytes().to_vec();
             // The bucket's sequence number, which etcd does not use.
@@ -211,6 +216,7 @@ impl DatabaseFileLayout {
             PageElement::Item { flags: IS_BUCKET, key: bucket.name.as_bytes().to_vec(), value }
         });
         out.write_all(&encode_page(ROOT_PAGE, 1, LEAF, roots.collect()))?;
+
         for (bucket, tree) in buckets.iter().zip(&self.trees) {
             tree.write(bucket, out)?;
         }
@@ -226,6 +232,7 @@ impl DatabaseFileLayout {
         for field in [ROOT_PAGE, 0, FREELIST_PAGE, self.pages, number] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
+
         let sum = checksum(&bytes[HEADER_BYTES..]);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes.resize(PAGE_BYTES, 0);

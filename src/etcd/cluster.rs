@@ -43,6 +43,7 @@ pub(super) async fn publish_client_url(store: &Store, options: &Options) -> Resu
 async fn write_member_record(store: &Store, options: &Options) -> Result<(), Error> {
     let key = Bytes::from(member_record_key(ENDPOINTS_PREFIX, store.member_id()));
     let record = Bytes::from(json!({"name": options.name, "url": options.url}).to_string());
+
     // Skip the write if the member record is unchanged: a nearly full disk rejects writes, which must not
     // prevent a master from starting.
     let view = store.linearizable_view(Keyspace::Internal).await?;
@@ -66,11 +67,13 @@ pub(super) async fn list_members(
     if request.linearizable {
         etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
     }
+
     let view = etcd.store.view(Keyspace::Internal);
     let members = etcd.store.members();
     let mut ids: Vec<u64> = members.ids().collect();
     ids.sort_unstable();
     ids.dedup();
+
     let member = |id: u64| Member {
         id,
         name: member_field(&view, ENDPOINTS_PREFIX, id, "name")

@@ -95,6 +95,7 @@ pub(super) async fn decode_unary<D: Message + Default>(body: Incoming) -> Result
             None => Status::cancelled(error.to_string()),
         })?
         .to_bytes();
+
     if bytes.len() < PREFIX_BYTES {
         return Err(Status::internal("grpc: request has no message"));
     }
@@ -113,12 +114,14 @@ pub(super) fn encode_unary(message: &impl Message) -> Response<Body> {
     let Ok(prefix) = u32::try_from(length) else {
         return Status::resource_exhausted("grpc: response exceeds 4 GiB").into_http();
     };
+
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(prefix);
     if let Err(error) = message.encode(&mut bytes) {
         return Status::internal(error.to_string()).into_http();
     }
+
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let body = Full::new(Bytes::from(bytes)).with_trailers(ready(Some(Ok(trailers))));

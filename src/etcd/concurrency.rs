@@ -56,7 +56,10 @@ pub(super) async fn campaign(
     kv::check_size(&request)?;
     let own_key = acquire(&etcd, &request.name, request.lease, request.value).await?;
     let revision = revision_if_held(&etcd, &own_key).ok_or_else(|| Status::unknown(NOT_LEADER))?;
-    let (key, rev, lease) = (own_key.key.clone(), to_i64(own_key.create_revision), own_key.lease);
+
+    let key = own_key.key.clone();
+    let rev = to_i64(own_key.create_revision);
+    let lease = own_key.lease;
     let leader = Some(LeaderKey { name: request.name, key, rev, lease });
     Ok(CampaignResponse { header: etcd.response_header(revision), leader })
 }
@@ -68,8 +71,14 @@ pub(super) async fn proclaim(
     kv::check_size(&request)?;
     let leader = request.leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
     let lease = lease_or_new(&etcd, leader.lease).await?;
-    let own_key = (leader.key, leader.rev.cast_unsigned());
-    let revision = update_if_create_rev_matches(&etcd, own_key, lease, request.value).await?;
+    let revision = update_if_create_rev_matches(
+        &etcd,
+        leader.key,
+        leader.rev.cast_unsigned(),
+        lease,
+        request.value,
+    )
+    .await?;
     Ok(ProclaimResponse { header: etcd.response_header(revision) })
 }
 
@@ -141,7 +150,9 @@ async fn acquire(
     lease: i64,
     value: Bytes,
 ) -> Result<Arc<Entry>, Status> {
-    let (queue, lease) = (waiter_range(name), lease_or_new(etcd, lease).await?);
+    let queue = waiter_range(name);
+    let lease = lease_or_new(etcd, lease).await?;
+
     let (mut sender, receiver) = oneshot::channel();
     let server = etcd.clone();
     etcd.tasks.spawn_once("etcd lock waiter", async move {
@@ -162,6 +173,7 @@ async fn acquire(
         // If the caller just disconnected, it holds the lock until its lease expires, as in etcd.
         let _ = sender.send(outcome);
     });
+
     receiver.await.unwrap_or_else(|_| Err(Status::unavailable(status::STOPPED)))
 }
 
@@ -177,15 +189,18 @@ async fn put_waiter_key(
     let absent = Compare::CreateRevision { key: key.clone(), equals: 0 };
     let put = Op::PutLeased { key: key.clone(), value: Some(value.clone()), lease: Some(lease) };
     let txn = Txn::new(KEYSPACE).when(absent).then(put).otherwise(Op::Get { key });
+
     let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let own_key = match reply.results.into_iter().next() {
         Some(OpResult::Put { entry, .. } | OpResult::Get { entry: Some(entry) }) => entry,
         _ => return Err(Status::internal("etcdserver: unexpected operation result")),
     };
+
     if own_key.value != value {
         update_if_create_rev_matches(
             etcd,
-            (own_key.key.clone(), own_key.create_revision),
+            own_key.key.clone(),
+            own_key.create_revision,
             lease,
             value,
         )
@@ -206,7 +221,9 @@ async fn wait_for_turn(
         let Some(predecessor) = older.max_by_key(|entry| entry.create_revision) else {
             return Ok(());
         };
-        let (key, revision) = (KeyRange::key(predecessor.key.clone()), view.revision());
+
+        let key = KeyRange::key(predecessor.key.clone());
+        let revision = view.revision();
         // Waiting for the lock may take long, so release the store snapshot, which pins an old revision
         // in memory.
         drop((predecessor, view));
@@ -225,7 +242,8 @@ fn revision_if_held(etcd: &EtcdServerState, own_key: &Entry) -> Option<u64> {
 /// Updates a key's value if its create revision still matches.
 async fn update_if_create_rev_matches(
     etcd: &EtcdServerState,
-    (key, created): (Bytes, u64),
+    key: Bytes,
+    created: u64,
     lease: i64,
     value: Bytes,
 ) -> Result<u64, Status> {
@@ -282,11 +300,13 @@ impl ElectionObserver {
                 self.watch_leader().await?;
                 continue;
             };
+
             let events = next_events(leader).await?;
             let values = events.iter().take_while(|event| event.kind == EventKind::Put);
             let etcd = &self.etcd;
             self.ready
                 .extend(values.map(|event| leader_response(etcd, event.revision, &event.entry)));
+
             let deleted = events.iter().any(|event| event.kind == EventKind::Delete);
             if deleted || events.is_empty() {
                 self.leader = None;
@@ -303,6 +323,7 @@ impl ElectionObserver {
             drop(view);
             return wait_for_change(&self.etcd, self.queue.clone(), revision).await;
         };
+
         let key = KeyRange::key(leader.key.clone());
         // If the watch's start revision was already compacted, the next call rereads the leader and
         // retries.

@@ -90,10 +90,12 @@ pub(super) async fn range(
     request: RangeRequest,
 ) -> Result<RangeResponse, Status> {
     check_range(&request)?;
+
     let view = match request.serializable {
         true => etcd.store.view(KEYSPACE),
         false => etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?,
     };
+
     let current = view.revision();
     let view = match u64::try_from(request.revision) {
         Ok(wanted) if wanted > 0 && wanted != current => view_at(&etcd.store, wanted)?,
@@ -118,6 +120,7 @@ pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<Rang
         let count = to_i64(view.count(&range, None) as u64);
         return Ok(RangeResponse { count, ..RangeResponse::default() });
     }
+
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let unfiltered_key_order = in_key_order(request) && !has_revision_filters(request);
     let (mut entries, count) = if request.range_end.is_empty() {
@@ -125,6 +128,7 @@ pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<Rang
         let count = entries.len();
         (entries, count)
     } else if limit > 0 && unfiltered_key_order {
+        // One entry beyond the limit shows that there are more.
         let entries = view.range(&range, None).take(limit.saturating_add(1)).collect();
         (entries, view.count(&range, None))
     } else {
@@ -132,14 +136,17 @@ pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<Rang
         let count = entries.len();
         (entries, count)
     };
+
     if !unfiltered_key_order {
         entries.retain(|entry| matches_revision_filters(request, entry));
         sort_range_entries(request, &mut entries);
     }
+
     let more = limit > 0 && entries.len() > limit;
     if more {
         entries.truncate(limit);
     }
+
     let size = |entry: &Arc<Entry>| {
         entry.key.len() + if request.keys_only { 0 } else { entry.value.len() }
     };
@@ -148,11 +155,13 @@ pub(super) fn range_response(view: &View, request: &RangeRequest) -> Result<Rang
             "etcdserver: response exceeds {RESPONSE_BYTES_MAX} bytes; paginate with a limit"
         )));
     }
+
     let to_key_value = |entry: &Arc<Entry>| match request.keys_only {
         true => KeyValue { value: Bytes::new(), ..key_value(entry) },
         false => key_value(entry),
     };
-    let (kvs, count) = (entries.iter().map(to_key_value).collect(), to_i64(count as u64));
+    let kvs = entries.iter().map(to_key_value).collect();
+    let count = to_i64(count as u64);
     Ok(RangeResponse { header: None, kvs, more, count })
 }
 
@@ -191,10 +200,12 @@ fn sort_range_entries(request: &RangeRequest, entries: &mut [Arc<Entry>]) {
 
 /// Converts a put request to a store operation.
 pub(super) fn put_op(request: &PutRequest) -> Op {
-    let (key, value) = (request.key.clone(), request.value.clone());
+    let key = request.key.clone();
+    let value = request.value.clone();
     if request.lease == 0 && !request.ignore_value && !request.ignore_lease {
         return Op::put(key, value);
     }
+
     let value = (!request.ignore_value).then_some(value);
     let lease = (!request.ignore_lease).then_some(request.lease);
     Op::PutLeased { key, value, lease }
@@ -215,6 +226,7 @@ pub(super) async fn put(
 ) -> Result<PutResponse, Status> {
     check_put(&request)?;
     check_size(&request)?;
+
     let txn = Txn::new(KEYSPACE).then(put_op(&request));
     let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let response = put_response(&request, reply.results.first());
@@ -239,6 +251,7 @@ pub(super) fn delete_response(
         Some(OpResult::DeleteRange { prev }) => prev,
         _ => &[],
     };
+
     let returned = if request.prev_kv { deleted } else { &[] };
     DeleteRangeResponse {
         header: None,
@@ -254,6 +267,7 @@ pub(super) async fn delete_range(
     if request.key.is_empty() {
         return Err(invalid_argument_error(status::EMPTY_KEY));
     }
+
     let txn = Txn::new(KEYSPACE).then(delete_op(&request));
     let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     let response = delete_response(&request, reply.results.first());
@@ -274,10 +288,12 @@ pub(super) async fn compact(
     if revision > view.revision() {
         return Err(status::future_revision_error());
     }
+
     // Compacting at one of the first two revisions would drop no history.
     if revision <= FIRST_REVISION + 1 {
         return Ok(CompactionResponse { header: etcd.response_header(view.revision()) });
     }
+
     let txn = Txn::new(KEYSPACE).then(Op::Compact { revision: revision - 1 });
     let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     Ok(CompactionResponse { header: etcd.response_header(reply.revision) })

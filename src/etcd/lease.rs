@@ -35,6 +35,7 @@ async fn apply_lease_op(
     let txn = Txn::new(KEYSPACE).then(Op::Lease(op));
     // A renewal may be delayed to share an fsync with other writes.
     let txn = if renews { txn.deferrable() } else { txn };
+
     let reply = etcd.store.txn(txn).await.map_err(status::from_store_error)?;
     match reply.results.into_iter().next() {
         Some(OpResult::Lease(lease)) => Ok((lease, reply.revision)),
@@ -49,11 +50,13 @@ pub(super) async fn grant(
     if request.ttl > TTL_MAX {
         return Err(Status::out_of_range(status::TTL_TOO_LARGE));
     }
+
     let ttl = request.ttl.max(TTL_MIN);
     let id = match request.id {
         0 => rand::rng().random_range(1..=i64::MAX),
         id => id,
     };
+
     let op = LeaseOp::Grant { id, ttl: ttl.unsigned_abs() };
     let (lease, revision) = apply_lease_op(&etcd, op).await?;
     if lease.is_none() {
@@ -91,6 +94,7 @@ pub(super) fn keep_alive(
             Ok(LeaseKeepAliveResponse { header, id, ttl })
         }
     });
+
     let responses = Box::pin(responses.buffered(RENEWALS_MAX));
     stream::try_unfold((responses, end), |(mut responses, mut end)| async move {
         tokio::select! {
@@ -110,11 +114,14 @@ pub(super) async fn time_to_live(
     let view = etcd.store.linearizable_view(KEYSPACE).await.map_err(status::from_store_error)?;
     let header = etcd.response_header(view.revision());
     let id = request.id;
+
     let Some((lease, remaining)) = etcd.store.lease(id) else {
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
+
     let keys = if request.keys { etcd.store.lease_keys(id) } else { Vec::new() };
-    let (ttl, granted_ttl) = (to_i64(remaining.as_secs()), to_i64(lease.ttl));
+    let ttl = to_i64(remaining.as_secs());
+    let granted_ttl = to_i64(lease.ttl);
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }
 

@@ -61,7 +61,8 @@ pub struct Tls {
 pub(super) fn serve(etcd: Arc<EtcdServerState>, listener: Listener, tasks: &Tasks) {
     let tls = listener.tls.map(|tls| (TlsAcceptor::from(tls.config), tls.judge));
     accept("etcd endpoint", listener.socket, tasks, move |stream, from| {
-        let (etcd, tls) = (etcd.clone(), tls.clone());
+        let etcd = etcd.clone();
+        let tls = tls.clone();
         async move {
             match tls {
                 Some((acceptor, verifier)) => {
@@ -82,6 +83,7 @@ async fn handshake_and_serve(
 ) {
     let tls_stream = accept::handshake("etcd endpoint", acceptor, stream, from).await;
     let Some(stream) = tls_stream else { return };
+
     let auth_error = verifier(stream.get_ref().1.peer_certificates().unwrap_or_default()).err();
     serve_client_connection(etcd, stream, from, auth_error.map(Arc::from)).await;
 }
@@ -94,7 +96,8 @@ async fn serve_client_connection(
 ) {
     let stop = etcd.stop.clone();
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (etcd, auth_error) = (etcd.clone(), auth_error.clone());
+        let etcd = etcd.clone();
+        let auth_error = auth_error.clone();
         async move {
             let is_head = request.method() == http::Method::HEAD;
 
@@ -108,6 +111,7 @@ async fn serve_client_connection(
             Ok::<_, Infallible>(response)
         }
     });
+
     let streams = InlineExecutor::default();
     let builder = connection_builder(streams.clone());
     let running = builder.serve_connection(TokioIo::new(stream), service);

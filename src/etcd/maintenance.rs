@@ -36,6 +36,7 @@ pub(super) async fn status(
 ) -> Result<StatusResponse, Status> {
     let dir = etcd.options.dir.clone();
     let size = tokio::task::spawn_blocking(move || dir_size(&dir)).await.unwrap_or(0);
+
     let stats = etcd.store.stats();
     let leadership = *etcd.leadership.borrow();
     let mut errors = Vec::new();
@@ -45,6 +46,7 @@ pub(super) async fn status(
     for (member, alarm) in etcd.store.alarms() {
         errors.push(format!("memberID:{member} alarm:{} ", alarm.as_str()));
     }
+
     Ok(StatusResponse {
         header: etcd.current_header(),
         version: VERSION.to_owned(),
@@ -72,10 +74,18 @@ pub(super) async fn grpc_health_check(
 
 /// Returns the total size of the files in a directory, recursively.
 fn dir_size(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries.flatten(),
+        Err(error) => {
+            tracing::debug!(dir = %dir.display(), %error, "failed to measure a directory");
+            return 0;
+        }
+    };
+
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
         Ok(metadata) => metadata.len(),
+        // The store may have deleted the file since it was listed.
         Err(_) => 0,
     };
     entries.map(size).sum()
@@ -106,11 +116,13 @@ pub(super) async fn alarm(
     if request.action() == Action::Activate {
         return Err(Status::unimplemented("clusterd's etcd endpoint: alarms cannot be activated"));
     }
+
     let requested = |member: &AlarmMember| {
         request.alarm() == AlarmType::None || request.alarm() == member.alarm()
     };
     let alarms: Vec<AlarmMember> =
         etcd.store.alarms().into_iter().map(to_alarm_member).filter(requested).collect();
+
     if request.action() == Action::Deactivate && !alarms.is_empty() {
         let reason = "clusterd's etcd endpoint: alarms clear automatically once disk space is freed or \
             the members are consistent again";
@@ -150,6 +162,7 @@ pub(super) async fn hash_kv(
         Ok(revision) if revision > 0 => view_at(&etcd.store, revision)?,
         _ => current,
     };
+
     let hash_revision = to_i64(view.revision());
     let compact_revision = to_i64(compact_revision(&etcd.store));
     Ok(HashKvResponse { header, hash: hash_keyspace(view).await?, compact_revision, hash_revision })
@@ -163,6 +176,7 @@ pub(super) async fn snapshot(
     let view =
         etcd.store.linearizable_view(KEYSPACE).await.map_err(etcd_error::from_store_error)?;
     let leases = etcd.store.leases();
+
     let (sender, receiver) = channel(BUFFERED_CHUNKS_MAX);
     // If the client disconnects, the channel closes and the write stops early.
     tokio::task::spawn_blocking(move || {
@@ -176,6 +190,7 @@ pub(super) async fn snapshot(
             let _ = out.sender.blocking_send(Err(Status::internal(error.to_string())));
         }
     });
+
     let stopped = etcd.stop.clone().cancelled_owned();
     Ok(ReceiverStream::new(receiver).take_until(stopped))
 }
@@ -219,6 +234,7 @@ fn write_snapshot(view: &View, leases: Vec<Lease>, out: &mut ChunkWriter) -> io:
     out.remaining = file.size();
     file.write(&buckets, out)?;
     out.flush()?;
+
     // etcd's tools expect the SHA-256 digest after the database file.
     out.blob = out.digest.clone().finalize().to_vec();
     out.send_chunk()
@@ -237,6 +253,7 @@ fn snapshot_buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
     let mut entries: Vec<Arc<Entry>> = view.range(&KeyRange::all(), None).collect();
     // The sort is stable, so the changes of one transaction stay in key order.
     entries.sort_by_key(|entry| entry.mod_revision);
+
     let mut last = (0, 0);
     let numbered = entries.into_iter().map(|entry| {
         let sub = if entry.mod_revision == last.0 { last.1 + 1 } else { 0 };
@@ -244,6 +261,7 @@ fn snapshot_buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
         (sub, entry)
     });
     let numbered: Vec<(u64, Arc<Entry>)> = numbered.collect();
+
     leases.sort_by_key(|lease| lease.id.cast_unsigned());
     let revision = view.revision();
     let key = bolt::Bucket {
@@ -255,6 +273,7 @@ fn snapshot_buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
             (revision_key(entry.mod_revision, *sub), value.encode_to_vec())
         }),
     };
+
     let lease = bolt::Bucket {
         name: "lease",
         items: leases.len(),
@@ -264,6 +283,7 @@ fn snapshot_buckets(view: &View, mut leases: Vec<Lease>) -> [bolt::Bucket; 3] {
             (lease.id.to_be_bytes().to_vec(), record.encode_to_vec())
         }),
     };
+
     let compacted = ["finishedCompactRev", "scheduledCompactRev"];
     let meta = bolt::Bucket {
         name: "meta",

@@ -100,7 +100,8 @@ impl EtcdServerState {
     /// Returns a future that resolves with an error message when a stream must close: on shutdown or, if
     /// `require_leader` is set, after `NO_LEADER_TIMEOUT` without a leader.
     fn wait_for_stream_close(&self, require_leader: bool) -> BoxFuture<'static, &'static str> {
-        let (stop, mut leadership) = (self.stop.clone(), self.leadership.clone());
+        let stop = self.stop.clone();
+        let mut leadership = self.leadership.clone();
         let leaderless = async move {
             while require_leader
                 && leadership.wait_for(|state| state.leader_id.is_none()).await.is_ok()
@@ -112,6 +113,7 @@ impl EtcdServerState {
             }
             std::future::pending().await
         };
+
         Box::pin(async move {
             tokio::select! {
                 () = stop.cancelled() => status::STOPPED,
@@ -134,8 +136,10 @@ pub async fn serve(
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     cluster::publish_client_url(&store, &options).await?;
+
     let digest = Sha256::digest(store.cluster_id().as_bytes());
     let cluster_id = digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte));
+
     let leadership = store.leadership();
     let stop = tasks.stop_token();
     let etcd =

@@ -34,6 +34,7 @@ pub(super) async fn handle(
     if require_leader && etcd.leadership.borrow().leader_id.is_none() {
         return Status::unavailable(status::NO_LEADER).into_http();
     }
+
     match uri.path() {
         "/etcdserverpb.KV/Range" => serve_unary_call(etcd, request.into_body(), kv::range).await,
         "/etcdserverpb.KV/Put" => serve_unary_call(etcd, request.into_body(), kv::put).await,
@@ -64,8 +65,8 @@ async fn handle_streaming(
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
             let renew = |requests: tonic::Request<Streaming<_>>| {
-                let (requests, end) =
-                    (requests.into_inner(), etcd.wait_for_stream_close(require_leader));
+                let requests = requests.into_inner();
+                let end = etcd.wait_for_stream_close(require_leader);
                 std::future::ready(Ok(lease::keep_alive(etcd.clone(), requests, end).into()))
             };
             grpc_protobuf_handler().streaming(service_fn(renew), request).await
@@ -79,8 +80,8 @@ async fn handle_streaming(
         }
         "/v3electionpb.Election/Observe" => {
             let observe = |request: tonic::Request<LeaderRequest>| {
-                let (request, end) =
-                    (request.into_inner(), etcd.wait_for_stream_close(require_leader));
+                let request = request.into_inner();
+                let end = etcd.wait_for_stream_close(require_leader);
                 let responses = concurrency::observe(etcd.clone(), request, end);
                 std::future::ready(Ok(tonic::Response::new(responses)))
             };

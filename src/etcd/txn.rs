@@ -33,6 +33,7 @@ pub(super) async fn txn(
     kv::check_size(&request)?;
     check_duplicate_keys(&request.success)?;
     check_duplicate_keys(&request.failure)?;
+
     let read_only = is_read_only(&request);
     let mut pinned = PinnedViews::default();
     pinned.pin_read_revisions(&etcd, &request);
@@ -42,6 +43,7 @@ pub(super) async fn txn(
     if pinned.has_compacted && !read_only {
         return Err(status::compacted_revision_error());
     }
+
     let Nested { compares, success, failure } = to_store_txn(&request)?;
     let txn = Txn { compares, success, failure, ..Txn::new(KEYSPACE) };
     let reply = if !read_only {
@@ -52,6 +54,7 @@ pub(super) async fn txn(
         etcd.store.linearizable_view(KEYSPACE).await.and_then(|_| etcd.store.read_txn(txn))
     };
     let reply = reply.map_err(status::from_store_error)?;
+
     let builder = ResponseBuilder { etcd: &etcd, pinned, revision: reply.revision };
     let response = builder.build_txn_response(&request, reply.succeeded, reply.results)?;
     Ok(TxnResponse { header: etcd.response_header(reply.revision), ..response })
@@ -82,6 +85,7 @@ fn validate_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Status> {
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(invalid_argument_error(status::EMPTY_KEY));
     }
+
     ops_in_both_branches(request).try_for_each(|op| match &op.request {
         Some(Request::Range(range)) => kv::check_range(range),
         Some(Request::Put(put)) => kv::check_put(put),
@@ -103,11 +107,13 @@ impl DeletedRanges {
         if end <= start {
             return;
         }
+
         // Merge all ranges that overlap or are adjacent to the new one.
         loop {
             let below = self.0.range::<Bytes, _>(..=&end).next_back();
             let Some((from, to)) = below.filter(|(_, to)| **to >= start) else { break };
-            let (from, to) = (from.clone(), to.clone());
+            let from = from.clone();
+            let to = to.clone();
             self.0.remove(&from);
             start = start.min(from);
             end = end.max(to);
@@ -140,6 +146,7 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, DeletedRan
             deleted.add_request(request);
         }
     }
+
     let mut written: HashSet<Bytes> = HashSet::new();
     for op in ops {
         let Some(Request::Txn(nested)) = &op.request else { continue };
@@ -154,6 +161,7 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, DeletedRan
             deleted.add(start, end);
         }
     }
+
     for op in ops {
         let Some(Request::Put(put)) = &op.request else { continue };
         if deleted.contains(&put.key) || !written.insert(put.key.clone()) {
@@ -179,6 +187,7 @@ fn to_store_condition(compare: &Compare) -> Result<Condition, Status> {
         Some(wire::Result::NotEqual) => Relation::NotEqual,
         None => return Err(invalid_argument_error("etcdserver: unknown compare result")),
     };
+
     // A missing compare value defaults to zero or empty.
     let field = match (Target::from_i32(compare.target), &compare.wanted) {
         (Some(Target::Version), Some(Wanted::Version(wanted))) => Field::Version(*wanted),
@@ -195,6 +204,7 @@ fn to_store_condition(compare: &Compare) -> Result<Condition, Status> {
         (Some(Target::Lease), _) => Field::Lease(0),
         (None, _) => return Err(invalid_argument_error("etcdserver: unknown compare target")),
     };
+
     let range = key_range(&compare.key, &compare.range_end);
     Ok(Condition::Each { range, field, relation })
 }

@@ -63,6 +63,7 @@ pub(super) fn watch(
         ready: VecDeque::new(),
         progress_timer: None,
     };
+
     stream::try_unfold(session, |mut session| async move {
         let response = session.next().await;
         response.map(|response| Some((response, session)))
@@ -107,6 +108,7 @@ impl WatchStream {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(response);
             }
+
             let progress_timer = async {
                 match &mut self.progress_timer {
                     Some(sleep) => sleep.await,
@@ -142,8 +144,10 @@ impl WatchStream {
             Some(Request::Create(request)) => self.create(request),
             Some(Request::Cancel(request)) if self.watches.remove(&request.watch_id).is_some() => {
                 self.purge_stale_wakeups();
-                let canceled = true;
-                self.enqueue(WatchResponse { canceled, ..self.empty_response(request.watch_id) });
+                self.enqueue(WatchResponse {
+                    canceled: true,
+                    ..self.empty_response(request.watch_id)
+                });
             }
             Some(Request::Progress(_)) => self.handle_progress_request(),
             // As in etcd, ignore unknown requests and watch IDs, so that other watches are unaffected.
@@ -160,15 +164,19 @@ impl WatchStream {
     }
 
     fn reject_create(&mut self, reason: &str) {
-        let (created, canceled, cancel_reason) = (true, true, reason.to_owned());
-        let response = self.empty_response(NO_WATCH);
-        self.enqueue(WatchResponse { created, canceled, cancel_reason, ..response });
+        self.enqueue(WatchResponse {
+            created: true,
+            canceled: true,
+            cancel_reason: reason.to_owned(),
+            ..self.empty_response(NO_WATCH)
+        });
     }
 
     fn create(&mut self, request: WatchCreateRequest) {
         let Ok(start) = u64::try_from(request.start_revision) else {
             return self.reject_create(status::COMPACTED);
         };
+
         // As in etcd, a watch on an empty key starts at the smallest key, `\0`.
         let key = if request.key.is_empty() { vec![0].into() } else { request.key };
         let range = key_range(&key, &request.range_end);
@@ -178,11 +186,13 @@ impl WatchStream {
         if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
             return self.reject_create(DUPLICATE_ID);
         }
+
         let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
         let now = self.etcd.store.view(KEYSPACE).revision();
         // etcd's `start_revision` is inclusive, but the store's watch starts after the given revision,
         // which must be at least 1.
         let after = if start == 0 { now } else { (start - 1).max(1) };
+
         let header = self.etcd.response_header(now);
         self.enqueue(WatchResponse { header, created: true, ..self.empty_response(id) });
         match self.etcd.store.watch(KEYSPACE, range, after) {
@@ -218,6 +228,7 @@ impl WatchStream {
     fn cancel_with_error(&mut self, id: i64, error: &store::Error) {
         self.watches.remove(&id);
         self.purge_stale_wakeups();
+
         let mut response = WatchResponse { canceled: true, ..self.empty_response(id) };
         match error {
             store::Error::Compacted { .. } => {
@@ -234,6 +245,7 @@ impl WatchStream {
     /// Returns whether there were events.
     fn poll_watch(&mut self, id: i64) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else { return false };
+
         // Subscribe to changes before reading events, so that a concurrent write is not missed.
         let changed = watch.watcher.changed();
         match watch.watcher.take() {
@@ -281,6 +293,7 @@ impl WatchStream {
             for id in ids {
                 while self.poll_watch(id) {}
             }
+
             let mut reached = self.watches.values_mut().map(|watch| watch.watcher.progress());
             let Some(first) = reached.next() else { return };
             // A concurrent write may have advanced only some of the watches.
@@ -301,10 +314,12 @@ impl WatchStream {
                 reports.push((*id, watch.watcher.progress()));
             }
         }
+
         for (id, reached) in reports {
             let header = self.etcd.response_header(reached);
             self.enqueue(WatchResponse { header, ..self.empty_response(id) });
         }
+
         if let Some(progress_timer) = &mut self.progress_timer {
             progress_timer.as_mut().reset(Instant::now() + PROGRESS_INTERVAL);
         }
@@ -321,7 +336,8 @@ impl Watch {
         into: &mut VecDeque<WatchResponse>,
     ) {
         let mut response = WatchResponse { watch_id: id, ..WatchResponse::default() };
-        let (mut bytes, mut revision) = (0, 0);
+        let mut bytes = 0;
+        let mut revision = 0;
         for event in events.iter().filter(|event| self.passes_event_filters(event)) {
             let next = self.to_etcd_event(event);
             let size = next.encoded_len();
@@ -330,11 +346,15 @@ impl Watch {
                 response.fragment = same_revision;
                 response.header = etcd.response_header(revision);
                 into.push_back(std::mem::take(&mut response));
-                (response.watch_id, bytes) = (id, 0);
+                response.watch_id = id;
+                bytes = 0;
             }
+
             response.events.push(next);
-            (bytes, revision) = (bytes + size, event.revision);
+            bytes = bytes + size;
+            revision = event.revision;
         }
+
         if !response.events.is_empty() {
             response.header = etcd.response_header(revision);
             into.push_back(response);
@@ -353,7 +373,8 @@ impl Watch {
         let (kind, kv) = match event.kind {
             EventKind::Put => (EventType::Put, key_value(&event.entry)),
             EventKind::Delete => {
-                let (key, mod_revision) = (event.entry.key.clone(), to_i64(event.revision));
+                let key = event.entry.key.clone();
+                let mod_revision = to_i64(event.revision);
                 (EventType::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })
             }
         };

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a message. A longer line is stored as several entries.
@@ -10,6 +11,11 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 const VALUE_CHARS_MAX: usize = 253;
 /// One second in the unit of [`Entry::time`].
 pub(crate) const SECOND: i64 = 1_000_000_000;
+
+/// Converts a time to the unit of [`Entry::time`].
+pub(crate) fn unix_nanos(time: Timestamp) -> i64 {
+    time.as_nanosecond().clamp(i64::MIN.into(), i64::MAX.into()) as i64
+}
 
 /// The values of the field `source`.
 pub(crate) mod source {
@@ -65,6 +71,7 @@ impl Level {
         let lower = buffer.get_mut(..name.len())?;
         lower.copy_from_slice(name.as_bytes());
         lower.make_ascii_lowercase();
+
         Some(match &*lower {
             b"trace" | b"debug" | b"dbg" => Self::Debug,
             b"info" | b"inf" | b"information" | b"notice" => Self::Info,

@@ -18,9 +18,15 @@ pub(super) struct NewEntry {
 }
 
 #[derive(Default)]
+struct Queue {
+    entries: Vec<NewEntry>,
+    /// The total size of the entries.
+    bytes: usize,
+}
+
+#[derive(Default)]
 pub(super) struct Inbox {
-    /// The entries and their total size.
-    queue: Mutex<(Vec<NewEntry>, usize)>,
+    queue: Mutex<Queue>,
     pub filled: Notify,
     pub emptied: Notify,
     /// The number of entries that a source dropped because the queue was full.
@@ -29,14 +35,14 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn bytes(&self) -> usize {
-        self.queue.lock().1
+        self.queue.lock().bytes
     }
 
     /// The caller limits the queue by [`Self::bytes`].
     pub(super) fn push(&self, entry: NewEntry) {
         let mut queue = self.queue.lock();
-        queue.1 += size_of::<NewEntry>() + entry.fields.as_str().len() + entry.message.len();
-        queue.0.push(entry);
+        queue.bytes += size_of::<NewEntry>() + entry.fields.as_str().len() + entry.message.len();
+        queue.entries.push(entry);
         drop(queue);
         self.filled.notify_one();
     }
@@ -46,7 +52,7 @@ impl Inbox {
     }
 
     pub(super) fn take(&self) -> Vec<NewEntry> {
-        let (entries, _) = std::mem::take(&mut *self.queue.lock());
+        let Queue { entries, .. } = std::mem::take(&mut *self.queue.lock());
         if !entries.is_empty() {
             self.emptied.notify_one();
         }

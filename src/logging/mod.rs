@@ -15,81 +15,28 @@ mod entry;
 mod export;
 mod inbox;
 mod index;
+mod node_logs;
 pub(crate) mod options;
 pub(crate) mod own_log;
 mod query;
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use counters::Counts;
 use export::Exporter;
-use inbox::Inbox;
-use index::Store;
-use jiff::Timestamp;
-use options::LoggingOptions;
-use parking_lot::Mutex;
+use node_logs::Shared;
+pub(crate) use node_logs::{NODE_SERVICE, NodeLogs};
 
 use crate::model::container_logs::ContainerLogs;
-use crate::stdx::background_job::{BackgroundJob, JobKind};
-use crate::stdx::clock::SharedClock;
 use crate::stdx::metrics::ScrapeTimeFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The store's directory in the data directory.
-const DIRECTORY: &str = "logs";
-/// The name under which masters reach [`NodeLogs`].
-pub(crate) const NODE_SERVICE: &str = "logs";
-
-/// The logs of this node. It does nothing until it is started.
-#[derive(Clone)]
-pub(crate) struct NodeLogs(Arc<Shared>);
-
-struct Shared {
-    node_name: String,
-    directory: PathBuf,
-    options: LoggingOptions,
-    clock: SharedClock,
-    store: Store,
-    containers: OnceLock<ContainerLogs>,
-    events: Inbox,
-    /// The revision of the last event that this node has collected.
-    event_revision: AtomicU64,
-    counts: Mutex<Counts>,
-    storage_job: BackgroundJob,
-    /// The exporter ends with its tasks.
-    exporter: Mutex<Weak<Exporter>>,
-    scans: api::ScanLimits,
-}
-
 impl NodeLogs {
-    pub(crate) fn new(
-        node_name: &str,
-        data_dir: &Path,
-        options: &LoggingOptions,
-        clock: SharedClock,
-    ) -> Self {
-        Self(Arc::new(Shared {
-            node_name: node_name.to_owned(),
-            directory: data_dir.join(DIRECTORY),
-            options: options.clone(),
-            clock,
-            store: Store::default(),
-            containers: OnceLock::new(),
-            events: Inbox::default(),
-            event_revision: AtomicU64::new(0),
-            counts: Mutex::default(),
-            storage_job: BackgroundJob::new(JobKind::LOG_STORAGE),
-            exporter: Mutex::default(),
-            scans: api::ScanLimits::default(),
-        }))
-    }
-
     /// Opens the store and collects until `tasks` shuts down. It can then be started again.
     pub(crate) fn start(&self, tasks: &Tasks) {
         let logs = self.clone();
         tasks.spawn("log collector", RESTART, move |stop| collect::run(logs.clone(), stop));
+
         let Shared { store, directory, node_name, options, exporter, .. } = &*self.0;
         let started = Exporter::start(store.clone(), directory, node_name, &options.export, tasks);
         *exporter.lock() = started.as_ref().map(Arc::downgrade).unwrap_or_default();
@@ -106,10 +53,12 @@ impl NodeLogs {
         if let Some(exporter) = self.0.exporter.lock().upgrade() {
             exporter.write_metrics(out);
         }
+
         let (counts, snapshot) = (*self.0.counts.lock(), self.0.store.snapshot());
         if snapshot.is_none() && !counts.is_paused {
             return;
         }
+
         let family =
             |name: &str, help: &str| ScrapeTimeFamily::new(format!("clusterd_logs_{name}"), help);
         let disk_bytes = snapshot.map_or(0, |snapshot| snapshot.disk_bytes);
@@ -139,6 +88,7 @@ impl NodeLogs {
         ] {
             family(name, help).with_sample(&[], value as f64).write(out);
         }
+
         family("dropped_entries_total", "Log entries that were not stored.")
             .with_sample(&[("reason", "rate_limit")], counts.over_rate_limit as f64)
             .with_sample(&[("reason", "damaged")], counts.damaged as f64)
@@ -148,12 +98,4 @@ impl NodeLogs {
             )
             .write(out);
     }
-
-    fn now(&self) -> i64 {
-        unix_nanos(self.0.clock.now())
-    }
-}
-
-fn unix_nanos(time: Timestamp) -> i64 {
-    time.as_nanosecond().clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }

@@ -12,7 +12,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use super::entry::{Fields, Level, MESSAGE_BYTES_MAX};
+use super::entry::{Fields, Level, MESSAGE_BYTES_MAX, unix_nanos};
 use super::inbox::{Inbox, NewEntry};
 
 /// How much is kept from the start of the process until a collector runs, which may be never.
@@ -62,9 +62,11 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for OwnLogLayer {
         if INBOX.bytes() >= if is_collected { QUEUE_BYTES_MAX } else { STARTUP_BYTES_MAX } {
             return INBOX.count_dropped();
         }
+
         let mut values = Values::default();
         event.record(&mut values);
         let mut message = values.message + &values.pairs;
+
         for span in context.event_scope(event).into_iter().flatten() {
             if let Some(values) = span.extensions().get::<Values>() {
                 let _ = write!(message, " {}{{{}}}", span.name(), values.pairs.trim_start());
@@ -73,9 +75,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for OwnLogLayer {
         while message.len() > MESSAGE_BYTES_MAX {
             message.pop();
         }
+
         let metadata = event.metadata();
         INBOX.push(NewEntry {
-            time: super::unix_nanos(Timestamp::now()),
+            time: unix_nanos(Timestamp::now()),
             level: Level::parse(metadata.level().as_str()).unwrap_or_default(),
             fields: Fields::new([("module", metadata.target())]),
             message,

@@ -25,6 +25,7 @@ pub(super) fn load(
             })?
         }
     };
+
     // The access key ID and the session token must be valid in HTTP headers.
     let mut bytes = found.key_id.bytes().chain(found.token.iter().flat_map(|token| token.bytes()));
     ensure!(
@@ -44,7 +45,8 @@ fn from_settings(get: impl Fn(&str) -> Option<String>) -> Option<AwsCredential> 
 
 /// Returns a value from the `[default]` section of an INI file such as ~/.aws/credentials.
 fn default_section_value(text: &str, key: &str) -> Option<String> {
-    let (mut is_default, mut found) = (true, None);
+    let mut is_default = true;
+    let mut found = None;
     for line in text.lines().map(str::trim) {
         if line.starts_with('[') {
             is_default = line == "[default]";

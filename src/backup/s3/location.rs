@@ -39,34 +39,40 @@ impl Location {
         let rest = rest.strip_prefix("s3://").context(EXPECTED_FORMAT)?;
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         ensure!(is_plain_name(name), "invalid bucket name; {EXPECTED_FORMAT}");
+
         let query = Query::parse(query);
         for name in query.names() {
             let known = ["endpoint", "region", "credentials", "ca"].contains(&name);
             ensure!(known, "unknown bucket URL parameter {name:?}; {EXPECTED_FORMAT}");
         }
+
         let given = |name: &str| Some(query.get(name).to_owned()).filter(|text| !text.is_empty());
         let setting = |name: &str, variables: &[&str]| {
             given(name).or_else(|| variables.iter().find_map(|variable| env(variable)))
         };
+
         let region = setting("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]);
         let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
         ensure!(
             is_plain_name(&region),
             "invalid region {region:?}; expected a name like eu-west-1"
         );
+
         let url = match setting("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]) {
             Some(endpoint) => path_style_url(&endpoint, name)?,
             None => amazon_url(name, &region),
         };
         ensure!(Url::parse(&url).is_ok() && url.parse::<http::Uri>().is_ok(), "invalid URL {url}");
+
         let mut prefix = prefix.trim_matches('/').to_owned();
         object_store::path::Path::parse(&prefix).context("invalid key prefix")?;
         if !prefix.is_empty() {
             prefix.push('/');
         }
+
         let credentials_file = setting("credentials", &["AWS_SHARED_CREDENTIALS_FILE"]);
-        let (credentials_file, ca_file) =
-            (credentials_file.map(PathBuf::from), given("ca").map(PathBuf::from));
+        let credentials_file = credentials_file.map(PathBuf::from);
+        let ca_file = given("ca").map(PathBuf::from);
         Ok(Self { name: name.to_owned(), prefix, region, url, credentials_file, ca_file })
     }
 }

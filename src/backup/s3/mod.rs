@@ -30,8 +30,8 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use self::checksum::UploadSigner;
 use self::location::Location;
 use self::transport::{IsTruncated, Transport};
-use super::chunks::{self, Chunk};
-use super::storage::{OpenedSnapshot, Producer};
+use super::chunks::{self, Chunk, Producer};
+use super::format::OpenedSnapshot;
 
 /// Size of each part of a multipart upload. This is S3's minimum; an upload has at most 10,000 parts.
 const PART_BYTES: usize = 5 * 1024 * 1024;
@@ -131,8 +131,11 @@ impl Bucket {
 
     /// Returns the names and sizes of the objects directly under the prefix.
     pub async fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
-        let (client, prefix) = (self.client().await?, &self.location.prefix);
-        let (mut found, mut page_token, mut tokens) = (Vec::new(), None, HashSet::new());
+        let client = self.client().await?;
+        let prefix = &self.location.prefix;
+        let mut found = Vec::new();
+        let mut page_token = None;
+        let mut tokens = HashSet::new();
         for _ in 0..LIST_PAGES_MAX {
             let options = PaginatedListOptions {
                 page_token: page_token.take(),
@@ -142,6 +145,7 @@ impl Bucket {
             let filter = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
             let page = client.list_paginated(filter, options).await;
             let page = page.map_err(|error| self.request_error("list", &error))?;
+
             found.extend(page.result.objects.iter().filter_map(|object| {
                 let key: &str = object.location.as_ref();
                 Some((key.strip_prefix(prefix.as_str())?.to_owned(), object.size))
@@ -149,6 +153,7 @@ impl Bucket {
             if !matches!(page.result.extensions.get(), Some(IsTruncated(true))) {
                 return Ok(found);
             }
+
             let next = page.page_token.unwrap_or_default();
             ensure!(
                 !next.is_empty() && tokens.insert(next.clone()),
@@ -161,16 +166,19 @@ impl Bucket {
 
     /// Deletes an object from the bucket.
     pub async fn delete(&self, name: &str) -> anyhow::Result<()> {
-        let (client, key) = (self.client().await?, self.object_key(name)?);
+        let client = self.client().await?;
+        let key = self.object_key(name)?;
         client.delete(&key).await.map_err(|error| self.request_error("delete from", &error))
     }
 
     /// Starts downloading an object. The returned reader does blocking I/O, and resumes the download after
     /// an interruption.
     pub async fn open(&self, name: &str) -> anyhow::Result<OpenedSnapshot> {
-        let (client, key) = (self.client().await?, self.object_key(name)?);
+        let client = self.client().await?;
+        let key = self.object_key(name)?;
         let this = self.clone();
         let describe = move |error| this.request_error("download from", &error);
+
         let object = client.get(&key).await.map_err(&describe)?;
         let size = Some(object.meta.size);
         let body = object.into_stream().map_err(move |error| io::Error::other(describe(error)));
@@ -180,9 +188,11 @@ impl Bucket {
     /// Uploads the snapshot that `produce` writes as the object `name`. A caller that drops the future
     /// should then call [`Self::abort_incomplete_uploads`].
     pub async fn save(&self, name: &str, produce: Producer) -> anyhow::Result<()> {
-        let (client, key) = (self.client().await?, self.object_key(name)?);
+        let client = self.client().await?;
+        let key = self.object_key(name)?;
         let mut chunks = chunks::spawn_producer(produce, PART_BYTES);
         let first = chunks.recv().await.context("the snapshot writer produced no output")??;
+
         let result = match chunks.recv().await.transpose()? {
             None => {
                 let result = client.put(&key, first.into()).await;
@@ -193,6 +203,7 @@ impl Bucket {
                 self.upload_parts(&client, &key, parts.chain(ReceiverStream::new(chunks))).await
             }
         };
+
         self.abort_incomplete_uploads().await;
         result
     }
@@ -206,11 +217,13 @@ impl Bucket {
         let describe = |error: object_store::Error| self.request_error("upload to", &error);
         let id = client.create_multipart(key).await.map_err(describe)?;
         let mut guard = UploadGuard { bucket: self, upload: Some((key.clone(), id.clone())) };
+
         let mut parts = Vec::new();
         while let Some(chunk) = chunks.next().await {
             let part = client.put_part(key, &id, parts.len(), chunk?.into()).await;
             parts.push(part.map_err(describe)?);
         }
+
         client.complete_multipart(key, &id, parts).await.map_err(describe)?;
         guard.upload = None;
         Ok(())
@@ -229,6 +242,7 @@ impl Bucket {
             }
             anyhow::Ok(())
         };
+
         let result = tokio::time::timeout(ABORT_TIMEOUT, abort).await;
         if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::warn!(bucket = %self, "failed to abort an incomplete upload: {error:#}");

@@ -21,8 +21,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::checksum::UploadSigner;
-use crate::stdx::text;
 use crate::stdx::tls::TrustedCertificates;
+use crate::stdx::{connector, text};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for sending one part of an upload, and for the server to assemble the parts.
@@ -57,30 +57,17 @@ impl Transport {
             !roots.is_empty() || url.starts_with("http:"),
             "no system CA certificates found: install ca-certificates, or add ?ca=FILE"
         );
+
         let tls = roots.client_builder()?.with_no_client_auth();
         let client = |read_timeout| {
-            let builder = reqwest::Client::builder()
-                .tls_backend_preconfigured(tls.clone())
+            connector::http_client(url, tls.clone())
                 .user_agent(concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION")))
-                .http1_only()
-                .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(CONNECT_TIMEOUT)
-                .read_timeout(read_timeout);
-            // Unit tests cannot remove a developer's proxy from their own environment.
-            if cfg!(test) || is_localhost(url) {
-                builder.no_proxy().build()
-            } else {
-                builder.build()
-            }
+                .read_timeout(read_timeout)
+                .build()
         };
         Ok(Self { uploads: client(UPLOAD_TIMEOUT)?, others: client(stall_timeout)?, signer })
     }
-}
-
-/// Whether `url` names this machine, which a proxy on another machine cannot reach.
-fn is_localhost(url: &str) -> bool {
-    url::Url::parse(url)
-        .is_ok_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")))
 }
 
 fn trusted_roots(ca_file: Option<&Path>) -> anyhow::Result<TrustedCertificates> {
@@ -115,10 +102,12 @@ impl HttpService for Transport {
         let is_upload = request.body().content_length() > 0;
         let client = if is_upload { &self.uploads } else { &self.others };
         let response = HttpService::call(client, request).await?;
+
         let is_success = response.status().is_success();
         if is_success && is_get && !is_list {
             return Ok(response);
         }
+
         let (mut parts, body) = response.into_parts();
         let mut text = read_text(body).await?;
         if is_list && is_success {

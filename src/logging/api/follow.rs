@@ -62,7 +62,9 @@ impl Follower {
             let next_sequence = Some(reply.next_sequence);
             nodes.insert(node.clone(), NodeState { next_sequence, is_failing: false });
         }
-        let (requests, next_refresh) = (FuturesUnordered::new(), Instant::now() + REFRESH_INTERVAL);
+
+        let requests = FuturesUnordered::new();
+        let next_refresh = Instant::now() + REFRESH_INTERVAL;
         let follower =
             Self { fan_out, informers, caller, selection, nodes, requests, next_refresh };
         follower.nodes.keys().for_each(|node| follower.ask(node.clone(), Duration::ZERO));
@@ -86,6 +88,7 @@ impl Follower {
         let bytes_max = super::bytes_per_node(self.nodes.len()) / 8;
         let request =
             Request::Read(self.selection.clone(), Operation::Follow { sequence, bytes_max });
+
         let fan_out = self.fan_out.clone();
         let ask = async move {
             sleep(pause).await;
@@ -112,6 +115,7 @@ impl Follower {
     async fn refresh(&mut self) -> Result<Value> {
         self.next_refresh = Instant::now() + REFRESH_INTERVAL;
         self.selection.access = Access::of(&self.caller, &self.informers).await?;
+
         for node in self.fan_out.nodes() {
             if !self.nodes.contains_key(&node) {
                 self.nodes.insert(node.clone(), NodeState::default());
@@ -126,6 +130,7 @@ impl Follower {
         let state = self.nodes.get_mut(&node)?;
         let reply = replies.by_node.first().map(|(_, reply)| reply);
         let was_failing = std::mem::replace(&mut state.is_failing, reply.is_none());
+
         let Some(reply) = reply else {
             if !self.fan_out.nodes().contains(&node) {
                 self.nodes.remove(&node);
@@ -134,6 +139,7 @@ impl Follower {
             self.ask(node, RETRY_PAUSE);
             return (!was_failing).then(|| json!({"entries": [], "warnings": replies.warnings}));
         };
+
         state.next_sequence = Some(reply.next_sequence);
         let line = (!reply.entries.is_empty() || !replies.warnings.is_empty()).then(|| {
             let mut entries =
@@ -141,6 +147,7 @@ impl Follower {
             entries.sort_by_key(|(_, entry)| entry.time);
             json!({"entries": results::render(entries), "warnings": replies.warnings})
         });
+
         self.ask(node, if reply.has_more { Duration::ZERO } else { BATCH_PAUSE });
         line
     }

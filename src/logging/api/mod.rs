@@ -15,13 +15,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use follow::Follower;
 use http::{Method, Response, StatusCode, header};
-pub(super) use node::ScanLimits;
 use parameters::{MILLISECOND, count};
 use protocol::{Access, Cursor, Operation, Request, Selection};
 use results::{Replies, render};
 use serde_json::{Value, json};
 
-use super::entry::SECOND;
+use super::entry::{SECOND, unix_nanos};
 use super::query::Query;
 use crate::client::fan_out::FanOut;
 use crate::client::node::NodeBody;
@@ -83,7 +82,9 @@ impl HttpService for LogService {
         if ![Method::GET, Method::POST].contains(&request.method) {
             return Err(Status::failure(405, "MethodNotAllowed", "use GET, or POST with a form"));
         }
-        let (parameters, now) = (&request.parameters, super::unix_nanos(self.clock.now()));
+
+        let parameters = &request.parameters;
+        let now = unix_nanos(self.clock.now());
         let user = &request.caller.user;
         let tenant = Tenant::caller(&user.name, &user.groups);
         let selection = Selection {
@@ -93,6 +94,7 @@ impl HttpService for LogService {
             end: parameters::time(parameters, "end", now)?.unwrap_or(i64::MAX),
             payer: (tenant != Tenant::System).then(|| tenant.to_string()),
         };
+
         if selection.start > selection.end {
             return Err(Status::bad_request("the start time is after the end time"));
         }
@@ -153,6 +155,7 @@ impl LogService {
             "forward" => true,
             _ => return Err(Status::bad_request("direction must be backward or forward")),
         };
+
         let page = self.page(is_forward, Cursor::parse(parameters.get("cursor"))?, limit);
         respond(self.ask_all(selection, page).await?, move |replies| {
             let (entries, next) = replies.merge(is_forward, limit);
@@ -178,13 +181,16 @@ impl LogService {
         if selection.start == i64::MIN {
             selection.start = (selection.end - HISTOGRAM_RANGE).max(0);
         }
+
         let buckets_max = count(parameters, "buckets", 60, 1..=BUCKETS_MAX)?;
         let (origin, step, buckets) =
             parameters::buckets(selection.start, selection.end, buckets_max);
+
         let replies =
             self.ask_all(selection, Operation::Histogram { origin, step, buckets }).await?;
         respond(replies, move |replies| {
-            let (mut counts, mut errors) = (vec![0; buckets], vec![0; buckets]);
+            let mut counts = vec![0; buckets];
+            let mut errors = vec![0; buckets];
             for (_, reply) in &replies.by_node {
                 counts.iter_mut().zip(&reply.counts).for_each(|(sum, count)| *sum += count);
                 errors.iter_mut().zip(&reply.errors).for_each(|(sum, count)| *sum += count);
@@ -204,6 +210,7 @@ impl LogService {
         if field.is_empty() {
             return Err(Status::bad_request("field must name a field, such as pod or label.app"));
         }
+
         let operation = Operation::Values { field, count_max: VALUES_MAX };
         respond(self.ask_all(selection, operation).await?, |replies| {
             let values = BTreeSet::from_iter(replies.by_node.iter().flat_map(|(_, it)| &it.values));
@@ -220,15 +227,18 @@ impl LogService {
         let (node, sequence) = parameters::parse_id(parameters.get("id"))?;
         let before = count(parameters, "before", 20, 0..=CONTEXT_ENTRIES_MAX)?;
         let after = count(parameters, "after", 20, 0..=CONTEXT_ENTRIES_MAX)?;
+
         let request = Request::Read(selection, Operation::Context { sequence, before, after });
         let nodes = Vec::from_iter(self.fan_out.nodes().into_iter().filter(|known| *known == node));
         let replies = results::ask(&self.fan_out, nodes, &request).await?;
+
         if replies.warnings.is_empty()
             && replies.by_node.iter().all(|(_, it)| it.entries.is_empty())
         {
             let message = "the log entry does not exist, or you may not read it";
             return Err(Status::failure(404, "NotFound", message));
         }
+
         respond(replies, |replies| json!({"entries": render(replies.merge(true, usize::MAX).0)}))
             .await
     }
@@ -241,14 +251,18 @@ impl LogService {
     ) -> Result<Response<NodeBody>> {
         let tail = count(&request.parameters, "tail", 0, 0..=ENTRIES_MAX)?;
         let replies = self.ask_all(selection.clone(), self.page(false, None, tail)).await?;
-        let (fan_out, informers) = (self.fan_out.clone(), self.informers.clone());
+
+        let fan_out = self.fan_out.clone();
+        let informers = self.informers.clone();
         let follower =
             Follower::new(fan_out, informers, request.caller.clone(), selection, &replies);
+
         let first = tokio::task::spawn_blocking(move || {
             let mut first = json!({"highlight": highlight});
             first["entries"] = render(replies.merge(false, tail).0.into_iter().rev());
             replies.finish(first)
         });
+
         let lines = follower.into_lines(first.await.map_err(Status::internal)?);
         let response = Response::builder().header(header::CONTENT_TYPE, "application/x-ndjson");
         response.body(stream_body(lines)).map_err(Status::internal)

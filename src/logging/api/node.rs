@@ -16,24 +16,11 @@ use crate::logging::entry::{Entry, Fields, source};
 use crate::logging::index::{Page, Scan, Snapshot};
 use crate::logging::query::Query;
 use crate::object::status::{Result, Status};
-use crate::stdx::budget::Turns;
 
 /// The pause between two scans for a follower, so that a busy node sends batches.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of the entries on each side of a context.
 const CONTEXT_BYTES_MAX: usize = 2 * 1024 * 1024;
-
-/// Shares the scans that run at once. Followers have their own turns, so slow searches do not stall them.
-pub(in crate::logging) struct ScanLimits {
-    searches: Turns,
-    followers: Turns,
-}
-
-impl Default for ScanLimits {
-    fn default() -> Self {
-        Self { searches: Turns::new(3), followers: Turns::new(2) }
-    }
-}
 
 #[async_trait]
 impl NodeService for NodeLogs {
@@ -41,8 +28,10 @@ impl NodeService for NodeLogs {
         if path != PATH {
             return Err(Status::no_such_path());
         }
+
         // A request of a newer release makes the result partial, and does not fail it.
         let request = serde_json::from_slice(&body).map_err(Status::internal)?;
+
         self.wait_for_sequence(0, WAIT_MAX).await;
         let reply = match request {
             Request::EventRevision => {
@@ -54,6 +43,7 @@ impl NodeService for NodeLogs {
             }
             Request::Read(selection, operation) => self.read(selection, operation).await?,
         };
+
         let json = tokio::task::spawn_blocking(move || serde_json::to_vec(&reply)).await;
         Ok(full_body(json.map_err(Status::internal)?.map_err(Status::internal)?))
     }
@@ -77,6 +67,7 @@ impl NodeLogs {
         loop {
             let reply =
                 self.read(selection.clone(), Operation::Follow { sequence, bytes_max }).await?;
+
             let time_left = deadline.saturating_duration_since(Instant::now());
             let has_news = !reply.entries.is_empty() || !reply.warnings.is_empty();
             if has_news
@@ -85,6 +76,7 @@ impl NodeLogs {
             {
                 return Ok(reply);
             }
+
             if !reply.has_more {
                 tokio::time::sleep(FOLLOW_PAUSE).await;
             }
@@ -102,12 +94,16 @@ impl NodeLogs {
         let Ok(turn) = timeout(WAIT_MAX, turns.acquire(&tenant)).await else {
             return Err(Status::too_many_requests("too many log searches are running", 1));
         };
+
         let unopened = || Status::unavailable("the log store is not open; see the node's log");
         let snapshot = self.0.store.snapshot().ok_or_else(unopened)?;
-        let (logs, cancellation) = (self.clone(), CancellationToken::new());
+
+        let logs = self.clone();
+        let cancellation = CancellationToken::new();
         let _cancel_on_drop = cancellation.clone().drop_guard();
         let read = move || {
-            let (_turn, deadline) = (turn, Instant::now() + SCAN_TIME_MAX);
+            let _turn = turn;
+            let deadline = Instant::now() + SCAN_TIME_MAX;
             let should_stop = || cancellation.is_cancelled() || Instant::now() > deadline;
             logs.read_snapshot(&snapshot, &selection, operation, &should_stop)
         };
@@ -127,6 +123,7 @@ impl NodeLogs {
             .map_err(Status::bad_request)?
             .and(selection.access.query());
         let first_time = |fields: &Fields| selection.access.first_time(fields);
+
         let mut anchor = None;
         if let Operation::Context { sequence, .. } = operation {
             let entry = Scan::new(snapshot, &query, times.clone(), should_stop)
@@ -136,6 +133,7 @@ impl NodeLogs {
             query = query.and(same_origin(&entry));
             anchor = Some(entry);
         }
+
         let mut scan =
             Scan::new(snapshot, &query, times, should_stop).starting_streams_at(&first_time);
         let mut reply = Reply { next_sequence: snapshot.next_sequence(), ..Reply::default() };
@@ -148,7 +146,8 @@ impl NodeLogs {
             }
             Operation::Histogram { origin, step, buckets } => {
                 let histogram = scan.histogram(origin, step, buckets);
-                (reply.counts, reply.errors) = (histogram.counts, histogram.errors);
+                reply.counts = histogram.counts;
+                reply.errors = histogram.errors;
             }
             Operation::Values { field, count_max } => {
                 reply.values = scan.field_values(&field, count_max)
@@ -160,9 +159,11 @@ impl NodeLogs {
             Operation::Follow { sequence, bytes_max } => {
                 let batch = scan.read_from(sequence.unwrap_or(reply.next_sequence), bytes_max);
                 reply.has_more = batch.next < reply.next_sequence;
-                (reply.entries, reply.next_sequence) = (batch.entries, batch.next);
+                reply.entries = batch.entries;
+                reply.next_sequence = batch.next;
             }
         }
+
         if scan.is_stopped {
             let seconds = SCAN_TIME_MAX.as_secs();
             reply.warnings.push(format!(
@@ -196,6 +197,7 @@ fn context(scan: &mut Scan<'_>, anchor: Entry, before: usize, after: usize) -> V
     let mut side = |is_forward: bool, entries_max: usize| {
         scan.search(Page { is_forward, after: start, entries_max, bytes_max: CONTEXT_BYTES_MAX }).0
     };
-    let (earlier, later) = (side(false, before), side(true, after));
+    let earlier = side(false, before);
+    let later = side(true, after);
     earlier.into_iter().rev().chain([anchor]).chain(later).collect()
 }

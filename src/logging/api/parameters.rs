@@ -6,8 +6,8 @@ use jiff::Timestamp;
 
 use super::protocol::Cursor;
 use crate::client::service::Parameters;
-use crate::logging::entry::SECOND;
-use crate::logging::{options, unix_nanos};
+use crate::logging::entry::{SECOND, unix_nanos};
+use crate::logging::options;
 use crate::object::status::{Result, Status};
 
 /// The steps of a histogram, in milliseconds, up to a day. Longer ones are whole days.
@@ -44,11 +44,13 @@ pub(super) fn time(parameters: &Parameters, name: &str, now: i64) -> Result<Opti
         .map(|seconds| ((seconds * 1e6).round() as i64).saturating_mul(1000))
         .or_else(|| text.parse::<Timestamp>().ok().map(unix_nanos))
         .or_else(|| options::parse_duration(text).map(|ago| now - ago.as_nanos() as i64));
+
     if time.is_none() && !text.is_empty() {
         return Err(Status::bad_request(format!(
             "invalid {name} time {text:?}: use a duration ago such as 15m or 7d, a time such as 2026-01-02T15:04:05Z, or Unix seconds"
         )));
     }
+
     // The limits keep differences of times from overflowing.
     Ok(time.map(|time| time.clamp(0, i64::MAX / 2)))
 }
@@ -82,6 +84,7 @@ pub(super) fn buckets(start: i64, end: i64, buckets_max: usize) -> (i64, i64, us
     let shortest = divide(end - start, buckets_max as i64);
     let round = STEPS.iter().map(|step| step * MILLISECOND).find(|step| *step >= shortest);
     let step = round.unwrap_or(divide(shortest, DAY) * DAY);
+
     let origin = start - start % step;
     (origin, step, divide(end - origin, step) as usize)
 }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::fan_out::NodeCall;
 use crate::client::service::{Caller, Namespaces, Permission};
-use crate::logging::entry::{Entry, Fields, source};
+use crate::logging::NODE_SERVICE;
+use crate::logging::entry::{Entry, Fields, source, unix_nanos};
 use crate::logging::query::Query;
-use crate::logging::{NODE_SERVICE, unix_nanos};
 use crate::object::status::{Result, Status};
 use crate::reconcile::informer::{CacheSync, Informers};
 use crate::stdx::budget::Tenant;
@@ -42,6 +42,7 @@ impl Access {
         if containers.is_empty() && events.is_empty() && !clusterd {
             return Err(Permission::GET_POD_LOGS.forbidden(&caller.user));
         }
+
         let mut created = BTreeMap::new();
         for permitted in [&containers, &events] {
             let Namespaces::Only(names) = permitted else { continue };
@@ -73,6 +74,7 @@ impl Access {
         if self.containers.is_all() && self.events.is_all() && self.clusterd {
             return Query::everything();
         }
+
         let in_namespaces = |source: &str, namespaces: &Namespaces| {
             Query::field_is("source", source).and(match namespaces {
                 Namespaces::All => Query::everything(),
@@ -154,6 +156,7 @@ impl Request {
             Self::Read(..) => SCAN_TIME_MAX + 2 * WAIT_MAX,
             Self::EventRevision => WAIT_MAX,
         };
+
         let body = serde_json::to_vec(self).map_err(Status::internal)?.into();
         Ok(NodeCall {
             service: NODE_SERVICE,

@@ -28,7 +28,9 @@ pub(super) async fn ask(
 ) -> Result<Replies> {
     let gathered = fan_out.gather_from(nodes, &request.to_call()?).await?;
     let decode = move || {
-        let (mut by_node, mut warnings, mut failures) = (Vec::new(), Vec::new(), gathered.failures);
+        let mut by_node = Vec::new();
+        let mut warnings = Vec::new();
+        let mut failures = gathered.failures;
         for (node, json) in gathered.responses {
             match serde_json::from_slice::<Reply>(&json) {
                 Ok(reply) => {
@@ -39,6 +41,7 @@ pub(super) async fn ask(
                 Err(error) => failures.push(NodeFailure { node, status: Status::internal(error) }),
             }
         }
+
         warnings.truncate(WARNINGS_MAX);
         warnings.extend(partial_warnings(&failures));
         Replies { by_node, warnings }
@@ -53,16 +56,19 @@ impl Replies {
         is_forward: bool,
         limit: usize,
     ) -> (Vec<(&str, &Entry)>, Option<Cursor>) {
-        let (mut entries, mut last_complete) = (Vec::new(), HashSet::new());
+        let mut entries = Vec::new();
+        let mut last_complete = HashSet::new();
         for (node, reply) in &self.by_node {
             entries.extend(reply.entries.iter().map(|entry| (node.as_str(), entry)));
             let last = reply.entries.last().filter(|_| reply.has_more);
             last_complete.extend(last.map(|last| (node.as_str(), last.sequence)));
         }
+
         entries.sort_by_key(|(_, entry)| (entry.time, entry.sequence));
         if !is_forward {
             entries.reverse();
         }
+
         // After the last entry of a node that has more, the merged order would have holes.
         let is_last =
             |(node, entry): &(&str, &Entry)| last_complete.contains(&(*node, entry.sequence));
@@ -71,6 +77,7 @@ impl Replies {
         entries.truncate(length);
         let last = entries.last().filter(|_| has_more);
         let next = last.map(|(_, entry)| Cursor { time: entry.time, sequence: entry.sequence });
+
         // A new leader stores events again if it could not ask the former one.
         let mut events = HashMap::new();
         entries.retain(|&(node, entry)| {

@@ -116,6 +116,7 @@ impl Assembler {
         if self.pieces.len() + text.len() > MESSAGE_BYTES_MAX {
             self.finish_pieces(emit);
         }
+
         // A short record without a newline is the last output of a container.
         let is_piece = !text.ends_with('\n') && text.len() >= PIECE_BYTES;
         if self.pieces.is_empty() {
@@ -124,6 +125,7 @@ impl Assembler {
             }
             self.pieces_time = time;
         }
+
         self.pieces.push_str(text);
         if !is_piece {
             self.finish_pieces(emit);
@@ -156,6 +158,7 @@ impl Assembler {
             && self.entry.len() + line.len() < MESSAGE_BYTES_MAX
             && time.saturating_sub(self.last_time) <= LINE_GAP_MAX
             && time.saturating_sub(self.first_time) <= ENTRY_DURATION_MAX;
+
         match self.form.continued_by(line).filter(|_| has_room) {
             Some(form) => {
                 self.form = form;
@@ -163,11 +166,14 @@ impl Assembler {
             }
             None => {
                 self.finish_entry(emit);
-                (self.form, self.first_time) = (Form::of_first_line(line), time);
+                self.form = Form::of_first_line(line);
+                self.first_time = time;
             }
         }
+
         self.entry.push_str(line);
-        (self.lines, self.last_time) = (self.lines + 1, time);
+        self.lines = self.lines + 1;
+        self.last_time = time;
     }
 
     fn finish_entry(&mut self, emit: &mut impl FnMut(i64, &str)) {

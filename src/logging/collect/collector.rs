@@ -50,6 +50,7 @@ impl Container {
         let labels = pod.and_then(|pod| pod.metadata.labels.as_ref()).into_iter().flatten();
         let labels =
             Vec::from_iter(labels.take(LABELS_MAX).map(|(key, it)| (format!("label.{key}"), it)));
+
         let log = &self.log;
         let mut fields = vec![
             ("source", source::CONTAINER),
@@ -60,6 +61,7 @@ impl Container {
             ("uid", &log.pod_uid),
             ("restart", &log.restart),
         ];
+
         fields.extend(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         self.reader.set_fields(&fields);
         self.pod_revision = pod.map(Object::revision);
@@ -91,21 +93,23 @@ pub(super) struct Collector {
 
 impl Collector {
     pub(super) fn open(logs: NodeLogs) -> io::Result<Self> {
-        let (node, started) = (&logs.0, logs.now());
+        let node = &logs.0;
+        let started = logs.now();
         format::check_format_version(&node.directory)?;
         let writer =
             Writer::open(node.store.clone(), &node.directory, node.options.limits(), started)?;
+
         let revision = writer.positions().get(EVENTS_POSITION).and_then(|text| text.parse().ok());
         node.event_revision.fetch_max(revision.unwrap_or(0), Ordering::Relaxed);
         writer.publish();
+
         let counts = Counts { is_paused: false, ..*node.counts.lock() };
-        let (containers, buffer) = (BTreeMap::new(), Vec::new());
         Ok(Self {
             logs,
             writer,
-            containers,
+            containers: BTreeMap::new(),
             event_limits: BTreeMap::new(),
-            buffer,
+            buffer: Vec::new(),
             counts,
             started,
             has_warned_of_missing_files: false,
@@ -130,6 +134,7 @@ impl Collector {
         changes.into_iter().for_each(|change| self.apply(change));
         let result = self.read_sources();
         self.logs.0.storage_job.record(&result);
+
         match (&result, std::mem::replace(&mut self.counts.is_paused, result.is_err())) {
             (Err(error), false) => {
                 let directory = self.logs.0.directory.display();
@@ -138,6 +143,7 @@ impl Collector {
             (Ok(_), true) => tracing::info!("log collection has resumed"),
             _ => {}
         }
+
         if result.is_err() {
             // The open files of removed containers would keep the disk full.
             let removed = self.containers.iter().filter(|(_, container)| container.is_removed);
@@ -146,6 +152,7 @@ impl Collector {
                 self.counts.gaps += 1;
             }
         }
+
         *self.logs.0.counts.lock() = self.counts;
         result.unwrap_or(ERROR_PAUSE)
     }
@@ -159,6 +166,7 @@ impl Collector {
             ContainerChange::Listed(logs) => {
                 self.containers.values_mut().for_each(|container| container.is_removed = true);
                 logs.into_iter().for_each(|log| self.add(log));
+
                 let saved = self
                     .writer
                     .positions()
@@ -177,6 +185,7 @@ impl Collector {
             known.is_removed = false;
             return;
         }
+
         if log.file.is_none()
             && let Some(directory) = log.path.ancestors().nth(2).filter(|path| !path.exists())
             && !std::mem::replace(&mut self.has_warned_of_missing_files, true)
@@ -184,6 +193,7 @@ impl Collector {
             let directory = directory.display();
             tracing::warn!(%directory, "Docker's log files are not visible; container logs cannot be searched");
         }
+
         let reader = ContainerReader::open(&log.id, &log.path, log.file.take(), &self.writer);
         let mut container = Container { log, reader, pod_revision: None, is_removed: false };
         container.set_fields(&self.logs.0.node_name, None);
@@ -199,10 +209,12 @@ impl Collector {
         let now = self.logs.now();
         self.writer.maintain(now)?;
         self.read_inboxes()?;
+
         let has_pods = self.logs.0.containers.get().is_some_and(|it| it.pods.progress().synced);
         let may_read = has_pods || now.abs_diff(self.started) > POD_WAIT as u64;
         let has_more_to_read = may_read && self.read_containers()?;
         self.writer.commit()?;
+
         Ok(if has_more_to_read {
             Duration::ZERO
         } else if self.containers.values().any(|container| container.reader.has_unfinished_entry())
@@ -222,10 +234,13 @@ impl Collector {
             entry.fields = Fields::new(origin.into_iter().chain(entry.fields.iter()));
             entry
         });
-        let (rate, now) = (node.options.logging_rate_limit, self.logs.now());
+
+        let rate = node.options.logging_rate_limit;
+        let now = self.logs.now();
         if self.event_limits.len() > EVENT_LIMITS_MAX {
             self.event_limits.clear();
         }
+
         for entry in own.chain(node.events.take()) {
             if let Some(revision) = entry.position {
                 self.writer.set_position(EVENTS_POSITION, revision.to_string());
@@ -236,6 +251,7 @@ impl Collector {
                     continue;
                 }
             }
+
             self.writer.append(&Arc::new(entry.fields), entry.time, entry.level, &entry.message);
             self.counts.add_entry(&entry.message);
         }
@@ -244,7 +260,8 @@ impl Collector {
 
     /// Returns whether any container has more to read.
     fn read_containers(&mut self) -> io::Result<bool> {
-        let (mut has_more, mut finished) = (false, Vec::new());
+        let mut has_more = false;
+        let mut finished = Vec::new();
         let mut to = Destination {
             writer: &mut self.writer,
             counts: &mut self.counts,
@@ -254,6 +271,7 @@ impl Collector {
         for (id, container) in &mut self.containers {
             self.buffer.resize(BUFFER_BYTES, 0);
             container.update_labels(&self.logs);
+
             let mut has_read = true;
             for _ in 0..BUFFERS_PER_ROUND {
                 let now = if container.is_removed { i64::MAX } else { self.logs.now() };
@@ -269,9 +287,11 @@ impl Collector {
                     break;
                 }
             }
+
             has_more |= has_read;
             finished.extend((container.is_removed && !has_read).then(|| id.clone()));
         }
+
         finished.iter().for_each(|id| self.forget(id));
         Ok(has_more)
     }

@@ -63,6 +63,7 @@ impl ContainerReader {
         let key = format!("{POSITION_PREFIX}{id}");
         let saved = writer.positions().get(&key).and_then(|text| serde_json::from_str(text).ok());
         let progress: Progress = saved.unwrap_or_default();
+
         let files = LogFiles::open(path, file, progress.position);
         let stored_until = writer.stored_until().unwrap_or(i64::MIN);
         // A power failure can cut Docker's file before the position. The files are then read from the start.
@@ -91,7 +92,9 @@ impl ContainerReader {
         to: &mut Destination<'_>,
     ) -> io::Result<bool> {
         let lines = self.files.read(buffer)?;
-        let (mut start, mut newest, mut text) = (0, None, Vec::new());
+        let mut start = 0;
+        let mut newest = None;
+        let mut text = Vec::new();
         for end in memchr::memchr_iter(b'\n', lines) {
             let line = &lines[std::mem::replace(&mut start, end + 1)..end];
             let Some(record) = record::parse(line, &mut text) else {
@@ -101,16 +104,20 @@ impl ContainerReader {
             if record.time <= self.read_until {
                 continue;
             }
-            (newest, self.progress.time) = (Some(record.time), record.time);
+
+            newest = Some(record.time);
+            self.progress.time = record.time;
             self.assemble(record.is_stderr.into(), to, |assembler, mut emit| {
                 assembler.push(record.time, record.text, &mut emit);
             });
         }
+
         let mut has_changed = !lines.is_empty();
         if self.files.gaps > 0 {
             to.counts.gaps += std::mem::take(&mut self.files.gaps);
             to.writer.append(&self.fields[1], self.progress.time, Level::Warn, GAP_NOTICE);
         }
+
         // While the reader is behind, the log's own time tells how long an entry has waited.
         if let Some(now) = if lines.is_empty() { Some(now) } else { newest } {
             for stream in 0..2 {
@@ -123,6 +130,7 @@ impl ContainerReader {
                 has_changed = true;
             }
         }
+
         if has_changed {
             self.progress.position = self.files.position;
             to.writer.set_position(&self.key, serde_json::to_string(&self.progress)?);

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::Event;
 
 use crate::client::fan_out::FanOut;
 use crate::client::{ListOptions, SharedClient, Target, WatchEvent};
-use crate::logging::entry::{Fields, Level, source};
+use crate::logging::entry::{Fields, Level, source, unix_nanos};
 use crate::logging::inbox::NewEntry;
-use crate::logging::{NodeLogs, api, unix_nanos};
+use crate::logging::{NodeLogs, api};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
@@ -43,10 +43,12 @@ impl NodeLogs {
     }
 
     async fn list_and_watch_events(&self, client: &SharedClient, stored: &[u64]) -> Result<()> {
-        let (target, mut entries) = (Target::all(&Event::gvr(), ""), Vec::new());
+        let target = Target::all(&Event::gvr(), "");
+        let mut entries = Vec::new();
         let mut options = ListOptions { limit: PAGE_SIZE, ..ListOptions::default() };
         let mut revision = loop {
             let page = client.list(&target, &options).await?;
+
             // A position from before the restore of a snapshot may be beyond the cluster's revision.
             let last_stored =
                 stored.iter().copied().filter(|it| *it <= page.resource_version).max();
@@ -54,15 +56,18 @@ impl NodeLogs {
             entries.extend(listed.filter(|entry| entry.position > last_stored));
             entries.sort_by_key(|entry| entry.position);
             entries.drain(..entries.len().saturating_sub(LISTED_EVENTS_MAX));
+
             options.continue_token = page.continue_token;
             if options.continue_token.is_empty() {
                 self.0.event_revision.store(last_stored.unwrap_or(0), Ordering::Relaxed);
                 break page.resource_version;
             }
         };
+
         for entry in entries {
             self.push_event(entry).await;
         }
+
         loop {
             let resource_version = revision.to_string();
             let options =
@@ -95,9 +100,11 @@ impl NodeLogs {
 fn event_entry(json: &[u8], now: i64) -> Option<NewEntry> {
     let event: Value = serde_json::from_slice(json).ok()?;
     let text = |path: &[&str]| meta::text(&event, path);
-    let (kind, object) = (text(&["involvedObject", "kind"]), text(&["involvedObject", "name"]));
+    let kind = text(&["involvedObject", "kind"]);
+    let object = text(&["involvedObject", "name"]);
     let field_path = text(&["involvedObject", "fieldPath"]);
     let container = field_path.split_once('{').and_then(|(_, rest)| rest.strip_suffix('}'));
+
     let fields = Fields::new([
         ("source", source::EVENT),
         ("namespace", meta::namespace(&event)),
@@ -108,6 +115,7 @@ fn event_entry(json: &[u8], now: i64) -> Option<NewEntry> {
         ("object", object),
         ("reason", text(&["reason"])),
     ]);
+
     let times: [&[&str]; 4] = [
         &["series", "lastObservedTime"],
         &["lastTimestamp"],

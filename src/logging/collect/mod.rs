@@ -37,10 +37,12 @@ pub(super) async fn run(logs: NodeLogs, stop: CancellationToken) -> anyhow::Resu
         .inspect_err(|_| logs.0.counts.lock().is_paused = true)
         .with_context(|| format!("cannot open the log store in {}", logs.0.directory.display()))
         .inspect_err(|error| logs.0.storage_job.failed(error))?;
+
     own_log::IS_COLLECTED.store(true, Ordering::Relaxed);
     let mut job = None;
     let result = run_rounds(&logs, collector, &mut job, &stop).await;
     own_log::IS_COLLECTED.store(false, Ordering::Relaxed);
+
     // The store must not be opened again while a job changes its files.
     if let Some(job) = job {
         job.await?;
@@ -54,13 +56,15 @@ async fn run_rounds(
     job: &mut Option<JoinHandle<Outcome>>,
     stop: &CancellationToken,
 ) -> anyhow::Result<()> {
-    let (mut changes, mut received) = (None, Vec::new());
+    let mut changes = None;
+    let mut received = Vec::new();
     loop {
         let is_last = stop.is_cancelled();
         changes = changes.or_else(|| logs.0.containers.get().map(|it| it.subscribe()));
         while let Some(change) = changes.as_mut().and_then(|changes| changes.try_recv().ok()) {
             received.push(change);
         }
+
         let batch = std::mem::take(&mut received);
         let round = move || (collector.collect(batch), collector.next_job(), collector);
         let (pause, due);
@@ -68,9 +72,11 @@ async fn run_rounds(
         if is_last {
             return Ok(());
         }
+
         if let Some(due) = due {
             *job = Some(spawn_blocking(move || due.run()));
         }
+
         let accepts_entries = !collector.is_paused();
         tokio::select! {
             biased;

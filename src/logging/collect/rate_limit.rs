@@ -31,12 +31,15 @@ impl RateLimit {
         if rate == 0 {
             return true;
         }
+
         // stdout and stderr are slightly out of order. A larger step back means that the clock was set.
         let elapsed = time.saturating_sub(self.time);
         if elapsed > 0 || elapsed < -(BURST_SECONDS as i64) * SECOND {
             let drained = elapsed.max(0) as f64 / SECOND as f64 * rate as f64;
-            (self.used_bytes, self.time) = ((self.used_bytes - drained).max(0.0), time);
+            self.used_bytes = (self.used_bytes - drained).max(0.0);
+            self.time = time;
         }
+
         let capacity =
             rate.saturating_mul(BURST_SECONDS).max((MESSAGE_BYTES_MAX + ENTRY_BYTES) as u64);
         let used_bytes = self.used_bytes + (message.len() + ENTRY_BYTES) as f64;
@@ -44,6 +47,7 @@ impl RateLimit {
             self.used_bytes = used_bytes;
             return true;
         }
+
         if self.dropped == 0 {
             self.dropped_since = time;
         }

@@ -74,6 +74,7 @@ impl Bulk {
             };
             meta::set(&mut document, &path, value);
         }
+
         for (name, value) in &self.labels {
             meta::set(&mut document, &["labels", &without_dots(name)], value.as_str());
         }
@@ -94,12 +95,14 @@ impl ExportProtocol for Bulk {
                 let time = Timestamp::from_nanosecond(entry.time.into()).unwrap_or_default();
                 let index = strtime::format(&self.index, time).unwrap_or_default();
                 let id = entry_id(&self.node, entry);
+
                 document["@timestamp"] = format!("{time:.9}").into();
                 document["message"] = entry.message.as_str().into();
                 match entry.level.name() {
                     Some(level) => document["log"] = json!({"level": level}),
                     None => drop(meta::remove(&mut document, &["log"])),
                 }
+
                 for line in [&json!({"create": {"_index": index, "_id": id}}), &document] {
                     // Writing a value to a vector cannot fail.
                     let _ = serde_json::to_writer(&mut body, line);
@@ -115,6 +118,7 @@ impl ExportProtocol for Bulk {
         if !response.status.is_success() {
             return Err(response.describe());
         }
+
         let result: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !result["errors"].is_boolean() && !result["items"].is_array() {
             return Err(format!("not a response of the bulk API: {}", response.describe()));

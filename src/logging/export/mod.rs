@@ -74,7 +74,8 @@ impl Exporter {
         tasks: &Tasks,
     ) -> Option<Arc<Self>> {
         let mut destination = options.destination()?;
-        let (node, labels) = (node_name.to_owned(), options.log_export_labels.clone());
+        let node = node_name.to_owned();
+        let labels = options.log_export_labels.clone();
         let protocol: Box<dyn ExportProtocol> = match options.log_export_protocol? {
             Protocol::Elasticsearch => {
                 elasticsearch::complete_url(&mut destination.url);
@@ -92,25 +93,33 @@ impl Exporter {
                 Box::new(otlp::Otlp { node, labels })
             }
         };
-        let (position_file, counters) = (dir.join("export.position"), Arc::default());
+
+        let position_file = dir.join("export.position");
+        let counters = Arc::default();
         let job = BackgroundJob::with_target(JobKind::LOG_EXPORT, destination.display_url());
         let exporter =
             Arc::new(Self { store, protocol, destination, position_file, counters, job });
+
         let running = exporter.clone();
         tasks.spawn("log export", RESTART, move |stop| running.clone().run(stop));
         Some(exporter)
     }
 
     async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
-        let (destination, counters) = (self.destination.clone(), self.counters.clone());
+        let destination = self.destination.clone();
+        let counters = self.counters.clone();
         let job = self.job.clone();
         let mut sender = HttpSender::new("log export", destination, counters, job, stop.clone());
-        let (mut arrivals, mut loss_warnings) = (self.store.subscribe(), WarningLimiter::default());
+
+        let mut arrivals = self.store.subscribe();
+        let mut loss_warnings = WarningLimiter::default();
         let mut position_warnings = WarningLimiter::default();
         let exporter = self.clone();
         let mut next = spawn_blocking(move || position::load(&exporter.position_file)).await?;
+
         while !stop.is_cancelled() {
-            let (store, newest) = (self.store.clone(), *arrivals.borrow_and_update());
+            let store = self.store.clone();
+            let newest = *arrivals.borrow_and_update();
             let batch = spawn_blocking(move || store.read_from(next, READ_BYTES)).await?;
             if batch.skipped > 0 {
                 self.counters.dropped.fetch_add(batch.skipped, Ordering::Relaxed);
@@ -181,9 +190,11 @@ impl Exporter {
             [("content-type", self.protocol.content_type()), ("content-encoding", "gzip")];
         let mut count = (entries.len() - first).min(REQUEST_ENTRIES_MAX);
         loop {
-            let (exporter, entries) = (self.clone(), entries.clone());
+            let exporter = self.clone();
+            let entries = entries.clone();
             let encode = move || gzip(&exporter.protocol.encode(&entries[first..first + count]));
             let body = spawn_blocking(encode).await??;
+
             let interpret = move |response: &Response| match response.status {
                 StatusCode::PAYLOAD_TOO_LARGE if count > 1 => Ok(None),
                 StatusCode::PAYLOAD_TOO_LARGE => {
@@ -191,6 +202,7 @@ impl Exporter {
                 }
                 _ => self.protocol.interpret(response).map(Some),
             };
+
             match sender.attempt(&headers, body, interpret).await {
                 Attempt::Answered(Some(outcome)) => {
                     sender.record(count as u64, &outcome);

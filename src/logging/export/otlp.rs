@@ -136,9 +136,11 @@ impl Otlp {
             };
             attributes.insert(key, value);
         }
+
         let service = SERVICE_NAME_FIELDS.iter().find_map(|name| entry.fields.get(name));
         attributes.extend(service.map(|name| ("service.name".to_owned(), string_value(name))));
         attributes.extend(self.labels.iter().map(|(key, text)| (key.clone(), string_value(text))));
+
         let attributes = attributes.into_iter().map(|(key, value)| KeyValue { key, value });
         Resource { attributes: attributes.collect() }
     }
@@ -148,6 +150,7 @@ impl Otlp {
         let fields =
             entry.fields.iter().filter_map(|(name, text)| Some((record_attribute(name)?, text)));
         let attributes = fields.chain([("log.record.uid", id.as_str())]);
+
         let time = u64::try_from(entry.time).unwrap_or(0);
         LogRecord {
             time_unix_nano: time,
@@ -174,10 +177,12 @@ impl ExportProtocol for Otlp {
     }
 
     fn encode(&self, entries: &[Entry]) -> Vec<u8> {
-        let (mut resource_logs, mut positions) = (Vec::new(), HashMap::new());
+        let mut resource_logs = Vec::new();
+        let mut positions = HashMap::new();
         for entry in entries {
             let position = *positions.entry(Arc::as_ptr(&entry.fields)).or_insert_with(|| {
-                let (resource, scope_logs) = (self.resource(entry), ScopeLogs::default());
+                let resource = self.resource(entry);
+                let scope_logs = ScopeLogs::default();
                 resource_logs.push(ResourceLogs { resource, scope_logs });
                 resource_logs.len() - 1
             });
@@ -196,9 +201,11 @@ impl ExportProtocol for Otlp {
             }
             _ => return Err(response.describe()),
         }
+
         if response.body.starts_with(b"<") {
             return Err(format!("not an OTLP response: {}", response.describe()));
         }
+
         let decoded = ExportLogsResponse::decode(response.body.as_slice()).unwrap_or_default();
         Ok(match decoded.partial_success.filter(|partial| partial.rejected_log_records > 0) {
             Some(partial) => Outcome::Rejected {

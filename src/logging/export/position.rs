@@ -20,8 +20,13 @@ fn encode(sequence: u64) -> Vec<u8> {
 pub(super) fn load(path: &Path) -> u64 {
     let content = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return 0,
-        content => content.unwrap_or_default(),
+        content => content
+            .inspect_err(
+                |error| tracing::debug!(%error, "failed to read the log export's position"),
+            )
+            .unwrap_or_default(),
     };
+
     let number = content.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk::<8>());
     let sequence = number.map(|number| u64::from_le_bytes(*number));
     sequence.filter(|sequence| content.starts_with(&encode(*sequence))).unwrap_or_else(|| {

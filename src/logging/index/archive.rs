@@ -15,8 +15,9 @@ use tantivy::directory::error::{DeleteError, OpenReadError, OpenWriteError};
 use tantivy::directory::{FileHandle, FileSlice, OwnedBytes, WatchCallback, WatchHandle, WritePtr};
 use tantivy::{Directory, HasLen};
 
-use super::encoding::{Decoder, damaged, put_bytes, put_number};
+use super::encoding::{Decoder, damaged};
 use crate::stdx::files::AtomicFile;
+use crate::stdx::varint;
 
 /// The start of the first page. The digit is the format version.
 const MAGIC: &[u8; 4] = b"CLI1";
@@ -30,19 +31,22 @@ fn page_checksum(number: usize, data: &[u8]) -> [u8; 4] {
 /// Durably writes an archive: the names and lengths of `files` in the first page, then their contents.
 pub(super) fn write(path: &Path, files: &[(String, &[u8])]) -> io::Result<()> {
     let mut table = MAGIC.to_vec();
-    put_number(&mut table, files.len() as u64);
+    varint::write(&mut table, files.len() as u64);
     for (name, content) in files {
-        put_bytes(&mut table, name.as_bytes());
-        put_number(&mut table, content.len() as u64);
+        varint::write_bytes(&mut table, name.as_bytes());
+        varint::write(&mut table, content.len() as u64);
     }
+
     let mut out = BufWriter::with_capacity(16 * PAGE_BYTES, AtomicFile::create(path)?);
-    let (mut page, mut number) = (Vec::with_capacity(PAGE_BYTES), 0);
+    let mut page = Vec::with_capacity(PAGE_BYTES);
+    let mut number = 0;
     let mut write_page = |page: &mut Vec<u8>| {
         page.resize(PAGE_DATA_BYTES, 0);
         page.extend(page_checksum(number, page));
         number += 1;
         out.write_all(page).map(|()| page.clear())
     };
+
     for mut rest in [table.as_slice()].into_iter().chain(files.iter().map(|file| file.1)) {
         while !rest.is_empty() {
             let (part, after) = rest.split_at(rest.len().min(PAGE_DATA_BYTES - page.len()));
@@ -53,6 +57,7 @@ pub(super) fn write(path: &Path, files: &[(String, &[u8])]) -> io::Result<()> {
             }
         }
     }
+
     write_page(&mut page)?;
     out.into_inner()?.commit()
 }
@@ -75,12 +80,14 @@ impl FileHandle for Pages {
         let numbers = range.start / PAGE_DATA_BYTES..range.end.div_ceil(PAGE_DATA_BYTES);
         let mut pages = vec![0; numbers.len() * PAGE_BYTES];
         File::open(&self.path)?.read_exact_at(&mut pages, (numbers.start * PAGE_BYTES) as u64)?;
+
         let mut bytes = Vec::with_capacity(range.len());
         for (number, page) in numbers.zip(pages.chunks(PAGE_BYTES)) {
             let (data, checksum) = page.split_at(PAGE_DATA_BYTES);
             if page_checksum(number, data) != checksum {
                 return Err(damaged());
             }
+
             let start = number * PAGE_DATA_BYTES;
             let wanted = range.start.saturating_sub(start)..data.len().min(range.end - start);
             bytes.extend_from_slice(&data[wanted]);
@@ -101,11 +108,14 @@ impl Archive {
         let pages = Pages { path: path.to_owned(), count: disk_bytes as usize / PAGE_BYTES };
         let first_page = pages.read_bytes(0..PAGE_DATA_BYTES)?;
         let mut input = Decoder(first_page.strip_prefix(MAGIC).ok_or_else(damaged)?);
+
         let mut lengths = Vec::new();
         for _ in 0..input.number()? {
             lengths.push((input.text()?, input.number()? as usize));
         }
-        let (all, mut files) = (FileSlice::new(Arc::new(pages)), BTreeMap::new());
+
+        let all = FileSlice::new(Arc::new(pages));
+        let mut files = BTreeMap::new();
         let mut start = PAGE_DATA_BYTES - input.0.len();
         for (name, length) in lengths {
             if length > all.len() - start {

@@ -5,9 +5,10 @@
 use std::io;
 use std::sync::Arc;
 
-use super::encoding::{Decoder, damaged, put_bytes, put_number, put_signed};
+use super::encoding::{Decoder, damaged};
 use crate::logging::entry::{Entry, Fields, Level};
 use crate::logging::query::text::{self, Term};
+use crate::stdx::varint;
 
 /// The size of the table in which [`Block::terms`] recognizes repeated words.
 const RECENT_TERMS: usize = 4096;
@@ -83,15 +84,16 @@ impl Block {
     /// Encodes the streams and rows that come after `saved`.
     pub(super) fn encode_rows(&self, saved: Extent) -> Vec<u8> {
         let mut out = Vec::new();
-        put_number(&mut out, (self.streams.len() - saved.streams) as u64);
+        varint::write(&mut out, (self.streams.len() - saved.streams) as u64);
         for fields in &self.streams[saved.streams..] {
-            put_bytes(&mut out, fields.as_str().as_bytes());
+            varint::write_bytes(&mut out, fields.as_str().as_bytes());
         }
+
         let mut previous_time = 0;
         for row in &self.rows[saved.rows..] {
-            put_number(&mut out, (u64::from(row.stream) << 3) | row.level as u64);
-            put_signed(&mut out, row.time.wrapping_sub(previous_time));
-            put_number(&mut out, u64::from(row.end - row.start));
+            varint::write(&mut out, (u64::from(row.stream) << 3) | row.level as u64);
+            varint::write_signed(&mut out, row.time.wrapping_sub(previous_time));
+            varint::write(&mut out, u64::from(row.end - row.start));
             previous_time = row.time;
         }
         out
@@ -103,13 +105,16 @@ impl Block {
         for _ in 0..input.number()? {
             self.streams.push(Arc::new(Fields::from_stored(input.text()?)));
         }
-        let (mut time, mut start) = (0_i64, self.rows.last().map_or(0, |row| row.end + 1));
+
+        let mut time = 0_i64;
+        let mut start = self.rows.last().map_or(0, |row| row.end + 1);
         while !input.0.is_empty() {
             let stream_and_level = input.number()?;
             let stream = (stream_and_level >> 3) as u32;
             if stream as usize >= self.streams.len() {
                 return Err(damaged());
             }
+
             time = time.wrapping_add(input.signed()?);
             let end = start + input.number()? as u32;
             let level = Level::from_discriminant(stream_and_level & 7);
@@ -121,16 +126,20 @@ impl Block {
 
     /// Returns the terms of the block's words, fields and levels, in ascending order.
     pub(super) fn terms(&self) -> Arc<[Term]> {
-        let (mut terms, mut recent) = (Vec::new(), vec![Term::MAX; RECENT_TERMS]);
+        let mut terms = Vec::new();
+        let mut recent = vec![Term::MAX; RECENT_TERMS];
         let mut add = |term: Term| {
             if std::mem::replace(&mut recent[term as usize % RECENT_TERMS], term) != term {
                 terms.push(term);
             }
         };
+
         for (name, value) in self.streams.iter().flat_map(|fields| fields.iter()) {
             add(text::field_term(name, value));
         }
-        let (mut normalized, mut has_level) = (String::new(), [false; 8]);
+
+        let mut normalized = String::new();
+        let mut has_level = [false; 8];
         for row in &self.rows {
             if !std::mem::replace(&mut has_level[row.level as usize], true) {
                 add(text::level_term(row.level));
@@ -138,6 +147,7 @@ impl Block {
             text::normalize(self.message(row), &mut normalized);
             text::for_each_term(&normalized, &mut add);
         }
+
         terms.sort_unstable();
         terms.dedup();
         terms.into()

@@ -1,6 +1,8 @@
-//! Variable-length integers and byte strings, of which the stored formats consist.
+//! The frames and the decoder of the stored formats, which consist of varints and byte strings.
 
 use std::io;
+
+use crate::stdx::varint;
 
 /// The error for stored data that fails its checksum or cannot be decoded.
 pub(super) fn damaged() -> io::Error {
@@ -13,43 +15,16 @@ pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-pub(super) fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-/// Writes a number whose small negative values are short too.
-pub(super) fn put_signed(out: &mut Vec<u8>, number: i64) {
-    put_number(out, ((number << 1) ^ (number >> 63)) as u64);
-}
-
-pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_number(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
 /// Reads values from the bytes that remain.
 pub(super) struct Decoder<'a>(pub &'a [u8]);
 
 impl<'a> Decoder<'a> {
     pub(super) fn number(&mut self) -> io::Result<u64> {
-        let mut number = 0;
-        for (index, byte) in self.0.iter().take(10).enumerate() {
-            number |= u64::from(byte & 0x7f) << (7 * index);
-            if *byte < 0x80 {
-                self.0 = &self.0[index + 1..];
-                return Ok(number);
-            }
-        }
-        Err(damaged())
+        varint::read(&mut self.0).map_err(|_| damaged())
     }
 
     pub(super) fn signed(&mut self) -> io::Result<i64> {
-        let number = self.number()?;
-        Ok((number >> 1) as i64 ^ -((number & 1) as i64))
+        self.number().map(varint::unzigzag)
     }
 
     pub(super) fn bytes(&mut self) -> io::Result<&'a [u8]> {

@@ -14,8 +14,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::block::{Block, Extent};
-use super::encoding::{Decoder, ignore_missing, put_bytes, put_frame, put_number};
-use crate::stdx::files;
+use super::encoding::{Decoder, ignore_missing, put_frame};
+use crate::stdx::{files, varint};
 
 const FILE_NAME: &str = "journal";
 const NEXT_FILE_NAME: &str = "journal.next";
@@ -52,9 +52,19 @@ struct Replayed {
 
 impl Replayed {
     fn read(path: &Path, is_stored: IsStored<'_>) -> Option<Self> {
-        let bytes = fs::read(path).ok()?;
+        let bytes = match fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "failed to read a log journal");
+                return None;
+            }
+        };
         let mut input = Decoder(bytes.strip_prefix(MAGIC)?);
-        let (mut state, mut first_sequence, mut valid_bytes) = (None, None, 0);
+
+        let mut state = None;
+        let mut first_sequence = None;
+        let mut valid_bytes = 0;
         while let Ok(true) = input.frame().and_then(|frame| replay(frame, &mut state, is_stored)) {
             first_sequence = first_sequence.or(state.as_ref().map(|(head, _)| head.first_sequence));
             valid_bytes = (bytes.len() - input.0.len()) as u64;
@@ -77,22 +87,28 @@ impl Journal {
             first_sequence: 0,
             former: None,
         };
-        let (mut path, next_path) = (directory.join(FILE_NAME), directory.join(NEXT_FILE_NAME));
+
+        let mut path = directory.join(FILE_NAME);
+        let next_path = directory.join(NEXT_FILE_NAME);
         let Some(mut found) = Replayed::read(&path, is_stored) else {
             journal.discard()?;
             return Ok((journal, None));
         };
+
         match Replayed::read(&next_path, is_stored) {
             Some(next) if next.first_sequence == found.state.0.first_sequence => {
                 journal.former = Some((found.first_sequence, found.bytes));
-                (path, found) = (next_path, next);
+                path = next_path;
+                found = next;
             }
             _ => journal.discard()?,
         }
+
         let file = File::options().write(true).open(path)?;
         file.set_len(found.bytes)?;
         journal.file = Some(file);
-        (journal.bytes, journal.first_sequence) = (found.bytes, found.first_sequence);
+        journal.bytes = found.bytes;
+        journal.first_sequence = found.first_sequence;
         Ok((journal, Some(found.state)))
     }
 
@@ -121,6 +137,7 @@ impl Journal {
         let Some(file) = &self.file else { return Ok(false) };
         let mut frame = Vec::new();
         put_frame(&mut frame, &encode(head, saved, positions));
+
         file.write_all_at(&frame, self.bytes)?;
         self.bytes += frame.len() as u64;
         Ok(true)
@@ -128,15 +145,18 @@ impl Journal {
 
     /// Durably writes the first journal. The blocks before `head` must have been synced.
     pub(super) fn create(&mut self, head: &Block, positions: &Positions) -> io::Result<()> {
-        let (path, bytes) = (self.directory.join(FILE_NAME), encode_file(head, positions));
+        let path = self.directory.join(FILE_NAME);
+        let bytes = encode_file(head, positions);
         files::replace(&path, &bytes)?;
         self.continue_in(File::options().write(true).open(&path)?, head, &bytes);
         Ok(())
     }
 
     fn continue_in(&mut self, file: File, head: &Block, content: &[u8]) {
-        (self.file, self.first_sequence) = (Some(file), head.first_sequence);
-        (self.bytes, self.initial_bytes) = (content.len() as u64, content.len() as u64);
+        self.file = Some(file);
+        self.first_sequence = head.first_sequence;
+        self.bytes = content.len() as u64;
+        self.initial_bytes = content.len() as u64;
     }
 
     /// Whether a checkpoint has started and not finished.
@@ -150,10 +170,12 @@ impl Journal {
         head: &Block,
         positions: &Positions,
     ) -> io::Result<()> {
-        let (path, bytes) = (self.directory.join(NEXT_FILE_NAME), encode_file(head, positions));
+        let path = self.directory.join(NEXT_FILE_NAME);
+        let bytes = encode_file(head, positions);
         let file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.write_all_at(&bytes, 0)?;
+
         self.former = Some((self.first_sequence, self.bytes));
         self.continue_in(file, head, &bytes);
         Ok(())
@@ -166,7 +188,8 @@ impl Journal {
 
     /// Makes the next commit create the journal again.
     pub(super) fn discard(&mut self) -> io::Result<()> {
-        (self.file, self.former) = (None, None);
+        self.file = None;
+        self.former = None;
         ignore_missing(fs::remove_file(self.directory.join(NEXT_FILE_NAME)))
     }
 }
@@ -195,12 +218,13 @@ fn encode<'a>(
     positions: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Vec<u8> {
     let mut out = Vec::new();
-    put_number(&mut out, head.first_sequence);
-    put_bytes(&mut out, &head.encode_rows(saved));
-    put_bytes(&mut out, &head.messages.as_bytes()[saved.message_bytes..]);
+    varint::write(&mut out, head.first_sequence);
+    varint::write_bytes(&mut out, &head.encode_rows(saved));
+    varint::write_bytes(&mut out, &head.messages.as_bytes()[saved.message_bytes..]);
+
     for (key, value) in positions {
-        put_bytes(&mut out, key.as_bytes());
-        put_bytes(&mut out, value.as_bytes());
+        varint::write_bytes(&mut out, key.as_bytes());
+        varint::write_bytes(&mut out, value.as_bytes());
     }
     out
 }
@@ -213,6 +237,7 @@ fn replay(
 ) -> io::Result<bool> {
     let mut input = Decoder(frame);
     let first_sequence = input.number()?;
+
     let (head, positions) =
         state.get_or_insert_with(|| (Block::starting_at(first_sequence), Positions::new()));
     if first_sequence != head.first_sequence {
@@ -221,8 +246,10 @@ fn replay(
         }
         *head = Block::starting_at(first_sequence);
     }
+
     head.decode_rows(input.bytes()?)?;
     head.messages.push_str(input.text()?);
+
     while !input.0.is_empty() {
         match (input.text()?, input.text()?) {
             (key, "") => positions.remove(key),

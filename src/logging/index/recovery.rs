@@ -27,10 +27,12 @@ pub(super) struct Recovered {
 pub(super) fn recover(directory: &Path, now: i64) -> io::Result<Recovered> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let (mut segments, mut damaged_files) = load_segments(directory)?;
+
     let end_of = |segment: &Segment| segment.blocks.last().map(|block| block.end_sequence());
     let stored_end = segments.iter().filter_map(end_of).max();
     let indexed = segments.iter().filter(|it| matches!(it.index, SegmentIndex::File(_)));
     let indexed_end = indexed.filter_map(end_of).max().unwrap_or(0);
+
     let is_stored = |sequence: u64| segments.iter().any(|segment| segment.reaches(sequence));
     let (mut journal, saved) = Journal::open(directory, &is_stored)?;
     let mut stored_until = None;
@@ -45,6 +47,7 @@ pub(super) fn recover(directory: &Path, now: i64) -> io::Result<Recovered> {
         // Numbers start at the time in microseconds, so that they do not repeat after a wipe.
         (_, None) => (Block::starting_at((now / 1000).max(1) as u64), Positions::new()),
     };
+
     for segment in &mut segments {
         segment.blocks.retain(|block| block.first_sequence < head.first_sequence);
         if segment.blocks.is_empty() {
@@ -71,8 +74,10 @@ fn load_segments(directory: &Path) -> io::Result<(Vec<Segment>, u64)> {
             fs::remove_file(&path)?;
         }
     }
+
     paths.sort();
-    let (mut segments, mut damaged_files) = (Vec::new(), 0);
+    let mut segments = Vec::new();
+    let mut damaged_files = 0;
     for path in paths {
         let (segment, is_damaged) = Segment::load(&path);
         damaged_files += u64::from(is_damaged);

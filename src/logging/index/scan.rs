@@ -100,7 +100,6 @@ impl<'a> Scan<'a> {
         times: Range<i64>,
         should_stop: &'a dyn Fn() -> bool,
     ) -> Self {
-        let (is_stopped, damaged_blocks, blocks_read) = (false, 0, 0);
         Self {
             snapshot,
             query,
@@ -108,9 +107,9 @@ impl<'a> Scan<'a> {
             first_time: None,
             should_stop,
             reader: None,
-            is_stopped,
-            damaged_blocks,
-            blocks_read,
+            is_stopped: false,
+            damaged_blocks: 0,
+            blocks_read: 0,
         }
     }
 
@@ -127,12 +126,15 @@ impl<'a> Scan<'a> {
 
     /// Returns the blocks that may have a match from `sequence` on, in the order of arrival.
     fn candidates(&mut self, sequence: u64) -> Vec<Candidate<'a>> {
-        let (snapshot, times, terms) = (self.snapshot, self.times.clone(), self.query.terms());
+        let snapshot = self.snapshot;
+        let times = self.times.clone();
+        let terms = self.query.terms();
         let is_in_range = |header: &BlockHeader| {
             header.newest >= times.start
                 && header.oldest < times.end
                 && header.end_sequence() > sequence
         };
+
         let mut candidates = Vec::new();
         for segment in &snapshot.segments {
             if segment.blocks.iter().any(is_in_range) && !self.stops() {
@@ -143,6 +145,7 @@ impl<'a> Scan<'a> {
                 candidates.extend(selected.map(|(header, _)| Candidate { path, header: *header }));
             }
         }
+
         let header = BlockHeader::summarize(&snapshot.head);
         candidates.extend(is_in_range(&header).then_some(Candidate { path: None, header }));
         candidates
@@ -163,13 +166,15 @@ impl<'a> Scan<'a> {
         Candidate { path, header }: Candidate<'_>,
         needs_messages: bool,
     ) -> io::Result<Option<LoadedBlock<'a>>> {
-        let (query, Range { start, end }, first_time) =
-            (self.query, self.times.clone(), self.first_time);
+        let query = self.query;
+        let Range { start, end } = self.times.clone();
+        let first_time = self.first_time;
         let range_for =
             |fields: &Arc<Fields>| first_time.map_or(start, |of| of(fields).max(start))..end;
         let times_for = |block: &Block| Vec::from_iter(block.streams.iter().map(range_for));
         let queries_for =
             |block: &Block| Vec::from_iter(block.streams.iter().map(|it| query.for_stream(it)));
+
         let Some(path) = path else {
             let head = &self.snapshot.head;
             return Ok(Some(LoadedBlock {
@@ -178,16 +183,19 @@ impl<'a> Scan<'a> {
                 times: times_for(head),
             }));
         };
+
         let reader = match &mut self.reader {
             Some(reader) => reader,
             empty => empty.insert(BlockReader::new()?),
         };
+
         self.blocks_read += 1;
         let mut block = reader.rows(path, &header)?;
         let queries = queries_for(&block);
         if queries.iter().all(StreamQuery::matches_nothing) {
             return Ok(None);
         }
+
         if needs_messages || queries.iter().any(StreamQuery::needs_messages) {
             reader.add_messages(path, &header, &mut block)?;
         }
@@ -202,16 +210,21 @@ impl<'a> Scan<'a> {
             let newest = page.key(header.newest, header.end_sequence() - 1);
             (oldest.min(newest), oldest.max(newest))
         };
+
         let mut candidates = self.candidates(0);
         candidates.retain(|candidate| Some(key_range(&candidate.header).1) > start);
         candidates.sort_by_key(|candidate| key_range(&candidate.header).0);
-        let (mut found, mut bytes, mut buffer) = (BTreeMap::new(), 0, String::new());
+
+        let mut found = BTreeMap::new();
+        let mut bytes = 0;
+        let mut buffer = String::new();
         // The key of the first match that does not fit on the page.
         let mut end = None;
         for candidate in candidates {
             if end.is_some_and(|end| key_range(&candidate.header).0 >= end) || self.stops() {
                 break;
             }
+
             let Some(loaded) = self.load(candidate, true) else { continue };
             let rows = &loaded.block.rows;
             for step in 0..rows.len() {
@@ -221,13 +234,15 @@ impl<'a> Scan<'a> {
                 if !is_on_page || !loaded.matches(&rows[index], &mut buffer) {
                     continue;
                 }
+
                 let entry = loaded.block.entry(index);
                 bytes += entry.size();
                 found.insert(key, entry);
                 while found.len() > page.entries_max || (bytes > page.bytes_max && found.len() > 1)
                 {
                     let Some((key, last)) = found.pop_last() else { break };
-                    (bytes, end) = (bytes - last.size(), Some(key));
+                    bytes = bytes - last.size();
+                    end = Some(key);
                 }
             }
         }
@@ -246,6 +261,7 @@ impl<'a> Scan<'a> {
                 histogram.errors[bucket] += u64::from(errors);
             }
         };
+
         let mut buffer = String::new();
         for candidate in self.candidates(0).into_iter().rev() {
             let BlockHeader { oldest, newest, entries, errors, .. } = candidate.header;
@@ -272,11 +288,13 @@ impl<'a> Scan<'a> {
             if values.len() >= count_max || self.stops() {
                 break;
             }
+
             let Some(loaded) = self.load(candidate, false) else { continue };
             let mut is_in_range = vec![false; loaded.queries.len()];
             for row in loaded.block.rows.iter().filter(|row| loaded.is_in_range(row)) {
                 is_in_range[row.stream as usize] = true;
             }
+
             for (number, fields) in loaded.block.streams.iter().enumerate() {
                 let is_selected = is_in_range[number] && !loaded.queries[number].matches_nothing();
                 if is_selected && values.len() < count_max {
@@ -301,13 +319,15 @@ impl<'a> Scan<'a> {
     pub(crate) fn read_from(&mut self, sequence: u64, bytes_max: usize) -> Batch {
         let mut batch =
             Batch { entries: Vec::new(), next: self.snapshot.next_sequence(), skipped: 0 };
-        let (mut bytes, mut buffer) = (0, String::new());
+        let mut bytes = 0;
+        let mut buffer = String::new();
         'blocks: for (number, candidate) in self.candidates(sequence).into_iter().enumerate() {
             let first = candidate.header.first_sequence;
             if number == BATCH_BLOCKS_MAX {
                 batch.next = first;
                 break;
             }
+
             let Some(loaded) = self.load(candidate, true) else { continue };
             let rows =
                 loaded.block.rows.iter().enumerate().skip(sequence.saturating_sub(first) as usize);
@@ -321,6 +341,7 @@ impl<'a> Scan<'a> {
                 batch.entries.push(entry);
             }
         }
+
         if sequence > 0 {
             batch.skipped = batch.next.saturating_sub(sequence + batch.entries.len() as u64);
         }

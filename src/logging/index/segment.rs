@@ -88,12 +88,14 @@ impl BlockHeader {
         if !fields.starts_with(MAGIC) || crc32fast::hash(fields).to_le_bytes() != checksum {
             return Err(damaged());
         }
+
         let mut input = Decoder(&fields[MAGIC.len()..]);
         let first_sequence = u64::from_le_bytes(input.array()?);
         let oldest = i64::from_le_bytes(input.array()?);
         let newest = i64::from_le_bytes(input.array()?);
         let mut number = || input.array().map(u32::from_le_bytes);
-        let (entries, errors) = (number()?, number()?);
+        let entries = number()?;
+        let errors = number()?;
         let mut part = || {
             io::Result::Ok(Part {
                 stored_bytes: number()?,
@@ -101,7 +103,8 @@ impl BlockHeader {
                 checksum: number()?,
             })
         };
-        let (rows, messages) = (part()?, part()?);
+        let rows = part()?;
+        let messages = part()?;
         Ok(Self { offset, first_sequence, oldest, newest, entries, errors, rows, messages })
     }
 }
@@ -143,7 +146,8 @@ impl Segment {
                 false,
             );
         }
-        let bytes = fs::read(path).unwrap_or_default();
+
+        let bytes = fs::read(path).inspect_err(|error| tracing::debug!(path = %path.display(), %error, "failed to read a log segment")).unwrap_or_default();
         let blocks = find_blocks(&bytes);
         let intact: u64 = blocks.iter().map(|block| block.end_offset() - block.offset).sum();
         let is_damaged = intact < bytes.len() as u64 || index_path.exists();
@@ -186,15 +190,19 @@ impl Segment {
                 Part { stored_bytes: stored.len() as u32, raw_bytes: raw.len() as u32, checksum };
             io::Result::Ok(stored)
         };
+
         let rows = compress(&block.encode_rows(Extent::default()), &mut header.rows)?;
         let messages = compress(block.messages.as_bytes(), &mut header.messages)?;
+
         let mut bytes = Vec::with_capacity(HEADER_BYTES + rows.len() + messages.len());
         header.encode(&mut bytes);
         bytes.extend_from_slice(&rows);
         bytes.extend_from_slice(&messages);
+
         file.write_all_at(&bytes, header.offset).inspect_err(|_| {
             file.set_len(header.offset).ok();
         })?;
+
         self.blocks.push(header);
         self.newest = self.newest.max(header.newest);
         if let SegmentIndex::Memory(terms) = &mut self.index {
@@ -220,6 +228,7 @@ impl Segment {
             SegmentIndex::Memory(terms) => terms.clone(),
             _ => self.read_terms()?,
         };
+
         let mut headers = Vec::new();
         for block in &self.blocks {
             headers.extend(block.offset.to_le_bytes());
@@ -273,7 +282,8 @@ fn decode_headers(bytes: &[u8]) -> io::Result<Vec<BlockHeader>> {
 
 /// Returns the headers of the intact blocks in the content of a file.
 fn find_blocks(bytes: &[u8]) -> Vec<BlockHeader> {
-    let (mut blocks, mut offset) = (Vec::<BlockHeader>::new(), 0);
+    let mut blocks = Vec::<BlockHeader>::new();
+    let mut offset = 0;
     while let Some(skipped) = memchr::memmem::find(&bytes[offset..], MAGIC) {
         offset += skipped;
         let mut input = Decoder(&bytes[offset..]);
@@ -327,11 +337,13 @@ impl BlockReader {
             Some(open) if open.0.as_os_str() == path.as_os_str() => open,
             _ => (path.to_owned(), File::open(path)?),
         };
+
         self.stored.resize(part.stored_bytes as usize, 0);
         self.file.insert(file).1.read_exact_at(&mut self.stored, offset)?;
         if crc32fast::hash(&self.stored) != part.checksum {
             return Err(damaged());
         }
+
         self.decompressor.decompress(&self.stored, part.raw_bytes as usize)
     }
 }

@@ -41,6 +41,7 @@ impl TermIndex {
     pub(super) fn create(path: &Path, blocks: &[Arc<[Term]>], headers: &[u8]) -> io::Result<Self> {
         let directory = RamDirectory::create();
         let index = build(directory.clone(), blocks).map_err(io::Error::other)?;
+
         let mut names = index.directory().list_managed_files();
         names.insert(PathBuf::from("meta.json"));
         let mut contents = Vec::new();
@@ -48,6 +49,7 @@ impl TermIndex {
             let content = directory.open_read(&name).map_err(io::Error::other)?.read_bytes()?;
             contents.push((name.display().to_string(), content));
         }
+
         let mut files = vec![(HEADERS_FILE.to_owned(), headers)];
         files.extend(contents.iter().map(|(name, content)| (name.clone(), content.as_slice())));
         archive::write(path, &files)?;
@@ -80,6 +82,7 @@ impl TermIndex {
     fn look_up(&self, term: Term, blocks: usize) -> Option<Vec<bool>> {
         let reader = self.reader.get_or_init(|| open_reader(self.archive.clone())).as_ref()?;
         let indexed = tantivy::Term::from_field_u64(FIELD, indexed_part(term));
+
         let mut has_term = vec![false; blocks];
         if let Some(mut documents) =
             reader.read_postings(&indexed, IndexRecordOption::Basic).ok()?
@@ -104,10 +107,12 @@ fn indexed_part(term: Term) -> u64 {
 fn build(directory: RamDirectory, blocks: &[Arc<[Term]>]) -> tantivy::Result<Index> {
     let mut schema = Schema::builder();
     schema.add_u64_field("term", NumericOptions::default().set_indexed());
+
     let settings =
         IndexSettings { docstore_compress_dedicated_thread: false, ..Default::default() };
     let builder = Index::builder().schema(schema.build()).settings(settings);
     let mut writer = builder.single_segment_index_writer(directory, MEMORY_BUDGET_BYTES)?;
+
     for terms in blocks {
         let mut terms = terms.iter().copied().peekable();
         for number in 0..DOCUMENTS_PER_BLOCK {

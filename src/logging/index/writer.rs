@@ -81,9 +81,11 @@ impl Writer {
         let found = recovery::recover(directory, now)?;
         if found.damaged_files > 0 {
             store.count_damage(found.damaged_files);
-            let (directory, files) = (directory.display(), found.damaged_files);
+            let directory = directory.display();
+            let files = found.damaged_files;
             tracing::warn!(%directory, files, "stored logs are damaged; some entries may be missing");
         }
+
         let numbered = found.head.streams.iter().cloned().zip(0..);
         Ok(Self {
             store,
@@ -144,6 +146,7 @@ impl Writer {
                 number
             }
         };
+
         self.head.push(stream, time, level, message);
         self.has_changes = true;
     }
@@ -158,9 +161,11 @@ impl Writer {
         if !self.has_changes {
             return Ok(());
         }
+
         if self.has_full_block() {
             self.write_block()?;
         }
+
         let changed = self
             .changed_positions
             .iter()
@@ -169,6 +174,7 @@ impl Writer {
             sync_files(&self.unsynced_segments())?;
             self.journal.create(&self.head, &self.positions)?;
         }
+
         self.saved = self.head.extent();
         self.changed_positions.clear();
         self.has_changes = false;
@@ -192,13 +198,18 @@ impl Writer {
             let segment = Segment::new(path, Vec::new(), SegmentIndex::Memory(Vec::new()));
             self.segments.push(Arc::new(segment));
         }
+
         if let (Some(file), Some(segment)) = (&self.open_file, self.segments.last_mut()) {
             Arc::make_mut(segment).append(file, &self.head)?;
         }
+
         self.head = Block::starting_at(self.head.end_sequence());
         self.stream_numbers.clear();
-        (self.saved, self.stream_bytes, self.last_stream) = (Extent::default(), 0, None);
-        (self.has_changes, self.free_space_checked) = (true, None);
+        self.saved = Extent::default();
+        self.stream_bytes = 0;
+        self.last_stream = None;
+        self.has_changes = true;
+        self.free_space_checked = None;
         Ok(())
     }
 
@@ -211,6 +222,7 @@ impl Writer {
             self.has_free_space = space.f_bavail * space.f_frsize >= reserve;
             self.free_space_checked = Some(now);
         }
+
         self.commit()?;
         if !self.has_free_space && self.closed_segments().is_empty() {
             return Err(io::Error::other("the file system is almost full"));
@@ -218,6 +230,7 @@ impl Writer {
         if let Some((_, error)) = &self.failure {
             return Err(io::Error::other(error.clone()));
         }
+
         self.close_segment_if_due(now)
     }
 
@@ -225,12 +238,14 @@ impl Writer {
         if self.open_file.is_none() && self.head.rows.is_empty() {
             return Ok(());
         }
+
         let age = now - *self.open_since.get_or_insert(now);
         let is_old = age > self.limits.age / SEGMENTS_MIN as i64;
         if is_old && !self.head.rows.is_empty() {
             self.write_block()?;
             self.commit()?;
         }
+
         let Some(open) = self.segments.last().filter(|_| self.open_file.is_some()) else {
             return Ok(());
         };
@@ -241,8 +256,10 @@ impl Writer {
         let is_full = terms >= SEGMENT_TERMS
             || open.raw_bytes() >= SEGMENT_BYTES
             || open.end_offset() >= (self.limits.bytes / SEGMENTS_MIN).min(SEGMENT_BYTES);
+
         if is_old || is_full {
-            (self.open_file, self.open_since) = (None, None);
+            self.open_file = None;
+            self.open_since = None;
             let has_terms = |it: &&mut Arc<Segment>| matches!(it.index, SegmentIndex::Memory(_));
             for segment in
                 self.segments.iter_mut().rev().filter(has_terms).skip(WAITING_SEGMENTS_MAX)
@@ -276,6 +293,7 @@ impl Writer {
         if self.has_running_job || has_just_failed {
             return None;
         }
+
         match self.plan(now) {
             Ok(Some(work)) => {
                 self.has_running_job = true;
@@ -294,11 +312,13 @@ impl Writer {
         let settled =
             closed.partition_point(|it| !self.journal.depends_on_blocks_before(it.end_sequence()));
         let needs_checkpoint = settled < closed.len() || self.journal.is_long();
+
         let is_too_large = !self.has_free_space || self.disk_bytes() > self.limits.bytes;
         let is_excess = |it: &&Arc<Segment>| is_too_large || it.newest < now - self.limits.age;
         if let Some(excess) = closed[..settled].iter().find(is_excess) {
             return Ok(Some(Work::Remove(excess.clone())));
         }
+
         let needs_index = |it: &&Arc<Segment>| match &it.index {
             SegmentIndex::Memory(_) => true,
             SegmentIndex::Missing => !needs_checkpoint,
@@ -307,6 +327,7 @@ impl Writer {
         if let Some(segment) = closed[..settled].iter().rfind(needs_index) {
             return Ok(Some(Work::Index(segment.clone())));
         }
+
         if !self.journal.is_in_checkpoint() {
             if !needs_checkpoint || self.has_changes {
                 return Ok(None);
@@ -318,7 +339,8 @@ impl Writer {
 
     /// Takes over the result of the running job.
     pub(crate) fn finish_job(&mut self, Outcome(result): Outcome, now: i64) {
-        (self.has_running_job, self.failure) = (false, None);
+        self.has_running_job = false;
+        self.failure = None;
         match result {
             Ok(Done::Removed(path)) => {
                 self.segments.retain(|segment| segment.path != path);
@@ -336,6 +358,7 @@ impl Writer {
             }
             Err(error) => self.failure = Some((now, error.to_string())),
         }
+
         // Entries that are not saved yet must stay invisible.
         if !self.has_changes {
             self.publish();

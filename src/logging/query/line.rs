@@ -99,6 +99,7 @@ impl MessageField {
             ValueTest::Pattern(pattern @ Pattern::Pieces(_)) => !pattern.occurs_in(text),
             _ => false,
         };
+
         if lacks_value || !text.contains(key) {
             return false;
         }

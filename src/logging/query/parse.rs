@@ -64,6 +64,7 @@ impl<'a> Parser<'a> {
         while self.take_keyword("NOT") {
             is_negated = !is_negated;
         }
+
         if self.is_at_group_end() || ["OR", "AND"].iter().any(|it| self.after_keyword(it).is_some())
         {
             let advice = "to search for AND, OR, NOT or a parenthesis, put it in double quotes";
@@ -72,12 +73,15 @@ impl<'a> Parser<'a> {
                 rest => format!("a word is missing before {rest:?}; {advice}"),
             });
         }
+
         // `--flag` and a single dash are text.
         if let Some(rest) = self.rest.strip_prefix('-')
             && rest.starts_with(|next: char| next != '-' && !next.is_whitespace())
         {
-            (self.rest, is_negated) = (rest, !is_negated);
+            self.rest = rest;
+            is_negated = !is_negated;
         }
+
         let field = field.or_else(|| self.take_field_name());
         let operand =
             if self.rest.starts_with('(') { self.group(field) } else { self.condition(field) };
@@ -85,13 +89,16 @@ impl<'a> Parser<'a> {
     }
 
     fn group(&mut self, field: Option<&'a str>) -> Parsed {
-        (self.rest, self.depth) = (&self.rest[1..], self.depth + 1);
+        self.rest = &self.rest[1..];
+        self.depth = self.depth + 1;
         if self.depth > DEPTH_MAX {
             return Err(format!("more than {DEPTH_MAX} parentheses are nested"));
         }
+
         let inner = self.alternatives(field)?;
         let unclosed = "a parenthesis is not closed; to search for one, put it in double quotes";
-        (self.rest, self.depth) = (self.rest.strip_prefix(')').ok_or(unclosed)?, self.depth - 1);
+        self.rest = self.rest.strip_prefix(')').ok_or(unclosed)?;
+        self.depth = self.depth - 1;
         Ok(inner)
     }
 
@@ -100,6 +107,7 @@ impl<'a> Parser<'a> {
         if self.conditions > CONDITIONS_MAX {
             return Err(format!("the query has more than {CONDITIONS_MAX} conditions"));
         }
+
         let pattern = if self.rest.starts_with('"') {
             Pattern::phrase(&self.take_quoted()?)
         } else if let Some(source) = self.take_regex() {
@@ -111,6 +119,7 @@ impl<'a> Parser<'a> {
             }
             Pattern::with_wildcards(word)
         };
+
         match field {
             Some(name) => field_condition(name, ValueTest::Pattern(pattern)),
             None => Ok(Expression::Leaf(Condition::Entry(EntryCondition::Text(pattern)))),
@@ -146,7 +155,8 @@ impl<'a> Parser<'a> {
     }
 
     fn take_quoted(&mut self) -> Result<String, String> {
-        let (mut text, mut characters) = (String::new(), self.rest[1..].chars());
+        let mut text = String::new();
+        let mut characters = self.rest[1..].chars();
         while let Some(character) = characters.next() {
             match character {
                 '"' => {
@@ -171,7 +181,9 @@ impl<'a> Parser<'a> {
             is_escaped = one == '\\' && !is_escaped;
             is_end
         })?;
-        let (source, rest) = (&inner[..end], &inner[end + 1..]);
+
+        let source = &inner[..end];
+        let rest = &inner[end + 1..];
         let is_last = rest.chars().next().is_none_or(|next| next.is_whitespace() || next == ')');
         (is_last && !source.is_empty()).then(|| {
             self.rest = rest;
@@ -181,11 +193,13 @@ impl<'a> Parser<'a> {
 
     /// Takes the text up to a space, or up to the parenthesis that closes a group.
     fn take_word(&mut self) -> &'a str {
-        let (mut open, is_in_group) = (0, self.depth > 0);
+        let mut open = 0;
+        let is_in_group = self.depth > 0;
         let end = self.rest.find(|one: char| {
             open += i32::from(one == '(') - i32::from(one == ')');
             one.is_whitespace() || (is_in_group && open < 0)
         });
+
         let (word, rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
         self.rest = rest;
         word
@@ -210,6 +224,7 @@ fn field_condition(name: &str, test: ValueTest) -> Parsed {
         let field = MessageField { path: path.to_owned(), test: test.clone() };
         Expression::Leaf(Condition::Entry(EntryCondition::MessageField(field)))
     };
+
     if name == "level" {
         let level = match &test {
             ValueTest::Pattern(pattern) => pattern.literal().and_then(Level::parse),
@@ -221,6 +236,7 @@ fn field_condition(name: &str, test: ValueTest) -> Parsed {
             level.ok_or(unknown)?,
         ))));
     }
+
     Ok(if let Some(path) = name.strip_prefix("json.").filter(|path| !path.is_empty()) {
         of_message(path)
     } else if STREAM_FIELDS.contains(&name.as_str()) || name.starts_with("label.") {

@@ -12,7 +12,8 @@ const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
 
 /// [`is_word_character`] for the bytes that are ASCII, as a table, because indexing tests every byte.
 const IS_ASCII_WORD: [bool; 256] = {
-    let (mut table, mut byte) = ([false; 256], 0_u8);
+    let mut table = [false; 256];
+    let mut byte = 0_u8;
     while byte < 128 {
         table[byte as usize] = byte.is_ascii_alphanumeric();
         byte += 1;
@@ -64,12 +65,16 @@ pub(super) fn is_word_character(character: char) -> bool {
 
 /// Calls `emit` with each term of normalized text.
 pub(crate) fn for_each_term(text: &str, mut emit: impl FnMut(Term)) {
-    let (bytes, mut at, mut previous_unspaced) = (text.as_bytes(), 0, None);
+    let bytes = text.as_bytes();
+    let mut at = 0;
+    let mut previous_unspaced = None;
     while at < bytes.len() {
-        let (start, mut hash) = (at, HASH_START);
+        let start = at;
+        let mut hash = HASH_START;
         let separator = loop {
             while let Some(byte) = bytes.get(at).filter(|byte| IS_ASCII_WORD[usize::from(**byte)]) {
-                (hash, at) = (add_to_hash(hash, (*byte).into()), at + 1);
+                hash = add_to_hash(hash, (*byte).into());
+                at = at + 1;
             }
             if bytes.get(at).is_none_or(u8::is_ascii) {
                 break ' ';
@@ -78,12 +83,15 @@ pub(crate) fn for_each_term(text: &str, mut emit: impl FnMut(Term)) {
             if !is_word_character(character) {
                 break character;
             }
-            (hash, at) = (add_to_hash(hash, character.into()), at + character.len_utf8());
+            hash = add_to_hash(hash, character.into());
+            at = at + character.len_utf8();
         };
+
         let previous = previous_unspaced.take().filter(|_| at == start);
         if at > start {
             emit(finish_hash(hash));
         }
+
         at += separator.len_utf8();
         if !separator.is_ascii() && is_unspaced(separator) {
             let single = add_to_hash(HASH_START, separator.into());
@@ -109,6 +117,7 @@ pub(crate) fn normalize(message: &str, out: &mut String) {
     let is_special = |byte: u8| byte >= 0x80 || byte == ESCAPE as u8 || (is_json && byte == b'\\');
     // Without an early exit, the compiler vectorizes the check.
     let is_plain = !message.bytes().fold(false, |found, byte| found | is_special(byte));
+
     let mut rest = message;
     while let Some(at) = if is_plain { None } else { rest.bytes().position(is_special) } {
         out.push_str(&rest[..at]);
@@ -122,6 +131,7 @@ pub(crate) fn normalize(message: &str, out: &mut String) {
             _ => out.extend(character.to_lowercase()),
         }
     }
+
     out.push_str(rest);
     out.make_ascii_lowercase();
 }
