@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `node_logs` | the state that the other modules share |
 //! | `collect`, [`own_log`] | the sources: container log files, events, and clusterd's own log |
 //! | `index` | the store: compressed blocks, their tantivy indexes, retention and scanning |
 //! | `query` | the query language |
@@ -54,7 +55,8 @@ impl NodeLogs {
             exporter.write_metrics(out);
         }
 
-        let (counts, snapshot) = (*self.0.counts.lock(), self.0.store.snapshot());
+        let counts = *self.0.counts.lock();
+        let snapshot = self.0.store.snapshot();
         if snapshot.is_none() && !counts.is_paused {
             return;
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use follow::Follower;
 use http::{Method, Response, StatusCode, header};
-use parameters::{MILLISECOND, count};
+use parameters::{Buckets, MILLISECOND, count};
 use protocol::{Access, Cursor, Operation, Request, Selection};
 use results::{Replies, render};
 use serde_json::{Value, json};
@@ -183,7 +183,7 @@ impl LogService {
         }
 
         let buckets_max = count(parameters, "buckets", 60, 1..=BUCKETS_MAX)?;
-        let (origin, step, buckets) =
+        let Buckets { origin, step, count: buckets } =
             parameters::buckets(selection.start, selection.end, buckets_max);
 
         let replies =

@@ -77,16 +77,25 @@ pub(super) fn parse_id(text: &str) -> Result<(String, u64)> {
     parsed.ok_or_else(|| Status::bad_request("id must be the `id` of an entry"))
 }
 
-/// Returns the first bucket's start, a round step and the number of buckets that cover a range of time.
+/// The intervals of a histogram.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Buckets {
+    /// The first bucket's start.
+    pub origin: i64,
+    pub step: i64,
+    pub count: usize,
+}
+
+/// Returns the buckets of a round size that cover a range of time.
 /// There is one bucket more than `buckets_max` if the range starts inside a bucket.
-pub(super) fn buckets(start: i64, end: i64, buckets_max: usize) -> (i64, i64, usize) {
+pub(super) fn buckets(start: i64, end: i64, buckets_max: usize) -> Buckets {
     let divide = |span: i64, by: i64| (span.max(1) - 1) / by + 1;
     let shortest = divide(end - start, buckets_max as i64);
     let round = STEPS.iter().map(|step| step * MILLISECOND).find(|step| *step >= shortest);
     let step = round.unwrap_or(divide(shortest, DAY) * DAY);
 
     let origin = start - start % step;
-    (origin, step, divide(end - origin, step) as usize)
+    Buckets { origin, step, count: divide(end - origin, step) as usize }
 }
 
 #[cfg(test)]
@@ -106,8 +115,11 @@ mod tests {
 
     #[test]
     fn buckets_have_round_steps() {
-        assert_eq!(buckets(SECOND, 3601 * SECOND, 60), (0, 60 * SECOND, 61));
-        assert_eq!(buckets(DAY, 8 * DAY, 3), (0, 3 * DAY, 3));
-        assert_eq!(buckets(5, 5, 60), (0, MILLISECOND, 1));
+        assert_eq!(
+            buckets(SECOND, 3601 * SECOND, 60),
+            Buckets { origin: 0, step: 60 * SECOND, count: 61 }
+        );
+        assert_eq!(buckets(DAY, 8 * DAY, 3), Buckets { origin: 0, step: 3 * DAY, count: 3 });
+        assert_eq!(buckets(5, 5, 60), Buckets { origin: 0, step: MILLISECOND, count: 1 });
     }
 }

@@ -147,7 +147,10 @@ impl Segment {
             );
         }
 
-        let bytes = fs::read(path).inspect_err(|error| tracing::debug!(path = %path.display(), %error, "failed to read a log segment")).unwrap_or_default();
+        let bytes = fs::read(path).unwrap_or_else(|error| {
+            tracing::debug!(path = %path.display(), %error, "failed to read a log segment");
+            Vec::new()
+        });
         let blocks = find_blocks(&bytes);
         let intact: u64 = blocks.iter().map(|block| block.end_offset() - block.offset).sum();
         let is_damaged = intact < bytes.len() as u64 || index_path.exists();

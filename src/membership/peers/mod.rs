@@ -323,15 +323,15 @@ impl Peers {
 
         let this = self.clone();
         self.tasks.spawn_loop("master rediscovery", RESTART, move || {
-let this = this.clone();
-let target = target.clone();
+            let this = this.clone();
+            let target = target.clone();
             async move {
                 let mut connected_peers = this.connected_peers.subscribe();
-let mut retry = Retry::new(RETRY);
+                let mut retry = Retry::new(RETRY);
                 loop {
                     let found =
                         async { connected_peers.wait_for(|ids| !ids.is_empty()).await.map(drop) };
-if tokio::time::timeout(retry.next_delay(), found).await.is_ok() {
+                    if tokio::time::timeout(retry.next_delay(), found).await.is_ok() {
                         return std::future::pending().await;
                     }
                     match this.connect(&target, None).await {

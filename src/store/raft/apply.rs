@@ -18,8 +18,7 @@ use crate::store::encoding::rows;
 use crate::store::error::Error;
 use crate::store::shared::SharedStoreState;
 use crate::store::state::machine::{self, AppliedEffects, State};
-use crate::store::state::spare_map;
-use crate::store::state::version;
+use crate::store::state::{spare_map, version};
 use crate::store::txn::TxnReply;
 
 /// The maximum number of log entries applied before the new state is made visible to readers.

@@ -64,7 +64,7 @@ struct RecordHeader {
     generation: u64,
     /// The generation (sequence number) of the oldest segment that still holds live rows.
     oldest: u64,
-    /// The generation and end offset of the previous segment.
+    /// The end of the previous segment.
     previous: SegmentEnd,
     /// The offset up to which this segment had been synced when the record was written.
     synced: u32,
@@ -201,7 +201,7 @@ struct JournalState {
     /// The generation of the newest segment. `created_here` says whether this process created it.
     newest: u64,
     created_here: bool,
-    /// The generation and end offset of the segment before the last.
+    /// The end of the segment before the last.
     previous: SegmentEnd,
     /// The offset up to which the newest segment is synced. `marked_synced` is the synced offset stored
     /// in that segment's last record header.
