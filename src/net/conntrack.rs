@@ -5,6 +5,9 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::netlink::{Attr, Message, Result, Socket, attrs};
 use super::nft::FAMILY_IP;
 
+/// The conntrack mark bit set on connections to a Service.
+pub const SERVICE_MARK: u32 = 1 << 21;
+
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;
 const DELETE: u16 = SUBSYSTEM | 2;
@@ -70,16 +73,19 @@ pub(super) fn delete_matching(matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool) 
             found.push(original.0.value.to_vec());
         }
     })?;
+
     for original in &originals {
         let mut message = Message::new(DELETE, 0, &HEADER);
         message.nest(TUPLE_ORIGINAL, |attributes| {
             attributes.raw(original);
         });
         match socket.request("delete conntrack entry", message) {
+            // ENOENT means that the entry has gone since the dump.
             Err(error) if error.errno() != Some(libc::ENOENT) => return Err(error),
             _ => {}
         }
     }
+
     Ok(originals.len())
 }
 

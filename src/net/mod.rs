@@ -11,7 +11,7 @@
 //! without endpoints or for an unallocated address in the Service CIDR. Packets for an unknown pod hit an
 //! `unreachable` route. So cluster traffic never leaks through the default route once [`Network::build`]
 //! has installed the routes and rules, even before the informers sync. In IPVS mode, the table passes most
-//! Service connections to IPVS in place of DNAT (`ipvs`).
+//! Service connections to IPVS in place of DNAT (`proxy::ipvs`).
 //!
 //! Traffic to pods on other nodes goes through a VXLAN or WireGuard tunnel, or is routed directly in host-gw
 //! mode, which needs all nodes on one L2 network. Routes are derived from the Node objects ([`peers`]).
@@ -40,10 +40,12 @@
 //! FORWARD chain.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
+mod compat;
+mod config;
 mod conntrack;
 pub mod dns;
 pub(crate) mod firewall;
-pub(crate) mod ipvs;
+mod host_files;
 pub(crate) mod modules;
 pub mod netlink;
 pub mod nft;
@@ -56,9 +58,11 @@ mod service_cidrs;
 pub mod service_sync;
 
 pub use crate::stdx::cidr;
+pub use compat::{Config, NodeSettings, PodNetworkMode};
+pub use config::{DNS_PORT, RESOLV_CONF};
+pub(crate) use config::{DNS_SERVER_PORT, NetworkConfig};
 
-use std::net::{Ipv4Addr, SocketAddrV4};
-use std::path::PathBuf;
+use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -67,96 +71,26 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::SharedClient;
 use crate::client::node::SharedPodNetwork;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 use cidr::Cidr;
+use config::ClusterCidrs;
 use dns::forward::Forwarder;
 use dns::pods::PodResolvers;
 use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
 use netlink::{Notifications, Socket};
-use options::IpvsScheduler;
-pub use peers::PodNetworkMode;
+use nft::NFTABLES_GROUP;
 use podnet::links::Links;
 use podnet::{PodSubnet, docker_user, host};
-use proxy::Proxy;
 use proxy::health::HealthChecks;
-use proxy::layout::ClusterCidrs;
 use proxy::plan::NodeInfo;
 use proxy::status::ProxyStatus;
+use proxy::{Proxy, ipvs};
 use service_sync::{DirtyServices, ServiceSync};
-
-/// The port of the cluster DNS server.
-pub const DNS_PORT: u16 = 53;
-/// The port that the DNS server binds. The proxy translates [`DNS_PORT`] to it, which leaves port 53 to
-/// other DNS servers on the host.
-pub(crate) const DNS_SERVER_PORT: u16 = 10053;
-/// The path of the host's resolver configuration.
-pub const RESOLV_CONF: &str = "/etc/resolv.conf";
-
-/// Configuration of the node's network.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The name of this node's Node object.
-    pub node_name: String,
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub cluster_cidr: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub service_cidr: Cidr,
-    /// The address of the cluster DNS server.
-    pub cluster_dns: Ipv4Addr,
-    /// The cluster domain, such as "cluster.local".
-    pub cluster_domain: String,
-    /// The directory for IPAM lease files, such as `DATA/network`.
-    pub directory: PathBuf,
-    /// The resolv.conf that lists the upstream name servers.
-    pub resolv_conf: PathBuf,
-    /// How pod traffic reaches other nodes. Must be the same on all nodes.
-    pub pod_network: PodNetworkMode,
-}
-
-impl Config {
-    fn node_info(&self) -> NodeInfo {
-        NodeInfo { name: self.node_name.clone(), dns: self.cluster_dns }
-    }
-
-    fn policy_settings(&self, disabled: bool) -> policy::Settings {
-        let node_name = self.node_name.clone();
-        policy::Settings { node_name, cluster: self.cluster_cidr, dns: self.cluster_dns, disabled }
-    }
-
-    fn peer_settings(&self) -> peers::Settings {
-        peers::Settings {
-            node_name: self.node_name.clone(),
-            cluster: self.cluster_cidr,
-            service: self.service_cidr,
-            dns: self.cluster_dns,
-            mode: self.pod_network,
-        }
-    }
-}
-
-/// The settings of the node's network that [`Config`] lacks.
-#[derive(Clone, Default)]
-#[non_exhaustive]
-pub struct NodeSettings {
-    /// If set, Services are implemented with IPVS and this scheduler.
-    pub ipvs: Option<IpvsScheduler>,
-    /// Whether pod traffic between nodes uses WireGuard, in place of [`Config::pod_network`].
-    pub wireguard: bool,
-    /// Whether this node ignores NetworkPolicies.
-    pub disable_network_policy: bool,
-    /// The client for the node's API writes. The default is that of the informers.
-    pub client: Option<SharedClient>,
-    /// The port of the Service proxy's health, on all addresses.
-    pub(crate) proxy_health_port: Option<u16>,
-    /// The port of the Service proxy's metrics, on loopback.
-    pub(crate) proxy_metrics_port: Option<u16>,
-}
 
 /// A handle to this node's running network components.
 pub struct Network {
@@ -168,58 +102,65 @@ impl Network {
     /// Installs the base routes and rules, starts the DNS server and starts the sync loops. Returns once
     /// cluster traffic can no longer leak from the host. Use [`Network::ready`] to wait until Services
     /// are reachable.
-    pub async fn build(
-        config: Config,
+    pub(crate) async fn start(
+        config: NetworkConfig,
         informers: &Informers,
         tasks: &Tasks,
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
-        Self::build_with(config, NodeSettings::default(), informers, tasks, clock).await
-    }
-
-    /// Like [`Network::build`], with further settings.
-    pub async fn build_with(
-        config: Config,
-        settings: NodeSettings,
-        informers: &Informers,
-        tasks: &Tasks,
-        clock: SharedClock,
-    ) -> anyhow::Result<Self> {
-        let ranges = ClusterCidrs { cluster: config.cluster_cidr, service: config.service_cidr };
-        let (subnet_tx, subnet_rx) = watch::channel(None);
-        let prepare = {
-            let (config, ipvs) = (config.clone(), settings.ipvs);
-            move || set_up_kernel_networking(&config, ranges, ipvs, subnet_rx)
-        };
+        // Subscribe first, so that no external change of the new rules is missed.
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
-        let (pods, proxy) = tokio::task::spawn_blocking(prepare).await??;
+
+        let (subnet_tx, subnet_rx) = watch::channel(None);
+        let kernel_config = config.clone();
+        let (pods, proxy) = tokio::task::spawn_blocking(move || {
+            set_up_kernel_networking(&kernel_config, subnet_rx)
+        })
+        .await??;
+
         let resolvers = Arc::new(PodResolvers::new(config.cluster_dns));
         let pods = pods.with_resolvers(resolvers.clone());
-        let policy_settings = config.policy_settings(settings.disable_network_policy);
-        let pods = policy::start(policy_settings, pods, informers, tasks).await?;
+        let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
+
         let port = proxy.port()?;
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, resolvers, informers, tasks, clock)?;
-        let health = HealthChecks::new(tasks, config.node_info());
+
+        let health = HealthChecks::new(tasks, node_info(&config));
         let status = ProxyStatus {
             node_name: config.node_name.clone(),
             nodes: informers.of(),
-            mode: if settings.ipvs.is_some() { "ipvs" } else { "nftables" },
+            mode: if config.ipvs.is_some() { "ipvs" } else { "nftables" },
             is_synced: health.healthy_flag(),
         };
-        status.start(settings.proxy_health_port, settings.proxy_metrics_port, tasks);
-        let sync =
-            ServiceSync::new(informers, &config, proxy.clone(), dns, zone, pods.clone(), health);
-        let (dirty, ready, sync) = (sync.dirty_services(), sync.ready(), Arc::new(sync));
+        status.start(config.proxy_health_port, config.proxy_metrics_port, tasks);
+
+        let sync = Arc::new(ServiceSync::subscribe(
+            informers,
+            &config,
+            proxy.clone(),
+            dns,
+            zone,
+            pods.clone(),
+            health,
+        ));
+        let dirty = sync.dirty_services();
+        let ready = sync.ready();
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
         tasks.spawn("nftables monitor", RESTART, move |stop| {
             restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
-        service_cidrs::start(ranges, subnet_tx.subscribe(), informers, tasks);
-        let client = settings.client.unwrap_or_else(|| informers.client());
-        let peer_settings = config.peer_settings();
-        peers::start_with(peer_settings, settings.wireguard, client, informers, subnet_tx, tasks)?;
+
+        service_cidrs::start(config.ranges(), subnet_tx.subscribe(), informers, tasks);
+        peers::start_route_sync(
+            peers::RouteSettings::of(&config),
+            config.client,
+            informers,
+            subnet_tx,
+            tasks,
+        )?;
+
         Ok(Self { pods, ready })
     }
 
@@ -238,29 +179,35 @@ impl Network {
     }
 }
 
+fn node_info(config: &NetworkConfig) -> NodeInfo {
+    NodeInfo { name: config.node_name.clone(), dns: config.cluster_dns }
+}
+
 /// Does all kernel setup needed at startup. Must run on a blocking thread.
 fn set_up_kernel_networking(
-    config: &Config,
-    ranges: ClusterCidrs,
-    ipvs: Option<IpvsScheduler>,
+    config: &NetworkConfig,
     subnet_rx: watch::Receiver<Option<PodSubnet>>,
 ) -> anyhow::Result<(podnet::Network, Proxy)> {
+    let ranges = config.ranges();
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
     host::prepare(&mut links, &ranges, config.cluster_dns)
         .context("failed to set up the host network")?;
-    let proxy = match ipvs {
-        Some(scheduler) => Proxy::open_ipvs(ranges, config.node_info(), scheduler)?,
-        None => Proxy::open(ranges, config.node_info()).context("failed to set up nftables")?,
+
+    let proxy = match config.ipvs {
+        Some(scheduler) => Proxy::open_ipvs(ranges, node_info(config), scheduler)?,
+        None => Proxy::open(ranges, node_info(config)).context("failed to set up nftables")?,
     };
+
     let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
         tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
     }
+
     Ok((pods, proxy))
 }
 
 fn open_dns(
-    config: &Config,
+    config: &NetworkConfig,
     resolvers: Arc<PodResolvers>,
     informers: &Informers,
     tasks: &Tasks,
@@ -271,23 +218,23 @@ fn open_dns(
         address: config.cluster_dns,
         ranges: vec![config.cluster_cidr, config.service_cidr],
     })?;
+
     let server = Arc::new(Server {
         snapshot: ArcSwap::from_pointee(zone.snapshot()),
         forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock)
             .with_pods(resolvers),
     });
     dns::overrides::start(config, server.clone(), informers, tasks);
+
     let address = SocketAddrV4::new(config.cluster_dns, DNS_SERVER_PORT);
     dns::server::start(server.clone(), address, tasks).with_context(|| {
         format!(
             "failed to serve DNS on {address}: stop the process that uses this port (ss -lntup)"
         )
     })?;
+
     Ok((server, zone))
 }
-
-/// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
-const NFTABLES_GROUP: u32 = 7;
 
 /// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated
 /// DOCKER-USER chain.
@@ -301,8 +248,10 @@ async fn restore_rules_on_change(
     // The socket's mutex is uncontended. It lets the socket outlive restarts of this task, so that no
     // nftables notification is lost.
     let mut notifications = notifications.lock().await;
+
     loop {
-        let (mut proxy_changed, mut docker_changed) = (false, false);
+        let mut proxy_changed = false;
+        let mut docker_changed = false;
         tokio::select! {
             batch = notifications.next() => match batch? {
                 Some(batch) => for message in batch.filter(|message| message.port != own_port) {
@@ -310,10 +259,15 @@ async fn restore_rules_on_change(
                     proxy_changed |= table == Some(nft::TABLE);
                     docker_changed |= table == Some(docker_user::TABLE);
                 },
-                None => (proxy_changed, docker_changed) = (true, true),
+                // Notifications were lost, so anything may have changed.
+                None => {
+                    proxy_changed = true;
+                    docker_changed = true;
+                }
             },
             () = stop.cancelled() => return Ok(()),
         }
+
         if proxy_changed {
             let proxy = proxy.clone();
             tokio::task::spawn_blocking(move || proxy.lock().request_resync()).await?;
@@ -336,11 +290,13 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     if proxy::kernel::exists(&mut Socket::open()?)? {
         found.push(format!("nftables table ip {}", nft::TABLE));
     }
+
     found.extend(policy::inventory()?);
     for (chain, rules) in docker_user::count_by_chain()? {
         found.push(format!("{rules} rules in {chain}"));
     }
     found.extend(ipvs::inventory()?);
+
     Ok(found)
 }
 
@@ -380,18 +336,21 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 fn preflight_blocking(cluster: Cidr, service: Cidr) -> Vec<String> {
     let mut problems = Vec::new();
     let ranges = ClusterCidrs { cluster, service };
+
     if let Err(error) = Links::open()
         .map_err(Into::into)
         .and_then(|mut links| host::check_route_overlap(&mut links, &ranges))
     {
         problems.push(format!("{error:#}"));
     }
+
     if let Err(error) = Links::open().and_then(|mut links| links.probe_veth()) {
         problems.push(format!(
             "failed to create a veth pair ({error}): load the kernel module (modprobe veth) and \
              run clusterd as root"
         ));
     }
+
     let tables = Socket::open().and_then(|mut socket| nft::tables(&mut socket));
     if let Err(error) = tables {
         problems.push(format!(
@@ -399,6 +358,7 @@ fn preflight_blocking(cluster: Cidr, service: Cidr) -> Vec<String> {
              run clusterd as root"
         ));
     }
+
     problems
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::host_files::read_or_empty;
 use super::netlink::{Result, Socket};
 use super::nft::{Expr, Hook, Transaction, register};
 use super::options::PodNetworkBackend;
@@ -36,8 +37,10 @@ pub(crate) struct MissingModules {
 pub(crate) fn find_missing(pod_network: PodNetworkBackend) -> Result<MissingModules> {
     let mut socket = Socket::open()?;
     super::nft::tables(&mut socket)?;
+
     let mut missing = |probe: Probe| (!is_supported(&mut socket, probe)).then_some(probe.0);
     let required = REQUIRED.into_iter().filter_map(&mut missing).collect();
+
     let tunnel = match pod_network {
         PodNetworkBackend::Vxlan => (!is_installed("vxlan")).then_some("vxlan"),
         PodNetworkBackend::Wireguard => {
@@ -45,6 +48,7 @@ pub(crate) fn find_missing(pod_network: PodNetworkBackend) -> Result<MissingModu
         }
         PodNetworkBackend::HostGw => None,
     };
+
     Ok(MissingModules {
         required,
         for_several_nodes: missing(SOCKET).into_iter().chain(tunnel).collect(),
@@ -61,13 +65,12 @@ fn is_supported(socket: &mut Socket, (module, fill): Probe) -> bool {
 
 /// Returns whether a module is loaded, built in or installed for the running kernel.
 fn is_installed(module: &str) -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = read_or_empty("/proc/sys/kernel/osrelease");
     let directory = Path::new("/lib/modules").join(release.trim());
-    let lists = |index: &str| {
-        let text = std::fs::read_to_string(directory.join(index)).unwrap_or_default();
-        text.contains(&format!("/{module}.ko"))
-    };
+    let file_name = format!("/{module}.ko");
+
     Path::new("/sys/module").join(module).exists()
-        || lists("modules.builtin")
-        || lists("modules.dep")
+        || ["modules.builtin", "modules.dep"]
+            .iter()
+            .any(|index| read_or_empty(directory.join(index)).contains(&file_name))
 }

@@ -3,8 +3,6 @@
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
-use super::PodNetworkMode;
-
 /// The network flags that servers and agents share.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct NetworkOptions {
@@ -28,7 +26,7 @@ pub enum IpvsScheduler {
     Sh,
 }
 
-/// The values of `--pod-network`. The released [`PodNetworkMode`] has only the first two.
+/// The values of `--pod-network`: how pod traffic is carried between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum PodNetworkBackend {
@@ -40,14 +38,4 @@ pub(crate) enum PodNetworkBackend {
     /// WireGuard tunnel: like vxlan, but encrypted and authenticated
     #[value(alias = "wireguard-native")]
     Wireguard,
-}
-
-impl PodNetworkBackend {
-    /// Returns the value for [`super::Config::pod_network`], which WireGuard overrides.
-    pub(crate) fn mode(self) -> PodNetworkMode {
-        match self {
-            Self::Vxlan | Self::Wireguard => PodNetworkMode::Vxlan,
-            Self::HostGw => PodNetworkMode::HostGw,
-        }
-    }
 }

@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use tokio::sync::{Notify, watch};
 
+use super::config::ClusterCidrs;
 use super::peers::plan::Peer;
 use super::podnet::links::{Links, ROUTE_PROTOCOL, Route};
 use super::podnet::{self, PodSubnet};
-use super::proxy::layout::ClusterCidrs;
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers};
 use crate::stdx::cidr::Cidr;
@@ -42,6 +42,7 @@ pub(super) fn start(
 impl RangeSync {
     async fn run(mut self) -> anyhow::Result<()> {
         self.cidrs.synced().await;
+
         let wake = Arc::new(Notify::new());
         let trigger = wake.clone();
         let _subscription = self.cidrs.subscribe(move |event| {
@@ -49,18 +50,22 @@ impl RangeSync {
                 trigger.notify_one();
             }
         });
+
         let mut applied = None;
         loop {
             let subnet = *self.subnet.borrow_and_update();
             let wanted = subnet.map(|subnet| (subnet.range, self.added_ranges()));
             if let Some((pods, added)) = wanted.clone().filter(|_| wanted != applied) {
-                let (ranges, nodes) = (self.ranges, self.nodes.list(""));
+                let ranges = self.ranges;
+                let nodes = self.nodes.list("");
                 let addresses = nodes.iter().filter_map(|it| Peer::of(it, ranges.cluster).address);
                 let in_use = addresses.map(|address| Cidr::new(address, 32)).collect();
+
                 tokio::task::spawn_blocking(move || sync_routes(ranges, pods, added, in_use))
                     .await??;
                 applied = wanted;
             }
+
             tokio::select! {
                 () = wake.notified() => {}
                 Ok(()) = self.subnet.changed() => {}
@@ -94,9 +99,11 @@ fn sync_routes(
     let link = links.ensure_node_link()?;
     let (own, foreign): (Vec<Route>, Vec<Route>) =
         links.routes()?.into_iter().partition(|route| route.protocol == ROUTE_PROTOCOL);
+
     let addresses = links.addresses()?.into_iter().filter(|assigned| assigned.link != link);
     in_use.extend(addresses.map(|assigned| Cidr::new(assigned.address, assigned.length)));
     in_use.push(ranges.cluster);
+
     added.retain(|range| {
         let shadowed = foreign.iter().map(|route| route.to).find(|to| is_within(*to, *range));
         let conflict = in_use.iter().copied().find(|used| used.overlaps(*range)).or(shadowed);
@@ -108,9 +115,11 @@ fn sync_routes(
         }
         conflict.is_none()
     });
+
     for range in &added {
         links.add_route(*range, link, None, podnet::gateway(pods))?;
     }
+
     let is_stale = |route: &&Route| {
         route.link == link && route.to != ranges.service && !added.contains(&route.to)
     };

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::Config;
+use super::config::NetworkConfig;
 use super::dns::records;
 use super::dns::server::Server;
 use super::dns::zone::Zone;
@@ -28,13 +28,11 @@ use super::proxy::health::HealthChecks;
 use super::proxy::plan::{ReservedPorts, ServiceState};
 use super::proxy::{Proxy, metrics};
 use crate::model::service_budget;
+use crate::object::well_known::label;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
 
-/// The label that links an EndpointSlice to its Service.
-const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The Service whose EndpointSlices list the API servers.
 const API_SERVER_SERVICE: &str = "default/kubernetes";
 /// Indexes EndpointSlices by the key of their Service.
@@ -59,6 +57,59 @@ impl DirtyServices {
     /// Triggers a sync without marking a Service as dirty.
     pub fn wake(&self) {
         self.wake.notify_one();
+    }
+
+    fn watch_services(self: &Arc<Self>, services: &Informer<Service>) -> Subscription {
+        let dirty = self.clone();
+        services.subscribe(move |event| {
+            metrics::record_service_change();
+            event.newest().into_iter().for_each(|service| dirty.add(service.key()));
+        })
+    }
+
+    fn watch_slices(self: &Arc<Self>, slices: &Informer<EndpointSlice>) -> Subscription {
+        let dirty = self.clone();
+        slices.subscribe(move |event| {
+            metrics::record_slice_change(event);
+
+            // The slice's Service label may have changed, so mark the old and the new Service.
+            for key in event.old_and_new().filter_map(|slice| service_key_of_slice(slice)) {
+                dirty.add(key);
+            }
+        })
+    }
+
+    fn watch_nodes(self: &Arc<Self>, nodes: &Informer<Node>, cluster: Cidr) -> Subscription {
+        let dirty = self.clone();
+        nodes.subscribe(move |event| {
+            let old = event.old.map(|node| NodeInputs::of(node, cluster));
+            let new = event.new.map(|node| NodeInputs::of(node, cluster));
+
+            if old != new {
+                dirty.are_nodes_synced.store(false, Ordering::SeqCst);
+                dirty.wake();
+            }
+        })
+    }
+}
+
+/// What the proxy's rules take from a Node. Other changes, such as heartbeats, need no sync.
+#[derive(PartialEq)]
+struct NodeInputs {
+    failover_address: Option<Ipv4Addr>,
+    gateway: Option<Ipv4Addr>,
+    reserved: ReservedPorts,
+    zone: Option<String>,
+}
+
+impl NodeInputs {
+    fn of(node: &Arc<Node>, cluster: Cidr) -> Self {
+        Self {
+            failover_address: failover_address(node, cluster),
+            gateway: Peer::of(node, cluster).gateway(),
+            reserved: ReservedPorts::of(std::slice::from_ref(node), &[]),
+            zone: node.label(label::ZONE).map(str::to_owned),
+        }
     }
 }
 
@@ -86,9 +137,9 @@ pub struct ServiceSync {
 
 impl ServiceSync {
     /// Creates the sync loop's state and subscribes to the informers.
-    pub fn new(
+    pub(super) fn subscribe(
         informers: &Informers,
-        config: &Config,
+        config: &NetworkConfig,
         proxy: Arc<Mutex<Proxy>>,
         dns: Arc<Server>,
         zone: Zone,
@@ -99,37 +150,15 @@ impl ServiceSync {
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
         let nodes = informers.of::<Node>();
+
         let dirty = Arc::new(DirtyServices::default());
-        let (on_service, on_slice, on_node) = (dirty.clone(), dirty.clone(), dirty.clone());
         let cluster = config.cluster_cidr;
         let subscriptions = [
-            services.subscribe(move |event| {
-                metrics::record_service_change();
-                event.newest().into_iter().for_each(|service| on_service.add(service.key()));
-            }),
-            slices.subscribe(move |event| {
-                metrics::record_slice_change(event);
-                // The slice's Service label may have changed, so mark the old and the new Service.
-                event
-                    .old_and_new()
-                    .filter_map(|slice| service_key_of_slice(slice))
-                    .for_each(|k| on_slice.add(k));
-            }),
-            nodes.subscribe(move |event| {
-                let relevant_fields = |node: &Arc<Node>| {
-                    (
-                        failover_address(node, cluster),
-                        Peer::of(node, cluster).gateway(),
-                        ReservedPorts::of(std::slice::from_ref(node), &[]),
-                        node.label(ZONE_LABEL).map(str::to_owned),
-                    )
-                };
-                if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
-                    on_node.are_nodes_synced.store(false, Ordering::SeqCst);
-                    on_node.wake();
-                }
-            }),
+            dirty.watch_services(&services),
+            dirty.watch_slices(&slices),
+            dirty.watch_nodes(&nodes, cluster),
         ];
+
         Self {
             services,
             slices,
@@ -169,12 +198,15 @@ impl ServiceSync {
             } => {}
             () = stop.cancelled() => return Ok(()),
         }
+
         self.dirty.are_nodes_synced.store(false, Ordering::SeqCst);
         loop {
-            let (started, trigger_times) = (Instant::now(), metrics::take_trigger_times());
+            let started = Instant::now();
+            let trigger_times = metrics::take_trigger_times();
             let result = self.sync_once().await;
             metrics::record_sync(result.is_ok(), started.elapsed(), &trigger_times);
             self.health.set_healthy(result.is_ok());
+
             let next_sync = result?;
             tokio::select! {
                 () = sleep_until(next_sync) => {}
@@ -188,6 +220,7 @@ impl ServiceSync {
     /// Returns when the proxy needs the next sync even if nothing changes.
     async fn sync_once(&self) -> anyhow::Result<Option<Instant>> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
+
         // Reading all Nodes takes far longer than syncing one Service.
         let reads_nodes = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst)
             || keys.iter().any(|key| key.to_string() == API_SERVER_SERVICE);
@@ -196,11 +229,14 @@ impl ServiceSync {
         let changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
+
         self.update_dns(&changed);
         for (key, state) in &changed {
             self.health.set(key, state.as_ref());
         }
-        let (proxy, ports) = (self.proxy.clone(), self.pods.host_ports());
+
+        let proxy = self.proxy.clone();
+        let ports = self.pods.host_ports();
         let resolvers = reads_nodes.then(|| self.failover_addresses());
         let sync = move || {
             let mut proxy = proxy.lock();
@@ -214,6 +250,7 @@ impl ServiceSync {
         };
         let result = tokio::task::spawn_blocking(sync).await?;
         let next_sync = result.context("failed to sync service rules")?;
+
         if !self.ready.send_replace(true) {
             tracing::info!(services, "initial sync of service rules and DNS finished");
         }
@@ -225,6 +262,7 @@ impl ServiceSync {
     fn update_reserved_ports(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
         let servers = self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE);
         let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);
+
         let before = std::mem::replace(&mut *self.reserved.lock(), reserved.clone());
         if before != reserved {
             let services = self.services.list("").into_iter();
@@ -234,13 +272,15 @@ impl ServiceSync {
                     .map(|service| service.key()),
             );
         }
+
         reserved
     }
 
     /// Returns this node's topology zone. If it changed, adds all Services to the current sync.
     fn update_node_zone(&self, keys: &mut BTreeSet<ObjectKey>) -> Option<String> {
         let node = self.nodes.get("", &self.node);
-        let zone = node.and_then(|node| node.label(ZONE_LABEL).map(str::to_owned));
+        let zone = node.and_then(|node| node.label(label::ZONE).map(str::to_owned));
+
         if std::mem::replace(&mut *self.node_zone.lock(), zone.clone()) != zone {
             keys.extend(self.services.keys());
         }
@@ -253,6 +293,7 @@ impl ServiceSync {
             let records = state.as_ref().map(|state| records::plan(state, &self.domain));
             zone.set(key.clone(), records.unwrap_or_default());
         }
+
         zone.complete();
         self.dns.snapshot.store(Arc::new(zone.snapshot()));
     }
@@ -261,10 +302,12 @@ impl ServiceSync {
     fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
         let local_node = self.nodes.get("", &self.node);
         let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
+
         let all = self.nodes.list("");
         let others = all.iter().filter_map(|node| failover_address(node, self.cluster));
         let others: BTreeSet<Ipv4Addr> =
             others.filter(|other| Some(*other) != local_gateway).collect();
+
         (local_gateway, others.into_iter().collect())
     }
 
@@ -301,7 +344,7 @@ fn failover_address(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
 }
 
 fn service_key_of_slice(slice: &EndpointSlice) -> Option<ObjectKey> {
-    slice.label(SERVICE_NAME_LABEL).map(|name| ObjectKey::new(slice.namespace(), name))
+    slice.label(label::SERVICE_NAME).map(|name| ObjectKey::new(slice.namespace(), name))
 }
 
 // Former names, kept for compatibility.
@@ -309,11 +352,3 @@ fn service_key_of_slice(slice: &EndpointSlice) -> Option<ObjectKey> {
 pub use self::DirtyServices as Marks;
 #[doc(hidden)]
 pub use self::ServiceSync as Feed;
-
-// Former method names, kept for compatibility.
-impl ServiceSync {
-    #[doc(hidden)]
-    pub fn marks(&self) -> Arc<DirtyServices> {
-        self.dirty_services()
-    }
-}

@@ -57,6 +57,7 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
         Err(InvalidQuery::Silently) => return Outcome::Drop,
         Err(InvalidQuery::With(code)) => return Outcome::Send(header_only_response(request, code)),
     };
+
     let mut response = Response::new(request, &question, transport);
     if question.edns.is_some_and(|edns| edns.version != 0) {
         return Outcome::Send(response.finish_bad_version());
@@ -64,6 +65,7 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
     if !matches!(question.class, CLASS_IN | CLASS_ANY) {
         return Outcome::Send(response.finish(Code::Refused));
     }
+
     match snapshot.find(&question.name) {
         Lookup::Outside => return Outcome::Forward(question),
         // Return SERVFAIL until the initial sync of Services, because clients would cache an NXDOMAIN.
@@ -83,12 +85,14 @@ pub fn answer(request: &[u8], snapshot: &Snapshot, transport: Transport) -> Outc
         Lookup::Node(node) => response.append_sets(&node.sets, question.kind, OWNER),
         Lookup::Pod(_) | Lookup::Empty => {}
     }
+
     if question.name == snapshot.zone && question.kind == kind::SOA {
         response.record(&record_bytes(&OWNER, kind::SOA, TTL_SECONDS, &snapshot.soa));
     }
     if response.answers == 0 && !response.truncated {
         response.append_soa(&question, apex_len(&question, snapshot), snapshot);
     }
+
     Outcome::Send(response.finish(Code::NoError))
 }
 
@@ -101,6 +105,7 @@ pub(super) fn answer_as(
     transport: Transport,
 ) -> Option<Outcome> {
     let response = Response::new(request, question, transport);
+
     match snapshot.find(&full_name) {
         Lookup::Node(_) => {
             let question = Question { name: full_name, ..question.clone() };
@@ -125,6 +130,7 @@ fn apex_len(question: &Question, snapshot: &Snapshot) -> usize {
 fn follow_cnames(question: Question, snapshot: &Snapshot, mut response: Response) -> Outcome {
     let mut name = question.name.clone();
     let mut owner = OWNER;
+
     for _ in 0..CNAME_CHAIN_MAX {
         let node = match snapshot.find(&name) {
             Lookup::Node(node) => node,
@@ -139,21 +145,25 @@ fn follow_cnames(question: Question, snapshot: &Snapshot, mut response: Response
             Lookup::Nothing(_) => return Outcome::Send(response.finish(Code::NxDomain)),
             Lookup::Empty => return Outcome::Send(response.finish(Code::NoError)),
         };
+
         let Some(alias) = &node.alias else {
             response.append_sets(&node.sets, question.kind, owner);
             return Outcome::Send(response.finish(Code::NoError));
         };
+
         // The CNAME record ends with its uncompressed target name, so the next record can use a
         // compression pointer to it as its owner name.
         let bytes = record_bytes(&owner, kind::CNAME, TTL_SECONDS, alias);
         response.record(&bytes);
         let target = (response.bytes.len() - alias.len()) as u16;
         owner = (0xc000 | target).to_be_bytes();
+
         if matches!(question.kind, kind::CNAME | kind::ANY) || response.truncated {
             return Outcome::Send(response.finish(Code::NoError));
         }
         name = alias.clone();
     }
+
     Outcome::Send(response.finish(Code::ServFail))
 }
 
@@ -183,14 +193,15 @@ impl Response {
     pub fn new(request: &[u8], question: &Question, transport: Transport) -> Self {
         let mut bytes = Vec::with_capacity(DATAGRAM_BYTES);
         bytes.extend_from_slice(&request[..question.end]);
+
         // Set QR, AA and RA, and copy RD from the request.
         bytes[2] = 0x84 | (request[2] & 1);
         bytes[3] = 0x80;
         bytes[4..HEADER].copy_from_slice(&[0, 1, 0, 0, 0, 0, 0, 0]);
+
         let edns = question.edns.is_some();
         let limit = limit(question, transport) - if edns { OPT_BYTES } else { 0 };
-        let (answers, authorities, additionals) = (0, 0, 0);
-        Self { bytes, limit, edns, answers, authorities, additionals, truncated: false }
+        Self { bytes, limit, edns, answers: 0, authorities: 0, additionals: 0, truncated: false }
     }
 
     /// Appends an answer record, or marks the response as truncated if it does not fit.
@@ -224,6 +235,7 @@ impl Response {
                 }
             }
         }
+
         for extra in
             sets.iter().filter(|set| query_type == set.kind).flat_map(|set| &set.additional)
         {
@@ -264,10 +276,12 @@ impl Response {
             self.bytes.extend_from_slice(&opt);
             self.additionals += 1;
         }
+
         if self.truncated {
             self.bytes[2] |= 2;
         }
         self.bytes[3] |= code;
+
         let counts = [self.answers, self.authorities, self.additionals].map(u16::to_be_bytes);
         self.bytes[6..HEADER].copy_from_slice(counts.as_flattened());
         self.bytes

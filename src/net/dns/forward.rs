@@ -18,7 +18,7 @@ use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
@@ -26,8 +26,9 @@ use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
 use super::metrics::ForwardEvent;
 use super::overrides::Overrides;
 use super::pods::{NetworkNamespace, OwnServers, PodResolver, PodResolvers};
-use super::wire::{Code, HEADER, Name, Question, kind, question, record};
+use super::wire::{Code, HEADER, Name, Question, Record, kind, question, record};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::connector;
 
 /// Maximum number of in-flight upstream queries. Further queries get SERVFAIL.
 const IN_FLIGHT_MAX: usize = 1_000;
@@ -84,6 +85,7 @@ impl Overload {
         if self.warned_at.is_some_and(|at| now < at + OVERLOAD_WARNING_INTERVAL) {
             return None;
         }
+
         self.warned_at = Some(now);
         Some(std::mem::take(&mut self.rejected))
     }
@@ -193,17 +195,21 @@ impl Forwarder {
         mut response: Response,
     ) -> Vec<u8> {
         let mut bytes = request[..HEADER].to_vec();
+        // Ask for recursion, with one question and no other records.
         bytes[2..HEADER].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
         bytes.extend_from_slice(&target);
         bytes.extend(original.kind.to_be_bytes());
         bytes.extend(original.class.to_be_bytes());
+
         let Ok(target_question) = question(&bytes) else {
             return response.finish(Code::ServFail);
         };
+
         let found = self.resolve(&bytes, &target_question, Transport::Tcp).await;
         let found = found.and_then(|bytes| Message::from_vec(&bytes).ok());
         response.not_authoritative();
         let Some(message) = found else { return response.finish(Code::ServFail) };
+
         for record in
             message.answers.iter().filter(|record| record.record_type() != RecordType::OPT)
         {
@@ -214,6 +220,7 @@ impl Forwarder {
                 response.record(&bytes);
             }
         }
+
         match message.metadata.response_code.low() {
             0 => response.finish(Code::NoError),
             3 => response.finish(Code::NxDomain),
@@ -232,21 +239,19 @@ impl Forwarder {
         if !has_overrides {
             self.has_overrides.subscribe().wait_for(|loaded| *loaded).await.ok()?;
         }
+
         if let Some(response) = self.overrides.load().answer(request, question, transport) {
             return Some(response);
         }
+
         let dnssec = question.edns.map(|edns| edns.dnssec);
         let key: CacheKey = (question.name.clone(), question.kind, question.class, dnssec);
-        let for_client = |mut response: Vec<u8>| {
-            response[..2].copy_from_slice(&request[..2]);
-            response[HEADER..question.end].copy_from_slice(&request[HEADER..question.end]);
-            response
-        };
         if let Some(response) = self.cache_get(&key) {
             ForwardEvent::CacheHit.count();
-            return Some(for_client(response));
+            return Some(address_to_client(response, request, question));
         }
         ForwardEvent::CacheMiss.count();
+
         let permit = self.in_flight.try_acquire();
         let Ok(_permit) = permit else {
             ForwardEvent::Rejected.count();
@@ -256,6 +261,7 @@ impl Forwarder {
             }
             return None;
         };
+
         let servers = self.overrides.load().servers.find(&question.name);
         let servers = servers.unwrap_or_else(|| self.upstream_servers());
         for server in servers.iter().cycle().take(servers.len() * ATTEMPTS_PER_SERVER) {
@@ -263,12 +269,13 @@ impl Forwarder {
             match timeout(ATTEMPT_TIMEOUT, query).await {
                 Ok(Ok(response)) => {
                     self.cache_insert(key, &response, question.end);
-                    return Some(for_client(response));
+                    return Some(address_to_client(response, request, question));
                 }
                 Ok(Err(error)) => tracing::debug!(%server, %error, "upstream DNS query failed"),
                 Err(_) => tracing::debug!(%server, "upstream DNS query timed out"),
             }
         }
+
         ForwardEvent::NoServerResponded.count();
         None
     }
@@ -281,6 +288,7 @@ impl Forwarder {
             let found = cache.answers.get(key).filter(|found| now < found.expires_at)?;
             (found.response.to_vec(), (now - found.at).as_secs() as u32)
         };
+
         for at in ttl_offsets(&response).unwrap_or_default() {
             let ttl = u32::from_be_bytes(*response[at..].first_chunk()?);
             response[at..at + 4].copy_from_slice(&ttl.saturating_sub(age).to_be_bytes());
@@ -293,8 +301,10 @@ impl Forwarder {
         if age.is_zero() || response.len() > CACHE_ENTRY_BYTES_MAX {
             return;
         }
+
         let now = self.clock.monotonic();
         let mut cache = self.cache.lock();
+
         while cache.order.len() >= CACHE_ENTRIES_MAX {
             let Some((oldest, at)) = cache.order.pop_front() else { break };
             // Skip the eviction if the cache entry was refreshed after it entered the eviction queue.
@@ -302,6 +312,7 @@ impl Forwarder {
                 cache.answers.remove(&oldest);
             }
         }
+
         let expires_at = now + age.min(CACHE_TTL_MAX);
         cache.order.push_back((key.clone(), now));
         cache.answers.insert(key, CacheEntry { response: response.into(), at: now, expires_at });
@@ -313,17 +324,30 @@ impl Forwarder {
         if servers.checked.is_some_and(|checked| now < checked + CONFIG_CHECK_INTERVAL) {
             return servers.list.clone();
         }
+
         servers.checked = Some(now);
         let modified = std::fs::metadata(&self.config).and_then(|meta| meta.modified()).ok();
         if modified.is_none() || modified != servers.modified {
             servers.modified = modified;
-            let text = crate::stdx::text::read(&self.config).unwrap_or_default();
-            servers.list = parse_name_servers(&text, self.own_address);
             let path = self.config.display();
+            let text = crate::stdx::text::read(&self.config).unwrap_or_else(|error| {
+                tracing::debug!(%path, %error, "failed to read the upstream DNS servers");
+                String::new()
+            });
+
+            servers.list = parse_name_servers(&text, self.own_address);
             tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
         }
+
         servers.list.clone()
     }
+}
+
+/// Gives a response the ID of the client's request, and its casing of the name.
+fn address_to_client(mut response: Vec<u8>, request: &[u8], question: &Question) -> Vec<u8> {
+    response[..2].copy_from_slice(&request[..2]);
+    response[HEADER..question.end].copy_from_slice(&request[HEADER..question.end]);
+    response
 }
 
 /// Returns a response that the client can take, or SERVFAIL if there is none.
@@ -373,15 +397,18 @@ async fn query_own_servers(
 
 /// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
 fn parse_name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
+    let servers = text.lines().filter_map(parse_name_server);
+    servers.filter(|server| server.ip() != own_address).take(SERVERS_MAX).collect()
+}
+
+fn parse_name_server(line: &str) -> Option<SocketAddr> {
     const PORT: u16 = 53;
-    let server = |line: &str| {
-        let mut words = line.split_whitespace();
-        let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
-        let plain = address.parse().map(|ip| SocketAddr::new(ip, PORT));
-        plain.or_else(|_| address.parse()).ok()
-    };
-    let found = text.lines().filter_map(server).filter(|server| server.ip() != own_address);
-    found.take(SERVERS_MAX).collect()
+
+    let mut words = line.split_whitespace();
+    let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
+
+    let plain = address.parse().map(|ip| SocketAddr::new(ip, PORT));
+    plain.or_else(|_| address.parse()).ok()
 }
 
 /// Queries one server over UDP. Retries over TCP if the response is truncated and the client uses TCP.
@@ -396,6 +423,7 @@ async fn query_server(
     let id: [u8; 2] = rand::rng().random();
     let mut sent = request.to_vec();
     sent[..2].copy_from_slice(&id);
+
     let response = query_udp(server, netns, &sent, question).await?;
     let truncated = response[2] & 2 != 0;
     if truncated && transport == Transport::Tcp {
@@ -421,8 +449,10 @@ async fn query_udp(
             UdpSocket::from_std(socket)?
         }
     };
+
     socket.connect(server).await?;
     socket.send(sent).await?;
+
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX.max(CACHE_ENTRY_BYTES_MAX)];
     loop {
         let length = socket.recv(&mut buffer).await?;
@@ -441,14 +471,17 @@ async fn query_tcp(
 ) -> io::Result<Vec<u8>> {
     let create = if server.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
     let mut stream = match netns {
-        None => TcpStream::connect(server).await?,
+        None => connector::dial(server).await?,
         Some(netns) => netns.open(create).await?.connect(server).await?,
     };
+
     let framed = [&(sent.len() as u16).to_be_bytes()[..], sent].concat();
     stream.write_all(&framed).await?;
+
     let length = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(length)];
     stream.read_exact(&mut buffer).await?;
+
     let matches = is_response_to(&buffer, sent, question);
     matches
         .then_some(buffer)
@@ -466,23 +499,26 @@ fn is_response_to(message: &[u8], sent: &[u8], question: &Question) -> bool {
 
 /// Returns the offsets of all TTL fields in a response, except that of the OPT record.
 fn ttl_offsets(response: &[u8]) -> Option<Vec<usize>> {
-    Some(parse_record_ttls(response)?.iter().map(|(_, _, at)| *at).collect())
+    Some(records_with_ttl(response)?.iter().map(|record| record.ttl_at).collect())
 }
 
-/// Returns the type, TTL and TTL offset of each record.
-fn parse_record_ttls(response: &[u8]) -> Option<Vec<(u16, u32, usize)>> {
+/// Returns all records except OPT, whose TTL field holds flags.
+fn records_with_ttl(response: &[u8]) -> Option<Vec<Record>> {
     let header = response.first_chunk::<HEADER>()?;
     let count = |at: usize| usize::from(u16::from_be_bytes([header[at], header[at + 1]]));
+
+    // Skip the question: its name, then the terminator, type and class.
     let mut at = HEADER;
     while *response.get(at)? != 0 {
         at += 1 + usize::from(response[at]);
     }
     at += 5;
+
     let mut found = Vec::new();
     for _ in 0..count(6) + count(8) + count(10) {
         let next = record(response, at)?;
         if next.kind != kind::OPT {
-            found.push((next.kind, next.ttl, next.ttl_at));
+            found.push(next);
         }
         at = next.end;
     }
@@ -498,7 +534,8 @@ fn cache_ttl(response: &[u8], question_end: usize) -> Option<Duration> {
     if header[2] & TRUNCATED != 0 || !matches!(code, 0 | 3) {
         return None;
     }
-    let shortest = parse_record_ttls(response)?.into_iter().map(|(_, ttl, _)| ttl).min();
+
+    let shortest = records_with_ttl(response)?.iter().map(|record| record.ttl).min();
     shortest.map(|seconds| Duration::from_secs(u64::from(seconds)))
 }
 
@@ -544,7 +581,7 @@ mod tests {
         forwarder.cache_insert(key.clone(), &bytes, end);
         clock.advance(Duration::from_secs(5));
         let aged = forwarder.cache_get(&key).unwrap();
-        assert_eq!(parse_record_ttls(&aged).unwrap()[0].1, 15);
+        assert_eq!(records_with_ttl(&aged).unwrap()[0].ttl, 15);
         clock.advance(Duration::from_secs(15));
         assert!(forwarder.cache_get(&key).is_none());
         for n in 0..CACHE_ENTRIES_MAX + 10 {

@@ -83,6 +83,7 @@ impl Tally {
         let asked = question_type(request);
         let position = TYPES.iter().position(|(number, _)| Some(*number) == asked);
         self.types[position.unwrap_or(TYPES.len() - 1)] += 1;
+
         let code = response.get(3).map_or(usize::MAX, |flags| usize::from(flags & 0xf));
         self.codes[code.min(CODES.len() - 1)] += 1;
     }
@@ -96,6 +97,7 @@ impl Tally {
                 counter.fetch_add(count, Ordering::Relaxed);
             }
         }
+
         let total = self.codes.iter().sum();
         if total > 0 {
             DURATIONS.observe(self.started.elapsed(), total);
@@ -115,6 +117,7 @@ fn question_type(request: &[u8]) -> Option<u16> {
 /// Appends the DNS server's metrics in the Prometheus text format.
 pub(crate) fn write(out: &mut String) {
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
+
     let mut requests = ScrapeTimeFamily::new("coredns_dns_requests_total", "Number of queries.");
     for (protocol, counters) in PROTOCOLS.into_iter().zip(&REQUESTS) {
         for ((_, name), counter) in TYPES.into_iter().zip(counters) {
@@ -125,16 +128,19 @@ pub(crate) fn write(out: &mut String) {
         }
     }
     requests.write(out);
+
     let mut responses =
         ScrapeTimeFamily::new("coredns_dns_responses_total", "Number of responses.");
     for (code, counter) in CODES.into_iter().zip(&RESPONSES) {
         responses.add_extended_sample(&SERVER, &[("rcode", code)], load(counter));
     }
     responses.write(out);
+
     let help = "Time from reading a query to its response.";
     let mut durations = ScrapeTimeFamily::histogram("coredns_dns_request_duration_seconds", help);
     durations.add_histogram(&SERVER, DURATIONS.snapshot());
     durations.write(out);
+
     for ((name, help), counter) in EVENT_FAMILIES.into_iter().zip(&EVENTS) {
         ScrapeTimeFamily::new(name, help).with_sample(&SERVER[..1], load(counter)).write(out);
     }

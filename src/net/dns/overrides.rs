@@ -13,7 +13,7 @@ use super::answer::{Response, Transport};
 use super::server::Server;
 use super::wire::{self, Code, HEADER, Name, Question, kind};
 use super::zone::{TTL_SECONDS, record_bytes};
-use crate::net::Config;
+use crate::net::config::NetworkConfig;
 use crate::net::peers::plan::Peer;
 use crate::object::dns_config::{self, DnsConfig};
 use crate::reconcile::informer::CacheSync as _;
@@ -67,6 +67,7 @@ impl Overrides {
                 this.add_host(name, (*address).into());
             }
         }
+
         let stubs = config.stub_domains.iter().map(|(domain, servers)| (domain.as_str(), servers));
         for (domain, servers) in stubs.chain([("", &config.upstream_servers)]) {
             let others = servers.iter().filter(|server| server.ip() != own_address);
@@ -74,6 +75,7 @@ impl Overrides {
                 this.servers.by_domain.insert(domain, others.copied().collect());
             }
         }
+
         this
     }
 
@@ -115,6 +117,7 @@ impl Overrides {
             }
             _ => return None,
         };
+
         let mut response = Response::new(request, question, transport);
         for (record_type, data) in records {
             if question.kind == record_type || question.kind == kind::ANY {
@@ -128,7 +131,7 @@ impl Overrides {
 
 /// Keeps the server's overrides up to date.
 struct OverrideSync {
-    config: Config,
+    config: NetworkConfig,
     server: Arc<Server>,
     nodes: Informer<Node>,
     config_maps: Informer<ConfigMap>,
@@ -136,16 +139,18 @@ struct OverrideSync {
 
 /// Starts the task that updates the server's overrides. Call it before the server receives queries.
 pub(in crate::net) fn start(
-    config: &Config,
+    config: &NetworkConfig,
     server: Arc<Server>,
     informers: &Informers,
     tasks: &Tasks,
 ) {
     server.forwarder.wait_for_overrides();
+
     let by_name = format!("metadata.name={}", dns_config::NAME);
     let config_maps =
         Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name);
     let nodes = informers.of();
+
     let sync = Arc::new(OverrideSync { config: config.clone(), server, nodes, config_maps });
     tasks.spawn_loop("dns overrides", RESTART, move || sync.clone().run());
 }
@@ -154,8 +159,10 @@ impl OverrideSync {
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         let synced = async { tokio::join!(self.nodes.synced(), self.config_maps.synced()) };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, synced).await;
+
         let wake = Arc::new(Notify::new());
-        let (on_node, on_config_map) = (wake.clone(), wake.clone());
+        let on_node = wake.clone();
+        let on_config_map = wake.clone();
         let cluster = self.config.cluster_cidr;
         let address = move |node: &Arc<Node>| Peer::of(node, cluster).address;
         let _subscriptions = [
@@ -166,17 +173,21 @@ impl OverrideSync {
             }),
             self.config_maps.subscribe(move |_| on_config_map.notify_one()),
         ];
-        let (mut revision, mut config) = (None, DnsConfig::default());
+
+        let mut revision = None;
+        let mut config = DnsConfig::default();
         loop {
             let config_map = self.config_maps.get(dns_config::NAMESPACE, dns_config::NAME);
             if revision != config_map.as_ref().map(|map| map.revision()) {
                 revision = config_map.as_ref().map(|map| map.revision());
                 config = config_map.map(|map| self.parse(&map)).unwrap_or_default();
             }
+
             let named_address = |node: &Arc<Node>| {
                 Some((node.name().to_owned(), address(node).filter(|it| !it.is_loopback())?))
             };
             let nodes: Vec<_> = self.nodes.list("").iter().filter_map(named_address).collect();
+
             let overrides = Overrides::new(&config, &nodes, self.config.cluster_dns);
             self.server.forwarder.set_overrides(overrides);
             wake.notified().await;
@@ -185,12 +196,14 @@ impl OverrideSync {
 
     /// Parses the ConfigMap, which an older release may have stored without validation.
     fn parse(&self, config_map: &ConfigMap) -> DnsConfig {
-        let (mut config, source) = (DnsConfig::default(), config_map.key());
+        let mut config = DnsConfig::default();
+        let source = config_map.key();
         for (key, text) in config_map.data.iter().flatten() {
             if let Err(error) = config.set(key, text) {
                 tracing::warn!("ignoring {key} in the ConfigMap {source}: {error}");
             }
         }
+
         let suffix = format!(".{}", self.config.cluster_domain);
         let mut names = config.stub_domains.keys().chain(config.hosts.iter().map(|(name, _)| name));
         if let Some(name) = names.find(|name| format!(".{name}").ends_with(&suffix)) {
@@ -199,6 +212,7 @@ impl OverrideSync {
                  from Services"
             );
         }
+
         config
     }
 }

@@ -20,6 +20,7 @@ use super::wire;
 use crate::net::DNS_PORT;
 use crate::net::netlink::Socket;
 use crate::net::nft::{self, Hook, Transaction, register};
+use crate::net::podnet::hooks::ResolverHooks;
 use crate::net::podnet::links::POD_INTERFACE;
 use crate::net::proxy::layout::{OUTPUT, POSTROUTING, PRIORITY_DNAT, PRIORITY_SNAT};
 use crate::net::proxy::plan::Protocol;
@@ -68,17 +69,17 @@ impl PodResolvers {
             queries: Pool::new(resource, QUERIES_MAX, QUERIES_PER_NAMESPACE_MAX),
         }
     }
+}
 
-    /// Receives all pods of the node.
-    pub(crate) fn set_pods(&self, pods: &[Arc<Pod>]) {
+impl ResolverHooks for PodResolvers {
+    fn set_pods(&self, pods: &[Arc<Pod>]) {
         let wanted = pods.iter().filter(|pod| {
             pod.label(STACK_LABEL).is_some() || pod.annotation(DNS_SERVERS).is_some()
         });
         *self.wanted.lock() = wanted.map(|pod| (pod.uid().to_owned(), pod.clone())).collect();
     }
 
-    /// Sets up the resolver of a pod that wants one. Blocks, and is idempotent.
-    pub(crate) fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()> {
+    fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()> {
         let Some(pod) = self.wanted.lock().get(uid).cloned() else { return Ok(()) };
         let netns = NetworkNamespace(Arc::new(netns));
 
@@ -92,11 +93,12 @@ impl PodResolvers {
         netns.run(|| redirect_docker_resolver(self.cluster_dns))?
     }
 
-    /// Forgets the pod that had an address.
-    pub(crate) fn detach(&self, address: Ipv4Addr) {
+    fn detach(&self, address: Ipv4Addr) {
         self.attached.write().remove(&address);
     }
+}
 
+impl PodResolvers {
     /// Returns the pod's own name servers, except those that are this server.
     fn name_servers(&self, pod: &Pod) -> Vec<SocketAddr> {
         let own = [DOCKER_RESOLVER, self.cluster_dns].map(IpAddr::V4);

@@ -54,18 +54,21 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
         return records.records;
     };
     let Some(spec) = &state.service.spec else { return records.records };
+
     let fqdn = format!("{service}.{namespace}.svc.{zone}");
     if spec.type_.as_deref() == Some("ExternalName") {
         let target = spec.external_name.as_deref().and_then(name);
         records.add(&fqdn, target.map(Record::Cname));
         return records.records;
     }
+
     let addresses = addresses(spec);
     if spec.cluster_ip.as_deref() == Some("None") {
         add_headless(&mut records, state, &fqdn);
     } else {
         add_hostnames(&mut records, state, &fqdn);
     }
+
     for address in &addresses {
         records.add(&fqdn, Some(Record::A(*address)));
         records.add_for_owner_name(reverse(*address), name(&fqdn).map(Record::Ptr));
@@ -73,6 +76,7 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
             records.add_srv(&fqdn, &fqdn, *address, &port, addresses.len());
         }
     }
+
     if let Some(aliases) = state.service.annotation(DNS_ALIASES) {
         add_aliases(&mut records, aliases, &fqdn, &format!("{namespace}.svc.{zone}"));
     }
@@ -126,6 +130,7 @@ fn add_hostnames(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str)
 fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) {
     // With no ready endpoints the name still exists: return NODATA, not NXDOMAIN.
     records.add(fqdn, None);
+
     let mut found: BTreeMap<(Ipv4Addr, String), BTreeSet<Port>> = BTreeMap::new();
     for slice in ipv4_slices(state) {
         let ports = slice.ports.iter().flatten().filter_map(|port| {
@@ -139,6 +144,7 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
             found.entry((address, host)).or_default().extend(ports.iter().cloned());
         }
     }
+
     let among = found.len();
     for ((address, host), ports) in found {
         let target = format!("{host}.{fqdn}");
@@ -181,6 +187,7 @@ impl RecordsBuilder {
         let Some(target) = name(target) else { return };
         let among = u16::try_from(among.max(1)).unwrap_or(u16::MAX);
         let record = Record::Srv { port: *number, among, target, address };
+
         self.add(fqdn, Some(record.clone()));
         if !port_name.is_empty() {
             self.add(&format!("_{port_name}._{protocol}.{fqdn}"), Some(record));

@@ -123,6 +123,7 @@ pub fn start(
         SocketAddr::V4(bound) => bound,
         SocketAddr::V6(_) => address,
     };
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     for core in 0..cores {
         let socket = Arc::new(udp_socket(bound)?);
@@ -131,8 +132,10 @@ pub fn start(
             serve_udp(server.clone(), socket.clone(), stop)
         });
     }
+
     let listener = Arc::new(listener);
     tasks.spawn("dns tcp", RESTART, move |stop| serve_tcp(server.clone(), listener.clone(), stop));
+
     tracing::info!(address = %bound, sockets = cores, "DNS server listening");
     Ok(bound)
 }
@@ -171,12 +174,14 @@ async fn serve_udp(
     let mut pending: PendingFutures = FuturesUnordered::new();
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     let mut stopped = pin!(stop.cancelled());
+
     loop {
         let mut readiness = tokio::select! {
             readiness = socket.readable() => readiness?,
             Some(()) = pending.next(), if !pending.is_empty() => continue,
             () = &mut stopped => return Ok(()),
         };
+
         let mut has_more = true;
         for _ in 0..BATCHES_PER_TURN {
             has_more = serve_batch(&server, &socket, &mut buffer, &pending);
@@ -184,6 +189,7 @@ async fn serve_udp(
                 break;
             }
         }
+
         // Forwarded queries must keep pace even if the socket is always readable.
         while let Poll::Ready(Some(())) = futures::poll!(pending.next()) {}
         match has_more {
@@ -201,8 +207,11 @@ fn serve_batch(
     buffer: &mut [u8],
     pending: &PendingFutures,
 ) -> bool {
-    let (snapshot, mut responses) = (server.snapshot.load(), Vec::with_capacity(BATCH_REQUESTS));
-    let (mut tally, mut has_more) = (Tally::start(), true);
+    let snapshot = server.snapshot.load();
+    let mut responses = Vec::with_capacity(BATCH_REQUESTS);
+    let mut tally = Tally::start();
+    let mut has_more = true;
+
     for _ in 0..BATCH_REQUESTS {
         let (request, client) = match socket.get_ref().recv_from(buffer) {
             Ok((length, client)) => (&buffer[..length], client),
@@ -217,6 +226,7 @@ fn serve_batch(
                 continue;
             }
         };
+
         match answer(request, &snapshot, Transport::Udp) {
             Outcome::Drop => {}
             Outcome::Send(response) => {
@@ -224,7 +234,9 @@ fn serve_batch(
                 responses.push((response, client));
             }
             outcome if pending.len() < PENDING_MAX => {
-                let (server, socket, request) = (server.clone(), socket.clone(), request.to_vec());
+                let server = server.clone();
+                let socket = socket.clone();
+                let request = request.to_vec();
                 pending.push(Box::pin(async move {
                     let result = server
                         .response_for_outcome(&request, Transport::Udp, outcome, Some(client))
@@ -240,6 +252,7 @@ fn serve_batch(
             }
         }
     }
+
     send_udp_responses(socket.get_ref(), &responses);
     tally.finish(Transport::Udp);
     has_more
@@ -255,6 +268,7 @@ fn send_udp_responses(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) {
         .iter_mut()
         .map(|(to, payload, control)| MMsgHdr::new_with_addr(to, payload, control))
         .collect();
+
     let mut next = 0;
     while let Some((_, client)) = responses.get(next) {
         next += match sendmmsg(socket, &mut messages[next..], SendFlags::empty()) {
@@ -301,9 +315,11 @@ async fn serve_connection(
             Ok(Ok(None)) | Err(_) => return Ok(()),
             Ok(Err(error)) => return Err(error),
         };
+
         let outcome = answer(&request, &server.snapshot.load(), Transport::Tcp);
         let response = server.response_for_outcome(&request, Transport::Tcp, outcome, Some(client));
         let Some(response) = response.await else { return Ok(()) };
+
         let length = response.len().min(STREAM_BYTES_MAX) as u16;
         let framed = [&length.to_be_bytes()[..], &response].concat();
         timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;
@@ -319,6 +335,7 @@ async fn read_request(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     if length > REQUEST_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "DNS request is too long"));
     }
+
     let mut request = vec![0; length];
     stream.read_exact(&mut request).await?;
     Ok(Some(request))

@@ -56,6 +56,7 @@ pub fn name(text: &str) -> Option<Name> {
         bytes.push(label.len() as u8);
         bytes.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
     }
+
     bytes.push(0);
     (bytes.len() <= NAME_BYTES_MAX).then(|| bytes.into())
 }
@@ -87,7 +88,11 @@ pub fn parent(name: &[u8]) -> Option<&[u8]> {
 pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
     let mut all = labels(name);
     let mut octet = || std::str::from_utf8(all.next()?).ok()?.parse::<u8>().ok();
-    let (d, c, b, a) = (octet()?, octet()?, octet()?, octet()?);
+    let d = octet()?;
+    let c = octet()?;
+    let b = octet()?;
+    let a = octet()?;
+
     let rest = (all.next(), all.next(), all.next());
     (rest == (Some(b"in-addr"), Some(b"arpa"), None)).then(|| Ipv4Addr::new(a, b, c, d))
 }
@@ -130,23 +135,29 @@ pub enum InvalidQuery {
 /// Parses the question and the EDNS record of a request.
 pub fn question(request: &[u8]) -> Result<Question, InvalidQuery> {
     let header = request.first_chunk::<HEADER>().ok_or(InvalidQuery::Silently)?;
+    // The QR bit marks a response.
     if header[2] & 0x80 != 0 {
         return Err(InvalidQuery::Silently);
     }
+    // Only the opcode 0, a standard query, is supported.
     if header[2] & 0x78 != 0 {
         return Err(InvalidQuery::With(Code::NotImp));
     }
+
     let format_error = InvalidQuery::With(Code::FormErr);
     let count = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
     if count(4) != 1 || count(6) != 0 {
         return Err(format_error);
     }
+
     let length = uncompressed_name_len(&request[HEADER..]).ok_or(format_error)?;
     let end = HEADER + length + 4;
     let fixed = request.get(HEADER + length..end).ok_or(format_error)?;
     let name = request[HEADER..HEADER + length].to_ascii_lowercase();
+
     let records = count(8).checked_add(count(10)).ok_or(format_error)?;
     let edns = parse_edns(request, end, records).ok_or(format_error)?;
+
     Ok(Question {
         name: name.into(),
         kind: u16::from_be_bytes([fixed[0], fixed[1]]),
@@ -176,8 +187,7 @@ fn parse_edns(request: &[u8], mut offset: usize, records: u16) -> Option<Option<
         offset = record.end;
         if record.kind == kind::OPT {
             let [_, version, flags, _] = record.ttl.to_be_bytes();
-            let (size, dnssec) = (record.class, flags & 0x80 != 0);
-            return Some(Some(Edns { size, version, dnssec }));
+            return Some(Some(Edns { size: record.class, version, dnssec: flags & 0x80 != 0 }));
         }
     }
     Some(None)

@@ -89,9 +89,11 @@ impl Snapshot {
         if let Some(node) = self.nodes.get(query_name) {
             return Lookup::Node(node.clone());
         }
+
         if is_in_zone(query_name, &self.zone) {
             return self.resolve_pod_name(query_name).unwrap_or(Lookup::Nothing(self.zone.len()));
         }
+
         match super::wire::address_of_reverse(query_name) {
             Some(address) if self.ranges.iter().any(|range| range.contains(address)) => {
                 // Use the reverse zone of the address's /16 as the SOA owner.
@@ -111,6 +113,7 @@ impl Snapshot {
         if parent(parent(query_name)?)? != &*self.pods {
             return None;
         }
+
         let label = labels(query_name).next()?;
         let text = std::str::from_utf8(label).ok()?.replace('-', ".");
         text.parse().ok().map(Lookup::Pod)
@@ -138,6 +141,10 @@ fn is_in_zone(name: &[u8], zone: &[u8]) -> bool {
     false
 }
 
+fn parse_name(text: String) -> anyhow::Result<Name> {
+    name(&text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a valid cluster domain"))
+}
+
 /// Merges the records of all Services into snapshots.
 pub struct Zone {
     by_service: HashMap<Arc<ObjectKey>, Records>,
@@ -152,15 +159,14 @@ impl Zone {
     /// Creates a zone with the static records: NS, the name server's address and `dns-version`.
     pub fn new(config: &ZoneConfig) -> anyhow::Result<Self> {
         let domain = &config.domain;
-        let parse_name = |text: String| {
-            name(&text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a valid cluster domain"))
-        };
         let zone = parse_name(domain.clone())?;
         let server = format!("ns.dns.{domain}");
+
         let mut soa = parse_name(server.clone())?.to_vec();
         soa.extend(parse_name(format!("hostmaster.{domain}"))?);
         soa.extend(1_u32.to_be_bytes());
         soa.extend(SOA_TIMES.iter().flat_map(|seconds| seconds.to_be_bytes()));
+
         let snapshot = Snapshot {
             nodes: imbl::HashMap::new(),
             zone: zone.clone(),
@@ -175,6 +181,7 @@ impl Zone {
             descendants: HashMap::new(),
             snapshot,
         };
+
         let one = |record| BTreeSet::from([record]);
         let fixed = Records::from([
             (zone, one(Record::Ns(parse_name(server.clone())?))),
@@ -203,6 +210,7 @@ impl Zone {
     pub fn set(&mut self, service: ObjectKey, records: Records) {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
+
         for name in old.keys().filter(|name| !records.contains_key(*name)) {
             self.update_name_records(name, &service, None);
         }
@@ -211,6 +219,7 @@ impl Zone {
                 self.update_name_records(name, &service, Some(set.clone()));
             }
         }
+
         if !records.is_empty() {
             self.by_service.insert(service, records);
         }
@@ -228,12 +237,14 @@ impl Zone {
             Some(records) => owners.insert(service.clone(), records),
             None => owners.remove(service),
         };
+
         let exists = !owners.is_empty();
         let all: BTreeSet<&Record> = owners.values().flatten().collect();
         let node = encode_records(&all);
         if !exists {
             self.owners.remove(name);
         }
+
         match (existed, exists) {
             (false, true) => self.update_descendant_counts(name, true),
             (true, false) => self.update_descendant_counts(name, false),
@@ -258,12 +269,14 @@ impl Zone {
             if !self.may_be_empty_non_terminal(ancestor) {
                 continue;
             }
+
             let key: Name = ancestor.into();
             let count = self.descendants.entry(key.clone()).or_default();
             *count = if added { *count + 1 } else { count.saturating_sub(1) };
             if *count == 0 {
                 self.descendants.remove(&key);
             }
+
             if !self.owners.contains_key(&key) {
                 self.store_node(&key, None);
             }
@@ -297,9 +310,11 @@ fn encode_records(records: &BTreeSet<&Record>) -> Node {
                 (kind::SRV, [&fixed[..], target].concat())
             }
         };
+
         if let Record::Cname(target) = record {
             node.alias = Some(target.clone());
         }
+
         let at = node.sets.iter().position(|set| set.kind == kind).unwrap_or_else(|| {
             node.sets.push(RecordSet { kind, records: Vec::new(), additional: Vec::new() });
             node.sets.len() - 1
@@ -313,6 +328,7 @@ fn encode_records(records: &BTreeSet<&Record>) -> Node {
             }
         }
     }
+
     node
 }
 

@@ -56,6 +56,7 @@ impl Firewall {
                 }
             }
         }
+
         if *self == Self::Firewalld {
             commands.push("firewall-cmd --reload".to_owned());
         }
@@ -63,9 +64,11 @@ impl Firewall {
     }
 
     fn allow_pods(&self, dropped: &DroppedPacket, needs: &Requirements) -> Vec<String> {
-        let (pods, services) = (needs.cluster_cidr, needs.service_cidr);
+        let pods = needs.cluster_cidr;
+        let services = needs.service_cidr;
         let routed = dropped.packet.hook() == HOOK_FORWARD;
         let chain = &dropped.chain;
+
         match self {
             Self::Ufw => vec![
                 format!("ufw allow from {pods}"),
@@ -95,8 +98,10 @@ impl Firewall {
     }
 
     fn open_port(&self, dropped: &DroppedPacket) -> String {
-        let (port, protocol) = (dropped.packet.port, dropped.packet.protocol_name());
+        let port = dropped.packet.port;
+        let protocol = dropped.packet.protocol_name();
         let chain = &dropped.chain;
+
         match self {
             Self::Ufw => format!("ufw allow {port}/{protocol}"),
             Self::Firewalld => {

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, Verdict};
 use super::xtables;
-use crate::net::proxy::layout::SERVICE_MARK;
+use crate::net::conntrack::SERVICE_MARK;
 use crate::stdx::cidr::Cidr;
 
 /// Returns the rules of each chain in `listing` that match the packet.
@@ -25,23 +25,28 @@ pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
 
 /// Splits at spaces outside of double quotes.
 fn split_words(line: &str) -> Vec<&str> {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     let is_separator = |character: char| {
         quoted ^= character == '"' && !escaped;
         escaped = character == '\\' && !escaped;
         character == ' ' && !quoted
     };
+
     line.split(is_separator).filter(|word| !word.is_empty()).collect()
 }
 
 fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
-    let (mut certain, mut inverted) = (true, false);
+    let mut certain = true;
+    let mut inverted = false;
     let mut words = words.iter().copied().peekable();
+
     while let Some(option) = words.next() {
         if option == "!" {
             inverted = true;
             continue;
         }
+
         let value = words.next_if(|word| !word.starts_with('-') && *word != "!").unwrap_or("");
         // A target that is no chain, such as LOG, behaves like an empty chain.
         let verdict = match option {
@@ -52,6 +57,7 @@ fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
         if let Some(verdict) = verdict {
             return Some(MatchedRule { verdict, certain });
         }
+
         match matches_option(option, value, packet) {
             Some(matches) if matches == inverted => return None,
             Some(_) => {}
@@ -75,6 +81,7 @@ fn matches_option(option: &str, value: &str, packet: &Packet) -> Option<bool> {
             bounds.is_some_and(|(first, last)| (first..=last).contains(&port))
         })
     };
+
     Some(match option {
         "-m" | "--comment" => true,
         "-s" => has_address(packet.source)?,

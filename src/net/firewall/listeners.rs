@@ -3,40 +3,82 @@
 use std::path::{Path, PathBuf};
 
 use crate::net::DNS_SERVER_PORT;
+use crate::net::host_files::read_or_empty;
 
 /// The state of a listening socket in /proc/net/tcp.
 const LISTEN: &str = "0A";
 
 /// Returns those of `ports` on which this network namespace's node process accepts connections from other
-/// hosts. The process is recognized by the socket of its DNS server.
+/// hosts.
 pub(crate) fn served_by_node(ports: &[u16]) -> Vec<u16> {
-    let read = |table: &str| std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
-    let text = ["tcp", "tcp6"].map(|table| read(table).unwrap_or_default()).concat();
-    let listeners: Vec<(u16, PathBuf)> = text.lines().filter_map(parse_listener).collect();
-    let sockets_of = |port: u16| listeners.iter().filter(move |it| it.0 == port).map(|it| &it.1);
-    if ports.iter().all(|port| sockets_of(*port).next().is_none()) {
+    let listeners = Listeners::read();
+    if !ports.iter().any(|&port| listeners.has(port)) {
         return Vec::new();
     }
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut open_files = processes.map(|process| list_open_files(&process.path()));
-    let of_node = open_files.find(|files| sockets_of(DNS_SERVER_PORT).any(|it| files.contains(it)));
-    let of_node = of_node.unwrap_or_default();
-    ports.iter().copied().filter(|port| sockets_of(*port).any(|it| of_node.contains(it))).collect()
+
+    // Only the node's process listens on the DNS port, so that socket identifies it.
+    let Some(node) = processes().find(|process| listeners.is_held_by(DNS_SERVER_PORT, process))
+    else {
+        return Vec::new();
+    };
+
+    ports.iter().copied().filter(|&port| listeners.is_held_by(port, &node)).collect()
+}
+
+/// The listening TCP sockets of this network namespace, except those on IPv4 loopback addresses.
+struct Listeners(Vec<Listener>);
+
+struct Listener {
+    port: u16,
+    /// The target of a descriptor's link to the socket.
+    link: PathBuf,
+}
+
+impl Listeners {
+    fn read() -> Self {
+        let text =
+            ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"].map(read_or_empty).concat();
+        Self(text.lines().filter_map(Listener::parse).collect())
+    }
+
+    fn has(&self, port: u16) -> bool {
+        self.0.iter().any(|listener| listener.port == port)
+    }
+
+    fn is_held_by(&self, port: u16, process: &Process) -> bool {
+        self.0
+            .iter()
+            .any(|listener| listener.port == port && process.open_files.contains(&listener.link))
+    }
+}
+
+impl Listener {
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (address, port) = fields.get(1)?.split_once(':')?;
+
+        let is_loopback =
+            u32::from_str_radix(address, 16).is_ok_and(|it| it.to_ne_bytes()[0] == 127);
+        if *fields.get(3)? != LISTEN || is_loopback {
+            return None;
+        }
+
+        let port = u16::from_str_radix(port, 16).ok()?;
+        Some(Self { port, link: format!("socket:[{}]", fields.get(9)?).into() })
+    }
+}
+
+struct Process {
+    open_files: Vec<PathBuf>,
+}
+
+/// Errors are skipped, because not every entry of /proc is a process, and processes end during the scan.
+fn processes() -> impl Iterator<Item = Process> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.map(|entry| Process { open_files: list_open_files(&entry.path()) })
 }
 
 fn list_open_files(process: &Path) -> Vec<PathBuf> {
     let descriptors = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     descriptors.filter_map(|descriptor| std::fs::read_link(descriptor.path()).ok()).collect()
-}
-
-/// Returns the port of a listening socket, and the target of a descriptor's link to it. Skips sockets on
-/// IPv4 loopback addresses.
-fn parse_listener(line: &str) -> Option<(u16, PathBuf)> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let (address, port) = fields.get(1)?.split_once(':')?;
-    let is_loopback = u32::from_str_radix(address, 16).is_ok_and(|it| it.to_ne_bytes()[0] == 127);
-    if *fields.get(3)? != LISTEN || is_loopback {
-        return None;
-    }
-    Some((u16::from_str_radix(port, 16).ok()?, format!("socket:[{}]", fields.get(9)?).into()))
 }

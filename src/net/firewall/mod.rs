@@ -113,8 +113,10 @@ fn find_uplink(node_ip: Option<IpAddr>) -> anyhow::Result<Option<(Interface, Ipv
         Some(IpAddr::V4(address)) => Some(address),
         _ => None,
     };
+
     let mut links = Links::open()?;
     let Some((link, subnet)) = host::uplink(&mut links, node_ip)? else { return Ok(None) };
+
     let first = links.addresses()?.into_iter().find(|assigned| assigned.link == link.index);
     let address = subnet.and(node_ip).or(first.map(|assigned| assigned.address));
     Ok(address.map(|address| (Interface { name: link.name, index: link.index }, address)))
@@ -125,7 +127,8 @@ fn required_traffic(
     uplink: Option<(Interface, Ipv4Addr)>,
 ) -> anyhow::Result<Vec<Traffic>> {
     let pod = |number| needs.cluster_cidr.nth(number).context("the cluster CIDR is too small");
-    let (source, other_pod) = (pod(2)?, pod(3)?);
+    let source = pod(2)?;
+    let other_pod = pod(3)?;
     let own_link = |name: String| Interface { name, index: u32::MAX };
     let dns = Packet {
         input: own_link(pod_link(source)),
@@ -136,10 +139,12 @@ fn required_traffic(
         port: DNS_SERVER_PORT,
         translated: true,
     };
+
     let mut all = Vec::new();
     let mut add = |description: &str, essential, packet| {
         all.push(Traffic { description: description.to_owned(), essential, packet });
     };
+
     add("DNS queries of pods", true, dns.clone());
     let from_pod = Packet { protocol: TCP, port: 443, translated: false, ..dns };
     if let Some(port) = needs.api_port {
@@ -147,9 +152,11 @@ fn required_traffic(
         let packet = Packet { destination, port, translated: true, ..from_pod.clone() };
         add("API requests of pods", true, packet);
     }
+
     let output = Some(own_link(pod_link(other_pod)));
     let to_pod = Packet { output, destination: other_pod, ..from_pod.clone() };
     add("traffic between pods", true, to_pod.clone());
+
     let Some((link, address)) = uplink else { return Ok(all) };
     let (input, tunnel, tunnel_port) = match needs.pod_network {
         PodNetworkBackend::Vxlan => (own_link(TUNNEL_LINK.into()), "VXLAN", TUNNEL_PORT),
@@ -157,9 +164,11 @@ fn required_traffic(
         PodNetworkBackend::HostGw => (link.clone(), "", 0),
     };
     add("traffic from pods on other nodes", false, Packet { input, ..to_pod });
+
     let outbound =
         Packet { output: Some(link.clone()), destination: EXTERNAL_ADDRESS, ..from_pod.clone() };
     add("outbound traffic of pods", false, outbound);
+
     let neighbour = Ipv4Addr::from(u32::from(address) ^ 1);
     let from_host = Packet { input: link, source: neighbour, destination: address, ..from_pod };
     let ports = [
@@ -175,6 +184,7 @@ fn required_traffic(
             add(&format!("{port}/{protocol} ({purpose}) from other hosts"), false, packet);
         }
     }
+
     Ok(all)
 }
 
@@ -203,6 +213,7 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
             tables.push(read_nftables_table(&mut socket, &id)?);
         }
     }
+
     if let Some(listing) = docker_user::list_legacy_rules()? {
         let base_chain = |(name, hook): (&str, u32)| BaseChain {
             name: name.to_owned(),
@@ -219,11 +230,13 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
             matched_rules: Box::new(move |packet| legacy::matched_rules(&listing, packet)),
         });
     }
+
     Ok(tables)
 }
 
 fn read_nftables_table(socket: &mut Socket, id: &TableId) -> anyhow::Result<FilterTable> {
     let table = nftables::Table::read(socket, id)?;
+
     let has_chain = |name: &str| table.chains.contains_key(name);
     let is_filter = *id == TableId::ip(docker_user::TABLE);
     let firewall = if id.name == "firewalld" {
@@ -233,11 +246,13 @@ fn read_nftables_table(socket: &mut Socket, id: &TableId) -> anyhow::Result<Filt
     } else {
         Firewall::Nftables(if id.family == FAMILY_IP { "ip" } else { "inet" }, id.name.clone())
     };
+
     let base_chains = table.chains.iter().filter_map(|(name, chain)| {
         let drops_by_default = chain.drops_by_default;
         Some(BaseChain { name: name.clone(), hook: chain.hook?, drops_by_default })
     });
     let base_chains = base_chains.collect();
+
     Ok(FilterTable {
         firewall,
         base_chains,
@@ -272,16 +287,19 @@ impl FilterTable {
     fn evaluate(&self, traffic: &[Traffic], requirements: &Requirements) -> Option<Finding> {
         let dropped = traffic.iter().map(|traffic| (traffic, self.find_drops(&traffic.packet)));
         let dropped: Vec<_> = dropped.filter(|(_, drops)| !drops.is_empty()).collect();
+
         let names: Vec<&str> = dropped.iter().map(|(traffic, _)| &*traffic.description).collect();
         let (last, others) = names.split_last()?;
         let list = match others {
             [] => (*last).to_owned(),
             _ => format!("{} and {last}", others.join(", ")),
         };
+
         let action = match self.firewall.saves_rules() {
             true => "run",
             false => "add these rules, also to the firewall's saved configuration",
         };
+
         let packets: Vec<&DroppedPacket> = dropped.iter().flat_map(|(_, drops)| drops).collect();
         Some(Finding {
             summary: format!("{} blocks {list}; to allow this, {action}:", self.firewall),
@@ -297,13 +315,17 @@ impl FilterTable {
             let accept = MatchedRule { verdict: Verdict::Accept, certain: true };
             rules.insert(chain.to_owned(), vec![accept]);
         }
+
         let mut drops = Vec::new();
         for chain in self.base_chains.iter().filter(|chain| chain.hook == packet.hook()) {
             let mut traversal = Traversal::new(&rules);
             if traversal.is_dropped(&chain.name, chain.drops_by_default) {
                 let zone = traversal.visited.iter().find_map(|chain| firewalld_zone(chain));
-                let (packet, zone) = (packet.clone(), zone.map(str::to_owned));
-                drops.push(DroppedPacket { packet, chain: chain.name.clone(), zone });
+                drops.push(DroppedPacket {
+                    packet: packet.clone(),
+                    chain: chain.name.clone(),
+                    zone: zone.map(str::to_owned),
+                });
             }
         }
         drops

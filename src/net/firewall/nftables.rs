@@ -22,6 +22,7 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn read(socket: &mut Socket, id: &TableId) -> Result<Self> {
         let chains = id.chains(socket)?;
+
         let mut sets = BTreeMap::new();
         let expressions = chains.values().flat_map(|chain| chain.rules.iter().flatten());
         for lookup in expressions.filter(|expression| expression.name == "lookup") {
@@ -94,7 +95,10 @@ impl Evaluation<'_> {
                 Some(Step::End(verdict)) => {
                     return Some(MatchedRule { verdict, certain: self.certain });
                 }
-                None => (self.registers, self.certain) = ([None; REGISTER_BYTES], false),
+                None => {
+                    self.registers = [None; REGISTER_BYTES];
+                    self.certain = false;
+                }
             }
         }
         None
@@ -110,7 +114,8 @@ impl Evaluation<'_> {
             "bitwise" => self.bitwise(expression),
             "cmp" => self.compare(expression),
             "range" => {
-                let (first, last) = (expression.value(3)?, expression.value(4)?);
+                let first = expression.value(3)?;
+                let last = expression.value(4)?;
                 let value = self.load(expression.number(1)?, first.len())?;
                 let inside = (first..=last).contains(&value.as_slice());
                 Some(Step::continue_if(inside == (expression.number(2)? == 0)))
@@ -123,7 +128,8 @@ impl Evaluation<'_> {
             "reject" => Some(Step::End(Verdict::Drop)),
             "queue" | "synproxy" => Some(Step::End(Verdict::Accept)),
             "match" => {
-                let (name, info) = (expression.attribute(1)?, expression.attribute(3)?);
+                let name = expression.attribute(1)?;
+                let info = expression.attribute(3)?;
                 xtables::matches(self.packet, name.text(), expression.number(2)?, info.value)
                     .map(Step::continue_if)
             }
@@ -151,6 +157,7 @@ impl Evaluation<'_> {
 
     fn payload(&self, expression: &Expression) -> Option<Vec<u8>> {
         const SYN: u8 = 2;
+
         let packet = self.packet;
         let header = match expression.number(2)? {
             1 => {
@@ -164,7 +171,9 @@ impl Evaluation<'_> {
             }
             _ => return None,
         };
-        let (offset, length) = (expression.number(3)? as usize, expression.number(4)? as usize);
+
+        let offset = expression.number(3)? as usize;
+        let length = expression.number(4)? as usize;
         Some(header.get(offset..)?.get(..length)?.to_vec())
     }
 
@@ -176,6 +185,7 @@ impl Evaluation<'_> {
             bytes.resize(INTERFACE_NAME_BYTES, 0);
             bytes
         };
+
         Some(match key {
             1 => (libc::ETH_P_IP as u16).to_be_bytes().to_vec(),
             4 => packet.input.index.to_ne_bytes().to_vec(),
@@ -196,6 +206,7 @@ impl Evaluation<'_> {
         const MARK: u32 = 3;
         const HELPER: u32 = 6;
         const IPS_DST_NAT: u32 = 1 << 5;
+
         let value = match expression.number(2)? {
             STATE => u32::from(xtables::STATE_NEW),
             STATUS => u32::from(self.packet.translated) * IPS_DST_NAT,
@@ -218,8 +229,10 @@ impl Evaluation<'_> {
     }
 
     fn bitwise(&mut self, expression: &Expression) -> Option<Step> {
-        let (mask, xor) = (expression.value(4)?, expression.value(5)?);
+        let mask = expression.value(4)?;
+        let xor = expression.value(5)?;
         let value = self.load(expression.number(1)?, mask.len())?;
+
         let bytes = value.iter().zip(mask).zip(xor).map(|((byte, mask), xor)| (byte & mask) ^ xor);
         self.store(expression.number(2)?, &bytes.collect::<Vec<u8>>())
     }
@@ -234,6 +247,7 @@ impl Evaluation<'_> {
             Ordering::is_gt,
             Ordering::is_ge,
         ];
+
         let constant = expression.value(3)?;
         let value = self.load(expression.number(1)?, constant.len())?;
         let operator = OPERATORS.get(expression.number(2)? as usize)?;
@@ -248,6 +262,7 @@ impl Evaluation<'_> {
             self.certain = false;
             return (expression.number(3)? == 0).then_some(Step::End(Verdict::Accept));
         };
+
         let inverted = expression.number(5).is_some_and(|flags| flags & 1 != 0);
         match (find_element(elements, &key), expression.number(3)) {
             (Some(element), Some(0)) => element.verdict.clone().map(Step::from_verdict),
@@ -263,6 +278,7 @@ fn find_element<'a>(elements: &'a [Element], key: &[u8]) -> Option<&'a Element> 
         let fields = first.chunks(4).zip(last.chunks(4)).zip(key.chunks(4));
         fields.into_iter().all(|((first, last), field)| (first..=last).contains(&field))
     };
+
     let mut keyed = elements.iter().filter(|element| !element.key.is_empty());
     let found = if elements.iter().any(|element| element.ends_interval) {
         let before = keyed.filter(|element| element.key.as_slice() <= key);
@@ -273,5 +289,6 @@ fn find_element<'a>(elements: &'a [Element], key: &[u8]) -> Option<&'a Element> 
             in_ranges(&element.key, element.key_end.as_ref().unwrap_or(&element.key))
         })
     };
+
     found.or_else(|| elements.iter().find(|element| element.key.is_empty()))
 }

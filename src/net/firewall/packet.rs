@@ -99,6 +99,7 @@ impl<'a> Traversal<'a> {
         if let Some(known) = self.outcomes.get(chain) {
             return *known;
         }
+
         // The kernel rejects loops, but a ruleset that changed while it was read may contain one.
         self.outcomes.insert(chain, Outcomes { accepts: true, returns: true });
         self.visited.push(chain);
@@ -108,7 +109,9 @@ impl<'a> Traversal<'a> {
     }
 
     fn evaluate(&mut self, chain: &'a str) -> Outcomes {
-        let (mut outcomes, rules) = (Outcomes::default(), self.rules);
+        let rules = self.rules;
+        let mut outcomes = Outcomes::default();
+
         for rule in rules.get(chain).into_iter().flatten() {
             let mut continues = !rule.certain;
             match &rule.verdict {
@@ -126,10 +129,12 @@ impl<'a> Traversal<'a> {
                     outcomes.returns |= inner.returns;
                 }
             }
+
             if !continues {
                 return outcomes;
             }
         }
+
         Outcomes { returns: true, ..outcomes }
     }
 }

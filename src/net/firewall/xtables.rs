@@ -3,7 +3,7 @@
 //! A match's parameters are a C structure from the kernel's `xt_*.h` headers, in host byte order.
 
 use super::packet::{Packet, SOURCE_PORT, Verdict};
-use crate::net::proxy::layout::SERVICE_MARK;
+use crate::net::conntrack::SERVICE_MARK;
 
 /// The conntrack state bit of a new connection.
 pub(super) const STATE_NEW: u16 = 1 << 3;
@@ -92,11 +92,13 @@ fn matches_port_list(packet: &Packet, info: &[u8]) -> Option<bool> {
         1 => [packet.port; 2],
         _ => [SOURCE_PORT, packet.port],
     };
+
     let mut found = false;
     for index in 0..usize::from(*info.get(1)?) {
         let last = index + usize::from(*info.get(32 + index)? != 0);
         let range = read_u16(info, 2 + index * 2)?..=read_u16(info, 2 + last * 2)?;
         found |= candidates.iter().any(|port| range.contains(port));
     }
+
     Some(found == (*info.get(47)? == 0))
 }

@@ -9,6 +9,7 @@
 mod socket;
 mod wire;
 
+pub(super) use socket::default_if_unreadable;
 pub use socket::{DUMP_ATTEMPTS_MAX, Error, Notifications, Result, Socket, prepare};
 pub use wire::{Attr, HEADER, Message, Received, attrs};
 

@@ -79,6 +79,16 @@ impl Error {
 /// The result of a netlink operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Treats a table or set that cannot be read as empty. Logs any cause other than that it does not exist.
+pub(in crate::net) fn default_if_unreadable<T: Default>(result: Result<T>) -> T {
+    result.unwrap_or_else(|error| {
+        if error.errno() != Some(libc::ENOENT) {
+            tracing::debug!(%error, "failed to read from nftables");
+        }
+        T::default()
+    })
+}
+
 /// Enables extended ACKs and enlarges the socket's receive queue.
 pub fn prepare(socket: &mut Inner) -> Result<()> {
     socket.set_cap_ack(true)?;
@@ -119,6 +129,7 @@ impl Socket {
     pub(crate) fn family_id(&mut self, name: &str) -> Result<u16> {
         let mut message = Message::new(GENL_ID_CTRL, 0, &[CTRL_CMD_GETFAMILY, 1, 0, 0]);
         message.text(CTRL_ATTR_FAMILY_NAME, name);
+
         let mut id = 0;
         self.query(&format!("find the netlink family {name}"), message, |reply| {
             let mut found = attrs(reply.payload.get(4..).unwrap_or(&[]));
@@ -150,6 +161,7 @@ impl Socket {
         message.flag(NLM_F_REQUEST | NLM_F_ACK);
         let sequence = self.next_sequence();
         self.inner.send(&message.finish(sequence), 0)?;
+
         loop {
             self.receive(0)?;
             for received in messages(&self.buffer).filter(|reply| reply.sequence == sequence) {
@@ -189,6 +201,7 @@ impl Socket {
         message.flag(NLM_F_REQUEST | NLM_F_DUMP);
         let sequence = self.next_sequence();
         self.inner.send(&message.finish(sequence), 0)?;
+
         let mut consistent = true;
         loop {
             self.receive(0)?;
@@ -213,6 +226,7 @@ impl Socket {
         if let Some(last) = parts.len().checked_sub(2) {
             parts[last].flag(NLM_F_ACK);
         }
+
         let mut bytes = Vec::with_capacity(parts.iter().map(Message::size).sum());
         let first = self.sequence.wrapping_add(1);
         for mut part in parts {
@@ -220,6 +234,8 @@ impl Socket {
             let sequence = self.next_sequence();
             bytes.extend_from_slice(&part.finish(sequence));
         }
+
+        // The whole batch must fit in the send buffer.
         let needed_bytes = (bytes.len() + 4096).min(BATCH_BYTES_MAX);
         if rustix::net::sockopt::socket_send_buffer_size(&self.inner).map_err(io::Error::from)?
             < needed_bytes
@@ -228,12 +244,15 @@ impl Socket {
                 .map_err(io::Error::from)?;
         }
         self.inner.send(&bytes, 0)?;
+
+        // The kernel has queued all replies by now, so an empty queue ends the batch.
         let mut acknowledged = false;
         loop {
             match self.receive(libc::MSG_DONTWAIT) {
                 Err(error) if error.errno() == Some(libc::EAGAIN) && acknowledged => return Ok(()),
                 other => other?,
             }
+
             for received in messages(&self.buffer) {
                 if received.kind != NLMSG_ERROR || received.sequence.wrapping_sub(first) > 1 << 30 {
                     continue;
@@ -288,6 +307,7 @@ fn check_ack(operation: &str, received: &Received<'_>) -> Result<()> {
     if code >= 0 {
         return Ok(());
     }
+
     let has_ext_ack = received.flags & NLM_F_ACK_TLVS != 0 && received.kind == NLMSG_ERROR;
     let extra = if has_ext_ack { received.payload.get(4 + HEADER..).unwrap_or(&[]) } else { &[] };
     Err(Error::refused(operation, code, extra))

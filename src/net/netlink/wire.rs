@@ -60,6 +60,7 @@ impl Message {
         let start = self.bytes.len();
         self.attr(kind | NESTED, &[]);
         fill(self);
+
         let length = self.bytes.len() - start;
         debug_assert!(length <= usize::from(u16::MAX), "attribute exceeds 64 KiB");
         self.bytes[start..start + 2].copy_from_slice(&(length as u16).to_ne_bytes());
@@ -121,6 +122,7 @@ pub fn attrs(mut bytes: &[u8]) -> impl Iterator<Item = Attr<'_>> {
         if length < 4 || length > bytes.len() {
             return None;
         }
+
         let attr = Attr { kind: read_native_u16(bytes, 2) & KIND_MASK, value: &bytes[4..length] };
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
         Some(attr)
@@ -149,6 +151,7 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
         if length < HEADER || length > bytes.len() {
             return None;
         }
+
         let message = Received {
             kind: read_native_u16(bytes, 4),
             flags: read_native_u16(bytes, 6),

@@ -20,6 +20,8 @@ pub use read::{chains, elements, rules, table_of, tables};
 pub const TABLE: &str = "clusterd";
 /// `NFPROTO_IPV4`.
 pub const FAMILY_IP: u8 = 2;
+/// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
+pub(super) const NFTABLES_GROUP: u32 = 7;
 
 const SUBSYSTEM: u16 = 10 << 8;
 const BATCH_BEGIN: u16 = 0x10;
@@ -234,7 +236,8 @@ impl Transaction {
         key: &'static [DataType],
         value: SetValue,
     ) -> &mut Self {
-        let (spec, id) = (SetSpec { name: "", key, value, dynamic: None }, self.len() as u32);
+        let spec = SetSpec { name: "", key, value, dynamic: None };
+        let id = self.len() as u32;
         self.push_set_message(name, &spec, 0, id)
     }
 
@@ -246,37 +249,29 @@ impl Transaction {
         bounds: &BTreeSet<Vec<u8>>,
     ) -> &mut Self {
         const INTERVAL: u32 = 4;
-        const INTERVAL_END: u32 = 1;
         /// Even, so that a start is in the same message as its end.
         const BOUNDS_PER_MESSAGE: usize = 1000;
+
         let spec =
             SetSpec { name: "", key: &[DataType::Address], value: SetValue::None, dynamic: None };
         let id = self.len() as u32;
         self.push_set_message(name, &spec, INTERVAL, id);
-        let write = |list: &mut Message, key: &[u8], is_end: bool| {
-            list.nest(1, |element| {
-                element.nest(1, |inner| {
-                    inner.attr(1, key);
-                });
-                if is_end {
-                    element.be32(3, INTERVAL_END);
-                }
-            });
-        };
+
         let bounds: Vec<&[u8]> = bounds.iter().map(Vec::as_slice).collect();
         for (number, chunk) in bounds.chunks(BOUNDS_PER_MESSAGE).enumerate() {
             self.push_message(kind::NEW_ELEMENT, NLM_F_CREATE, |message| {
                 message.text(2, name).nest(3, |list| {
                     // As nft does, mark the addresses before the first range with an end.
                     if number == 0 && chunk[0] != [0; 4] {
-                        write(list, &[0; 4], true);
+                        write_range_bound(list, &[0; 4], true);
                     }
                     for (index, key) in chunk.iter().enumerate() {
-                        write(list, key, index % 2 == 1);
+                        write_range_bound(list, key, index % 2 == 1);
                     }
                 });
             });
         }
+
         self
     }
 
@@ -298,17 +293,20 @@ impl Transaction {
         const TIMEOUT: u32 = 0x10;
         const EVALUATED: u32 = 0x20;
         const VERDICTS: u32 = 0xffff_ff00;
+
         if spec.value != SetValue::None {
             flags |= MAP;
         }
         if spec.dynamic.is_some() {
             flags |= TIMEOUT | EVALUATED;
         }
+
         self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
             set.text(2, name).be32(3, flags);
             let is_data_map = matches!(spec.value, SetValue::Data(_));
             let key_type = concatenated_type_id(spec.key, is_data_map);
             set.be32(4, key_type).be32(5, spec.key.len() as u32 * 4);
+
             match spec.value {
                 SetValue::None => {}
                 SetValue::Verdict => {
@@ -319,6 +317,7 @@ impl Transaction {
                     set.attr(13, &type_of::encode_map_types(spec.key, types));
                 }
             }
+
             set.be32(10, id);
             if let Some(size) = spec.dynamic {
                 set.nest(9, |description| {
@@ -336,20 +335,12 @@ impl Transaction {
     /// Adds elements to a dynamic map, each with its timeout and remaining time.
     pub(crate) fn add_expiring_elements(&mut self, map: &str, elements: &[ruleset::Element]) {
         const ELEMENTS_PER_MESSAGE: usize = 500;
-        let write = |attributes: &mut Message, element: &ruleset::Element| {
-            for (kind, bytes) in [(1, &element.key), (2, &element.value)] {
-                attributes.nest(kind, |inner| {
-                    inner.attr(1, bytes);
-                });
-            }
-            attributes.attr(4, &element.timeout_ms.to_be_bytes());
-            attributes.attr(5, &element.expires_in_ms.min(element.timeout_ms).to_be_bytes());
-        };
+
         for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
             self.push_message(kind::NEW_ELEMENT, NLM_F_CREATE, |message| {
                 message.text(2, map).nest(3, |list| {
                     for element in chunk {
-                        list.nest(1, |attributes| write(attributes, element));
+                        list.nest(1, |attributes| write_expiring_element(attributes, element));
                     }
                 });
             });
@@ -376,6 +367,7 @@ impl Transaction {
                 bytes <= ELEMENTS_BYTES_MAX
             });
             let (chunk, remaining) = rest.split_at(fits.count().max(1));
+
             self.push_message(kind, flags, |message| {
                 message.text(2, set).nest(3, |list| {
                     chunk.iter().for_each(|element| write_element(list, element));
@@ -391,6 +383,7 @@ impl Transaction {
         if self.is_empty() {
             return Ok(());
         }
+
         self.messages.push(Message::new(BATCH_END, 0, &[0, 0, 0, 10]));
         socket.batch(operation, self.messages)
     }
@@ -413,6 +406,30 @@ fn encoded_element_size((key, data): &(Vec<u8>, Data)) -> usize {
         Data::Bytes(bytes) => 8 + bytes.len(),
     };
     16 + key.len() + data
+}
+
+fn write_range_bound(list: &mut Message, key: &[u8], is_end: bool) {
+    const INTERVAL_END: u32 = 1;
+
+    list.nest(1, |element| {
+        element.nest(1, |inner| {
+            inner.attr(1, key);
+        });
+        if is_end {
+            element.be32(3, INTERVAL_END);
+        }
+    });
+}
+
+fn write_expiring_element(attributes: &mut Message, element: &ruleset::Element) {
+    for (kind, bytes) in [(1, &element.key), (2, &element.value)] {
+        attributes.nest(kind, |inner| {
+            inner.attr(1, bytes);
+        });
+    }
+
+    attributes.attr(4, &element.timeout_ms.to_be_bytes());
+    attributes.attr(5, &element.expires_in_ms.min(element.timeout_ms).to_be_bytes());
 }
 
 fn write_element(list: &mut Message, (key, data): &(Vec<u8>, Data)) {

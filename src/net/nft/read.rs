@@ -48,7 +48,8 @@ pub fn tables(socket: &mut Socket) -> Result<Vec<String>> {
 /// Lists the names of a table's chains.
 pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
     socket.dump("list chains", &build_get_request(kind::GET_CHAIN, None), |entries, received| {
-        let (mut owner, mut name) = ("", "");
+        let mut owner = "";
+        let mut name = "";
         for attr in payload_attributes(received.payload) {
             match attr.kind {
                 1 => owner = attr.text(),
@@ -56,6 +57,7 @@ pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
                 _ => {}
             }
         }
+
         if owner == table && received.payload.first() == Some(&FAMILY_IP) {
             entries.push(name.to_owned());
         }
@@ -66,8 +68,12 @@ pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
 pub fn rules(socket: &mut Socket, table: &str, chain: &str) -> Result<Vec<(u64, String)>> {
     let mut message = build_get_request(kind::GET_RULE, Some(table));
     message.text(2, chain);
+
     socket.dump(&format!("list rules of {chain}"), &message, |entries, received| {
-        let (mut owner, mut rule_chain, mut handle, mut comment) = ("", "", 0, String::new());
+        let mut owner = "";
+        let mut rule_chain = "";
+        let mut handle = 0;
+        let mut comment = String::new();
         for attr in payload_attributes(received.payload) {
             match attr.kind {
                 1 => owner = attr.text(),
@@ -77,6 +83,7 @@ pub fn rules(socket: &mut Socket, table: &str, chain: &str) -> Result<Vec<(u64, 
                 _ => {}
             }
         }
+
         if owner == table && rule_chain == chain {
             entries.push((handle, comment));
         }
@@ -95,7 +102,8 @@ pub fn elements(socket: &mut Socket, table: &str, set: &str) -> Result<Vec<(Vec<
 }
 
 fn parse_element(element: &Attr<'_>) -> Option<(Vec<u8>, Data)> {
-    let (mut key, mut data) = (None, Data::None);
+    let mut key = None;
+    let mut data = Data::None;
     for attr in element.attrs() {
         match attr.kind {
             1 => key = attr.attrs().find(|inner| inner.kind == 1).map(|a| a.value.to_vec()),
@@ -103,6 +111,7 @@ fn parse_element(element: &Attr<'_>) -> Option<(Vec<u8>, Data)> {
             _ => {}
         }
     }
+
     Some((key?, data))
 }
 

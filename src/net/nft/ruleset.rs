@@ -180,12 +180,14 @@ pub(crate) fn have_same_structure(found: &Chains, expected: &Chains) -> bool {
             chain.rules.iter().map(|rule| rule.iter().map(|part| part.name.clone()).collect());
         (chain.hook, chain.drops_by_default, rules.collect::<Vec<Vec<String>>>())
     };
+
     found.keys().eq(expected.keys())
         && found.values().map(outline).eq(expected.values().map(outline))
 }
 
 fn parse_chain(payload: &[u8]) -> (String, Chain) {
     const POLICY_DROP: u32 = 0;
+
     let hook = find_attribute(payload, 4).and_then(|hook| hook.attrs().find(|attr| attr.kind == 1));
     let chain = Chain {
         hook: hook.map(|number| number.be32()),
@@ -209,13 +211,17 @@ fn parse_rule(payload: &[u8]) -> (String, Vec<Expression>) {
 
 fn parse_element(attributes: &Attr<'_>) -> Element {
     const INTERVAL_END: u32 = 1;
+
     let mut element = Element::default();
     for attr in attributes.attrs() {
         let bytes = || nested_value(&attr).unwrap_or_default().to_vec();
         let milliseconds = || attr.value.first_chunk().map_or(0, |b| u64::from_be_bytes(*b));
         match attr.kind {
             1 => element.key = bytes(),
-            2 => (element.value, element.verdict) = (bytes(), nested_verdict(&attr)),
+            2 => {
+                element.value = bytes();
+                element.verdict = nested_verdict(&attr);
+            }
             3 => element.ends_interval = attr.be32() & INTERVAL_END != 0,
             4 => element.timeout_ms = milliseconds(),
             5 => element.expires_in_ms = milliseconds(),

@@ -40,6 +40,7 @@ fn concatenation(types: &[DataType]) -> Vec<u8> {
         // numgen random mod 1 offset 0
         DataType::Number => expression(NUMGEN, &numbers(&[1, 1, 0])),
     });
+
     match types {
         [_] => parts.next().unwrap_or_default(),
         _ => expression(CONCATENATION, &list(parts)),
@@ -53,6 +54,8 @@ pub(super) fn encode_map_types(key: &[DataType], value: &[DataType]) -> Vec<u8> 
     const BIG_ENDIAN: u32 = 2;
     // A concatenation has no byte order of its own.
     let byte_orders = numbers(&[0, if value == [DataType::Address] { BIG_ENDIAN } else { 0 }]);
-    let (key, value) = (concatenation(key), concatenation(value));
+
+    let key = concatenation(key);
+    let value = concatenation(value);
     [byte_orders, attribute(KEY_TYPEOF, &key), attribute(DATA_TYPEOF, &value)].concat()
 }

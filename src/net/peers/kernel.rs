@@ -4,64 +4,106 @@ use std::net::Ipv4Addr;
 
 use anyhow::Context as _;
 
+use super::RouteSettings;
 use super::plan::{self, LocalNode, NextHop, OutputLink, Peer, State, Step};
 use super::wireguard::{self, Device, PublicKey};
-use super::{PodNetworkMode, Settings};
 use crate::net::netlink::Result;
+use crate::net::options::PodNetworkBackend;
 use crate::net::podnet::links::{Link, Links, ROUTE_PROTOCOL, Route};
 use crate::net::podnet::tunnel::{TUNNEL_LINK, VXLAN_OVERHEAD_BYTES, WIREGUARD_LINK, tunnel_mac};
 use crate::net::podnet::{self, PodSubnet, host};
 use crate::stdx::cidr::Cidr;
 
-/// Programs the host's routes to the pods of the nodes in `others`.
-///
-/// Returns this node's pod subnet and, separately, the result of programming those routes: a peer address
-/// that the kernel rejects must not prevent local pods from starting. Set `cidr_changed` if this process
-/// has not configured the pod CIDR yet, so that the pod gateway address is assigned first.
-pub fn sync(
-    settings: &Settings,
-    range: Cidr,
-    address: Option<Ipv4Addr>,
-    others: &[Peer],
-    cidr_changed: bool,
-) -> anyhow::Result<(PodSubnet, anyhow::Result<()>)> {
-    let mut links = Links::open()?;
-    let tunnel_overhead = (settings.mode == PodNetworkMode::Vxlan).then_some(VXLAN_OVERHEAD_BYTES);
-    let (local, uplink, mtu) =
-        prepare_local_node(&mut links, settings, range, address, cidr_changed, tunnel_overhead)?;
-    links.remove_link(WIREGUARD_LINK)?;
-    let routes_result = sync_routes(&mut links, &local, uplink, mtu, others);
-    Ok((PodSubnet { range, mtu }, routes_result))
+pub use crate::net::compat::sync;
+
+/// This node's addresses, from its Node object.
+#[derive(Clone, Copy)]
+pub(in crate::net) struct LocalAddresses {
+    /// The pod CIDR.
+    pub(in crate::net) range: Cidr,
+    pub(in crate::net) address: Option<Ipv4Addr>,
+    /// Whether this process has not configured the pod CIDR yet, so that the gateway must be assigned.
+    pub(in crate::net) cidr_changed: bool,
 }
 
-/// Like [`sync`], but over WireGuard. Also returns this node's public key, if the link works.
-pub(super) fn sync_wireguard(
-    settings: &Settings,
-    range: Cidr,
-    address: Option<Ipv4Addr>,
-    others: &[(Peer, PublicKey)],
-    cidr_changed: bool,
-) -> anyhow::Result<(PodSubnet, anyhow::Result<()>, Option<PublicKey>)> {
+/// The outcome of a sync.
+pub(in crate::net) struct Synced {
+    pub(in crate::net) subnet: PodSubnet,
+    /// Apart from the rest, because a peer address that the kernel rejects must not stop local pods.
+    pub(in crate::net) routes: anyhow::Result<()>,
+    /// This node's public key, if it has a working WireGuard link.
+    pub(super) key: Option<PublicKey>,
+}
+
+/// This node, once its pod gateway address is assigned.
+struct PreparedNode {
+    local: LocalNode,
+    /// The index of the link to other nodes, or 0.
+    uplink: u32,
+    /// The MTU of its pods.
+    mtu: u32,
+}
+
+/// Programs the host's routes to the pods of the nodes in `others`.
+pub(super) fn sync_peers(
+    settings: &RouteSettings,
+    own: LocalAddresses,
+    others: Vec<(Peer, Option<PublicKey>)>,
+) -> anyhow::Result<Synced> {
+    match settings.backend {
+        PodNetworkBackend::Wireguard => {
+            // A node without a key gets no route.
+            let with_key = others.into_iter().filter_map(|(peer, key)| Some((peer, key?)));
+            sync_wireguard(settings, own, &with_key.collect::<Vec<_>>())
+        }
+        PodNetworkBackend::Vxlan | PodNetworkBackend::HostGw => {
+            let peers: Vec<Peer> = others.into_iter().map(|(peer, _)| peer).collect();
+            sync_unencrypted(settings, own, &peers)
+        }
+    }
+}
+
+/// Programs VXLAN or direct routes.
+pub(in crate::net) fn sync_unencrypted(
+    settings: &RouteSettings,
+    own: LocalAddresses,
+    others: &[Peer],
+) -> anyhow::Result<Synced> {
     let mut links = Links::open()?;
-    let overhead = Some(wireguard::OVERHEAD_BYTES);
-    let (local, uplink, mtu) =
-        prepare_local_node(&mut links, settings, range, address, cidr_changed, overhead)?;
-    let subnet = PodSubnet { range, mtu };
+    let PreparedNode { local, uplink, mtu } = prepare_local_node(&mut links, settings, own)?;
+    links.remove_link(WIREGUARD_LINK)?;
+
+    let routes = sync_routes(&mut links, &local, uplink, mtu, others);
+    Ok(Synced { subnet: PodSubnet { range: own.range, mtu }, routes, key: None })
+}
+
+fn sync_wireguard(
+    settings: &RouteSettings,
+    own: LocalAddresses,
+    others: &[(Peer, PublicKey)],
+) -> anyhow::Result<Synced> {
+    let mut links = Links::open()?;
+    let PreparedNode { local, uplink, mtu } = prepare_local_node(&mut links, settings, own)?;
+    let subnet = PodSubnet { range: own.range, mtu };
     links.remove_link(TUNNEL_LINK)?;
+
     let (tunnel, mut device, key) = match start_wireguard(&mut links, &local, mtu) {
         Ok(started) => started,
         Err(error) => {
             // Routes that host-gw left must not carry unencrypted traffic.
             LinkIndexes { tunnel: 0, uplink }.apply(&mut links, &State::default())?;
-            return Ok((subnet, Err(error), None));
+            return Ok(Synced { subnet, routes: Err(error), key: None });
         }
     };
+
     let peers: Vec<Peer> = others.iter().map(|(peer, _)| peer.clone()).collect();
     let routes = plan::desired_state(&local, &peers).0.routes;
     let desired = State { routes, ..State::default() };
+
     let peers_result = device.set_peers(&wireguard::desired_peers(&desired, others));
     let routes_result = LinkIndexes { tunnel, uplink }.apply(&mut links, &desired);
-    Ok((subnet, peers_result.map_err(anyhow::Error::from).and(routes_result), key))
+    let routes = peers_result.map_err(anyhow::Error::from).and(routes_result);
+    Ok(Synced { subnet, routes, key })
 }
 
 /// Creates and configures the WireGuard link. Returns its index, its handle and its public key.
@@ -74,32 +116,42 @@ fn start_wireguard(
         "pods on other nodes are unreachable: --pod-network wireguard needs the kernel module \
          wireguard (modprobe wireguard)",
     )?;
+
     let mut device = Device::open()?;
     let key = device.ensure_key_and_port()?;
     links.start_wireguard_link(&link, mtu, local.gateway)?;
     Ok((link.index, device, key))
 }
 
-/// Assigns the pod gateway address if needed. Returns this node's addresses, the index of its uplink and
-/// the MTU of its pods. `tunnel_overhead` is `None` for direct routes.
+/// Assigns the pod gateway address if needed, and finds the uplink.
 fn prepare_local_node(
     links: &mut Links,
-    settings: &Settings,
-    range: Cidr,
-    address: Option<Ipv4Addr>,
-    cidr_changed: bool,
-    tunnel_overhead: Option<u32>,
-) -> anyhow::Result<(LocalNode, u32, u32)> {
+    settings: &RouteSettings,
+    own: LocalAddresses,
+) -> anyhow::Result<PreparedNode> {
+    let LocalAddresses { range, address, cidr_changed } = own;
     let gateway = podnet::gateway(range).context("the node's pod CIDR is too small")?;
     if cidr_changed {
         host::set_gateway(links, settings.service, settings.dns, gateway)?;
     }
+
+    let tunnel_overhead = match settings.backend {
+        PodNetworkBackend::Vxlan => Some(VXLAN_OVERHEAD_BYTES),
+        PodNetworkBackend::Wireguard => Some(wireguard::OVERHEAD_BYTES),
+        PodNetworkBackend::HostGw => None,
+    };
     let (uplink, link_network) = host::uplink(links, address)?.unzip();
     let mtu = uplink.as_ref().map_or(host::MTU_DEFAULT, |link| link.mtu);
     let mtu = mtu.saturating_sub(tunnel_overhead.unwrap_or(0));
-    let (link_network, tunnel) = (link_network.flatten(), tunnel_overhead.is_some());
-    let local = LocalNode { range, gateway, address, link_network, tunnel };
-    Ok((local, uplink.map_or(0, |link| link.index), mtu))
+
+    let local = LocalNode {
+        range,
+        gateway,
+        address,
+        link_network: link_network.flatten(),
+        tunnel: tunnel_overhead.is_some(),
+    };
+    Ok(PreparedNode { local, uplink: uplink.map_or(0, |link| link.index), mtu })
 }
 
 /// Configures the VXLAN link, its neighbour and FDB entries, and the routes to other nodes.
@@ -115,6 +167,7 @@ fn sync_routes(
         tracing::warn!(%node, "pods on node are unreachable: it is on another L2 network; use \
             --pod-network vxlan");
     }
+
     let before = links.link(TUNNEL_LINK)?;
     let index = match (desired.forwards.is_empty(), &before) {
         (false, _) => links
@@ -123,6 +176,7 @@ fn sync_routes(
         (true, Some(link)) => link.index,
         (true, None) => 0,
     };
+
     let result = LinkIndexes { tunnel: index, uplink }.apply(links, &desired);
     if desired.forwards.is_empty() && before.is_some() {
         links.remove_link(TUNNEL_LINK)?;
@@ -148,9 +202,13 @@ impl LinkIndexes {
     fn apply(&self, links: &mut Links, desired: &State) -> anyhow::Result<()> {
         let steps = plan::steps(&self.read_routing_state(links)?, desired);
         if !steps.is_empty() {
-            let (nodes, changes) = (desired.routes.len(), steps.len());
-            tracing::info!(nodes, changes, "updating node routes");
+            tracing::info!(
+                nodes = desired.routes.len(),
+                changes = steps.len(),
+                "updating node routes"
+            );
         }
+
         // Continue after an error, so that one bad peer does not make the others unreachable.
         let errors: Vec<_> =
             steps.iter().filter_map(|step| self.apply_route_change(links, step).err()).collect();
@@ -162,6 +220,7 @@ impl LinkIndexes {
                 errors.len()
             );
         }
+
         Ok(())
     }
 
@@ -176,6 +235,7 @@ impl LinkIndexes {
             };
             Some((route.to, NextHop { over, node: route.gateway?, source: route.source }))
         });
+
         let mut state = State { routes: routes.collect(), ..State::default() };
         if self.tunnel != 0 {
             let link = Link { index: self.tunnel, ..Link::default() };

@@ -9,22 +9,24 @@ pub mod kernel;
 pub mod plan;
 mod wireguard;
 
+pub use super::compat::{PodNetworkMode, Settings, start};
+
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::ValueEnum;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use netlink_packet_core::NetlinkPayload;
 use rtnetlink::MulticastGroup;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::cidr::Cidr;
+use super::config::NetworkConfig;
+use super::options::PodNetworkBackend;
 use super::podnet::PodSubnet;
 use super::podnet::connection::{NotificationStream, listen};
 use super::podnet::links::concerns_peers;
@@ -32,8 +34,10 @@ use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::reconcile::Object as _;
 use crate::reconcile::informer::{CacheSync as _, Informer, Informers, Subscription};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
+use kernel::LocalAddresses;
 use plan::Peer;
 use wireguard::{KEY_ANNOTATION, PublicKey};
 
@@ -43,37 +47,34 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(
 /// How long publishing the WireGuard key may delay the next sync.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How pod traffic is carried between nodes. Must be the same on all nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum PodNetworkMode {
-    /// VXLAN tunnel: works whenever the nodes can reach each other.
-    #[default]
-    Vxlan,
-    /// Direct routes: faster, but all nodes must be on the same L2 network.
-    HostGw,
-}
-
 /// Static configuration of inter-node routing.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// The name of this node's Node object.
-    pub node_name: String,
+pub(super) struct RouteSettings {
+    pub(super) node_name: String,
     /// The CIDR that contains the pod CIDRs of all nodes.
-    pub cluster: Cidr,
+    pub(super) cluster: Cidr,
     /// The CIDR of Service cluster IPs.
-    pub service: Cidr,
+    pub(super) service: Cidr,
     /// The address of the cluster DNS server.
-    pub dns: Ipv4Addr,
-    /// Whether to use VXLAN or direct routes.
-    pub mode: PodNetworkMode,
+    pub(super) dns: Ipv4Addr,
+    pub(super) backend: PodNetworkBackend,
+}
+
+impl RouteSettings {
+    pub(super) fn of(config: &NetworkConfig) -> Self {
+        Self {
+            node_name: config.node_name.clone(),
+            cluster: config.cluster_cidr,
+            service: config.service_cidr,
+            dns: config.cluster_dns,
+            backend: config.pod_network,
+        }
+    }
 }
 
 /// The state of the route sync loop. It survives a restart of the loop's task.
 struct RouteSync {
-    settings: Settings,
-    /// Whether WireGuard is used in place of `settings.mode`.
-    wireguard: bool,
+    settings: RouteSettings,
     client: SharedClient,
     nodes: Informer<Node>,
     wake: Arc<Notify>,
@@ -82,19 +83,10 @@ struct RouteSync {
 }
 
 /// Starts the route sync loop. This node's pod CIDR and MTU are published to `subnet`.
-pub fn start(
-    settings: Settings,
-    informers: &Informers,
-    subnet: watch::Sender<Option<PodSubnet>>,
-    tasks: &Tasks,
-) -> anyhow::Result<()> {
-    start_with(settings, false, informers.client(), informers, subnet, tasks)
-}
-
-/// Like [`start`], optionally over WireGuard. `client` publishes the node's public key.
-pub(super) fn start_with(
-    settings: Settings,
-    wireguard: bool,
+///
+/// `client` publishes the node's WireGuard key.
+pub(super) fn start_route_sync(
+    settings: RouteSettings,
     client: SharedClient,
     informers: &Informers,
     subnet: watch::Sender<Option<PodSubnet>>,
@@ -102,7 +94,9 @@ pub(super) fn start_with(
 ) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
     let wake = Arc::new(Notify::new());
-    let (trigger, cluster) = (wake.clone(), settings.cluster);
+
+    let trigger = wake.clone();
+    let cluster = settings.cluster;
     let subscription = nodes.subscribe(move |event| {
         // Ignore updates that change no address and no key, such as heartbeats.
         let peer = |node: Option<&Arc<Node>>| {
@@ -112,18 +106,13 @@ pub(super) fn start_with(
             trigger.notify_one();
         }
     });
+
     let notifications = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
     let trigger = wake.clone();
     tasks.spawn_once("link monitor", watch_links(notifications, trigger));
-    let peers = Arc::new(RouteSync {
-        settings,
-        wireguard,
-        client,
-        nodes,
-        wake,
-        subnet,
-        _subscription: subscription,
-    });
+
+    let peers =
+        Arc::new(RouteSync { settings, client, nodes, wake, subnet, _subscription: subscription });
     tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())
 }
@@ -137,6 +126,7 @@ async fn watch_links(mut notifications: NotificationStream, wake: Arc<Notify>) {
             NetlinkPayload::Overrun(_) => true,
             _ => false,
         };
+
         if relevant {
             wake.notify_one();
         }
@@ -151,7 +141,9 @@ impl RouteSync {
             () = self.nodes.synced() => {}
             () = stop.cancelled() => return Ok(()),
         }
-        let (mut failures, mut last_problem) = (0, String::new());
+
+        let mut retry = Retry::new(RETRY);
+        let mut last_problem = String::new();
         loop {
             let problem = match self.sync_once().await? {
                 Ok(()) => String::new(),
@@ -160,25 +152,28 @@ impl RouteSync {
             if !problem.is_empty() && problem != last_problem {
                 tracing::warn!("{problem}");
             }
-            failures = if problem.is_empty() { 0 } else { failures + 1 };
+
+            let retry_delay = retry.delay_if(!problem.is_empty());
             last_problem = problem;
             tokio::select! {
-                () = self.wait_for_change(failures) => {}
+                () = self.wait_for_change(retry_delay) => {}
+
                 () = stop.cancelled() => return Ok(()),
             }
         }
     }
 
     /// Waits for a Node or link change or, after a failed route sync, for the retry backoff.
-    async fn wait_for_change(&self, failures: u32) {
-        if failures > 0 {
-            // A failed sync may have applied some changes, whose netlink notifications would trigger the
-            // next sync at once. Sleep to avoid a busy loop.
-            tokio::time::sleep(RETRY.base).await;
-        }
+    async fn wait_for_change(&self, retry_delay: Option<Duration>) {
+        let Some(delay) = retry_delay else { return self.wake.notified().await };
+
+        // A failed sync may have applied some changes, whose netlink notifications would trigger the
+        // next sync at once. Sleep to avoid a busy loop.
+        tokio::time::sleep(RETRY.base).await;
+
         tokio::select! {
             () = self.wake.notified() => {}
-            () = tokio::time::sleep(RETRY.delay(failures)), if failures > 0 => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 
@@ -189,34 +184,30 @@ impl RouteSync {
         let local = Peer::of(&node, cluster);
         // Without a pod CIDR, the node has no pods and no source address for routes to other pods.
         let Some(range) = local.range else { return Ok(Ok(())) };
+
         let others =
             self.nodes.list("").into_iter().filter(|node| {
                 node.metadata.name.as_deref() != Some(self.settings.node_name.as_str())
             });
         let others: Vec<_> =
             others.map(|node| (Peer::of(&node, cluster), PublicKey::of(&node))).collect();
-        let (settings, wireguard) = (self.settings.clone(), self.wireguard);
+
         let known = self.subnet.borrow().map(|subnet| subnet.range);
-        let cidr_changed = known != Some(range);
-        let address = local.address;
-        let work = move || {
-            if wireguard {
-                // A node without a key gets no route.
-                let others = others.into_iter().filter_map(|(peer, key)| Some((peer, key?)));
-                let others: Vec<_> = others.collect();
-                return kernel::sync_wireguard(&settings, range, address, &others, cidr_changed);
-            }
-            let others: Vec<Peer> = others.into_iter().map(|(peer, _)| peer).collect();
-            let (subnet, result) = kernel::sync(&settings, range, address, &others, cidr_changed)?;
-            Ok((subnet, result, None))
-        };
-        let (subnet, routes_result, key) = tokio::task::spawn_blocking(work).await??;
+        let own =
+            LocalAddresses { range, address: local.address, cidr_changed: known != Some(range) };
+        let settings = self.settings.clone();
+        let synced =
+            tokio::task::spawn_blocking(move || kernel::sync_peers(&settings, own, others))
+                .await??;
+
+        let subnet = synced.subnet;
         let before = self.subnet.send_replace(Some(subnet));
         if before != Some(subnet) {
             tracing::info!(pods = %subnet.range, mtu = subnet.mtu, "pod CIDR configured");
         }
-        let published = self.publish_key(&node, key).await;
-        Ok(routes_result.and(published.context("failed to publish the node's WireGuard key")))
+
+        let published = self.publish_key(&node, synced.key).await;
+        Ok(synced.routes.and(published.context("failed to publish the node's WireGuard key")))
     }
 
     /// Sets or removes the public key in this node's Node object, unless it is already correct.
@@ -224,9 +215,12 @@ impl RouteSync {
         if PublicKey::of(node) == key {
             return Ok(());
         }
+
         let annotations = json!({KEY_ANNOTATION: key.map(PublicKey::to_base64)});
         let body = json!({"metadata": {"annotations": annotations}});
-        let (target, options) = (node.target(), WriteOptions::default());
+
+        let target = node.target();
+        let options = WriteOptions::default();
         let patch = self.client.patch(&target, PatchKind::Merge, body, &options);
         tokio::time::timeout(PUBLISH_TIMEOUT, patch).await??;
         Ok(())

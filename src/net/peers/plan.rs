@@ -29,17 +29,17 @@ impl Peer {
         let addresses = node.status.as_ref().and_then(|status| status.addresses.as_ref());
         let internal = addresses.into_iter().flatten().filter(|entry| entry.type_ == "InternalIP");
         let address = internal.filter_map(|entry| entry.address.parse::<Ipv4Addr>().ok()).next();
+
         let spec = node.spec.as_ref();
         let ranges = spec.and_then(|spec| spec.pod_cidrs.as_ref()).into_iter().flatten();
         let ranges = ranges.chain(spec.and_then(|spec| spec.pod_cidr.as_ref()));
         let range = ranges
             .filter_map(|text| text.parse::<Cidr>().ok())
             .find(|range| range.length() >= cluster.length() && cluster.contains(range.base()));
+
         Self { address, range }
     }
-}
 
-impl Peer {
     /// Returns the gateway address of the node's pods.
     pub fn gateway(&self) -> Option<Ipv4Addr> {
         gateway(self.range?)
@@ -96,7 +96,9 @@ pub struct LocalNode {
 
 /// Returns the desired state, and the IPs of the nodes that are unreachable without a tunnel.
 pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4Addr>) {
-    let (mut state, mut unreachable) = (State::default(), BTreeSet::new());
+    let mut state = State::default();
+    let mut unreachable = BTreeSet::new();
+
     for peer in peers {
         let (Some(node), Some(range)) = (peer.address, peer.range) else { continue };
         let usable = !node.is_loopback() && !node.is_unspecified() && !node.is_multicast();
@@ -108,6 +110,7 @@ pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4
         {
             continue;
         }
+
         if local_node.tunnel {
             let mac = tunnel_mac(node);
             state.neighbours.insert(node, mac);
@@ -116,9 +119,11 @@ pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4
             unreachable.insert(node);
             continue;
         }
+
         let over = if local_node.tunnel { OutputLink::Tunnel } else { OutputLink::Uplink };
         state.routes.insert(range, NextHop { over, node, source: Some(local_node.gateway) });
     }
+
     (state, unreachable.into_iter().collect())
 }
 
@@ -143,26 +148,27 @@ pub enum Step {
 /// routes that use them and removed after them, so that no route is ever incomplete.
 pub fn steps(actual: &State, desired: &State) -> Vec<Step> {
     let mut steps = Vec::new();
-    let new = |steps: &mut Vec<Step>| {
-        steps.extend(
-            added_or_changed(&desired.forwards, &actual.forwards)
-                .map(|(m, a)| Step::Forward(*m, *a)),
-        );
-        let neighbours = added_or_changed(&desired.neighbours, &actual.neighbours);
-        steps.extend(neighbours.map(|(a, m)| Step::Neighbour(*a, *m)));
-        steps.extend(
-            added_or_changed(&desired.routes, &actual.routes)
-                .map(|(to, next_hop)| Step::Route(*to, *next_hop)),
-        );
-    };
-    new(&mut steps);
-    steps.extend(keys_to_remove(&actual.routes, &desired.routes).map(|to| Step::NoRoute(*to)));
-    steps.extend(
-        keys_to_remove(&actual.neighbours, &desired.neighbours).map(|a| Step::NoNeighbour(*a)),
-    );
-    steps.extend(
-        keys_to_remove(&actual.forwards, &desired.forwards).map(|mac| Step::NoForward(*mac)),
-    );
+
+    for (mac, node) in added_or_changed(&desired.forwards, &actual.forwards) {
+        steps.push(Step::Forward(*mac, *node));
+    }
+    for (node, mac) in added_or_changed(&desired.neighbours, &actual.neighbours) {
+        steps.push(Step::Neighbour(*node, *mac));
+    }
+    for (to, next_hop) in added_or_changed(&desired.routes, &actual.routes) {
+        steps.push(Step::Route(*to, *next_hop));
+    }
+
+    for to in keys_to_remove(&actual.routes, &desired.routes) {
+        steps.push(Step::NoRoute(*to));
+    }
+    for node in keys_to_remove(&actual.neighbours, &desired.neighbours) {
+        steps.push(Step::NoNeighbour(*node));
+    }
+    for mac in keys_to_remove(&actual.forwards, &desired.forwards) {
+        steps.push(Step::NoForward(*mac));
+    }
+
     steps
 }
 

@@ -113,12 +113,14 @@ impl Device {
         if state.key.is_some() && state.port == TUNNEL_PORT {
             return Ok(state.key);
         }
+
         let mut message = self.message(CMD_SET_DEVICE);
         message.attr(DEVICE_LISTEN_PORT, &TUNNEL_PORT.to_ne_bytes());
         if state.key.is_none() {
             // The kernel turns any 32 random bytes into a valid key.
             message.attr(DEVICE_PRIVATE_KEY, &rand::random::<[u8; 32]>());
         }
+
         self.socket.request(&format!("listen on {TUNNEL_PORT}/udp for WireGuard"), message)?;
         Ok(self.read()?.key)
     }
@@ -129,6 +131,7 @@ impl Device {
         let removed = actual.keys().filter(|key| !desired.contains_key(*key));
         let changed = desired.iter().filter(|(key, peer)| actual.get(*key) != Some(*peer));
         let changed = changed.map(|(key, peer)| (key, Some(peer)));
+
         for (key, peer) in removed.map(|key| (key, None)).chain(changed) {
             let mut message = self.message(CMD_SET_DEVICE);
             message.nest(DEVICE_PEERS, |list| {
@@ -150,6 +153,7 @@ impl Device {
         let parts = self.socket.dump("read the WireGuard link", &request, |parts, received| {
             parts.push(received.payload.get(4..).unwrap_or(&[]).to_vec());
         })?;
+
         let mut state = DeviceState::default();
         for attr in parts.iter().flat_map(|part| attrs(part)) {
             match (attr.kind, attr.value) {
@@ -169,6 +173,7 @@ impl Device {
 fn encode_peer(entry: &mut Message, key: &PublicKey, peer: Option<&PeerConfig>) {
     let flags = if peer.is_some() { PEER_FLAG_REPLACE_ALLOWED_IPS } else { PEER_FLAG_REMOVE };
     entry.attr(PEER_PUBLIC_KEY, &key.0).attr(PEER_FLAGS, &flags.to_ne_bytes());
+
     let Some(peer) = peer else { return };
     if let Some(endpoint) = peer.endpoint {
         // A `struct sockaddr_in`.
@@ -178,6 +183,7 @@ fn encode_peer(entry: &mut Message, key: &PublicKey, peer: Option<&PeerConfig>) 
         address[4..8].copy_from_slice(&endpoint.ip().octets());
         entry.attr(PEER_ENDPOINT, &address);
     }
+
     entry.nest(PEER_ALLOWED_IPS, |list| {
         for range in &peer.allowed_ips {
             list.nest(0, |item| {
@@ -194,11 +200,13 @@ fn decode_peer(entry: Attr<'_>, peers: &mut Peers) {
     let Some(key) = value_of(entry, PEER_PUBLIC_KEY).and_then(PublicKey::from_bytes) else {
         return;
     };
+
     let peer = peers.entry(key).or_default();
     if let Some(&[_, _, high, low, a, b, c, d, ..]) = value_of(entry, PEER_ENDPOINT) {
         let port = u16::from_be_bytes([high, low]);
         peer.endpoint = Some(SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), port));
     }
+
     for item in attrs(value_of(entry, PEER_ALLOWED_IPS).unwrap_or(&[])) {
         if let (Some(&[a, b, c, d]), Some(&[length])) =
             (value_of(item, ALLOWED_IP_ADDRESS), value_of(item, ALLOWED_IP_LENGTH))

@@ -40,12 +40,14 @@ impl Connection {
     /// Opens a socket in this thread's network namespace.
     pub fn open() -> Result<Self> {
         let runtime = new_tokio_runtime()?;
+
         let entered = runtime.enter();
         let (mut driver, handle, _) = rtnetlink::new_connection()?;
         // Receive `NLMSG_DONE` too: it may carry `NLM_F_DUMP_INTR`, which marks a dump as interrupted.
         driver.set_forward_done(true);
         let ended = spawn_driver(driver)?;
         drop(entered);
+
         Ok(Self { handle, ended, runtime })
     }
 
@@ -95,7 +97,9 @@ impl Connection {
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
         let mut responses =
             self.handle.clone().request(request).map_err(|_| connection_closed_error(operation))?;
-        let (mut found, mut consistent) = (Vec::new(), true);
+
+        let mut found = Vec::new();
+        let mut consistent = true;
         while let Some(response) = responses.next().await {
             consistent &= response.header.flags & NLM_F_DUMP_INTR == 0;
             match response.payload {
@@ -108,6 +112,7 @@ impl Connection {
                 _ => {}
             }
         }
+
         Err(connection_closed_error(operation))
     }
 }
@@ -122,10 +127,12 @@ impl Listener {
     /// Joins the multicast group.
     pub fn open(group: MulticastGroup) -> Result<Self> {
         let runtime = new_tokio_runtime()?;
+
         let entered = runtime.enter();
         let (driver, _, notifications) = rtnetlink::new_multicast_connection(&[group])?;
         spawn_driver(driver)?;
         drop(entered);
+
         Ok(Self { notifications, runtime })
     }
 
@@ -164,6 +171,7 @@ impl Listener {
 pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<NotificationStream> {
     let (mut driver, _, notifications) = rtnetlink::new_multicast_connection(groups)?;
     prepare(driver.socket_mut().socket_mut())?;
+
     let stop = tasks.stop_token();
     tasks.spawn_once("rtnetlink monitor", async move {
         tokio::select! {
@@ -171,6 +179,7 @@ pub fn listen(groups: &[MulticastGroup], tasks: &Tasks) -> Result<NotificationSt
             () = stop.cancelled() => {}
         }
     });
+
     Ok(notifications)
 }
 
@@ -182,6 +191,7 @@ fn new_tokio_runtime() -> Result<Runtime> {
 /// that task exits.
 fn spawn_driver(mut driver: Driver) -> Result<Arc<AtomicBool>> {
     prepare(driver.socket_mut().socket_mut())?;
+
     let ended = Arc::new(AtomicBool::new(false));
     let flag = ended.clone();
     Tasks::new().spawn_once("rtnetlink", async move {

@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use super::links::POD_LINK_PREFIX;
+use crate::net::conntrack::SERVICE_MARK;
+use crate::net::host_files::read_or_empty;
 use crate::net::netlink::Socket;
 use crate::net::nft::ruleset::{Expression, TableId, nested_verdict};
 use crate::net::nft::{Expr, Transaction, Verdict, chains, rules};
-
-use super::links::POD_LINK_PREFIX;
-use crate::net::proxy::layout::SERVICE_MARK;
 
 /// The table that contains DOCKER-USER.
 pub const TABLE: &str = "filter";
@@ -59,8 +59,7 @@ pub enum Backend {
 
 /// Returns whether the legacy `filter` table exists.
 fn legacy_filter_table_exists() -> bool {
-    let tables = std::fs::read_to_string(LEGACY_TABLES).unwrap_or_default();
-    tables.lines().any(|table| table == TABLE)
+    read_or_empty(LEGACY_TABLES).lines().any(|table| table == TABLE)
 }
 
 /// Returns the output of `iptables-legacy -S`, or `None` if there is no legacy `filter` table.
@@ -108,7 +107,9 @@ pub fn count() -> anyhow::Result<usize> {
 
 /// Returns the number of our rules in each chain that has any.
 pub(crate) fn count_by_chain() -> anyhow::Result<BTreeMap<&'static str, usize>> {
-    let (mut socket, listing) = (Socket::open()?, list_legacy_rules()?.unwrap_or_default());
+    let mut socket = Socket::open()?;
+    let listing = list_legacy_rules()?.unwrap_or_default();
+
     let mut counts = BTreeMap::new();
     for chain in CHAINS {
         let count =
@@ -190,7 +191,9 @@ fn nft_rule_handles(socket: &mut Socket, chain: &str) -> anyhow::Result<Vec<u64>
 
 /// Returns the arguments of each of our rules in a legacy chain.
 fn legacy_rules<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
-    let (prefix, suffix) = (format!("-A {chain} "), format!("--comment {LABEL} -j ACCEPT"));
+    let prefix = format!("-A {chain} ");
+    let suffix = format!("--comment {LABEL} -j ACCEPT");
+
     let all = listing.lines().filter_map(|line| line.strip_prefix(&prefix));
     all.filter(|rule| rule.ends_with(&suffix)).collect()
 }
@@ -206,6 +209,7 @@ fn ensure_legacy() -> anyhow::Result<bool> {
     // Pods start concurrently, and each would otherwise add its own copy of the rules.
     static UPDATE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _update = UPDATE.lock();
+
     let Some(listing) = list_legacy_rules()? else { return Ok(false) };
     set_legacy_rules(&listing, legacy_chain(&listing))
 }
@@ -220,6 +224,7 @@ fn set_nft_rules(socket: &mut Socket, wanted: Option<&str>) -> anyhow::Result<bo
         if handles.len() == needed.len() {
             continue;
         }
+
         for handle in handles {
             transaction.delete_rule(chain, handle);
         }
@@ -230,6 +235,7 @@ fn set_nft_rules(socket: &mut Socket, wanted: Option<&str>) -> anyhow::Result<bo
             });
         }
     }
+
     let changed = !transaction.is_empty();
     transaction.commit(socket, "update the rules for pod traffic in the table `ip filter`")?;
     Ok(log_change(changed, Backend::Nftables, wanted))
@@ -244,16 +250,19 @@ fn set_legacy_rules(listing: &str, wanted: Option<&str>) -> anyhow::Result<bool>
         if existing.len() == needed.len() {
             continue;
         }
+
         for rule in existing {
             commands.push(["-D", chain].into_iter().chain(rule.split(' ')).collect());
         }
         let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
         commands.extend(needed.iter().map(|rule| [&["-I", chain][..], rule.0, &label].concat()));
     }
+
     for arguments in &commands {
         let done = run_iptables_legacy(arguments)?.is_some();
         anyhow::ensure!(done, "`{IPTABLES_LEGACY} {}` failed", arguments.join(" "));
     }
+
     Ok(log_change(!commands.is_empty(), Backend::Legacy, wanted))
 }
 

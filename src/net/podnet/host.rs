@@ -7,7 +7,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
-use crate::net::proxy::layout::ClusterCidrs;
+use crate::net::config::ClusterCidrs;
 use crate::stdx::cidr::Cidr;
 
 use super::links::{Link, Links, NODE_LINK, NODE_LINK_PEER, POD_LINK_PREFIX, ROUTE_PROTOCOL};
@@ -22,18 +22,22 @@ pub const MTU_DEFAULT: u32 = 1500;
 pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyhow::Result<()> {
     check_route_overlap(links, ranges)?;
     links.add_unreachable_route(ranges.cluster)?;
+
     if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
         fs::write(IP_FORWARD, "1")?;
         tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
     }
+
     let index = links.ensure_node_link()?;
     links.add_address(index, dns)?;
+
     let routed = links.routes()?.iter().any(|route| {
         route.protocol == ROUTE_PROTOCOL && route.to == ranges.service && route.link == index
     });
     if !routed {
         links.add_route(ranges.service, index, None, None)?;
     }
+
     tracing::info!(link = NODE_LINK, pods = %ranges.cluster, services = %ranges.service, %dns,
         "host network configured");
     Ok(())
@@ -48,6 +52,7 @@ pub fn set_gateway(
     gateway: Ipv4Addr,
 ) -> anyhow::Result<()> {
     let index = links.ensure_node_link()?;
+
     // Update the route before removing the old address: the kernel deletes routes that lose their source.
     links.add_address(index, gateway)?;
     links.add_route(service, index, None, Some(gateway))?;
@@ -66,11 +71,13 @@ pub fn uplink(
         .addresses()?
         .into_iter()
         .find(|assigned| Some(assigned.address) == address && !assigned.address.is_loopback());
+
     if let Some(assigned) = assigned
         && let Some(link) = all.into_iter().find(|link| link.index == assigned.link)
     {
         return Ok(Some((link, Some(Cidr::new(assigned.address, assigned.length)))));
     }
+
     Ok(links.uplink()?.map(|link| (link, None)))
 }
 
@@ -83,10 +90,12 @@ fn route_shadows_range(route: Cidr, range: Cidr) -> bool {
 /// Fails if a route that clusterd did not create lies within the cluster CIDR or the Service CIDR.
 pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::Result<()> {
     let names = links.links()?;
+
     for route in links.routes()? {
         if route.protocol == ROUTE_PROTOCOL || route.to.length() == 0 {
             continue;
         }
+
         for (what, flag, range) in [
             ("pod", "--cluster-cidr", ranges.cluster),
             ("Service", "--service-cidr", ranges.service),
@@ -113,6 +122,7 @@ pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
             found.push(format!("link {} {}", link.name, link.alias).trim_end().to_owned());
         }
     }
+
     for route in links.routes()? {
         if route.protocol == ROUTE_PROTOCOL {
             found.push(format!("route {}", route.to));
@@ -128,6 +138,7 @@ pub fn remove(links: &mut Links) -> anyhow::Result<()> {
             links.remove_link(&link.name)?;
         }
     }
+
     for route in links.routes()? {
         if route.protocol == ROUTE_PROTOCOL {
             links.remove_route(&route)?;

@@ -58,10 +58,17 @@ impl Lease {
     /// it sets up the pod's network again.
     pub fn from_label(label: &str) -> Option<Self> {
         let mut words = label.strip_prefix("clusterd pod ")?.split(' ');
-        let (uid, netns) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
+        let uid = words.next()?.to_owned();
+        let netns = words.next()?.parse().ok()?;
         let (namespace, name) = words.next()?.split_once('/')?;
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
-        Some(Self { uid, netns, namespace, name, ports: Vec::new() })
+
+        Some(Self {
+            uid,
+            netns,
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            ports: Vec::new(),
+        })
     }
 }
 
@@ -90,12 +97,21 @@ pub struct Ipam {
     last: Option<Ipv4Addr>,
 }
 
+/// Returns `None` for a file that is unusable. The lease is then restored from the link's alias.
+fn read_lease_file(path: &Path) -> Option<Lease> {
+    let lease = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    lease
+        .inspect_err(|error| tracing::debug!(path = %path.display(), %error, "unusable lease file"))
+        .ok()
+}
+
 impl Ipam {
     /// Loads the lease files and reconciles them with `live`, the address and alias of each existing pod
     /// link.
     pub fn open(directory: &Path, live: &[(Ipv4Addr, String)]) -> Result<Self, Error> {
         let io = |source| Error::Io { path: directory.to_owned(), source };
         fs::create_dir_all(directory).map_err(io)?;
+
         let mut ipam =
             Self { directory: directory.to_owned(), leases: BTreeMap::new(), last: None };
         let mut newest = None;
@@ -107,25 +123,30 @@ impl Ipam {
                 fs::remove_file(entry.path()).map_err(io)?;
                 continue;
             };
+
+            // Allocation continues after the address that was written last.
             let modified_at = entry.metadata().and_then(|meta| meta.modified()).ok();
             if modified_at > newest {
-                (newest, ipam.last) = (modified_at, Some(address));
+                newest = modified_at;
+                ipam.last = Some(address);
             }
-            let lease = fs::read(entry.path()).ok();
-            match lease.and_then(|bytes| serde_json::from_slice::<Lease>(&bytes).ok()) {
+
+            match read_lease_file(&entry.path()) {
                 Some(lease) if live.iter().any(|(alive, _)| *alive == address) => {
                     ipam.leases.insert(address, lease);
                 }
                 _ => fs::remove_file(entry.path()).map_err(io)?,
             }
         }
+
         for (address, label) in live {
-            if let (false, Some(lease)) =
-                (ipam.leases.contains_key(address), Lease::from_label(label))
+            if !ipam.leases.contains_key(address)
+                && let Some(lease) = Lease::from_label(label)
             {
                 ipam.persist(*address, lease)?;
             }
         }
+
         Ok(ipam)
     }
 
@@ -166,6 +187,7 @@ impl Ipam {
             }
             _ => {}
         }
+
         self.leases.remove(&address);
         Ok(())
     }
@@ -174,6 +196,7 @@ impl Ipam {
         // Skip the last address, which some programs treat as the broadcast address.
         let usable = range.size().checked_sub(FIRST_POD_INDEX + 1).filter(|count| *count > 0)?;
         let after = self.last.and_then(|last| range.index(last)).unwrap_or(FIRST_POD_INDEX - 1);
+
         (0..usable)
             .filter_map(|step| {
                 let offset = (after + 1 + step).saturating_sub(FIRST_POD_INDEX) % usable;
@@ -194,6 +217,7 @@ impl Ipam {
         let mut file = fs::File::create(&temp_path)?;
         file.write_all(&serde_json::to_vec(lease)?)?;
         file.sync_data()?;
+
         fs::rename(&temp_path, path)?;
         fs::File::open(&self.directory)?.sync_data()
     }

@@ -111,8 +111,15 @@ impl Route {
     /// Returns a route for use in a delete request. It matches clusterd's route to the CIDR `to` on any
     /// interface.
     pub fn to(to: Cidr) -> Self {
-        let (protocol, kind) = (ROUTE_PROTOCOL, RouteType::Unicast);
-        Self { to, link: 0, protocol, metric: 0, gateway: None, source: None, kind }
+        Self {
+            to,
+            link: 0,
+            protocol: ROUTE_PROTOCOL,
+            metric: 0,
+            gateway: None,
+            source: None,
+            kind: RouteType::Unicast,
+        }
     }
 }
 
@@ -166,12 +173,14 @@ impl Links {
             .address(pod_mac(pod).to_vec())
             .setns_by_fd(netns.as_raw_fd())
             .build();
+
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(&name)
             .mtu(mtu)
             .address(host_mac(pod).to_vec())
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .build();
+
         self.add_link(&name, pair)
     }
 
@@ -185,6 +194,7 @@ impl Links {
         if self.link(NODE_LINK)?.is_none() {
             self.add_link(NODE_LINK, LinkVeth::new(NODE_LINK, NODE_LINK_PEER).build())?;
         }
+
         let mut index = 0;
         for link in self.links()? {
             if link.name == NODE_LINK || link.name == NODE_LINK_PEER {
@@ -243,11 +253,13 @@ impl Links {
     pub fn set_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
         let assigned: Vec<InterfaceAddress> =
             self.addresses()?.into_iter().filter(|entry| entry.link == link).collect();
+
         for address in
             wanted.iter().filter(|want| assigned.iter().all(|entry| entry.address != **want))
         {
             self.add_address(link, *address)?;
         }
+
         for old in assigned.iter().filter(|entry| !wanted.contains(&entry.address)) {
             self.remove_address(link, old.address)?;
         }
@@ -266,6 +278,7 @@ impl Links {
         if link.mtu == mtu {
             return Ok(());
         }
+
         let change = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
         let request = self.kernel.handle().link().change(change).execute();
         self.kernel.run(&format!("set the MTU of {}", link.name), request)
@@ -295,6 +308,7 @@ impl Links {
         if let Some(source) = source {
             route = route.pref_source(source);
         }
+
         let request = self.kernel.handle().route().add(route.build()).replace().execute();
         self.kernel.run(&format!("add route to {to}"), request)
     }
@@ -318,6 +332,7 @@ impl Links {
         if route.link != 0 {
             message = message.output_interface(route.link);
         }
+
         let request = self.kernel.handle().route().del(message.build()).execute();
         let result = self.kernel.run(&format!("remove route to {}", route.to), request);
         ignore_errno(result, &[libc::ESRCH])
@@ -333,6 +348,7 @@ impl Links {
             })
             .min_by_key(|route| route.metric);
         let Some(best) = best else { return Ok(None) };
+
         Ok(self.links()?.into_iter().find(|link| link.index == best.link))
     }
 }
@@ -360,15 +376,10 @@ impl LinkMonitor {
 /// Returns whether a notification may affect the routes to other nodes: a change to a non-pod link, or
 /// the deletion of one of our gateway routes.
 pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
-    let link = |entry: &LinkMessage| {
-        let name = entry.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.as_str()),
-            _ => None,
-        });
-        name.is_none_or(|name| address_of_link(name).is_none())
-    };
     match message {
-        RouteNetlinkMessage::NewLink(entry) | RouteNetlinkMessage::DelLink(entry) => link(entry),
+        RouteNetlinkMessage::NewLink(entry) | RouteNetlinkMessage::DelLink(entry) => {
+            !is_pod_link(entry)
+        }
         RouteNetlinkMessage::DelRoute(entry) => {
             u8::from(entry.header.protocol) == ROUTE_PROTOCOL
                 && entry.attributes.iter().any(|attr| matches!(attr, RouteAttribute::Gateway(_)))
@@ -377,10 +388,20 @@ pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
     }
 }
 
+fn is_pod_link(entry: &LinkMessage) -> bool {
+    let name = entry.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name.as_str()),
+        _ => None,
+    });
+    name.and_then(address_of_link).is_some()
+}
+
 fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
     let RouteNetlinkMessage::NewLink(entry) = entry else { return None };
+
     let up = entry.header.flags.contains(LinkFlags::Up);
     let mut link = Link { index: entry.header.index, up, ..Link::default() };
+
     for attribute in entry.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -396,7 +417,9 @@ fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
 
 fn parse_address(entry: RouteNetlinkMessage) -> Option<InterfaceAddress> {
     let RouteNetlinkMessage::NewAddress(entry) = entry else { return None };
-    let (mut local, mut peer_address) = (None, None);
+
+    let mut local = None;
+    let mut peer_address = None;
     for attribute in &entry.attributes {
         match attribute {
             AddressAttribute::Local(IpAddr::V4(address)) => local = Some(*address),
@@ -404,8 +427,12 @@ fn parse_address(entry: RouteNetlinkMessage) -> Option<InterfaceAddress> {
             _ => {}
         }
     }
-    let (length, link) = (entry.header.prefix_len, entry.header.index);
-    Some(InterfaceAddress { address: local.or(peer_address)?, length, link })
+
+    Some(InterfaceAddress {
+        address: local.or(peer_address)?,
+        length: entry.header.prefix_len,
+        link: entry.header.index,
+    })
 }
 
 fn parse_route(entry: RouteNetlinkMessage) -> Option<Route> {
@@ -414,8 +441,12 @@ fn parse_route(entry: RouteNetlinkMessage) -> Option<Route> {
     if header.table != RouteHeader::RT_TABLE_MAIN {
         return None;
     }
+
     let mut to = Ipv4Addr::UNSPECIFIED;
-    let (mut link, mut metric, mut gateway, mut source) = (0, 0, None, None);
+    let mut link = 0;
+    let mut metric = 0;
+    let mut gateway = None;
+    let mut source = None;
     for attribute in &entry.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => to = *address,
@@ -426,8 +457,17 @@ fn parse_route(entry: RouteNetlinkMessage) -> Option<Route> {
             _ => {}
         }
     }
-    let (to, kind) = (Cidr::new(to, header.destination_prefix_length), header.kind);
-    Some(Route { to, link, protocol: header.protocol.into(), metric, gateway, source, kind })
+
+    let to = Cidr::new(to, header.destination_prefix_length);
+    Some(Route {
+        to,
+        link,
+        protocol: header.protocol.into(),
+        metric,
+        gateway,
+        source,
+        kind: header.kind,
+    })
 }
 
 /// Returns the name of the host-side link of the pod at `address`.
@@ -466,6 +506,7 @@ pub(super) fn encode_pod_link_settings() -> LinkAttribute {
         .map(|(setting, value)| DefaultNla::new(setting, value.to_ne_bytes().to_vec()));
     let mut bytes = vec![0; settings.as_slice().buffer_len()];
     settings.as_slice().emit(&mut bytes);
+
     let inet = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF | NLA_F_NESTED, bytes));
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![inet])])
 }
@@ -483,24 +524,6 @@ pub(super) fn ignore_errno(result: Result<()>, errors: &[i32]) -> Result<()> {
 pub use self::InterfaceAddress as Held;
 #[doc(hidden)]
 pub use self::LinkMonitor as Notices;
-
-// Former method names, kept for compatibility.
-impl Links {
-    #[doc(hidden)]
-    pub fn add_guard(&mut self, range: Cidr) -> Result<()> {
-        self.add_unreachable_route(range)
-    }
-
-    #[doc(hidden)]
-    pub fn keep_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
-        self.set_addresses(link, wanted)
-    }
-
-    #[doc(hidden)]
-    pub fn try_pair(&mut self) -> Result<()> {
-        self.probe_veth()
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@
 
 pub mod connection;
 pub mod docker_user;
+pub(super) mod hooks;
 pub mod host;
 pub mod ipam;
 pub mod links;
@@ -14,7 +15,7 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,10 +27,9 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::{Notify, watch};
 
 use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
-use crate::net::dns::pods::PodResolvers;
-use crate::net::policy::Enforcer;
 use crate::stdx::cidr::Cidr;
 
+use hooks::{PolicyHooks, ResolverHooks};
 use ipam::{Ipam, Lease};
 use links::{LinkMonitor, Links, POD_INTERFACE, address_of_link, host_mac, pod_link, pod_mac};
 
@@ -59,8 +59,8 @@ pub struct Network {
     subnet: watch::Receiver<Option<PodSubnet>>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
-    policies: Option<Arc<Enforcer>>,
-    resolvers: Option<Arc<PodResolvers>>,
+    policies: Option<Arc<dyn PolicyHooks>>,
+    resolvers: Option<Arc<dyn ResolverHooks>>,
 }
 
 impl Network {
@@ -82,19 +82,21 @@ impl Network {
                 links.remove_link(&link.name)?;
             }
         }
+
         let ipam = Ipam::open(directory, &live)?;
         tracing::info!(pods = ipam.leases().len(), "pod network initialized");
+
         let ipam = Arc::new(Mutex::new(ipam));
         Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None, resolvers: None })
     }
 
     /// Returns a pod network that applies a pod's policies before it creates the pod's link.
-    pub(super) fn with_policies(self, policies: Arc<Enforcer>) -> Self {
+    pub(super) fn with_policies(self, policies: Arc<dyn PolicyHooks>) -> Self {
         Self { policies: Some(policies), ..self }
     }
 
     /// Returns a pod network that gives the pods of stacks Docker's resolver.
-    pub(super) fn with_resolvers(self, resolvers: Arc<PodResolvers>) -> Self {
+    pub(super) fn with_resolvers(self, resolvers: Arc<dyn ResolverHooks>) -> Self {
         Self { resolvers: Some(resolvers), ..self }
     }
 
@@ -105,10 +107,10 @@ impl Network {
     /// Returns all host port mappings, each with its pod's IP.
     pub fn host_ports(&self) -> Vec<(Ipv4Addr, PortMapping)> {
         let ipam = self.ipam.lock();
-        let of = |(address, lease): (&Ipv4Addr, &Lease)| {
-            lease.ports.iter().map(|port| (*address, port.clone())).collect::<Vec<_>>()
-        };
-        ipam.leases().iter().flat_map(of).collect()
+        let leases = ipam.leases().iter();
+        leases
+            .flat_map(|(address, lease)| lease.ports.iter().map(|port| (*address, port.clone())))
+            .collect()
     }
 
     /// Waits until the result of [`Network::host_ports`] may have changed.
@@ -134,10 +136,12 @@ impl Network {
         let netns = File::open(path).with_context(|| format!("open {}", path.display()))?;
         let inode = netns.metadata()?.ino();
         let gateway = self::gateway(range).context("the node's pod CIDR is too small")?;
+
         let mut links = Links::open()?;
         if let Err(error) = docker_user::ensure_before_pod() {
             tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
         }
+
         let lease = Lease::new(pod, inode, ports);
         let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;
         let result =
@@ -149,6 +153,7 @@ impl Network {
             links.remove_link(&pod_link(address))?;
             return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
         }
+
         if let Some(resolvers) = &self.resolvers
             && let Err(error) = resolvers.attach(&pod.uid, address, netns)
         {
@@ -158,6 +163,7 @@ impl Network {
         if !ports.is_empty() {
             self.ports_changed.notify_one();
         }
+
         tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "set up pod network");
         Ok(address)
     }
@@ -174,6 +180,7 @@ impl Network {
         if links.link(&pod_link(address))?.is_some() {
             return Ok(());
         }
+
         if let Some(policies) = &self.policies {
             policies.apply_to_new_pod(&pod.namespace)?;
         }
@@ -192,6 +199,7 @@ impl Network {
             let ipam = self.ipam.lock();
             ipam.of(&lease.uid).map(|(address, existing)| (address, existing.netns))
         };
+
         match existing {
             Some((address, netns)) if netns == lease.netns => {
                 self.ipam.lock().renew(address, lease.clone())?;
@@ -204,6 +212,7 @@ impl Network {
             }
             None => {}
         }
+
         Ok(self.ipam.lock().allocate(range, lease.clone())?)
     }
 
@@ -220,14 +229,17 @@ impl Network {
         let existing =
             self.ipam.lock().of(uid).map(|(address, lease)| (address, lease.ports.len()));
         let Some((address, ports)) = existing else { return Ok(()) };
+
         Links::open()?.remove_link(&pod_link(address))?;
         self.release(address)?;
+
         if let Some(policies) = &self.policies {
             policies.addresses_changed();
         }
         if ports > 0 {
             self.ports_changed.notify_one();
         }
+
         tracing::debug!(uid, %address, "removed pod veth and released pod IP");
         Ok(())
     }
@@ -242,16 +254,21 @@ impl PodNetwork for Network {
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses> {
         let subnet = self.wait_for_subnet().await?;
-        let (this, pod, netns): (Self, PodRef, PathBuf) =
-            (self.clone(), pod.clone(), netns.to_owned());
+
+        let this = self.clone();
+        let pod = pod.clone();
+        let netns = netns.to_owned();
         let ports = ports.to_vec();
-        let attach = move || this.attach_blocking(&pod, &netns, &ports, subnet);
-        let address = tokio::task::spawn_blocking(attach).await??;
+        let address =
+            tokio::task::spawn_blocking(move || this.attach_blocking(&pod, &netns, &ports, subnet))
+                .await??;
+
         Ok(PodAddresses { ips: vec![IpAddr::V4(address)] })
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {
-        let (this, uid) = (self.clone(), uid.to_owned());
+        let this = self.clone();
+        let uid = uid.to_owned();
         tokio::task::spawn_blocking(move || this.detach_blocking(&uid)).await?
     }
 
@@ -298,12 +315,15 @@ fn configure_pod_veth_pair(
 ) -> anyhow::Result<()> {
     let name = pod_link(address);
     disable_ipv6(&name);
+
     let link = links.link(&name)?.with_context(|| format!("link {name} disappeared"))?;
     links.set_mtu(&link, mtu)?;
     links.configure_pod_link(&link, &lease.label())?;
+
     links.add_address(link.index, gateway)?;
     links.add_neighbour(link.index, address, pod_mac(address))?;
     links.add_route(Cidr::new(address, 32), link.index, None, Some(gateway))?;
+
     let mut monitor = LinkMonitor::open()?;
     let netns = netns.try_clone()?;
     // Use a short-lived thread, so that no pooled thread is left in the pod's network namespace.
@@ -312,6 +332,7 @@ fn configure_pod_veth_pair(
         configure_pod_netns(address, gateway, mtu)
     })?;
     thread.join().map_err(|_| anyhow::anyhow!("the thread in the pod's namespace panicked"))??;
+
     // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
     let running = links.link(&name)?.is_some_and(|link| link.running);
     if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
@@ -329,9 +350,11 @@ fn configure_pod_netns(address: Ipv4Addr, gateway: Ipv4Addr, mtu: u32) -> anyhow
             links.up(link.index, &link.name)?;
         }
     }
+
     let link = all.iter().find(|link| link.name == POD_INTERFACE);
     let link = link.with_context(|| format!("the pod has no {POD_INTERFACE}"))?;
     links.set_mtu(link, mtu)?;
+
     links.add_address(link.index, address)?;
     links.add_neighbour(link.index, gateway, host_mac(address))?;
     links.add_route(Cidr::new(gateway, 32), link.index, None, None)?;

@@ -47,12 +47,14 @@ impl Links {
                 self.link(TUNNEL_LINK)?.unwrap_or_default()
             }
         };
+
         if link.mac != mac || link.mtu != mtu || !link.up {
             let change = LinkUnspec::new_with_index(link.index).mtu(mtu).address(mac.to_vec());
             let change = change.append_extra_attribute(encode_pod_link_settings()).up().build();
             let request = self.kernel.handle().link().change(change).execute();
             self.kernel.run(&format!("configure {TUNNEL_LINK}"), request)?;
         }
+
         self.set_addresses(link.index, &[address])?;
         Ok(link.index)
     }
@@ -143,7 +145,9 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4
     if header.ifindex != link || header.state != NeighbourState::Permanent {
         return None;
     }
-    let (mut address, mut mac) = (None, None);
+
+    let mut address = None;
+    let mut mac = None;
     for attribute in &entry.attributes {
         match attribute {
             NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(*ip),
@@ -155,27 +159,10 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4
             _ => {}
         }
     }
+
     Some((address?, mac?))
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::VXLAN_OVERHEAD_BYTES as TUNNEL_BYTES;
-
-// Former method names, kept for compatibility.
-impl Links {
-    #[doc(hidden)]
-    pub fn forwards(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
-        self.fdb_entries(link)
-    }
-
-    #[doc(hidden)]
-    pub fn add_forward(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
-        self.add_fdb_entry(link, mac, to)
-    }
-
-    #[doc(hidden)]
-    pub fn remove_forward(&mut self, link: u32, mac: Mac) -> Result<()> {
-        self.remove_fdb_entry(link, mac)
-    }
-}

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -20,9 +21,10 @@ use super::{Settings, TABLE, conntrack};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE, group_of_slice};
 use crate::net::netlink::Notifications;
+use crate::net::nft::{self, NFTABLES_GROUP};
 use crate::net::peers::plan::Peer;
+use crate::net::podnet::hooks::PolicyHooks;
 use crate::net::podnet::ipam::Ipam;
-use crate::net::{NFTABLES_GROUP, nft};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Informers, Object};
 
@@ -58,7 +60,7 @@ enum ExternalChange {
 }
 
 /// Enforces the policies on this node.
-pub(crate) struct Enforcer {
+pub(super) struct Enforcer {
     settings: Settings,
     client: SharedClient,
     policies: Informer<NetworkPolicy>,
@@ -71,7 +73,7 @@ pub(crate) struct Enforcer {
     has_table: AtomicBool,
     /// The netlink port ID of our own transactions.
     own_port: AtomicU32,
-    /// Whether the master refused the last list of policies, as one of release d591c38 does.
+    /// Whether the master refused the last list of policies, as one of an older release does.
     is_forbidden: AtomicBool,
     startup_deadline: Instant,
     wake: Arc<Notify>,
@@ -87,10 +89,15 @@ impl Enforcer {
     ) -> Self {
         let policies: Informer<NetworkPolicy> =
             if settings.disabled { Informer::detached() } else { informers.of() };
-        let (slices, nodes) = (informers.of::<EndpointSlice>(), informers.of::<Node>());
+        let slices = informers.of::<EndpointSlice>();
+        let nodes = informers.of::<Node>();
         slices.add_index(&BY_GROUP);
-        let (wake, cluster) = (Arc::new(Notify::new()), settings.cluster);
-        let (on_policy, on_slice, on_node) = (wake.clone(), wake.clone(), wake.clone());
+
+        let cluster = settings.cluster;
+        let wake = Arc::new(Notify::new());
+        let on_policy = wake.clone();
+        let on_slice = wake.clone();
+        let on_node = wake.clone();
         let subscriptions = [
             policies.subscribe(move |_| on_policy.notify_one()),
             slices.subscribe(move |event| {
@@ -105,6 +112,7 @@ impl Enforcer {
                 }
             }),
         ];
+
         Self {
             settings,
             client: informers.client(),
@@ -122,13 +130,16 @@ impl Enforcer {
             _subscriptions: subscriptions,
         }
     }
+}
 
-    /// Replaces the kubelet's pods.
-    pub(crate) fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
+#[async_trait]
+impl PolicyHooks for Enforcer {
+    fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
         let old = self.kubelet_pods.send_replace(KubeletPods { pods, is_complete });
         if self.policies.is_empty() {
             return;
         }
+
         let has_same_labels = |(old, new): (&Arc<Pod>, &Arc<Pod>)| {
             old.uid() == new.uid() && old.metadata.labels == new.metadata.labels
         };
@@ -139,21 +150,19 @@ impl Enforcer {
         }
     }
 
-    /// Requests a sync after a pod's address was allocated or released.
-    pub(crate) fn addresses_changed(&self) {
+    fn addresses_changed(&self) {
         if !self.policies.is_empty() {
             self.wake.notify_one();
         }
     }
 
-    /// Waits until the cache has all policies that exist in a namespace now. Pods and policies arrive by
-    /// different watches, so a pod can arrive before an older policy.
-    pub(crate) async fn wait_for_policies(&self, namespace: &str) -> anyhow::Result<()> {
+    async fn wait_for_policies(&self, namespace: &str) -> anyhow::Result<()> {
         if self.is_disabled() {
             return Ok(());
         }
-        let (target, options) =
-            (Target::all(&NetworkPolicy::gvr(), namespace), ListOptions::default());
+
+        let target = Target::all(&NetworkPolicy::gvr(), namespace);
+        let options = ListOptions::default();
         let list = match timeout(LIST_TIMEOUT, self.client.list(&target, &options)).await {
             Ok(Ok(list)) => list,
             Ok(Err(status)) if status.code == 403 => {
@@ -166,11 +175,13 @@ impl Enforcer {
             }
         };
         self.is_forbidden.store(false, Ordering::Relaxed);
+
         let policies = list.items.iter().filter_map(|item| NetworkPolicy::from_json(item).ok());
         let newest = policies.map(|policy| policy.revision()).max();
         if newest.is_none() && !self.has_table() {
             return Ok(());
         }
+
         let caught_up = async {
             self.caches_synced().await;
             self.policies.reached(newest.unwrap_or(0)).await;
@@ -180,8 +191,7 @@ impl Enforcer {
             .context("timed out waiting for the network policies")
     }
 
-    /// Applies the rules of a new pod, which has an address but no link yet. Blocks.
-    pub(crate) fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()> {
+    fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()> {
         let has_policies = !self.policies.list(namespace).is_empty();
         if !self.are_caches_synced() {
             // The table shows that the cluster had policies when the previous process ended.
@@ -194,16 +204,21 @@ impl Enforcer {
         } else if has_policies {
             return self.sync(ExternalChange::None);
         }
+
         self.addresses_changed();
         Ok(())
     }
+}
 
+impl Enforcer {
     /// Syncs the table whenever its inputs change, or another program changes it.
     pub(super) async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         if !self.settings.disabled {
             self.policies.synced().await;
         }
-        let (mut notifications, mut change) = (None, ExternalChange::None);
+
+        let mut notifications = None;
+        let mut change = ExternalChange::None;
         loop {
             let is_enforcing = self.is_enforcing();
             if !is_enforcing {
@@ -213,10 +228,12 @@ impl Enforcer {
                 notifications = Some(Notifications::listen(NFTABLES_GROUP)?);
                 change = ExternalChange::Possible;
             }
+
             if is_enforcing || self.has_table() {
                 let this = self.clone();
                 tokio::task::spawn_blocking(move || this.sync(change)).await??;
             }
+
             change = tokio::select! {
                 () = self.wake.notified() => ExternalChange::None,
                 change = self.next_external_change(notifications.as_mut()) => change?,
@@ -272,6 +289,7 @@ impl Enforcer {
             None => table.insert(PolicyTable::open()?),
         };
         self.own_port.store(table.port()?, Ordering::Relaxed);
+
         if !self.is_enforcing() {
             if self.has_table() {
                 table.remove().context("failed to remove network policy rules")?;
@@ -280,14 +298,17 @@ impl Enforcer {
             pods.clear();
             return Ok(());
         }
+
         if !self.are_caches_synced() {
             return Ok(());
         }
+
         match change {
             ExternalChange::None => {}
             ExternalChange::Possible => table.verify(&self.settings),
             ExternalChange::Certain => table.request_replacement(),
         }
+
         let current = self.local_pods(pods);
         let ruleset = plan::plan(&self.inputs(&current));
         table.apply(&self.settings, ruleset).context("failed to apply network policies")?;
@@ -295,6 +316,7 @@ impl Enforcer {
             // The last policy may have been deleted while the loop saw no table to remove.
             self.wake.notify_one();
         }
+
         let released: BTreeSet<Ipv4Addr> = pods
             .iter()
             .filter(|(address, old)| current.get(*address).is_none_or(|new| new.uid != old.uid))
@@ -314,8 +336,10 @@ impl Enforcer {
     fn local_pods(&self, previous: &BTreeMap<Ipv4Addr, LocalPod>) -> BTreeMap<Ipv4Addr, LocalPod> {
         let leases = self.ipam.lock().leases().clone();
         let kubelet_pods = self.kubelet_pods.borrow().pods.clone();
+
         let all = previous.values().flat_map(|pod| &pod.object).chain(&kubelet_pods);
         let by_uid: BTreeMap<&str, &Arc<Pod>> = all.map(|pod| (pod.uid(), pod)).collect();
+
         let pods = leases.into_iter().map(|(address, lease)| {
             let object = by_uid.get(lease.uid.as_str()).map(|pod| Arc::clone(pod));
             (address, LocalPod { uid: lease.uid, namespace: lease.namespace, object })

@@ -48,6 +48,7 @@ fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
     let accept_established = |rule: &mut Expr<'_>| {
         rule.is_established_or_related().verdict(Verdict::Accept);
     };
+
     let egress_chains =
         [("egress-input", HOST_EGRESS_HOOK, true), ("egress-postrouting", EGRESS_HOOK, false)];
     for (chain, hook, is_for_host) in egress_chains {
@@ -70,6 +71,7 @@ fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
             rule.dispatch(isolated_pods_map(Direction::Egress), register(0));
         });
     }
+
     let chain = "ingress-postrouting";
     transaction.add_chain(chain, Some(INGRESS_HOOK)).add_rule(chain, accept_established);
     // A pod accepts its own node's connections, such as probes, unless a tenant chose their address.
@@ -91,12 +93,15 @@ pub(super) fn write_changes(
     new: &Ruleset,
 ) {
     write_sets(transaction, old, new);
+
     for name in new.chains.keys().filter(|name| !old.chains.contains_key(*name)) {
         transaction.add_chain(name, None);
     }
-    for (name, _) in old.chains.iter().filter(|(name, rules)| new.chains.get(*name) != Some(*rules))
-    {
-        transaction.flush_chain(name);
+
+    for (name, rules) in &old.chains {
+        if new.chains.get(name) != Some(rules) {
+            transaction.flush_chain(name);
+        }
     }
     for (name, rules) in
         new.chains.iter().filter(|(name, rules)| old.chains.get(*name) != Some(*rules))
@@ -105,15 +110,13 @@ pub(super) fn write_changes(
             transaction.add_rule(name, |expr| write_rule(expr, rule, settings.dns));
         }
     }
+
     for direction in DIRECTIONS {
-        let only_in = |one: &Ruleset, other: &Ruleset| -> Vec<(Vec<u8>, Data)> {
-            let pods = one.isolated.difference(&other.isolated).filter(|pod| pod.0 == direction);
-            pods.map(|pod| (pod.1.octets().to_vec(), Data::Goto(pod_chain(direction, pod.1))))
-                .collect()
-        };
         let map = isolated_pods_map(direction);
-        transaction.add_elements(map, &only_in(new, old)).delete_elements(map, &only_in(old, new));
+        transaction.add_elements(map, &isolated_only_in(new, old, direction));
+        transaction.delete_elements(map, &isolated_only_in(old, new, direction));
     }
+
     for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
         transaction.delete_chain(name);
     }
@@ -122,8 +125,22 @@ pub(super) fn write_changes(
     }
 }
 
+/// Returns the map elements of the pods that `one` isolates in this direction and `other` does not.
+fn isolated_only_in(one: &Ruleset, other: &Ruleset, direction: Direction) -> Vec<(Vec<u8>, Data)> {
+    one.isolated
+        .difference(&other.isolated)
+        .filter(|(isolated_in, _)| *isolated_in == direction)
+        .map(|(_, address)| (address.octets().to_vec(), Data::Goto(pod_chain(direction, *address))))
+        .collect()
+}
+
+fn keys_only_in(one: &BTreeSet<Vec<u8>>, other: &BTreeSet<Vec<u8>>) -> Vec<(Vec<u8>, Data)> {
+    one.difference(other).map(|key| (key.clone(), Data::None)).collect()
+}
+
 fn write_sets(transaction: &mut Transaction, old: &Ruleset, new: &Ruleset) {
     const ENDPOINT: &[DataType] = &[DataType::Address, DataType::Protocol, DataType::Port];
+
     let no_keys = BTreeSet::new();
     for (name, set) in &new.sets {
         let old_keys = old.sets.get(name).map(|set| &set.keys);
@@ -136,13 +153,12 @@ fn write_sets(transaction: &mut Transaction, old: &Ruleset, new: &Ruleset) {
                 SetKind::Ranges => transaction.add_address_ranges(name, &set.keys),
             };
         }
+
+        // A set of ranges is named by its contents, so it never changes.
         if set.kind != SetKind::Ranges {
             let old_keys = old_keys.unwrap_or(&no_keys);
-            let only_in = |one: &BTreeSet<Vec<u8>>, other: &BTreeSet<Vec<u8>>| -> Vec<_> {
-                one.difference(other).map(|key| (key.clone(), Data::None)).collect()
-            };
-            transaction.add_elements(name, &only_in(&set.keys, old_keys));
-            transaction.delete_elements(name, &only_in(old_keys, &set.keys));
+            transaction.add_elements(name, &keys_only_in(&set.keys, old_keys));
+            transaction.delete_elements(name, &keys_only_in(old_keys, &set.keys));
         }
     }
 }
@@ -183,5 +199,6 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: Ipv4Addr) {
         Rule::Jump(chain) => verdict = Verdict::Jump(chain),
         Rule::Drop => verdict = Verdict::Drop,
     }
+
     expr.verdict(verdict);
 }

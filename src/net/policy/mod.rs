@@ -17,13 +17,14 @@ mod table;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use super::config::NetworkConfig;
 use super::netlink::{Result, Socket};
 use super::podnet;
 use crate::reconcile::Informers;
 use crate::stdx::cidr::Cidr;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-pub(super) use enforcer::Enforcer;
+use enforcer::Enforcer;
 
 /// The name of the nftables table.
 pub(crate) const TABLE: &str = "clusterd-policy";
@@ -40,6 +41,17 @@ pub(crate) struct Settings {
     pub(crate) disabled: bool,
 }
 
+impl Settings {
+    pub(super) fn of(config: &NetworkConfig) -> Self {
+        Self {
+            node_name: config.node_name.clone(),
+            cluster: config.cluster_cidr,
+            dns: config.cluster_dns,
+            disabled: config.disable_network_policy,
+        }
+    }
+}
+
 /// Starts enforcing policies. Returns the pod network that applies them to new pods.
 pub(crate) async fn start(
     settings: Settings,
@@ -49,6 +61,7 @@ pub(crate) async fn start(
 ) -> anyhow::Result<podnet::Network> {
     let has_table = tokio::task::spawn_blocking(inventory).await??.is_some();
     let enforcer = Arc::new(Enforcer::new(settings, informers, pods.ipam(), has_table));
+
     let pods = pods.with_policies(enforcer.clone());
     tasks.spawn_loop("network policies", RESTART, move || enforcer.clone().run());
     Ok(pods)

@@ -142,11 +142,13 @@ pub(super) fn plan(inputs: &Inputs<'_>) -> Ruleset {
             planner.add_policy(&budgeted.object, &budgeted.policy);
         }
     }
+
     let Ruleset { isolated, chains, .. } = &mut planner.ruleset;
     for (direction, address) in isolated.iter() {
         let rules = chains.entry(pod_chain(*direction, *address)).or_default();
         rules.extend([Rule::AcceptHairpin(*address), Rule::Drop]);
     }
+
     planner.ruleset
 }
 
@@ -163,6 +165,7 @@ impl Planner<'_> {
             if labels.is_some_and(|labels| !policy.pods.matches_labels(labels)) {
                 continue;
             }
+
             for (direction, rules) in &policy.rules {
                 self.ruleset.isolated.insert((*direction, *address));
                 // A pod whose labels are unknown is isolated by every policy and allowed by none.
@@ -185,6 +188,7 @@ impl Planner<'_> {
         if self.ruleset.chains.contains_key(name) {
             return;
         }
+
         let mut chain = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
             let ports = rule.ports.as_ref().map(|ports| {
@@ -192,6 +196,7 @@ impl Planner<'_> {
                 self.ruleset.chains.insert(format!("{name}/{index}"), rules);
                 format!("{name}/{index}")
             });
+
             let sets: Vec<Option<String>> = match &rule.peers {
                 Some(peers) => self.add_peer_sets(direction, peers).into_iter().map(Some).collect(),
                 None => vec![None],
@@ -216,6 +221,7 @@ impl Planner<'_> {
                 chain.extend(dns_protocols(rule.ports.as_deref()).into_iter().map(Rule::AcceptDns));
             }
         }
+
         self.ruleset.chains.insert(name.to_owned(), chain);
     }
 
@@ -241,12 +247,14 @@ impl Planner<'_> {
                 names.insert(self.add_set(GATEWAYS_SET.to_owned(), SetKind::Addresses, keys));
             }
         }
+
         let keys = range_keys(&merged_ranges(&peers.blocks));
         if !keys.is_empty() {
             let content: Vec<u8> = keys.iter().flatten().copied().collect();
             let name = format!("blocks-{}", hash_name(&content));
             names.insert(self.add_set(name, SetKind::Ranges, |_| keys));
         }
+
         names
     }
 
@@ -269,6 +277,7 @@ impl Planner<'_> {
             let (start, end) = address_range(cidr);
             ranges.iter().any(|range| range.0 <= start && end <= range.1)
         };
+
         covers(Cidr::new(self.inputs.settings.dns, 32))
             || covers(self.inputs.settings.cluster)
             || peers.pods.iter().any(|peer| self.selects_component(peer, DNS_COMPONENT))
@@ -289,6 +298,7 @@ impl Planner<'_> {
             }
             false => peer.selects_namespace(SYSTEM_NAMESPACE, None),
         };
+
         selects_namespace
             && peer.pods.matches_by(|key| (key == COMPONENT_LABEL).then_some(component))
     }
@@ -337,6 +347,7 @@ fn pod_keys(inputs: &Inputs<'_>, peer: &PodPeer) -> BTreeSet<Vec<u8>> {
     if peer.needs_namespace_labels() {
         return inputs.published_members(&peer.group_id()).iter().map(key).collect();
     }
+
     let mut members = inputs.remote_members(&peer.group_id());
     for (address, pod) in inputs.known_pods() {
         if peer.selects_namespace(pod.namespace(), None)
@@ -345,6 +356,7 @@ fn pod_keys(inputs: &Inputs<'_>, peer: &PodPeer) -> BTreeSet<Vec<u8>> {
             members.push((address, 0));
         }
     }
+
     members.iter().map(key).collect()
 }
 
@@ -353,8 +365,10 @@ fn named_port_keys(inputs: &Inputs<'_>, port: &NamedPort) -> BTreeSet<Vec<u8>> {
     for (address, pod) in inputs.known_pods() {
         members.extend(port.numbers_in(pod).into_iter().map(|number| (address, number)));
     }
+
     let key = |(address, number): Member| {
-        let ([a, b, c, d], [high, low]) = (address.octets(), number.to_be_bytes());
+        let [a, b, c, d] = address.octets();
+        let [high, low] = number.to_be_bytes();
         vec![a, b, c, d, port.protocol as u8, 0, 0, 0, high, low, 0, 0]
     };
     members.into_iter().map(key).collect()
@@ -379,6 +393,7 @@ fn merged_ranges(blocks: &[AddressBlock]) -> Vec<(u64, u64)> {
         }
         ranges.insert((start, end));
     }
+
     let mut merged: Vec<(u64, u64)> = Vec::new();
     for (start, end) in ranges.into_iter().filter(|(start, end)| start < end) {
         match merged.last_mut() {

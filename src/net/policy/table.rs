@@ -35,7 +35,12 @@ impl PolicyTable {
     /// lost notifications could lose them again, without end.
     pub(super) fn verify(&mut self, settings: &Settings) {
         let applied = self.applied.take();
-        self.applied = applied.filter(|applied| self.contains(settings, applied).unwrap_or(false));
+        self.applied = applied.filter(|applied| {
+            self.contains(settings, applied).unwrap_or_else(|error| {
+                tracing::debug!(%error, "failed to read the network policy table");
+                false
+            })
+        });
     }
 
     pub(super) fn apply(&mut self, settings: &Settings, ruleset: Ruleset) -> Result<()> {
@@ -50,6 +55,7 @@ impl PolicyTable {
                 Err(error) => tracing::info!(%error, "recreating the nftables table `ip {TABLE}`"),
             }
         }
+
         let transaction = layout::replace_table(settings, &ruleset);
         transaction.commit(&mut self.socket, "create table `ip clusterd-policy`")?;
         tracing::debug!(chains = ruleset.chains.len(), "created the network policy table");
@@ -74,6 +80,7 @@ impl PolicyTable {
         {
             return Ok(false);
         }
+
         let mut read_keys = |set: &str| -> Result<BTreeSet<Vec<u8>>> {
             Ok(id.elements(&mut self.socket, set)?.into_iter().map(|element| element.key).collect())
         };
@@ -84,6 +91,7 @@ impl PolicyTable {
                 return Ok(false);
             }
         }
+
         for (name, set) in &expected.sets {
             let mut keys = read_keys(name)?;
             if set.kind == SetKind::Ranges && !set.keys.contains(&[0_u8; 4][..]) {
@@ -94,6 +102,7 @@ impl PolicyTable {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn add_rules(transaction: &mut Transaction, picks: &BTreeSet<Endpoint
             }
             rule.protocol(register(1)).original_port(register(2));
         };
+
         // nft knows the type of a conntrack port only after a match on the protocol.
         for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
             transaction.add_rule(CHAIN, |rule| {
@@ -70,16 +71,20 @@ pub(super) fn timeout_key((set, key): &ElementKey, value: &Value) -> Option<Vec<
 /// Adds the changes to `affinity-timeouts` that follow from `delta`. Returns whether the delta makes
 /// entries of `affinity` invalid.
 pub(super) fn write_timeouts(transaction: &mut Transaction, delta: &Delta) -> bool {
-    let (mut removed, mut added, mut endpoint_removed) = (Vec::new(), Vec::new(), false);
+    let mut removed = Vec::new();
+    let mut added = Vec::new();
+    let mut endpoint_removed = false;
+
     for (element, (before, after)) in delta {
-        let key = |value: &Option<Value>| timeout_key(element, value.as_ref()?);
-        let (old, new) = (key(before), key(after));
+        let old = before.as_ref().and_then(|value| timeout_key(element, value));
+        let new = after.as_ref().and_then(|value| timeout_key(element, value));
         if old != new {
             removed.extend(old.map(|key| (key, Data::None)));
             added.extend(new.map(|key| (key, Data::None)));
         }
         endpoint_removed |= element.0 == Set::Sticky && after.is_none();
     }
+
     transaction.delete_elements(TIMEOUTS.name, &removed).add_elements(TIMEOUTS.name, &added);
     endpoint_removed || !removed.is_empty()
 }
@@ -93,10 +98,12 @@ pub(super) fn is_valid(entry: &Element, table: &Table) -> bool {
     let Some((frontend, [_, _, _, _])) = entry.key.split_at_checked(FRONTEND_BYTES) else {
         return false;
     };
+
     let dispatch = match frontend.strip_prefix(&[0; 4]) {
         Some(port) => (Set::NodePorts, port.to_vec()),
         None => (Set::Services, frontend.to_vec()),
     };
+
     let Some(Value::Pick(pick)) = table.get(&dispatch) else { return false };
     pick.sticky.is_some_and(|seconds| u64::from(seconds) * 1000 == entry.timeout_ms)
         && table.get(&(Set::Sticky, [frontend, &entry.value].concat())).is_some()
@@ -108,6 +115,7 @@ pub(super) fn delete_invalid_entries(socket: &mut Socket, table: &Table) -> Resu
     loop {
         let invalid = read_entries(socket)?.into_iter().filter(|entry| !is_valid(entry, table));
         let keys: Vec<_> = invalid.map(|entry| (entry.key, Data::None)).collect();
+
         let mut transaction = Transaction::on(TABLE);
         transaction.delete_elements(MAP, &keys);
         attempts += 1;

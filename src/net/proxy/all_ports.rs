@@ -5,7 +5,7 @@
 
 use super::layout::Set;
 use super::plan::ElementKey;
-use crate::net::netlink::{Result, Socket};
+use crate::net::netlink::{Result, Socket, default_if_unreadable};
 use crate::net::nft::DataType::{Address, Number, Protocol};
 use crate::net::nft::{self, Data, SetSpec, SetValue, TABLE};
 
@@ -22,6 +22,7 @@ pub(super) fn encode((set, key): &ElementKey, data: &Data) -> Option<(Vec<u8>, D
     if *set != Set::Endpoints || key.get(8..12)? != [0; 4] {
         return None;
     }
+
     let data = match data {
         Data::Bytes(endpoint) => Data::Bytes(endpoint.get(..4)?.to_vec()),
         other => other.clone(),
@@ -34,7 +35,7 @@ pub(super) fn read_set(socket: &mut Socket, set: Set) -> Result<Vec<(Vec<u8>, Da
     let mut elements = nft::elements(socket, TABLE, set.name())?;
     if set == Set::Endpoints {
         // The table of an earlier release lacks the map.
-        for (key, data) in nft::elements(socket, TABLE, MAP.name).unwrap_or_default() {
+        for (key, data) in default_if_unreadable(nft::elements(socket, TABLE, MAP.name)) {
             if let (Some((frontend, slot)), Data::Bytes(address)) = (key.split_at_checked(8), data)
             {
                 let port = [0; 4].as_slice();
@@ -43,5 +44,6 @@ pub(super) fn read_set(socket: &mut Socket, set: Set) -> Result<Vec<(Vec<u8>, Da
             }
         }
     }
+
     Ok(elements)
 }

@@ -24,20 +24,22 @@ pub struct Flow {
 
 /// Returns the UDP Service frontends (address and port) that an nftables diff adds, changes or removes.
 pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
-    let frontend = |(set, key): &(Set, Vec<u8>)| {
-        let full_key = match set {
-            Set::Services | Set::Endpoints => key.clone(),
-            Set::NodePorts => [&[0; 4], &key[..]].concat(),
-            _ => return None,
-        };
-        let [a, b, c, d, protocol, _, _, _, high, low, ..] = full_key[..] else { return None };
-        (protocol == Protocol::Udp as u8).then_some(Frontend {
-            address: Ipv4Addr::new(a, b, c, d),
-            protocol: Protocol::Udp,
-            port: u16::from_be_bytes([high, low]),
-        })
+    delta.keys().filter_map(udp_frontend).collect()
+}
+
+fn udp_frontend((set, key): &(Set, Vec<u8>)) -> Option<Frontend> {
+    let full_key = match set {
+        Set::Services | Set::Endpoints => key.clone(),
+        Set::NodePorts => [&[0; 4], &key[..]].concat(),
+        _ => return None,
     };
-    delta.keys().filter_map(frontend).collect()
+
+    let [a, b, c, d, protocol, _, _, _, high, low, ..] = full_key[..] else { return None };
+    (protocol == Protocol::Udp as u8).then_some(Frontend {
+        address: Ipv4Addr::new(a, b, c, d),
+        protocol: Protocol::Udp,
+        port: u16::from_be_bytes([high, low]),
+    })
 }
 
 /// Returns whether a conntrack entry is stale: it goes to one of the given Service frontends (address and
@@ -51,7 +53,9 @@ pub fn stale(
     let port = flow.to.port();
     let at = |address| Frontend { address, protocol: Protocol::Udp, port };
     let exact = at(*flow.to.ip());
-    let (all_ports, mut endpoint) = (Frontend { port: 0, ..exact }, flow.from);
+    let all_ports = Frontend { port: 0, ..exact };
+
+    let mut endpoint = flow.from;
     let frontend = if frontends.contains(&exact) {
         exact
     } else if frontends.contains(&all_ports) {
@@ -62,6 +66,7 @@ pub fn stale(
     } else {
         return false;
     };
+
     let key = frontend_key(&frontend);
     let has_endpoint = |first: u32| {
         let slots = (first..).map(|slot| [&key[..], &slot.to_ne_bytes()].concat());

@@ -33,8 +33,15 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct HealthChecks {
     tasks: Tasks,
     node: NodeInfo,
-    checks: Mutex<BTreeMap<ObjectKey, (u16, Arc<ServiceHealth>, Tasks)>>,
+    checks: Mutex<BTreeMap<ObjectKey, HealthServer>>,
     healthy: Arc<AtomicBool>,
+}
+
+/// A running health check server.
+struct HealthServer {
+    port: u16,
+    check: Arc<ServiceHealth>,
+    tasks: Tasks,
 }
 
 /// The state reported by one health check server.
@@ -67,36 +74,37 @@ impl HealthChecks {
     pub fn set(&self, key: &ObjectKey, state: Option<&ServiceState>) {
         let wanted = state.and_then(|state| health_check(state, &self.node));
         let mut checks = self.checks.lock();
+
         let port = wanted.map(|(port, _)| port);
-        if let Some((open, _, tasks)) = checks.get(key)
-            && Some(*open) != port
+        if let Some(server) = checks.get(key)
+            && Some(server.port) != port
         {
-            tasks.stop_token().cancel();
+            server.tasks.stop_token().cancel();
             checks.remove(key);
         }
+
         let Some((port, ready)) = wanted else { return };
-        let (_, check, _) =
+        let server =
             checks.entry(key.clone()).or_insert_with(|| self.start_health_server(key, port));
-        check.ready.store(ready, Ordering::Relaxed);
+        server.check.ready.store(ready, Ordering::Relaxed);
     }
 
-    fn start_health_server(
-        &self,
-        service: &ObjectKey,
-        port: u16,
-    ) -> (u16, Arc<ServiceHealth>, Tasks) {
+    fn start_health_server(&self, service: &ObjectKey, port: u16) -> HealthServer {
         let check = Arc::new(ServiceHealth {
             service: service.clone(),
             ready: AtomicUsize::new(0),
             healthy: self.healthy.clone(),
         });
+
         let tasks = self.tasks.child();
-        let (task_check, clients) = (check.clone(), tasks.clone());
+        let task_check = check.clone();
+        let clients = tasks.clone();
         // If the port is in use, the task fails and is restarted, which retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
             accept_health_checks(task_check.clone(), port, clients.clone(), stop)
         });
-        (port, check, tasks)
+
+        HealthServer { port, check, tasks }
     }
 }
 
@@ -109,6 +117,7 @@ async fn accept_health_checks(
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
     let listener =
         listener.await.with_context(|| format!("failed to bind health check port {port}"))?;
+
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = permits.clone().acquire_owned().await?;
@@ -116,7 +125,9 @@ async fn accept_health_checks(
             accepted = listener.accept() => accepted?.0,
             () = stop.cancelled() => return Ok(()),
         };
-        let (check, stop) = (check.clone(), stop.clone());
+
+        let check = check.clone();
+        let stop = stop.clone();
         tasks.spawn_once("health check", async move {
             tokio::select! {
                 () = serve_health_check(client, &check) => {}
@@ -142,17 +153,19 @@ async fn serve_health_check(client: TcpStream, check: &ServiceHealth) {
 impl ServiceHealth {
     /// Builds the same response as kube-proxy, byte for byte.
     fn response(&self) -> Response<String> {
-        let (ready, healthy) =
-            (self.ready.load(Ordering::Relaxed), self.healthy.load(Ordering::Relaxed));
-        let (namespace, name) = (&self.service.namespace, &self.service.name);
+        let ready = self.ready.load(Ordering::Relaxed);
+        let healthy = self.healthy.load(Ordering::Relaxed);
+        let ObjectKey { namespace, name } = &self.service;
         let body = format!(
             "{{\n\t\"service\": {{\n\t\t\"namespace\": \"{namespace}\",\n\t\t\"name\": \"{name}\"\n\t\
              }},\n\t\"localEndpoints\": {ready},\n\t\"serviceProxyHealthy\": {healthy}\n}}"
         );
+
         let mut response = Response::new(body);
         if ready == 0 || !healthy {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
+
         let headers = response.headers_mut();
         let fixed = http::HeaderValue::from_static;
         headers.insert(header::CONTENT_TYPE, fixed("application/json"));

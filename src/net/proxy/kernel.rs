@@ -11,9 +11,8 @@ use std::net::Ipv4Addr;
 use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
-use super::{affinity, all_ports};
-use crate::net::ipvs;
-use crate::net::netlink::{Result, Socket};
+use super::{affinity, all_ports, ipvs};
+use crate::net::netlink::{Result, Socket, default_if_unreadable};
 use crate::net::nft::ruleset::{self, Element, TableId};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
 use crate::reconcile::ObjectKey;
@@ -44,6 +43,7 @@ impl Kernel {
     ) -> Result<Self> {
         let socket = Socket::open()?;
         let mut kernel = Self { socket, ranges, ipvs_placeholder, picks: BTreeSet::new() };
+
         if !kernel.has_expected_layout()? && !kernel.is_leaving_ipvs_mode()? {
             let existing = kernel.read_existing_services();
             if let Err(error) = kernel.replace_table(&existing) {
@@ -51,6 +51,7 @@ impl Kernel {
                 kernel.replace_table(&Table::default())?;
             }
         }
+
         Ok(kernel)
     }
 
@@ -81,6 +82,7 @@ impl Kernel {
             rule.has_local_socket().verdict(Verdict::Accept);
         });
         transaction.delete_table();
+
         let result = transaction.commit(&mut self.socket, "probe the socket expression");
         result
             .inspect_err(|error| {
@@ -97,6 +99,7 @@ impl Kernel {
         self.write_changes(&mut transaction, &self.picks, table, delta);
         let invalidates_affinity = affinity::write_timeouts(&mut transaction, delta);
         transaction.commit(&mut self.socket, "update service rules")?;
+
         self.picks = table.picks();
         if invalidates_affinity {
             affinity::delete_invalid_entries(&mut self.socket, table)?;
@@ -116,9 +119,11 @@ impl Kernel {
         for pick in wanted.difference(existing) {
             self.add_pick_chain(transaction, *pick);
         }
+
         if affinity::rule_variants(&wanted) != affinity::rule_variants(existing) {
             affinity::add_rules(transaction.flush_chain(affinity::CHAIN), &wanted);
         }
+
         table::write(transaction, delta);
         for pick in existing.difference(&wanted) {
             transaction.delete_chain(&pick.to_string());
@@ -137,6 +142,7 @@ impl Kernel {
                 return Ok(delta.len());
             }
         }
+
         if !self.is_leaving_ipvs_mode()? {
             tracing::info!(
                 "recreating the nftables table `ip {TABLE}`, which was changed externally"
@@ -161,10 +167,11 @@ impl Kernel {
         let mut elements = Elements::new();
         for set in Set::ALL {
             // The table or the set may not exist.
-            let found = all_ports::read_set(&mut self.socket, set).unwrap_or_default();
+            let found = default_if_unreadable(all_ports::read_set(&mut self.socket, set));
             elements
                 .extend(found.into_iter().map(|(key, data)| ((set, key), Value::from_data(&data))));
         }
+
         elements.retain(|_, value| *value != Value::Foreign);
         let mut table = Table::default();
         table.set(ObjectKey::new("", ""), elements, &mut Delta::new());
@@ -178,14 +185,17 @@ impl Kernel {
         if !ruleset::active_tables(&mut self.socket)?.contains(&id) {
             return Ok(false);
         }
+
         let found = id.chains(&mut self.socket)?;
         self.picks = found.keys().filter_map(|chain| chain.parse().ok()).collect();
+
         let mut expected = Transaction::on(TABLE);
         layout::replace_for_mode(&mut expected, &self.ranges, self.ipvs_placeholder);
         for pick in &self.picks {
             self.add_pick_chain(&mut expected, *pick);
         }
         affinity::add_rules(&mut expected, &self.picks);
+
         let sets = id.set_names(&mut self.socket)?;
         let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]);
         Ok(expected_sets.all(|spec| sets.iter().any(|name| name == spec.name))
@@ -202,13 +212,15 @@ impl Kernel {
     /// Reads the session affinity entries that are valid for `table`, from a table of any release.
     fn read_affinity_entries(&mut self, table: &Table) -> Result<Vec<Element>> {
         // The table or the map may not exist.
-        let mut entries = affinity::read_entries(&mut self.socket).unwrap_or_default();
+        let mut entries = default_if_unreadable(affinity::read_entries(&mut self.socket));
+
         // In version 2 of the layout, the client's address was the first part of the key.
         let chains = nft::chains(&mut self.socket, TABLE)?;
         if chains.contains(&self.ranges.layout_chain_of_version(2)) {
             entries.retain(|entry| entry.key.len() >= 4);
             entries.iter_mut().for_each(|entry| entry.key.rotate_left(4));
         }
+
         entries.retain(|entry| entry.expires_in_ms > 0 && affinity::is_valid(entry, table));
         Ok(entries)
     }
@@ -216,11 +228,13 @@ impl Kernel {
     /// Replaces the nftables table in one transaction. Returns the number of set elements.
     fn replace_table(&mut self, table: &Table) -> Result<usize> {
         let everything = table.difference(&Elements::new());
+
         let mut transaction = Transaction::on(TABLE);
         layout::replace_for_mode(&mut transaction, &self.ranges, self.ipvs_placeholder);
         self.write_changes(&mut transaction, &BTreeSet::new(), table, &everything);
         affinity::write_timeouts(&mut transaction, &everything);
         transaction.add_expiring_elements(affinity::MAP, &self.read_affinity_entries(table)?);
+
         transaction.commit(&mut self.socket, "create table `ip clusterd`")?;
         self.picks = table.picks();
         Ok(everything.len())
@@ -233,6 +247,7 @@ pub fn remove() -> Result<bool> {
     if !exists(&mut socket)? {
         return Ok(false);
     }
+
     let mut transaction = Transaction::on(TABLE);
     transaction.delete_table();
     transaction.commit(&mut socket, "delete table `ip clusterd`")?;
@@ -242,12 +257,4 @@ pub fn remove() -> Result<bool> {
 /// Returns whether the table exists.
 pub fn exists(socket: &mut Socket) -> Result<bool> {
     Ok(nft::tables(socket)?.iter().any(|table| table == TABLE))
-}
-
-// Former method names, kept for compatibility.
-impl Kernel {
-    #[doc(hidden)]
-    pub fn can_ask_listeners(&mut self) -> bool {
-        self.supports_socket_match()
-    }
 }

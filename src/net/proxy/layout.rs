@@ -19,18 +19,20 @@
 //!
 //! The port 0 stands for all ports of a cluster IP, which are forwarded unchanged (see `all_ports`).
 //!
-//! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `net::ipvs`.
+//! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `ipvs`.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use super::{affinity, all_ports};
-use crate::net::ipvs;
+use super::{affinity, all_ports, ipvs};
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
 use crate::stdx::cidr::Cidr;
+
+pub use crate::net::config::ClusterCidrs;
+pub use crate::net::conntrack::SERVICE_MARK;
 
 /// Increment this when the sets, chains or rules below change, so that an upgrade replaces the table.
 const LAYOUT_VERSION: u32 = 5;
@@ -39,8 +41,6 @@ const AFFINITY_ENTRIES_MAX: u32 = 262_144;
 /// The index in the `endpoints` map at which a Service's node-local endpoints start, for
 /// `externalTrafficPolicy: Local`.
 pub const LOCAL_SLOTS: u32 = 1 << 24;
-/// The conntrack mark bit set on connections to a Service.
-pub const SERVICE_MARK: u32 = 1 << 21;
 /// The name prefix of the VXLAN and WireGuard links.
 const TUNNEL_LINK_PREFIX: &str = "clusterd-";
 
@@ -113,15 +113,6 @@ impl Set {
     }
 }
 
-/// The CIDRs that the static rules refer to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClusterCidrs {
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub cluster: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub service: Cidr,
-}
-
 impl ClusterCidrs {
     /// Returns the name of an empty marker chain that encodes the layout version and the CIDRs.
     pub fn layout_chain(&self) -> String {
@@ -172,6 +163,7 @@ impl FromStr for EndpointSelectionChain {
             Some("node") => true,
             _ => return Err(()),
         };
+
         let number = |word: Option<&str>| word.and_then(|word| word.parse().ok()).ok_or(());
         let mut pick = Self { node_port, slots: number(words.next())?, ..Self::default() };
         while let Some(word) = words.next() {
@@ -186,6 +178,7 @@ impl FromStr for EndpointSelectionChain {
                 _ => return Err(()),
             }
         }
+
         Ok(pick)
     }
 }
@@ -203,15 +196,18 @@ pub(super) fn replace_for_mode(
     ipvs_placeholder: Option<Ipv4Addr>,
 ) {
     transaction.add_table().delete_table().add_table();
+
     for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]).enumerate() {
         transaction.add_set(spec, index as u32 + 1);
     }
+
     transaction.add_chain(&ranges.layout_chain(), None);
     add_source_ranges_chain(transaction);
     add_dnat_chains(transaction, ranges);
     add_affinity_hooks(transaction);
     add_masquerade_chain(transaction, ranges);
     add_filter_chains(transaction, ranges, ipvs_placeholder.is_some());
+
     if let Some(placeholder) = ipvs_placeholder {
         ipvs::rules::add_chains(transaction, ranges, placeholder);
     }
@@ -286,6 +282,7 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.destination_address(register(1)).protocol(register(2)).port_zero(register(3));
         rule.dispatch("services", register(1));
     });
+
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
         transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_DNAT));
         transaction.add_rule(chain, |rule| {
@@ -363,10 +360,12 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_
             rule.in_range(register(0), loopback_range(), true).verdict(Verdict::Drop);
         });
     }
+
     // A pod may send only from its own address. NetworkPolicy identifies pods by it.
     transaction.add_rule(chain, |rule| {
         rule.from_link(POD_LINK_PREFIX).fails_reverse_path_check().verdict(Verdict::Drop);
     });
+
     for (chain, number) in [("guard-forward", FORWARD), ("guard-output", OUTPUT)] {
         transaction.add_chain(chain, netfilter_hook("filter", number, PRIORITY_FILTER));
         transaction.add_rule(chain, |rule| {
@@ -378,6 +377,7 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_
             rule.member("refused", register(1)).reject();
         });
     }
+
     transaction.add_rule("guard-forward", |rule| {
         rule.to_link(NODE_LINK).reject();
     });
@@ -389,6 +389,7 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_
         const REDIRECT: u8 = 5;
         rule.to_link(POD_LINK_PREFIX).icmp_type(REDIRECT).verdict(Verdict::Drop);
     });
+
     transaction.add_chain("guard-input", netfilter_hook("filter", INPUT, PRIORITY_FILTER));
     if uses_ipvs {
         ipvs::rules::add_accept_rule(transaction, "guard-input");
@@ -409,15 +410,18 @@ pub fn add_pick_chain(
 ) {
     let chain = pick.to_string();
     transaction.add_chain(&chain, None);
+
     if pick.ranged {
         transaction.add_rule(&chain, |rule| {
             rule.verdict(Verdict::Jump(SOURCE_RANGES));
         });
     }
+
     if pick.spare {
         add_local_dns_rules(transaction, &chain, &pick);
         return add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
     }
+
     let cluster = ranges.cluster;
     let from_pod = |rule: &mut Expr<'_>| {
         rule.source_address(register(0)).in_range(register(0), cluster, true);
@@ -425,10 +429,12 @@ pub fn add_pick_chain(
     let from_host = |rule: &mut Expr<'_>| {
         rule.source_is_local();
     };
+
     let Some(local) = pick.local else {
         add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
         return add_all_ports_rule(transaction, &chain, pick);
     };
+
     add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_pod);
     add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &from_host);
     add_endpoint_rules(transaction, &chain, &pick, LOCAL_SLOTS, local, &|_| {});
@@ -456,6 +462,7 @@ fn add_local_dns_rules(transaction: &mut Transaction, chain: &str, pick: &Endpoi
         });
         return;
     };
+
     // The socket lookup uses the packet's port, so temporarily set it to the DNS server's.
     add_endpoint_rules(transaction, chain, pick, LOCAL_SLOTS, local, &|rule| {
         rule.overwrite_destination_port(DNS_SERVER_PORT).has_local_socket();
@@ -485,6 +492,7 @@ fn add_endpoint_rules(
         });
         return;
     }
+
     let mut add_dnat_rule = |map: &str, load_last_key_part: &dyn Fn(&mut Expr<'_>)| {
         transaction.add_rule(chain, |rule| {
             match_client(rule);
@@ -497,6 +505,7 @@ fn add_endpoint_rules(
             rule.translate_destination(register(4), register(5));
         });
     };
+
     if pick.sticky.is_some() {
         add_dnat_rule(affinity::MAP, &|rule| {
             rule.source_address(register(4));

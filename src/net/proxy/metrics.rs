@@ -11,11 +11,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::object::time;
+use crate::object::well_known::annotation::LAST_CHANGE_TRIGGER_TIME;
 use crate::reconcile::{InformerEvent, Object};
 use crate::stdx::metrics::{duration_histogram, write_metric};
 
-/// The annotation with the time of the pod or Service change that caused an EndpointSlice's last update.
-const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// Maximum number of trigger times that wait for a sync.
 const TRIGGER_TIMES_MAX: usize = 10_000;
 
@@ -48,7 +47,9 @@ pub(in crate::net) fn record_service_change() {
 
 pub(in crate::net) fn record_slice_change(event: InformerEvent<'_, EndpointSlice>) {
     METRICS.endpoint_changes.inc();
-    let [old, new] = [event.old, event.new].map(|slice| slice?.annotation(TRIGGER_TIME));
+
+    let [old, new] =
+        [event.old, event.new].map(|slice| slice?.annotation(LAST_CHANGE_TRIGGER_TIME));
     if let Some(trigger) = new.filter(|_| new != old).and_then(time::parse) {
         let mut times = METRICS.trigger_times.lock();
         if trigger > METRICS.started && times.len() < TRIGGER_TIMES_MAX {
@@ -68,6 +69,7 @@ pub(in crate::net) fn record_sync(is_ok: bool, duration: Duration, trigger_times
         METRICS.failures.inc();
         return;
     }
+
     let now = Timestamp::now();
     METRICS.last_sync.set(now.as_second());
     for trigger in trigger_times {
@@ -85,8 +87,10 @@ pub(crate) fn write(out: &mut String) {
     let name = |suffix: &str| format!("kubeproxy_sync_proxy_rules_{suffix}");
     let help = "Time of one sync of the Service rules.";
     write_metric(out, &name("duration_seconds"), help, METRICS.syncs.clone());
+
     let help = "Unix time of the last successful sync.";
     write_metric(out, &name("last_timestamp_seconds"), help, METRICS.last_sync.clone());
+
     for (suffix, help, counter) in [
         ("nftables_sync_failures_total", "Number of failed syncs.", &METRICS.failures),
         ("service_changes_total", "Number of Service changes.", &METRICS.service_changes),
@@ -94,6 +98,7 @@ pub(crate) fn write(out: &mut String) {
     ] {
         write_metric(out, &name(suffix), help, counter.clone());
     }
+
     let name = "kubeproxy_network_programming_duration_seconds";
     let help = "Time from a change of a pod or Service to the update of this node's rules.";
     write_metric(out, name, help, METRICS.programming.clone());

@@ -3,13 +3,14 @@
 //!
 //! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
 //! defines the static rules, `affinity` adds session affinity, `conntrack` deletes stale UDP entries, and
-//! `health` serves load balancer health checks. In IPVS mode, `net::ipvs` moves the endpoints from the
+//! `health` serves load balancer health checks. In IPVS mode, `ipvs` moves the endpoints from the
 //! merged elements to IPVS.
 
 mod affinity;
 mod all_ports;
 pub mod conntrack;
 pub mod health;
+pub(crate) mod ipvs;
 pub mod kernel;
 pub mod layout;
 pub(crate) mod metrics;
@@ -26,12 +27,12 @@ use anyhow::Context as _;
 
 use crate::client::node::PortMapping;
 use crate::net::DNS_SERVER_PORT;
-use crate::net::ipvs::{self, IpvsSync};
 use crate::net::netlink::Result;
 use crate::net::options::IpvsScheduler;
 use crate::net::podnet::links::Links;
 use crate::reconcile::ObjectKey;
 
+use ipvs::IpvsSync;
 use kernel::Kernel;
 use layout::ClusterCidrs;
 use plan::{Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
@@ -127,6 +128,7 @@ impl Proxy {
         let probe = || self.kernel.supports_socket_match();
         let usable = !others.is_empty() && *self.socket_match_supported.get_or_insert_with(probe);
         let others = if usable { others } else { &[] };
+
         let server = SocketAddrV4::new(self.node.dns, DNS_SERVER_PORT);
         let wanted = plan::dns_elements(server, local_gateway, others);
         self.table.set(ObjectKey::new("", "dns"), wanted, &mut self.pending);
@@ -149,19 +151,24 @@ impl Proxy {
         let mut delta = std::mem::take(&mut self.pending);
         let services = changed.len();
         for (key, state) in changed {
-            let planned = |state: ServiceState| {
-                plan::plan_in_zone(&state, &self.node, self.zone.as_deref(), &self.reserved)
+            let wanted = match state {
+                Some(state) => {
+                    plan::plan_in_zone(&state, &self.node, self.zone.as_deref(), &self.reserved)
+                }
+                None => Elements::new(),
             };
-            let wanted = state.map_or_else(Elements::new, planned);
             self.table.set(key, wanted, &mut delta);
         }
+
         self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
         if let Some(ipvs) = &mut self.ipvs {
             delta = ipvs.sync(&self.table, &delta);
         }
+
         if self.in_sync && delta.is_empty() {
             return self.flush_conntrack();
         }
+
         let nftables = self.ipvs.as_ref().map_or(&self.table, IpvsSync::nftables);
         let mut elements = delta.len();
         if self.in_sync
@@ -170,6 +177,7 @@ impl Proxy {
             tracing::warn!(%error, "failed to update service rules; doing a full resync");
             self.in_sync = false;
         }
+
         if !self.in_sync {
             elements = self.kernel.resync(nftables)?;
             self.in_sync = true;
@@ -179,11 +187,13 @@ impl Proxy {
                 self.pending_conntrack.extend(conntrack::changed_udp_frontends(&everything));
             }
         }
+
         if std::mem::take(&mut self.ipvs_cleanup_pending)
             && let Err(error) = ipvs::remove()
         {
             tracing::warn!("failed to remove the virtual services of IPVS mode: {error:#}");
         }
+
         tracing::debug!(services, elements, "synced service rules");
         self.flush_conntrack()
     }
@@ -192,6 +202,7 @@ impl Proxy {
         if self.pending_conntrack.is_empty() {
             return Ok(());
         }
+
         let addresses = Links::open()?.addresses()?;
         let local: BTreeSet<Ipv4Addr> =
             addresses.into_iter().map(|assigned| assigned.address).collect();
@@ -199,15 +210,8 @@ impl Proxy {
         if flushed > 0 {
             tracing::debug!(flushed, "deleted stale UDP conntrack entries");
         }
+
         self.pending_conntrack.clear();
         Ok(())
-    }
-}
-
-// Former method names, kept for compatibility.
-impl Proxy {
-    #[doc(hidden)]
-    pub fn distrust(&mut self) {
-        self.request_resync();
     }
 }

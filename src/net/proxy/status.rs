@@ -22,6 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::metrics;
 use crate::reconcile::{Informer, Object};
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The port of `/healthz` and `/livez`, on all addresses.
@@ -124,17 +125,16 @@ impl ProxyStatus {
 }
 
 async fn bind_when_free(address: SocketAddrV4) -> TcpListener {
-    let mut has_warned = false;
+    let mut retry = Retry::every(BIND_INTERVAL);
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
-            Err(_) if has_warned => {}
+            Err(_) if retry.failures() > 0 => {}
             Err(error) => {
                 tracing::warn!(%address, %error, "this port of the Service proxy is not served until it is free");
-                has_warned = true;
             }
         }
-        tokio::time::sleep(BIND_INTERVAL).await;
+        retry.sleep().await;
     }
 }
 

@@ -31,6 +31,7 @@ impl Table {
     pub fn set(&mut self, service: ObjectKey, wanted: Elements, delta: &mut Delta) {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
+
         for element in old.keys().filter(|element| !wanted.contains_key(element)) {
             self.update_element_owner(element, &service, None, delta);
         }
@@ -39,6 +40,7 @@ impl Table {
                 self.update_element_owner(element, &service, Some(value.clone()), delta);
             }
         }
+
         if !wanted.is_empty() {
             self.by_service.insert(service, wanted);
         }
@@ -69,12 +71,14 @@ impl Table {
             None => owners.remove(service),
         };
         let after = owners.values().next().cloned();
+
         if owners.is_empty() {
             self.owners.remove(element);
         }
         if before == after {
             return;
         }
+
         if let Some(Value::Pick(pick)) = after {
             *self.picks.entry(pick).or_default() += 1;
         }
@@ -86,6 +90,7 @@ impl Table {
                 self.picks.remove(&pick);
             }
         }
+
         let entry = delta.entry(element.clone()).or_insert((before, None));
         entry.1 = after;
         if entry.0 == entry.1 {
@@ -97,11 +102,13 @@ impl Table {
     pub fn difference(&self, kernel: &Elements) -> Delta {
         let mut delta = Delta::new();
         for (element, owners) in &self.owners {
-            let (before, after) = (kernel.get(element), owners.values().next());
+            let before = kernel.get(element);
+            let after = owners.values().next();
             if before != after {
                 delta.insert(element.clone(), (before.cloned(), after.cloned()));
             }
         }
+
         for (element, value) in kernel {
             if !self.owners.contains_key(element) {
                 delta.insert(element.clone(), (Some(value.clone()), None));
@@ -143,12 +150,14 @@ impl Table {
 pub fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
         let changes = || delta.iter().filter(move |((other, _), _)| *other == set);
+
         let removed = changes()
             .filter(|(_, (before, _))| before.is_some())
             .map(|(element, _)| (element, Data::None));
         let [removed, removed_all_ports] = split_by_map(removed);
         transaction.delete_elements(set.name(), &removed);
         transaction.delete_elements(all_ports::MAP.name, &removed_all_ports);
+
         let new =
             changes().filter_map(|(element, (_, after))| Some((element, after.as_ref()?.data())));
         let [new, new_all_ports] = split_by_map(new);
@@ -161,7 +170,9 @@ pub fn write(transaction: &mut Transaction, delta: &Delta) {
 fn split_by_map<'a>(
     elements: impl Iterator<Item = (&'a ElementKey, Data)>,
 ) -> [Vec<(Vec<u8>, Data)>; 2] {
-    let (mut own, mut moved) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut moved = Vec::new();
+
     for (element, data) in elements {
         match all_ports::encode(element, &data) {
             Some(encoded) => moved.push(encoded),

@@ -33,6 +33,7 @@ impl Preference {
             let hints = || ready.clone().map(hint);
             hints().all(|hint| hint.is_some()) && hints().any(|hint| hint == Some(true))
         };
+
         if applies(|hints| hints.for_node) {
             Self::SameNode
         } else if applies(|hints| hints.for_zone) {

@@ -313,7 +313,7 @@ fn check_kernel_modules(pod_network: PodNetworkBackend) -> Option<CheckResult> {
 }
 
 fn check_ipvs(scheduler: net::options::IpvsScheduler) -> Result<String, String> {
-    net::ipvs::probe(scheduler).map_err(|error| format!("{error:#}"))?;
+    net::proxy::ipvs::probe(scheduler).map_err(|error| format!("{error:#}"))?;
     Ok("the kernel has IPVS and the scheduler".to_owned())
 }
 

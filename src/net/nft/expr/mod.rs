@@ -145,7 +145,9 @@ impl<'a> Expr<'a> {
     pub(crate) fn has_destination_port(&mut self, first: u16, last: u16) -> &mut Self {
         const LESS_OR_EQUAL: u32 = 3;
         const GREATER_OR_EQUAL: u32 = 5;
-        let (low, high) = (first.to_be_bytes(), last.to_be_bytes());
+        let low = first.to_be_bytes();
+        let high = last.to_be_bytes();
+
         match (first, last) {
             (0, u16::MAX) => self,
             _ if first == last => self.destination_port(1).equals(1, &low),
@@ -399,6 +401,7 @@ pub(super) fn write_verdict(data: &mut Message, verdict: &Verdict<'_>) {
     const JUMP: i32 = -3;
     const GOTO: i32 = -4;
     const RETURN: i32 = -5;
+
     let (code, chain) = match verdict {
         Verdict::Drop => (DROP, None),
         Verdict::Accept => (ACCEPT, None),
@@ -406,28 +409,11 @@ pub(super) fn write_verdict(data: &mut Message, verdict: &Verdict<'_>) {
         Verdict::Goto(chain) => (GOTO, Some(*chain)),
         Verdict::Return => (RETURN, None),
     };
+
     data.nest(2, |inner| {
         inner.be32(1, code as u32);
         if let Some(chain) = chain {
             inner.text(2, chain);
         }
     });
-}
-
-// Former method names, kept for compatibility.
-impl Expr<'_> {
-    #[doc(hidden)]
-    pub fn is_heard(&mut self) -> &mut Self {
-        self.has_local_socket()
-    }
-
-    #[doc(hidden)]
-    pub fn remember(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
-        self.update_map(map, key, value, milliseconds)
-    }
-
-    #[doc(hidden)]
-    pub fn forget(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
-        self.delete_from_map(map, key, value)
-    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
-use k8s_openapi::api::discovery::v1::Endpoint;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use super::{FrontendEndpoints, NodeInfo, Protocol, ServiceState, is_external_traffic_local};
 use crate::net::proxy::topology::{Hints, Preference};
@@ -38,6 +38,71 @@ pub(super) fn endpoint_readiness(endpoint: &Endpoint) -> Option<Readiness> {
     }
 }
 
+/// An endpoint that could get traffic. Of two entries for one address, the greater one applies.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    readiness: Readiness,
+    is_local: bool,
+    hints: Hints,
+}
+
+type Candidates = BTreeMap<SocketAddrV4, Candidate>;
+
+fn find_candidates(
+    state: &ServiceState,
+    port: &ServicePort,
+    protocol: Protocol,
+    node: &NodeInfo,
+    zone: Option<&str>,
+) -> Candidates {
+    let mut found = Candidates::new();
+
+    for slice in state.proxied_slices() {
+        let Some(number) = target_port(slice, port, protocol) else { continue };
+
+        for endpoint in slice.endpoints.iter().flatten() {
+            let Some(readiness) = endpoint_readiness(endpoint) else { continue };
+            let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok())
+            else {
+                continue;
+            };
+            let candidate = Candidate {
+                readiness,
+                is_local: endpoint.node_name.as_deref() == Some(&*node.name),
+                hints: Hints::of(endpoint, &node.name, zone),
+            };
+
+            // An endpoint may appear in two EndpointSlices while it moves from one to the other.
+            let entry = found.entry(SocketAddrV4::new(address, number));
+            entry.and_modify(|old| *old = candidate.max(*old)).or_insert(candidate);
+        }
+    }
+
+    found
+}
+
+/// Returns the port on which a slice's endpoints serve a Service port.
+fn target_port(slice: &EndpointSlice, port: &ServicePort, protocol: Protocol) -> Option<u16> {
+    let name = port.name.as_deref().unwrap_or("");
+    let found = slice.ports.iter().flatten().find(|other| {
+        other.name.as_deref().unwrap_or("") == name
+            && Protocol::parse(other.protocol.as_deref()) == Some(protocol)
+    })?;
+
+    u16::try_from(found.port?).ok()
+}
+
+/// Returns the eligible endpoints that have the best readiness among them.
+fn most_ready(found: &Candidates, is_eligible: impl Fn(&Candidate) -> bool) -> Vec<SocketAddrV4> {
+    let eligible = found.iter().filter(|(_, candidate)| is_eligible(candidate));
+    let best = eligible.clone().map(|(_, candidate)| candidate.readiness).max();
+
+    eligible
+        .filter(|(_, candidate)| Some(candidate.readiness) == best)
+        .map(|(address, _)| *address)
+        .collect()
+}
+
 impl Backends {
     pub(super) fn for_service_port(
         state: &ServiceState,
@@ -46,39 +111,14 @@ impl Backends {
         node: &NodeInfo,
         zone: Option<&str>,
     ) -> Self {
-        let mut found = BTreeMap::new();
-        for slice in state.proxied_slices() {
-            let named = slice.ports.iter().flatten().find(|candidate| {
-                let name = candidate.name.as_deref().unwrap_or("");
-                name == port.name.as_deref().unwrap_or("")
-                    && Protocol::parse(candidate.protocol.as_deref()) == Some(protocol)
-            });
-            let number = named.and_then(|found| found.port).and_then(|n| u16::try_from(n).ok());
-            let Some(number) = number else { continue };
-            for endpoint in slice.endpoints.iter().flatten() {
-                let local = endpoint.node_name.as_deref() == Some(&*node.name);
-                let address = endpoint.addresses.first().and_then(|text| text.parse().ok());
-                if let (Some(level), Some(address)) = (endpoint_readiness(endpoint), address) {
-                    // An endpoint may appear in two EndpointSlices while it moves from one to the other.
-                    let entry = found.entry(SocketAddrV4::new(address, number));
-                    let current = (level, local, Hints::of(endpoint, &node.name, zone));
-                    entry.and_modify(|old| *old = current.max(*old)).or_insert(current);
-                }
-            }
+        let found = find_candidates(state, port, protocol, node, zone);
+        let ready = found.values().filter(|candidate| candidate.readiness == Readiness::Ready);
+        let preference = Preference::of(ready.map(|candidate| candidate.hints));
+
+        Self {
+            all: most_ready(&found, |candidate| preference.admits(candidate.hints)),
+            local: most_ready(&found, |candidate| candidate.is_local),
         }
-        let ready = found.values().filter(|(level, ..)| *level == Readiness::Ready);
-        let preference = Preference::of(ready.map(|(.., hints)| *hints));
-        let best = |local_only: bool| {
-            let selected = |local, hints| if local_only { local } else { preference.admits(hints) };
-            let candidates =
-                || found.iter().filter(|(_, (_, local, hints))| selected(*local, *hints));
-            let best = candidates().map(|(_, (level, ..))| *level).max();
-            candidates()
-                .filter(|(_, (level, ..))| Some(*level) == best)
-                .map(|(address, _)| *address)
-                .collect()
-        };
-        Self { all: best(false), local: best(true) }
     }
 
     /// Returns the endpoints for traffic to the cluster IP.

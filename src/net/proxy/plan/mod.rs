@@ -18,6 +18,7 @@ use crate::client::node::PortMapping;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
 use crate::object::annotations::ALL_PORTS;
+use crate::object::well_known::label::HEADLESS_SERVICE;
 use crate::reconcile::Object;
 use crate::stdx::cidr::Cidr;
 use crate::stdx::limits::RESERVED_PORTS;
@@ -27,8 +28,6 @@ use backends::{Backends, Readiness, endpoint_readiness};
 const AFFINITY_SECONDS_DEFAULT: i32 = 10_800;
 /// Services with this label are handled by another proxy.
 const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// EndpointSlices with this label are only for DNS.
-const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
 /// The properties of this node that affect a Service's nftables elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +50,9 @@ impl ReservedPorts {
     /// Collects the reserved addresses and ports from the Nodes and from the EndpointSlices of the
     /// `kubernetes` Service.
     pub fn of(nodes: &[Arc<Node>], servers: &[Arc<EndpointSlice>]) -> Self {
-        let (mut addresses, mut ports) = (Vec::<&String>::new(), Vec::<i32>::new());
+        let mut addresses = Vec::<&String>::new();
+        let mut ports = Vec::<i32>::new();
+
         for status in nodes.iter().filter_map(|node| node.status.as_ref()) {
             addresses.extend(status.addresses.iter().flatten().map(|entry| &entry.address));
             let kubelet = status.daemon_endpoints.as_ref();
@@ -62,9 +63,11 @@ impl ReservedPorts {
             addresses.extend(slice.endpoints.iter().flatten().flat_map(|entry| &entry.addresses));
             ports.extend(slice.ports.iter().flatten().filter_map(|port| port.port));
         }
+
         let tcp = ports.into_iter().filter_map(|port| u16::try_from(port).ok());
         let fixed = RESERVED_PORTS.into_iter();
         let fixed = fixed.filter_map(|(name, port)| Some((Protocol::parse(Some(name))?, port)));
+
         Self {
             addresses: addresses.into_iter().filter_map(|text| text.parse().ok()).collect(),
             ports: tcp.map(|port| (Protocol::Tcp, port)).chain(fixed).collect(),
@@ -90,7 +93,8 @@ impl ServiceState {
     /// Returns the slices whose endpoints get traffic.
     fn proxied_slices(&self) -> impl Iterator<Item = &Arc<EndpointSlice>> {
         let ipv4 = self.slices.iter().filter(|slice| slice.address_type == "IPv4");
-        ipv4.filter(|slice| slice.label(HEADLESS_LABEL).is_none())
+        // The slices of a headless Service are only for DNS.
+        ipv4.filter(|slice| slice.label(HEADLESS_SERVICE).is_none())
     }
 }
 
@@ -186,24 +190,28 @@ pub(super) fn plan_in_zone(
 ) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
+
     let labels = state.service.metadata.labels.as_ref();
     let other = labels.is_some_and(|labels| labels.contains_key(OTHER_PROXY_LABEL));
     let addresses = addresses(spec);
     if other || spec.type_.as_deref() == Some("ExternalName") || addresses.contains(&node.dns) {
         return elements;
     }
+
     let external: BTreeSet<Ipv4Addr> =
         spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok()).collect();
     let load_balancer = load_balancer_ips(&state.service);
     let ranges = source_ranges(spec);
     let has_all_ports = state.service.annotation(ALL_PORTS) == Some("true")
         && session_affinity_seconds(spec).is_none();
+
     for port in spec.ports.iter().flatten() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
         let all = Backends::for_service_port(state, port, protocol, node, zone);
-        let (internal_targets, external_targets) =
-            (all.internal_targets(spec), all.external_targets(spec));
+        let internal_targets = all.internal_targets(spec);
+        let external_targets = all.external_targets(spec);
         let sticky = session_affinity_seconds(spec);
+
         let mut add = |address, port: i32, targets: &FrontendEndpoints<'_>, clients: &[Cidr]| {
             let Ok(port @ 1..) = u16::try_from(port) else { return };
             let frontend = Frontend { address, protocol, port };
@@ -214,6 +222,7 @@ pub(super) fn plan_in_zone(
             }
             add_frontend(&mut elements, frontend, targets, sticky, clients);
         };
+
         if !has_all_ports {
             addresses.iter().for_each(|address| add(*address, port.port, &internal_targets, &[]));
         }
@@ -224,6 +233,7 @@ pub(super) fn plan_in_zone(
         if matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer")) {
             add(Ipv4Addr::UNSPECIFIED, port.node_port.unwrap_or(0), &external_targets, &[]);
         }
+
         if !addresses.is_empty() {
             add_endpoint_elements(&mut elements, &all, protocol);
         }
@@ -231,6 +241,7 @@ pub(super) fn plan_in_zone(
             add_all_ports(&mut elements, &addresses, &internal_targets);
         }
     }
+
     elements
 }
 
@@ -278,6 +289,7 @@ pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
         let endpoint = [SocketAddrV4::new(*pod, port.pod_port)];
         let targets =
             FrontendEndpoints { has_endpoints: true, all: &endpoint, local: None, spare: false };
+
         add_frontend(
             &mut elements,
             Frontend { address, protocol, port: port.host_port },
@@ -307,6 +319,7 @@ pub(super) fn dns_elements(
         others.iter().map(|address| SocketAddrV4::new(*address, DNS_PORT)).collect();
     let here = [server];
     let translated = (server.port() != DNS_PORT).then_some(&here[..]);
+
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let mut add = |address, all, spare: bool| {
             let local = translated.filter(|_| spare);
@@ -314,6 +327,7 @@ pub(super) fn dns_elements(
             let frontend = Frontend { address, protocol, port: DNS_PORT };
             add_frontend(&mut elements, frontend, &targets, None, &[]);
         };
+
         if !others.is_empty() {
             add(*server.ip(), &others[..], true);
         } else if translated.is_some() {
@@ -332,12 +346,14 @@ pub fn health_check(state: &ServiceState, node: &NodeInfo) -> Option<(u16, usize
     let spec = state.service.spec.as_ref()?;
     let applies = spec.type_.as_deref() == Some("LoadBalancer") && is_external_traffic_local(spec);
     let port = spec.health_check_node_port.filter(|_| applies)?;
+
     let endpoints = state.proxied_slices().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
         endpoint.node_name.as_deref() == Some(&*node.name)
             && endpoint_readiness(endpoint) == Some(Readiness::Ready)
     });
     let addresses: BTreeSet<&String> = ready.filter_map(|ready| ready.addresses.first()).collect();
+
     Some((u16::try_from(port).ok().filter(|port| *port > 0)?, addresses.len()))
 }
 
@@ -349,6 +365,7 @@ fn session_affinity_seconds(spec: &ServiceSpec) -> Option<u32> {
     if spec.session_affinity.as_deref() != Some("ClientIP") {
         return None;
     }
+
     let config = spec.session_affinity_config.as_ref().and_then(|all| all.client_ip.as_ref());
     let seconds = config.and_then(|config| config.timeout_seconds);
     u32::try_from(seconds.unwrap_or(AFFINITY_SECONDS_DEFAULT)).ok().filter(|seconds| *seconds > 0)
@@ -377,11 +394,13 @@ fn add_frontend(
     let node_port = frontend.address.is_unspecified();
     let key = frontend_key(&frontend);
     let dispatch_key = if node_port { key[4..].to_vec() } else { key.clone() };
+
     if !targets.has_endpoints {
         let set = if node_port { Set::RefusedNodePorts } else { Set::Refused };
         elements.insert((set, dispatch_key), Value::Member);
         return;
     }
+
     let pick = EndpointSelectionChain {
         slots: targets.all.len() as u32,
         local: targets.local.map(|local| local.len() as u32),
@@ -392,6 +411,7 @@ fn add_frontend(
     };
     let set = if node_port { Set::NodePorts } else { Set::Services };
     elements.insert((set, dispatch_key), Value::Pick(pick));
+
     let local = targets.local.unwrap_or_default();
     let slots = (0_u32..).zip(targets.all).chain((LOCAL_SLOTS..).zip(local));
     for (slot, endpoint) in slots {
@@ -402,6 +422,7 @@ fn add_frontend(
             elements.insert((Set::Sticky, key), Value::Member);
         }
     }
+
     for range in clients {
         let length = u32::from(range.length()).to_ne_bytes();
         let key = [&key[..], &range.base().octets(), &length].concat();
@@ -415,6 +436,7 @@ fn add_endpoint_elements(elements: &mut Elements, backends: &Backends, protocol:
         let octets = endpoint.ip().octets();
         elements.insert((Set::Hairpin, [octets, octets].concat()), Value::Member);
     }
+
     for endpoint in backends.all.iter().filter(|entry| !backends.local.contains(entry)) {
         let frontend = Frontend { address: *endpoint.ip(), protocol, port: endpoint.port() };
         elements.insert((Set::Remote, frontend_key(&frontend)), Value::Member);

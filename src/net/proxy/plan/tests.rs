@@ -274,7 +274,7 @@ fn headless_external_and_foreign_services_have_no_rules() {
 fn a_slice_with_the_headless_label_gets_no_traffic() {
     let spec = service_spec_with_overrides(json!({}));
     let mut slice = test_endpoint_slice(json!([{"addresses": ["10.42.0.2"]}]));
-    let labels = [(HEADLESS_LABEL.to_owned(), String::new())];
+    let labels = [(HEADLESS_SERVICE.to_owned(), String::new())];
     Arc::make_mut(&mut slice).metadata.labels = Some(labels.into());
 
     let state = ServiceState { service: test_service(spec.clone()), slices: vec![slice] };

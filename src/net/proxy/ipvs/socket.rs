@@ -127,6 +127,7 @@ impl IpvsSocket {
             list.attr(service::PROTOCOL, &(frontend.protocol as u16).to_ne_bytes());
             list.attr(service::ADDRESS, &frontend.address.octets());
             list.attr(service::PORT, &frontend.port.to_be_bytes());
+
             let Some(options) = options else { return };
             list.text(service::SCHEDULER, &options.scheduler);
             // The flags are followed by the mask of those to change.
@@ -148,10 +149,12 @@ impl IpvsSocket {
 
     /// Returns the settings of a virtual service, if it exists.
     pub(super) fn service(&mut self, frontend: Frontend) -> Result<Option<ServiceOptions>> {
-        let (request, mut found) = (self.message(Command::GetService, frontend, None), None);
+        let request = self.message(Command::GetService, frontend, None);
+        let mut found = None;
         let read = self.socket.query("read IPVS virtual service", request, |received| {
             found = parse_service(received.payload).map(|(_, options)| options);
         });
+
         match read {
             Err(error) if error.errno() != Some(libc::ESRCH) => Err(error),
             _ => Ok(found),
@@ -195,6 +198,7 @@ impl IpvsSocket {
             DestinationChange::SetWeight(address, to) => (Command::SetDestination, address, to),
             DestinationChange::Delete(address) => (Command::DeleteDestination, address, 0),
         };
+
         let mut request = self.message(command, frontend, None);
         request.nest(DESTINATION, |list| {
             list.attr(destination::ADDRESS, &address.ip().octets());
@@ -204,6 +208,7 @@ impl IpvsSocket {
             list.attr(destination::UPPER_THRESHOLD, &[0; 4]);
             list.attr(destination::LOWER_THRESHOLD, &[0; 4]);
         });
+
         self.socket.request("change IPVS destination", request)
     }
 }
@@ -224,6 +229,7 @@ fn parse_service(payload: &[u8]) -> Option<(Frontend, ServiceOptions)> {
     if u16::from_ne_bytes(field(&list, service::FAMILY)?) != AF_INET {
         return None;
     }
+
     let number = u16::from_ne_bytes(field(&list, service::PROTOCOL)?);
     let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
     let frontend = Frontend {
@@ -231,6 +237,7 @@ fn parse_service(payload: &[u8]) -> Option<(Frontend, ServiceOptions)> {
         protocol: protocols.find(|protocol| *protocol as u16 == number)?,
         port: u16::from_be_bytes(field(&list, service::PORT)?),
     };
+
     let options = ServiceOptions {
         scheduler: list.attrs().find(|attr| attr.kind == service::SCHEDULER)?.text().to_owned(),
         flags: u32::from_ne_bytes(field(&list, service::FLAGS)?) & !FLAG_HASHED,
@@ -243,8 +250,9 @@ fn parse_destination(payload: &[u8]) -> Option<Destination> {
     let list = find_attribute(payload, DESTINATION)?;
     let number = |kind| field(&list, kind).map(u32::from_ne_bytes);
     let address = Ipv4Addr::from(field::<4>(&list, destination::ADDRESS)?);
-    let (active, inactive) =
-        (number(destination::ACTIVE_CONNECTIONS)?, number(destination::INACTIVE_CONNECTIONS)?);
+    let active = number(destination::ACTIVE_CONNECTIONS)?;
+    let inactive = number(destination::INACTIVE_CONNECTIONS)?;
+
     Some(Destination {
         address: SocketAddrV4::new(address, u16::from_be_bytes(field(&list, destination::PORT)?)),
         weight: number(destination::WEIGHT)?,

@@ -22,13 +22,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use super::conntrack;
-use super::netlink;
-use super::options::IpvsScheduler;
-use super::podnet::links::Links;
-use super::proxy::layout::{SERVICE_MARK, Set};
-use super::proxy::plan::{Elements, Frontend, Protocol, frontend_key};
-use super::proxy::table::{Delta, Table};
+use super::layout::{SERVICE_MARK, Set};
+use super::plan::{Elements, Frontend, Protocol, frontend_key};
+use super::table::{Delta, Table};
+use crate::net::options::IpvsScheduler;
+use crate::net::podnet::links::Links;
+use crate::net::{conntrack, netlink};
 use plan::{FRONTEND_SETS, VirtualService};
 use socket::{DestinationChange, IpvsSocket, ServiceOptions};
 
@@ -78,6 +77,7 @@ impl IpvsSync {
             std::fs::write(Path::new("/proc/sys/net/ipv4/vs").join(name), "1")
                 .with_context(|| format!("failed to set the sysctl net.ipv4.vs.{name} to 1"))?;
         }
+
         Ok(Self {
             socket,
             scheduler,
@@ -110,13 +110,17 @@ impl IpvsSync {
 
     /// Applies `changes` of the desired state to IPVS. Returns the changes that nftables needs.
     pub(crate) fn sync(&mut self, desired: &Table, changes: &Delta) -> Delta {
-        let (now, mut frontends, mut delta) = (Instant::now(), BTreeSet::new(), Delta::new());
+        let now = Instant::now();
+        let mut frontends = BTreeSet::new();
+        let mut delta = Delta::new();
+
         for (element, (_, value)) in changes {
             frontends.extend(plan::frontend_of(element));
             if plan::bypasses_ipvs(element) {
                 self.nftables.set_element(element, value.clone(), &mut delta);
             }
         }
+
         if now >= self.full_sync_at {
             self.full_sync_at = now + FULL_SYNC_INTERVAL;
             if let Err(error) = self.add_all_frontends(desired, &mut frontends) {
@@ -127,6 +131,7 @@ impl IpvsSync {
             self.drain_check_at = now + DRAIN_CHECK_INTERVAL;
             frontends.extend(&self.draining);
         }
+
         for frontend in self.expand_node_ports(frontends) {
             let elements = self.sync_frontend(desired, frontend);
             self.replace_elements(frontend, elements, &mut delta);
@@ -146,6 +151,7 @@ impl IpvsSync {
         frontends.extend(elements.filter_map(|(element, _)| plan::frontend_of(element)));
         frontends.extend(self.failed.iter().chain(&self.draining));
         frontends.extend(self.socket.own_services()?);
+
         let addresses = Links::open()?.addresses()?.into_iter().map(|assigned| assigned.address);
         self.node_addresses =
             addresses.filter(|address| !address.is_loopback() && *address != self.dns).collect();
@@ -167,6 +173,7 @@ impl IpvsSync {
     fn sync_frontend(&mut self, desired: &Table, frontend: Frontend) -> Elements {
         let wanted = plan::virtual_service(desired, frontend, &self.node_addresses);
         self.draining.remove(&frontend);
+
         match self.sync_virtual_service(frontend, wanted.as_ref()) {
             Ok(()) => {
                 self.failed.remove(&frontend);
@@ -180,6 +187,7 @@ impl IpvsSync {
             }
             Err(_) => {}
         }
+
         frontend_elements(desired, frontend)
     }
 
@@ -196,6 +204,7 @@ impl IpvsSync {
             }
             return Ok(());
         };
+
         let options = ServiceOptions::new(self.scheduler.name(), wanted.persistence_seconds);
         match existing {
             None => self.socket.add_service(frontend, &options)?,
@@ -205,6 +214,7 @@ impl IpvsSync {
             Some(existing) if existing == options || wanted.endpoints.is_empty() => {}
             Some(_) => self.socket.update_service(frontend, &options)?,
         }
+
         if self.sync_destinations(frontend, &wanted.endpoints)? {
             self.draining.insert(frontend);
         } else if wanted.endpoints.is_empty() {
@@ -225,10 +235,12 @@ impl IpvsSync {
             let existing = self.socket.destinations(frontend)?;
             draining = frontend.protocol != Protocol::Udp
                 && existing.iter().any(|it| it.connections > 0 && !wanted.contains(&it.address));
+
             let changes = plan::destination_changes(frontend.protocol, &existing, wanted);
             for change in &changes {
                 self.socket.change_destination(frontend, *change)?;
             }
+
             if !changes.iter().any(|change| matches!(change, DestinationChange::SetWeight(_, 0))) {
                 break;
             }
@@ -254,15 +266,17 @@ fn frontend_elements(table: &Table, frontend: Frontend) -> Elements {
     elements.map(|(element, value)| (element.clone(), value.clone())).collect()
 }
 
+fn unavailable(module: &str, error: netlink::Error) -> anyhow::Error {
+    anyhow::anyhow!(
+        "--proxy-mode ipvs needs root and the kernel module {module}: install the running \
+         kernel's modules, or use --proxy-mode nftables ({error})"
+    )
+}
+
 /// Opens a socket, and creates and deletes a virtual service to load the scheduler.
 fn open_with_scheduler(scheduler: IpvsScheduler) -> anyhow::Result<IpvsSocket> {
-    let unavailable = |module: &str, error: netlink::Error| {
-        anyhow::anyhow!(
-            "--proxy-mode ipvs needs root and the kernel module {module}: install the running \
-             kernel's modules, or use --proxy-mode nftables ({error})"
-        )
-    };
     let mut socket = IpvsSocket::open().map_err(|error| unavailable("ip_vs", error))?;
+
     // No packet has this destination.
     let probe = Frontend { address: Ipv4Addr::BROADCAST, protocol: Protocol::Tcp, port: 1 };
     match socket.add_service(probe, &ServiceOptions::new(scheduler.name(), None)) {
@@ -299,6 +313,7 @@ pub(crate) fn remove() -> anyhow::Result<()> {
     for frontend in &frontends {
         socket.delete_service(*frontend)?;
     }
+
     if !frontends.is_empty() {
         // With its conntrack entry, a connection would bypass DNAT until it times out.
         conntrack::delete_marked(SERVICE_MARK | rules::IPVS_MARK)?;

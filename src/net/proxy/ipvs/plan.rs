@@ -34,6 +34,7 @@ pub(super) fn frontend_of((set, key): &ElementKey) -> Option<Frontend> {
         Set::NodePorts | Set::RefusedNodePorts => [&[0; 4], &key[..]].concat(),
         Set::Hairpin | Set::Remote | Set::Allowed => return None,
     };
+
     let [a, b, c, d, number, _, _, _, high, low, ..] = key[..] else { return None };
     let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
     Some(Frontend {
@@ -62,14 +63,17 @@ pub(super) fn virtual_service(
         let mut candidates = [(by_address, key.clone())].into_iter().chain(node_port);
         candidates.find(|element| desired.get(element).is_some())
     };
+
     let Some(dispatch) = find(Set::Services, Set::NodePorts) else {
         return find(Set::Refused, Set::RefusedNodePorts).map(|_| VirtualService::default());
     };
     let Value::Pick(pick) = *desired.get(&dispatch)? else { return None };
+
     // The owners of host ports and cluster DNS have no namespace.
     if desired.owner(&dispatch)?.namespace.is_empty() || frontend.address.is_loopback() {
         return None;
     }
+
     let source = if pick.node_port { [&[0; 4], &key[4..]].concat() } else { key.clone() };
     let endpoints = |first: u32, count: u32| -> Vec<SocketAddrV4> {
         let keys = (first..first + count).map(|slot| [&source[..], &slot.to_ne_bytes()].concat());
@@ -79,10 +83,12 @@ pub(super) fn virtual_service(
         };
         keys.filter_map(endpoint).collect()
     };
+
     let (for_ipvs, for_dnat) = match pick.local {
         Some(local) => (endpoints(LOCAL_SLOTS, local), endpoints(0, pick.slots)),
         None => (endpoints(0, pick.slots), Vec::new()),
     };
+
     Some(VirtualService {
         persistence_seconds: pick.sticky,
         endpoints: for_ipvs.into_iter().collect(),
@@ -103,6 +109,7 @@ fn nftables_elements(
         None => EndpointSelectionChain { slots: pick.slots.min(1), sticky: None, ..pick },
     };
     let chain = EndpointSelectionChain { node_port: false, ..chain };
+
     let mut elements = Elements::from([((Set::Services, key.to_vec()), Value::Pick(chain))]);
     for (slot, endpoint) in (0_u32..).zip(for_dnat) {
         let slot = [key, &slot.to_ne_bytes()].concat();
@@ -127,6 +134,7 @@ pub(super) fn destination_changes(
     let known: BTreeSet<_> = existing.iter().map(|destination| destination.address).collect();
     let mut changes: Vec<_> =
         wanted.difference(&known).copied().map(DestinationChange::Add).collect();
+
     let mut removals = Vec::new();
     for &Destination { address, weight, connections } in existing {
         if wanted.contains(&address) {
@@ -140,6 +148,7 @@ pub(super) fn destination_changes(
             removals.push(DestinationChange::SetWeight(address, 0));
         }
     }
+
     changes.append(&mut removals);
     changes
 }

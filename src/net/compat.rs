@@ -1,0 +1,301 @@
+//! Released items that the network itself no longer uses, as adapters to their successors.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::ValueEnum;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::Network;
+use super::config::NetworkConfig;
+use super::dns::server::Server;
+use super::dns::zone::Zone;
+use super::netlink::Result;
+use super::nft::Expr;
+use super::options::{IpvsScheduler, PodNetworkBackend};
+use super::peers::kernel::{LocalAddresses, sync_unencrypted};
+use super::peers::plan::Peer;
+use super::peers::{RouteSettings, start_route_sync};
+use super::podnet::links::{Link, Links};
+use super::podnet::tunnel::Mac;
+use super::podnet::{self, PodSubnet};
+use super::proxy::Proxy;
+use super::proxy::health::HealthChecks;
+use super::proxy::kernel::Kernel;
+use super::service_sync::{DirtyServices, ServiceSync};
+use crate::client::SharedClient;
+use crate::reconcile::Informers;
+use crate::stdx::cidr::Cidr;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+
+/// How pod traffic is carried between nodes. Must be the same on all nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PodNetworkMode {
+    /// VXLAN tunnel: works whenever the nodes can reach each other.
+    #[default]
+    Vxlan,
+    /// Direct routes: faster, but all nodes must be on the same L2 network.
+    HostGw,
+}
+
+impl PodNetworkMode {
+    pub(crate) fn backend(self) -> PodNetworkBackend {
+        match self {
+            Self::Vxlan => PodNetworkBackend::Vxlan,
+            Self::HostGw => PodNetworkBackend::HostGw,
+        }
+    }
+}
+
+impl PodNetworkBackend {
+    /// Returns the nearest released value. [`PodNetworkMode`] has none for WireGuard.
+    pub(crate) fn mode(self) -> PodNetworkMode {
+        match self {
+            Self::Vxlan | Self::Wireguard => PodNetworkMode::Vxlan,
+            Self::HostGw => PodNetworkMode::HostGw,
+        }
+    }
+}
+
+/// Configuration of the node's network.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The name of this node's Node object.
+    pub node_name: String,
+    /// The CIDR that contains the pod CIDRs of all nodes.
+    pub cluster_cidr: Cidr,
+    /// The CIDR of Service cluster IPs.
+    pub service_cidr: Cidr,
+    /// The address of the cluster DNS server.
+    pub cluster_dns: Ipv4Addr,
+    /// The cluster domain, such as "cluster.local".
+    pub cluster_domain: String,
+    /// The directory for IPAM lease files, such as `DATA/network`.
+    pub directory: PathBuf,
+    /// The resolv.conf that lists the upstream name servers.
+    pub resolv_conf: PathBuf,
+    /// How pod traffic reaches other nodes. Must be the same on all nodes.
+    pub pod_network: PodNetworkMode,
+}
+
+/// The settings of the node's network that [`Config`] lacks.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// If set, Services are implemented with IPVS and this scheduler.
+    pub ipvs: Option<IpvsScheduler>,
+    /// Whether pod traffic between nodes uses WireGuard, in place of [`Config::pod_network`].
+    pub wireguard: bool,
+    /// Whether this node ignores NetworkPolicies.
+    pub disable_network_policy: bool,
+    /// The client for the node's API writes. The default is that of the informers.
+    pub client: Option<SharedClient>,
+    /// The port of the Service proxy's health, on all addresses.
+    pub(crate) proxy_health_port: Option<u16>,
+    /// The port of the Service proxy's metrics, on loopback.
+    pub(crate) proxy_metrics_port: Option<u16>,
+}
+
+impl Config {
+    fn with_settings(self, settings: NodeSettings, informers: &Informers) -> NetworkConfig {
+        let pod_network = if settings.wireguard {
+            PodNetworkBackend::Wireguard
+        } else {
+            self.pod_network.backend()
+        };
+
+        NetworkConfig {
+            node_name: self.node_name,
+            cluster_cidr: self.cluster_cidr,
+            service_cidr: self.service_cidr,
+            cluster_dns: self.cluster_dns,
+            cluster_domain: self.cluster_domain,
+            directory: self.directory,
+            resolv_conf: self.resolv_conf,
+            pod_network,
+            ipvs: settings.ipvs,
+            disable_network_policy: settings.disable_network_policy,
+            client: settings.client.unwrap_or_else(|| informers.client()),
+            proxy_health_port: settings.proxy_health_port,
+            proxy_metrics_port: settings.proxy_metrics_port,
+        }
+    }
+}
+
+impl Network {
+    /// Installs the base routes and rules, starts the DNS server and starts the sync loops. Returns once
+    /// cluster traffic can no longer leak from the host. Use [`Network::ready`] to wait until Services
+    /// are reachable.
+    pub async fn build(
+        config: Config,
+        informers: &Informers,
+        tasks: &Tasks,
+        clock: SharedClock,
+    ) -> anyhow::Result<Self> {
+        Self::build_with(config, NodeSettings::default(), informers, tasks, clock).await
+    }
+
+    /// Like [`Network::build`], with further settings.
+    pub async fn build_with(
+        config: Config,
+        settings: NodeSettings,
+        informers: &Informers,
+        tasks: &Tasks,
+        clock: SharedClock,
+    ) -> anyhow::Result<Self> {
+        Self::start(config.with_settings(settings, informers), informers, tasks, clock).await
+    }
+}
+
+impl ServiceSync {
+    /// Creates the sync loop's state and subscribes to the informers.
+    pub fn new(
+        informers: &Informers,
+        config: &Config,
+        proxy: Arc<Mutex<Proxy>>,
+        dns: Arc<Server>,
+        zone: Zone,
+        pods: podnet::Network,
+        health: HealthChecks,
+    ) -> Self {
+        let config = config.clone().with_settings(NodeSettings::default(), informers);
+        Self::subscribe(informers, &config, proxy, dns, zone, pods, health)
+    }
+}
+
+/// Static configuration of inter-node routing.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The name of this node's Node object.
+    pub node_name: String,
+    /// The CIDR that contains the pod CIDRs of all nodes.
+    pub cluster: Cidr,
+    /// The CIDR of Service cluster IPs.
+    pub service: Cidr,
+    /// The address of the cluster DNS server.
+    pub dns: Ipv4Addr,
+    /// Whether to use VXLAN or direct routes.
+    pub mode: PodNetworkMode,
+}
+
+impl Settings {
+    fn into_route_settings(self) -> RouteSettings {
+        let Self { node_name, cluster, service, dns, mode } = self;
+        RouteSettings { node_name, cluster, service, dns, backend: mode.backend() }
+    }
+}
+
+/// Starts the route sync loop. This node's pod CIDR and MTU are published to `subnet`.
+pub fn start(
+    settings: Settings,
+    informers: &Informers,
+    subnet: watch::Sender<Option<PodSubnet>>,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
+    start_route_sync(settings.into_route_settings(), informers.client(), informers, subnet, tasks)
+}
+
+/// Programs the host's routes to the pods of the nodes in `others`.
+///
+/// Returns this node's pod subnet and, separately, the result of programming those routes: a peer address
+/// that the kernel rejects must not prevent local pods from starting. Set `cidr_changed` if this process
+/// has not configured the pod CIDR yet, so that the pod gateway address is assigned first.
+pub fn sync(
+    settings: &Settings,
+    range: Cidr,
+    address: Option<Ipv4Addr>,
+    others: &[Peer],
+    cidr_changed: bool,
+) -> anyhow::Result<(PodSubnet, anyhow::Result<()>)> {
+    let own = LocalAddresses { range, address, cidr_changed };
+    let synced = sync_unencrypted(&settings.clone().into_route_settings(), own, others)?;
+    Ok((synced.subnet, synced.routes))
+}
+
+impl ServiceSync {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `dirty_services`")]
+    pub fn marks(&self) -> Arc<DirtyServices> {
+        self.dirty_services()
+    }
+}
+
+impl Expr<'_> {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `has_local_socket`")]
+    pub fn is_heard(&mut self) -> &mut Self {
+        self.has_local_socket()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `update_map`")]
+    pub fn remember(&mut self, map: &str, key: u32, value: u32, milliseconds: u64) -> &mut Self {
+        self.update_map(map, key, value, milliseconds)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `delete_from_map`")]
+    pub fn forget(&mut self, map: &str, key: u32, value: u32) -> &mut Self {
+        self.delete_from_map(map, key, value)
+    }
+}
+
+impl Links {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `add_unreachable_route`")]
+    pub fn add_guard(&mut self, range: Cidr) -> Result<()> {
+        self.add_unreachable_route(range)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `set_addresses`")]
+    pub fn keep_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
+        self.set_addresses(link, wanted)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `probe_veth`")]
+    pub fn try_pair(&mut self) -> Result<()> {
+        self.probe_veth()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `fdb_entries`")]
+    pub fn forwards(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
+        self.fdb_entries(link)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `add_fdb_entry`")]
+    pub fn add_forward(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
+        self.add_fdb_entry(link, mac, to)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `remove_fdb_entry`")]
+    pub fn remove_forward(&mut self, link: u32, mac: Mac) -> Result<()> {
+        self.remove_fdb_entry(link, mac)
+    }
+}
+
+impl Proxy {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `request_resync`")]
+    pub fn distrust(&mut self) {
+        self.request_resync();
+    }
+}
+
+impl Kernel {
+    #[doc(hidden)]
+    #[deprecated(since = "0.2.0", note = "use `supports_socket_match`")]
+    pub fn can_ask_listeners(&mut self) -> bool {
+        self.supports_socket_match()
+    }
+}

@@ -1,0 +1,37 @@
+//! What the pod network calls while it attaches and detaches pods. `policy` and `dns` implement it.
+
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::Pod;
+
+/// Enforces NetworkPolicies for the node's pods.
+#[async_trait]
+pub(in crate::net) trait PolicyHooks: Send + Sync {
+    /// Replaces the kubelet's pods.
+    fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool);
+
+    /// Requests a sync after a pod's address was allocated or released.
+    fn addresses_changed(&self);
+
+    /// Waits until the cache has all policies that exist in a namespace now. Pods and policies arrive by
+    /// different watches, so a pod can arrive before an older policy.
+    async fn wait_for_policies(&self, namespace: &str) -> anyhow::Result<()>;
+
+    /// Applies the rules of a new pod, which has an address but no link yet. Blocks.
+    fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()>;
+}
+
+/// Gives the pods of stacks Docker's resolver.
+pub(in crate::net) trait ResolverHooks: Send + Sync {
+    /// Receives all pods of the node.
+    fn set_pods(&self, pods: &[Arc<Pod>]);
+
+    /// Sets up the resolver of a pod that wants one. Blocks, and is idempotent.
+    fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()>;
+
+    /// Forgets the pod that had an address.
+    fn detach(&self, address: Ipv4Addr);
+}
