@@ -49,10 +49,13 @@ impl<T> CompileCache<T> {
         if revisions.eq(current.sources.iter().map(|(_, revision)| *revision)) {
             return current.items.clone();
         }
+
         let _compiling = self.compiling.lock();
         let previous = self.current.load_full();
         let known: HashMap<_, _> = previous.sources.iter().zip(previous.items.iter()).collect();
-        let (mut sources, mut items) = (Vec::new(), Vec::new());
+
+        let mut sources = Vec::new();
+        let mut items = Vec::new();
         for entry in view.range(&range, None) {
             let source = (entry.key.clone(), entry.mod_revision);
             items.push(match known.get(&source) {
@@ -61,6 +64,7 @@ impl<T> CompileCache<T> {
             });
             sources.push(source);
         }
+
         let items: Arc<[Arc<T>]> = items.into();
         self.current.store(Arc::new(CachedItems { sources, items: items.clone() }));
         items

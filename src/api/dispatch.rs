@@ -24,6 +24,7 @@ pub(super) async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> 
     if let Some(computed) = aggregation::computed::for_request(api, &incoming) {
         return Box::pin(aggregation::computed::serve(computed, incoming)).await;
     }
+
     let is_openapi_index = incoming.parts.uri.path().trim_end_matches('/') == aggregation::OPENAPI;
     let reply = handle_locally(api, incoming).await?;
     if is_openapi_index {
@@ -38,9 +39,11 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
     let Some(gvr) = &incoming.attributes.gvr else {
         let path = incoming.attributes.path.as_str();
         let is_openapi = path.starts_with("/openapi/");
+        // These documents must list a CRD that was just created through another master.
         if is_openapi || path.starts_with("/apis") {
             custom::sync_registry_with_leader(api).await;
         }
+
         if is_openapi {
             return openapi::serve(api.clone(), incoming).await;
         }
@@ -52,14 +55,17 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
         }
         return Ok(server_info::handle(api, incoming.parts).await);
     };
+
     let Some(kind) = custom::find_stored_kind(api, gvr).await else {
         return virtual_resources::handle(api, incoming).await;
     };
+
     let Incoming { parts, body, query, route, attributes, context } = incoming;
     let call = Call::new(api.clone(), kind, attributes, context)?;
     if let Some(text) = call.kind.crd_version().and_then(|version| version.deprecation.as_ref()) {
         call.warn(text);
     }
+
     let mut request = Request { parts, body: Some(body), query, rest: route.rest };
     let mut reply = match handle_resource(&call, &mut request).await {
         Ok(reply) => reply,
@@ -77,6 +83,7 @@ async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
             subresource == "proxy" && request.parts.method == http::Method::OPTIONS;
         is_proxied_options || verbs.contains(&call.attributes.verb.as_str())
     };
+
     match (subresource, call.kind.subresource(subresource)) {
         ("", _) => {}
         (_, None) => return Err(Status::no_such_path()),
@@ -91,5 +98,6 @@ async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {
             }
         }
     }
+
     handlers::handle_verb(call, request).await
 }

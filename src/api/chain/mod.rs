@@ -63,6 +63,7 @@ pub async fn handle(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>) -> R
     let query = Query::parse(request.uri().query().unwrap_or(""));
     let is_node_watch = query.flag("watch") && Box::pin(identity::is_node(&api, &peer)).await;
     let flow_control = is_node_watch.then(|| api.flow_control.clone());
+
     // Boxed when it starts, so that a watch that waits for its turn needs little memory.
     let serving = std::pin::pin!(async move { Box::pin(serve(api, peer, request, query)).await });
     match flow_control {
@@ -78,11 +79,14 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     let path = uri.path();
     let route = router::route(request.method(), path, query.flag("watch"), named.as_deref());
     let route = Arc::new(route);
+
     let service = ServiceRoute::find(&api, path);
     let long_running =
         service.map_or_else(|| is_long_running(&route, &query), ServiceRoute::is_long_running);
     let record = audit::begin(&api, &peer, &request, &id, &route, long_running);
-    let (mut flow_schema, mut rejection_delay) = (None, None);
+
+    let mut flow_schema = None;
+    let mut rejection_delay = None;
     let info = RequestInfo {
         query,
         route: route.clone(),
@@ -92,6 +96,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
         flow_schema: &mut flow_schema,
         rejection_delay: &mut rejection_delay,
     };
+
     let needs_protobuf = negotiate::needs_protobuf(request.headers());
     let needs_sandbox = service.is_none() && service::needs_sandbox(&peer, &request);
     let start = api.clock.monotonic();
@@ -102,6 +107,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
         let filters = with_record(record.as_ref(), filters);
         AssertUnwindSafe(filters).catch_unwind().instrument(span.clone()).await
     };
+
     let mut reply = match result {
         Ok(Ok(reply)) => reply,
         Ok(Err(status)) => body::failure(&status),
@@ -114,6 +120,7 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
             body::reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", text)
         }
     };
+
     if let Some(record) = record {
         record
             .record_reply(&mut reply, audit::responds_with_api_object(&api, &route, long_running));
@@ -121,11 +128,13 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     if needs_protobuf {
         body::failure_to_protobuf(&mut reply);
     }
+
     let latency = (!long_running).then(|| api.clock.monotonic().saturating_sub(start));
     let known = route.gvr.as_ref().filter(|gvr| api.is_served(gvr));
     let known = known.map(|_| request_metrics::subresource(&api.registry.load(), &route));
     api.request_metrics.count(&route, known, reply.status().as_u16(), latency);
     tracing::trace!(parent: &span, code = reply.status().as_u16(), ?latency, "sending response");
+
     if let Some(delay) = rejection_delay {
         reply.extensions_mut().insert(delay);
     }
@@ -184,6 +193,7 @@ async fn run_filters(
         }
     })?;
     span.record("user", user.name.as_str());
+
     if let Some(service) = service {
         let credential = identity::presented_credential(peer, &parts.headers);
         return Box::pin(service.serve(api, peer, (user, credential), parts, body)).await;
@@ -191,15 +201,22 @@ async fn run_filters(
     if let Some(reply) = service::redirect_to_dashboard(api, &parts) {
         return Ok(reply);
     }
+
     identity::strip_credentials(&mut parts.headers);
     let path = parts.uri.path();
 
-    let (user, limit) = (Arc::new(user), request_timeout(&query));
-    let (mut permit, mut seats) = (None, 1);
+    let user = Arc::new(user);
+    let limit = request_timeout(&query);
+    let mut permit = None;
+    let mut seats = 1;
     if !long_running || route.verb == "watch" {
         let schema = flow_schema.insert(api.flow_control.classify(&user, &route, path)).clone();
-        let (user, uri) = (user.clone(), parts.uri.clone());
-        let request = flow_control::RequestInfo { schema, user, route: route.clone(), uri };
+        let request = flow_control::RequestInfo {
+            schema,
+            user: user.clone(),
+            route: route.clone(),
+            uri: parts.uri.clone(),
+        };
         let wait_max = *limit.as_ref().unwrap_or(&REQUEST_TIMEOUT) / 4;
         seats = estimate_seats(api, &route, &query);
         let admitted = api.flow_control.admit(request, seats, wait_max).await;
@@ -207,20 +224,7 @@ async fn run_filters(
         permit = Some(admitted.map_err(|rejected| rejected.status)?);
     }
 
-    let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
-    let selector =
-        |name| if reads || route.verb == "deletecollection" { query.get(name) } else { "" };
-    let attributes = Attributes {
-        user,
-        verb: route.verb.clone(),
-        gvr: route.gvr.clone(),
-        subresource: route.subresource.clone(),
-        namespace: route.namespace.clone(),
-        name: route.name.clone(),
-        path: path.to_owned(),
-        field_selector: selector("fieldSelector").to_owned(),
-        label_selector: selector("labelSelector").to_owned(),
-    };
+    let attributes = request_attributes(user, &route, &query, path);
     authorize_and_audit(api, &attributes).await?;
 
     let agent = parts.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
@@ -230,12 +234,32 @@ async fn run_filters(
         user_agent: agent.unwrap_or("").to_owned(),
         term: None,
     };
-    let (limit, route) = (limit?, Route::clone(&route));
+
+    let limit = limit?;
+    let route = Route::clone(&route);
     let is_large_list = seats > 1 && !long_running && !wants_stored_bytes(&parts, &query);
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
     let reply = run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await;
     Ok(websocket::upgrade_if_accepted(api, reply?))
+}
+
+fn request_attributes(user: Arc<User>, route: &Route, query: &Query, path: &str) -> Attributes {
+    let reads = matches!(route.verb.as_str(), "get" | "list" | "watch");
+    let selector =
+        |name| if reads || route.verb == "deletecollection" { query.get(name) } else { "" };
+
+    Attributes {
+        user,
+        verb: route.verb.clone(),
+        gvr: route.gvr.clone(),
+        subresource: route.subresource.clone(),
+        namespace: route.namespace.clone(),
+        name: route.name.clone(),
+        path: path.to_owned(),
+        field_selector: selector("fieldSelector").to_owned(),
+        label_selector: selector("labelSelector").to_owned(),
+    }
 }
 
 fn estimate_seats(api: &Api, route: &Route, query: &Query) -> u32 {
@@ -269,6 +293,7 @@ async fn run_handler(
         handler.await
     });
     let handler = std::pin::pin!(offload::run(handler));
+
     let Some(permit) = permit else { return handler.await };
     let reply = match timeout {
         Some(limit) => {
@@ -292,6 +317,7 @@ async fn effective_user(
             "this master is still starting; retry, or use another master",
         ));
     }
+
     let (user, session_user) = match identity::identify_session(api, &parts.headers).await {
         Ok(Some((creator, session_user))) => (Ok(creator), Some(session_user)),
         Ok(None) => (identity::identify(api, peer, &parts.headers, path).await, None),
@@ -300,6 +326,7 @@ async fn effective_user(
     if let Some(record) = record {
         record.record_authentication(user.as_ref().ok());
     }
+
     let mut user = user?;
     if let Some(wanted) = session_user.filter(|wanted| *wanted != user) {
         user = impersonate::continue_session(api, user, wanted).await?;

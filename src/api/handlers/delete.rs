@@ -45,17 +45,34 @@ async fn delete_with_retries(call: &Call, options: &DeleteOptions, admit: bool) 
     let name = call.attributes.name.as_str();
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
+
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let current = entry.ok_or_else(|| Status::not_found(&call.kind.gvr(), name))?;
         match attempt_delete(call, options, &key, &current, admit).await? {
-            Ok(deleted) => return Ok(deleted),
-            Err(now) => entry = now,
+            Attempt::Done(deleted) => return Ok(deleted),
+            Attempt::Conflict(now) => entry = now,
         }
     }
+
     Err(Status::stale(&call.kind.gvr(), name))
 }
 
-type CurrentEntry = Option<Arc<Entry>>;
+/// The result of one attempt to delete an object.
+enum Attempt {
+    Done(Deleted),
+    /// A concurrent write came first. Holds the object's current store entry.
+    Conflict(Option<Arc<Entry>>),
+}
+
+impl Attempt {
+    fn gone(object: Value) -> Self {
+        Self::Done(Deleted::Gone(Box::new(object)))
+    }
+
+    fn ending(value: Value, bytes: Bytes) -> Self {
+        Self::Done(Deleted::Ending(Box::new(Written { value, bytes, created: false })))
+    }
+}
 
 async fn attempt_delete(
     call: &Call,
@@ -63,9 +80,10 @@ async fn attempt_delete(
     key: &Bytes,
     entry: &Arc<Entry>,
     admit: bool,
-) -> Result<std::result::Result<Deleted, CurrentEntry>> {
+) -> Result<Attempt> {
     let old = Arc::new(convert::entry_to_object(call, entry).await?);
     check_preconditions(call, options, &old)?;
+
     let name = call.attributes.name.as_str();
     if admit {
         Admission::new(call, Operation::Delete, name, Some(old.clone()), options.dry_run)
@@ -73,6 +91,7 @@ async fn attempt_delete(
             .without_object()
             .await?;
     }
+
     let mut old = Arc::unwrap_or_clone(old);
     let plan = match object_store::is_unreadable(&old) {
         // Kubelets and controllers cannot decode this object, so they would never complete a graceful
@@ -80,24 +99,25 @@ async fn attempt_delete(
         true => DeletionPlan::Remove,
         false => plan(call, options, &mut old),
     };
+
     match plan {
         DeletionPlan::Remove => {
             if options.dry_run {
-                return Ok(Ok(Deleted::Gone(Box::new(old))));
+                return Ok(Attempt::gone(old));
             }
             Ok(match write::remove(call, key, entry.mod_revision, &old).await? {
                 Outcome::Removed(revision) => {
                     let revision = revision.to_string();
                     meta::set(&mut old, &["metadata", "resourceVersion"], revision);
-                    Ok(Deleted::Gone(Box::new(old)))
+                    Attempt::gone(old)
                 }
-                Outcome::Conflict(now) => Err(now),
-                Outcome::Taken | Outcome::Stored(_) => Err(Some(entry.clone())),
+                Outcome::Conflict(now) => Attempt::Conflict(now),
+                Outcome::Taken | Outcome::Stored(_) => Attempt::Conflict(Some(entry.clone())),
             })
         }
         DeletionPlan::Pending => {
             let bytes = convert::entry_to_json_bytes(call, entry).await?;
-            Ok(Ok(Deleted::Ending(Box::new(Written { value: old, bytes, created: false }))))
+            Ok(Attempt::ending(old, bytes))
         }
         DeletionPlan::Mark => mark_for_deletion(call, options, key, entry, old).await,
     }
@@ -109,12 +129,12 @@ async fn mark_for_deletion(
     key: &Bytes,
     entry: &Arc<Entry>,
     marked: Value,
-) -> Result<std::result::Result<Deleted, CurrentEntry>> {
+) -> Result<Attempt> {
     if options.dry_run {
         let bytes = crate::api::body::to_bytes(&marked).into();
-        let written = Written { value: marked, bytes, created: false };
-        return Ok(Ok(Deleted::Ending(Box::new(written))));
+        return Ok(Attempt::ending(marked, bytes));
     }
+
     let mut companions = Vec::new();
     let stored = convert::to_storage_version(call, marked, &mut companions).await?;
     let change = Change {
@@ -126,13 +146,14 @@ async fn mark_for_deletion(
         patient: false,
         companions,
     };
+
     Ok(match call.api.data.commit(change).await? {
         Outcome::Stored(entry) => {
             let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
-            Ok(Deleted::Ending(Box::new(Written { value, bytes, created: false })))
+            Attempt::ending(value, bytes)
         }
-        Outcome::Conflict(now) => Err(now),
-        Outcome::Taken | Outcome::Removed(_) => Err(Some(entry.clone())),
+        Outcome::Conflict(now) => Attempt::Conflict(now),
+        Outcome::Taken | Outcome::Removed(_) => Attempt::Conflict(Some(entry.clone())),
     })
 }
 
@@ -142,6 +163,7 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
         let named = Gvr::new(gvk.group.clone(), gvk.version.clone(), gvk.kind.clone());
         Err(Status::conflict(&named, meta::name(old), &reason))
     };
+
     if let Some(uid) = options.uid.as_deref().filter(|uid| *uid != meta::uid(old)) {
         return conflict(format!(
             "the UID in the precondition ({uid}) does not match the UID in record ({}). The object \
@@ -149,6 +171,7 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
             meta::uid(old)
         ));
     }
+
     let version = meta::resource_version(old);
     if let Some(want) = options.resource_version.as_deref().filter(|want| *want != version) {
         return conflict(format!(
@@ -156,6 +179,7 @@ fn check_preconditions(call: &Call, options: &DeleteOptions, old: &Value) -> Res
              in record ({version}). The object might have been modified"
         ));
     }
+
     Ok(())
 }
 
@@ -172,14 +196,19 @@ enum DeletionPlan {
 const MARKS: [&str; 4] =
     ["deletionTimestamp", "deletionGracePeriodSeconds", "generation", "finalizers"];
 
+fn deletion_marks(object: &Value) -> [Option<Value>; MARKS.len()] {
+    MARKS.map(|name| meta::at(object, &["metadata", name]).cloned())
+}
+
 /// Decides what a delete does. `object` changes only if the result is [`DeletionPlan::Mark`].
 fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPlan {
     let strategy = &call.kind.strategy;
     let now = call.api.clock.now();
-    let marks = |object: &Value| MARKS.map(|name| meta::at(object, &["metadata", name]).cloned());
-    let before = marks(object);
+    let before = deletion_marks(object);
+
     // A CRD is not removed at once, because `prepare_delete` adds its cleanup finalizer.
     let cleans_up = custom::is_definition(&call.kind) && !meta::is_deleting(object);
+
     let requested = options.grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
     let given = strategy.grace_seconds(object, requested);
     let graceful = match set_grace_period(object, requested, given, now) {
@@ -187,6 +216,7 @@ fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPla
         GracePeriodOutcome::Pending => return DeletionPlan::Pending,
         GracePeriodOutcome::Seconds(seconds) => seconds > 0,
     };
+
     let finalizers =
         finalizers_after_delete(options.propagation, strategy.default_propagation(), object);
     if finalizers.iter().map(String::as_str).ne(meta::finalizers(object)) {
@@ -196,8 +226,10 @@ fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPla
             meta::set(object, &["metadata", "finalizers"], finalizers.clone());
         }
     }
+
     let waits = cleans_up || !finalizers.is_empty() || !strategy.may_vanish(object);
     if !graceful && !waits {
+        // The object is returned as its last state, so the marks that were set above are undone.
         for (name, value) in MARKS.into_iter().zip(before) {
             match value {
                 Some(value) => meta::set(object, &["metadata", name], value),
@@ -206,10 +238,12 @@ fn plan(call: &Call, options: &DeleteOptions, object: &mut Value) -> DeletionPla
         }
         return DeletionPlan::Remove;
     }
+
     if !graceful {
         mark_as_deleting(object, now);
     }
-    let unchanged = (marks(object) == before).then(|| object.clone());
+
+    let unchanged = (deletion_marks(object) == before).then(|| object.clone());
     strategy.prepare_delete(&call.write(), object);
     if unchanged.as_ref() == Some(&*object) { DeletionPlan::Pending } else { DeletionPlan::Mark }
 }
@@ -235,6 +269,7 @@ fn set_grace_period(
     const STAMP: [&str; 2] = ["metadata", "deletionTimestamp"];
     const SECONDS: [&str; 2] = ["metadata", "deletionGracePeriodSeconds"];
     let Some(given) = given else { return GracePeriodOutcome::None };
+
     if !meta::is_deleting(object) {
         // Cap the grace period so that the deletion timestamp stays representable.
         let given = given.min(Timestamp::MAX.as_second() - now.as_second());
@@ -247,6 +282,7 @@ fn set_grace_period(
         }
         return GracePeriodOutcome::Seconds(given);
     }
+
     let running = meta::at(object, &SECONDS).and_then(Value::as_i64).unwrap_or(0);
     if running == 0 {
         return GracePeriodOutcome::None;
@@ -254,6 +290,7 @@ fn set_grace_period(
     let Some(mut period) = requested.filter(|requested| *requested < running) else {
         return GracePeriodOutcome::Pending;
     };
+
     let end = time::parse(meta::text(object, &STAMP)).unwrap_or(now);
     let earlier = SignedDuration::from_secs(running - period);
     let mut end = end.checked_sub(earlier).unwrap_or(Timestamp::MIN);
@@ -261,6 +298,7 @@ fn set_grace_period(
         end = now;
         period = period.min(1);
     }
+
     meta::set(object, &STAMP, time::seconds(end));
     meta::set(object, &SECONDS, period);
     GracePeriodOutcome::Seconds(period)
@@ -278,12 +316,14 @@ fn finalizers_after_delete(
         .filter(|one| !matches!(**one, ORPHAN | FOREGROUND))
         .map(|one| (*one).to_owned())
         .collect();
+
     let Some(default) = default else { return result };
     let current = have.iter().find_map(|one| match *one {
         ORPHAN => Some(Propagation::Orphan),
         FOREGROUND => Some(Propagation::Foreground),
         _ => None,
     });
+
     match requested.or(current).unwrap_or(default) {
         Propagation::Background => {}
         Propagation::Orphan => result.push(ORPHAN.to_owned()),
@@ -298,6 +338,7 @@ fn mark_as_deleting(object: &mut Value, now: Timestamp) {
     if stamp.is_none() && generation > 0 {
         meta::set(object, &["metadata", "generation"], generation + 1);
     }
+
     if stamp.is_none_or(|stamp| stamp > now) {
         meta::set(object, &["metadata", "deletionTimestamp"], time::seconds(now));
     }

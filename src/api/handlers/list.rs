@@ -60,6 +60,7 @@ pub(super) async fn list_lazily(
         "" => (view_for_first_page(call, options).await?, None),
         token => view_for_next_page(call, options, token, &filter).await?,
     };
+
     let limit = usize::try_from(options.limit).ok().filter(|it| *it > 0).unwrap_or(usize::MAX);
     let mut page = Page {
         revision: view.revision(),
@@ -69,6 +70,7 @@ pub(super) async fn list_lazily(
     };
     let mut further = Vec::new();
     let mut last: Option<Bytes> = None;
+
     let Candidates { mut entries, all_match } =
         filter.candidates(&call.api, &view, after.as_deref()).await;
     loop {
@@ -78,6 +80,7 @@ pub(super) async fn list_lazily(
         if batch.is_empty() {
             return Ok((page, further));
         }
+
         let matching = filter.filter_entries(&call.api, &batch, all_match).await?;
         for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
@@ -89,6 +92,7 @@ pub(super) async fn list_lazily(
                 page.continue_token = encode_continue_token(page.revision as i64, &filter, &last);
                 return Ok((page, further));
             }
+
             match has_copied_enough(call, &page.items) {
                 true => further.extend(view.get_stored(&entry.key)),
                 false => page.items.push(bytes),
@@ -114,8 +118,8 @@ pub async fn view(call: &Call, resource_version: &str) -> Result<View> {
 }
 
 async fn view_for_first_page(call: &Call, options: &ListOptions) -> Result<View> {
-    let (version, matching) =
-        (options.resource_version.as_str(), options.resource_version_match.as_str());
+    let version = options.resource_version.as_str();
+    let matching = options.resource_version_match.as_str();
     let paged = options.limit > 0 && matching.is_empty();
     if matching == "Exact" || (paged && !matches!(version, "" | "0")) {
         return call.api.data.at(revision(version)?).await.map_err(|status| {
@@ -126,6 +130,7 @@ async fn view_for_first_page(call: &Call, options: &ListOptions) -> Result<View>
             }
         });
     }
+
     view(call, version).await
 }
 
@@ -139,6 +144,7 @@ async fn view_for_next_page(
         let text = "specifying resource version is not allowed when using continue";
         return Err(Status::bad_request(text));
     }
+
     let invalid =
         |reason: &str| Status::bad_request(format!("continue key is not valid: {reason}"));
     let decoded = URL_SAFE_NO_PAD
@@ -152,12 +158,15 @@ async fn view_for_next_page(
             token.v
         )));
     }
+
     let mut after = filter.range.start.to_vec();
     after.extend_from_slice(token.start.as_bytes());
     let after = Some(Bytes::from(after));
+    // A negative revision marks the token of an expired list, which continues at the latest state.
     let Ok(at) = u64::try_from(token.rv) else {
         return Ok((call.api.data.fresh().await?, after));
     };
+
     match call.api.data.at(at).await {
         Ok(view) => Ok((view, after)),
         Err(status) if status.is_expired() => {

@@ -149,6 +149,7 @@ impl ObjectStore {
             .when(Compare::ModRevision { key: change.key.clone(), equals: change.expected });
         txn.term = change.term;
         txn.patient = change.patient;
+
         txn = match encoded {
             None => txn.then(Op::delete(change.key.clone())),
             Some((value, slot)) => {
@@ -161,6 +162,7 @@ impl ObjectStore {
                 txn.then(Op::Put { key, value, slot, expires_at_ms: change.expires_at_ms })
             }
         };
+
         for one in change.companions {
             txn.compares.push(Compare::ModRevision { key: one.key.clone(), equals: one.expected });
             match one.change {
@@ -173,6 +175,7 @@ impl ObjectStore {
                 }
             }
         }
+
         let reply = self.apply(change.key, txn).await.map_err(failure)?;
         if !reply.succeeded {
             let mut conflicts = reply.conflicts.into_iter();
@@ -227,46 +230,52 @@ pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
     else {
         return (super::body::to_bytes(value).into(), None);
     };
+
     let mut slot = None;
     out.push(b'{');
     let mut written = 0;
     for (name, field) in object {
+        write_field_name(&mut out, name, &mut written);
         if name == "metadata" {
-            write_field_name(&mut out, name, &mut written);
             slot = Some(encode_metadata(&mut out, metadata));
         } else {
-            write_field_name(&mut out, name, &mut written);
             write_json(&mut out, field);
         }
     }
+
     out.push(b'}');
     (out.into(), slot)
 }
 
+const RESOURCE_VERSION: &str = "resourceVersion";
+
+/// Writes the metadata with an empty `resourceVersion`, and returns the offset inside its quotes.
 fn encode_metadata(out: &mut Vec<u8>, metadata: &Map) -> u32 {
-    const VERSION: &str = "resourceVersion";
     let mut slot = None;
     let mut written = 0;
     out.push(b'{');
-    let version = |out: &mut Vec<u8>, written: &mut usize| {
-        write_field_name(out, VERSION, written);
-        out.push(b'"');
-        let at = out.len();
-        out.push(b'"');
-        at
-    };
+
     for (name, field) in metadata {
-        if slot.is_none() && name.as_str() >= VERSION {
-            slot = Some(version(out, &mut written));
+        if slot.is_none() && name.as_str() >= RESOURCE_VERSION {
+            slot = Some(write_empty_version(out, &mut written));
         }
-        if name != VERSION && name != "selfLink" {
+        if name != RESOURCE_VERSION && name != "selfLink" {
             write_field_name(out, name, &mut written);
             write_json(out, field);
         }
     }
-    let slot = slot.unwrap_or_else(|| version(out, &mut written));
+
+    let slot = slot.unwrap_or_else(|| write_empty_version(out, &mut written));
     out.push(b'}');
     slot as u32
+}
+
+fn write_empty_version(out: &mut Vec<u8>, written: &mut usize) -> usize {
+    write_field_name(out, RESOURCE_VERSION, written);
+    out.push(b'"');
+    let slot = out.len();
+    out.push(b'"');
+    slot
 }
 
 fn write_field_name(out: &mut Vec<u8>, name: &str, written: &mut usize) {

@@ -4,7 +4,6 @@
 //! outlive their pods.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use flate2::read::GzDecoder;

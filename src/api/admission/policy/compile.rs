@@ -89,6 +89,7 @@ impl Compiler {
             ("authorizer", authorizer(AUTHORIZER)),
             ("authorizer.requestResource", authorizer(RESOURCE_CHECK)),
         ];
+
         let variables = Some(&self.variables).filter(|variables| !variables.is_empty());
         let patch_types =
             matches!(role, ExpressionPurpose::JsonPatch | ExpressionPurpose::ApplyConfiguration);
@@ -105,6 +106,7 @@ impl Compiler {
             .map_err(|issues| format!("compilation failed: {issues}"))?;
         self.uses_request |= expression.reads_global_variable(REQUEST);
         self.uses_namespace |= expression.reads_global_variable(NAMESPACE);
+
         let found = expression.result_type();
         let wanted = match role {
             ExpressionPurpose::Variable => return Ok(expression),
@@ -121,6 +123,7 @@ impl Compiler {
             ExpressionPurpose::JsonPatch => Type::object("JSONPatch", Vec::new()).list(),
             ExpressionPurpose::ApplyConfiguration => Type::object("Object", Vec::new()),
         };
+
         if !found.is_same_type(&wanted) {
             return Err(format!("must evaluate to {wanted} but got {found}"));
         }
@@ -147,6 +150,7 @@ static REQUEST_TYPE: LazyLock<Type> = LazyLock::new(|| {
     let resource = cel_object_type("GroupVersionResource", "group version resource", &[]);
     let user =
         [("groups", Type::STRING.list()), ("extra", Type::map(Type::STRING, Type::STRING.list()))];
+
     let others = [
         ("kind", kind.clone()),
         ("requestKind", kind),
@@ -173,6 +177,7 @@ static NAMESPACE_TYPE: LazyLock<Type> = LazyLock::new(|| {
         ("generation", Type::Int),
         ("finalizers", Type::STRING.list()),
     ];
+
     let names = "name generateName namespace UID resourceVersion";
     let time = [("lastTransitionTime", Type::TIMESTAMP)];
     let conditions =

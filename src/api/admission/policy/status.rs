@@ -46,12 +46,15 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
     let user = service_account::user("kube-system", ACCOUNT, "");
     let client =
         LocalClient::new(api.clone(), user, "validatingadmissionpolicy-status").in_term(term);
+
     let range = KeyRange::prefix(storage::prefix(VALIDATING.policies, GROUP));
     let mut watcher = api.data.watch(range.clone(), 0)?;
     let mut done: BTreeSet<(Bytes, u64)> = BTreeSet::new();
+
     loop {
         let entries: Vec<_> = api.data.cached().range(&range, None).collect();
-        let (before, mut failed) = (std::mem::take(&mut done), false);
+        let before = std::mem::take(&mut done);
+        let mut failed = false;
         for entry in entries {
             let version = (entry.key.clone(), entry.mod_revision);
             if !before.contains(&version)
@@ -67,6 +70,7 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
                 done.insert(version);
             }
         }
+
         tokio::select! {
             events = watcher.next() => match events {
                 Some(Ok(_)) => {}
@@ -87,10 +91,13 @@ async fn update_type_check_status(
     if policy["status"]["observedGeneration"].as_i64().unwrap_or(0) >= generation {
         return Ok(());
     }
-    let (registry, spec) = (custom::refresh_registry(api), policy["spec"].take());
+
+    let registry = custom::refresh_registry(api);
+    let spec = policy["spec"].take();
     let warnings =
         tokio::task::spawn_blocking(move || typecheck::expression_warnings(&registry, &spec));
     let warnings = Some(warnings.await.map_err(Status::internal)?).filter(|all| !all.is_empty());
+
     let patch = json!({
         "metadata": {"resourceVersion": meta::resource_version(&policy)},
         "status": {"observedGeneration": generation, "typeChecking": {"expressionWarnings": warnings}},

@@ -29,7 +29,9 @@ pub(super) fn expression_warnings(registry: &Registry, spec: &Value) -> Vec<Valu
             Some((&kind.gvk, Compiler::for_policy(spec, cel_type_of_kind(kind)?, params.clone())))
         })
         .collect();
-    let (mut warnings, mut bytes) = (Vec::new(), 0);
+
+    let mut warnings = Vec::new();
+    let mut bytes = 0;
     for (index, validation) in list_at_path(spec, &["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = meta::text(validation, &[field]);
@@ -41,6 +43,7 @@ pub(super) fn expression_warnings(registry: &Registry, spec: &Value) -> Vec<Valu
                     compiler.parse_and_type_check(source, ExpressionPurpose::Variable).err()?;
                 Some(format!("{group}/{version}, Kind={kind}: {issues:.8000}\n"))
             });
+
             let warning = issues.collect::<Vec<_>>().join("\n");
             if !warning.is_empty() {
                 bytes += warning.len();
@@ -66,6 +69,7 @@ fn explicitly_named_kinds<'a>(registry: &'a Registry, spec: &Value) -> Vec<&'a A
                 .all(|(field, name)| list_at_path(rule, &[field]).iter().any(|it| it == *name))
         })
     };
+
     let mut kinds: Vec<_> = registry.all().filter(is_named).collect();
     kinds.sort_by_key(|kind| &kind.gvk);
     kinds.truncate(KINDS_MAX);
@@ -96,6 +100,7 @@ fn schema_to_cel_type(
             if let Some(known) = structs.get(id) {
                 return known.clone();
             }
+
             // A `dyn` placeholder stops the recursion if this struct's schema refers to itself.
             structs.insert(*id, Type::DYN);
             let fields = schemas.get(*id).fields.iter();

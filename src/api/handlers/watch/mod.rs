@@ -62,6 +62,7 @@ struct WatchState {
 /// Starts a watch on a collection.
 pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     let filter = Filter::new(call, options)?;
+
     let version = options.resource_version.as_str();
     let from_state = matches!(version, "" | "0") || options.send_initial_events;
     let view = if from_state { Some(list::view(call, version).await?) } else { None };
@@ -70,20 +71,24 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
             0 => call.api.data.cached().revision(),
             after => after,
         };
+
     let source = Source::open(call, &filter, after).await?;
     let initial = match &view {
         Some(view) => Some(matching_objects(call, &filter, view).await?),
         None => None,
     };
+
     let mut ready = VecDeque::new();
     if options.send_initial_events && options.allow_bookmarks {
         ready.push_back(WatchEvent::Bookmark { resource_version: after, initial_events_end: true });
     }
+
     let timeout = match options.timeout_seconds {
         0 => WATCH_TIMEOUT_MIN.mul_f64(1.0 + rand::rng().random_range(0.0..1.0)),
         seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
     };
-    let (now, bookmarks) = (Instant::now(), options.allow_bookmarks);
+    let now = Instant::now();
+    let bookmarks = options.allow_bookmarks;
     let first = timeout.saturating_sub(LAST_BOOKMARK_BEFORE_END).min(WATCH_BOOKMARK_INTERVAL);
     let state = Box::new(WatchState {
         api: call.api.clone(),
@@ -101,6 +106,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
         replaced: call.kind.crd_version().map(custom::Version::definition_changed_token),
         ended: false,
     });
+
     // The stream is polled after this function has returned, so it carries the request's span itself.
     let span = Span::current();
     let step = move |mut state: Box<WatchState>| {
@@ -113,13 +119,16 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
 async fn matching_objects(call: &Call, filter: &Filter, view: &View) -> Result<InitialObjects> {
     let api = &call.api;
     let Candidates { mut entries, all_match } = filter.candidates(api, view, None).await;
-    let (mut objects, mut further) = (Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut further = Vec::new();
+
     loop {
         let batch: Vec<_> = entries.by_ref().take(filter.batch(usize::MAX)).collect();
         if batch.is_empty() {
             let further = further.into_iter().map(|entry: StoredEntry| entry.value());
             return Ok(Box::new(objects.into_iter().chain(further)) as InitialObjects);
         }
+
         let matching = filter.filter_entries(api, &batch, all_match).await?;
         for (entry, bytes) in batch.iter().zip(matching) {
             let Some(bytes) = bytes else { continue };
@@ -136,6 +145,7 @@ impl WatchState {
         if let Some(object) = self.initial.as_mut().and_then(|objects| objects.next()) {
             return Some(Ok(WatchEvent::Added(object)));
         }
+
         loop {
             if let Some(event) = self.ready.pop_front() {
                 return Some(Ok(event));
@@ -143,8 +153,10 @@ impl WatchState {
             if self.ended || Instant::now() >= self.end {
                 return self.error.take().map(|status| Err(*status));
             }
+
             // An idle watch holds no buffers.
-            (self.initial, self.ready) = Default::default();
+            self.initial = None;
+            self.ready = VecDeque::new();
             let replaced = async {
                 match &self.replaced {
                     Some(token) => token.cancelled().await,
@@ -157,6 +169,7 @@ impl WatchState {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 biased;
                 () = &mut self.stopped => self.ended = true,
@@ -173,7 +186,8 @@ impl WatchState {
     }
 
     fn fail(&mut self, status: Status) {
-        (self.error, self.ended) = (Some(Box::new(status)), true);
+        self.error = Some(Box::new(status));
+        self.ended = true;
     }
 
     /// Sends a bookmark unless the watch has timed out, and sets the timer for the next one.
@@ -182,12 +196,14 @@ impl WatchState {
         if now >= self.end {
             return;
         }
+
         let resource_version = self.source.progress();
         if resource_version > self.last_revision {
             self.last_revision = resource_version;
             let mark = WatchEvent::Bookmark { resource_version, initial_events_end: false };
             self.ready.push_back(mark);
         }
+
         let last = self.end.checked_sub(LAST_BOOKMARK_BEFORE_END).filter(|last| *last > now);
         let next = last.map_or(self.end, |last| last.min(now + WATCH_BOOKMARK_INTERVAL));
         self.timer.as_mut().reset(next);
@@ -215,6 +231,7 @@ impl WatchState {
                 events.iter().filter_map(|event| self.filter_event(event).transpose()).collect()
             }
         };
+
         match filtered {
             Ok(filtered) => {
                 if let Some(last) = events.last().filter(|_| filtered.len() == events.len()) {
@@ -242,6 +259,7 @@ impl WatchState {
             EventKind::Put => (event.prev.as_ref(), Some(&event.entry)),
             EventKind::Delete => (Some(&event.entry), None),
         };
+
         let object = |entry: &Entry| self.fan_out.object(entry, event.revision);
         Ok(match (old.filter(|it| self.matches(it)), new.filter(|it| self.matches(it))) {
             (None, Some(new)) => Some(WatchEvent::Added(object(new)?)),
@@ -270,8 +288,10 @@ async fn filter_custom_events(
             stored.push((bytes, entry.mod_revision));
         }
     }
+
     let mut matching = filter.filter_custom_objects(api, version, stored).await?.into_iter();
     let mut next = || matching.next().flatten();
+    // The results are in the order of `stored`: an update has two, unless nothing is filtered.
     let filtered = events.iter().filter_map(|event| match (event.kind, &event.prev) {
         (EventKind::Delete, _) => next().map(WatchEvent::Deleted),
         (EventKind::Put, None) => next().map(WatchEvent::Added),

@@ -76,23 +76,19 @@ pub(super) async fn create_owned(
     if let Some(version) = call.kind.crd_version() {
         version.check_writable(call, true)?;
     }
+
     // A retry is rare, and text is much cheaper to make and free than a copy.
     let original = crate::api::body::to_bytes(&object);
-    let start = meta::text(&object, &["metadata", "generateName"]).to_owned();
-    let generated = meta::name(&object).is_empty() && !start.is_empty();
+    let prefix = meta::text(&object, &["metadata", "generateName"]).to_owned();
+    let generated = meta::name(&object).is_empty() && !prefix.is_empty();
     let mut attempts = if generated { GENERATED_NAMES_MAX } else { 1 };
     let mut checked_revision = Some(call.api.data.cached().revision());
+
     loop {
         if generated {
-            let prefix_max = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
-            let cut = start.char_indices().map(|(at, _)| at).find(|at| *at > prefix_max);
-            let name = format!(
-                "{}{}",
-                &start[..cut.unwrap_or(start.len()).min(prefix_max)],
-                ids::suffix(ids::SUFFIX_LENGTH)
-            );
-            meta::set(&mut object, &["metadata", "name"], name);
+            meta::set(&mut object, &["metadata", "name"], generate_name(&prefix));
         }
+
         attempts -= 1;
         match try_create_once(call, object, options, track).await {
             Err(status) if status.is_already_exists() && attempts > 0 => {}
@@ -103,8 +99,17 @@ pub(super) async fn create_owned(
             },
             other => return other,
         }
+
         object = object_store::decode(&original)?;
     }
+}
+
+fn generate_name(prefix: &str) -> String {
+    let prefix_max = GENERATED_NAME_BYTES_MAX - ids::SUFFIX_LENGTH;
+    let cut = prefix.char_indices().map(|(at, _)| at).find(|at| *at > prefix_max);
+    let prefix = &prefix[..cut.unwrap_or(prefix.len()).min(prefix_max)];
+
+    format!("{prefix}{}", ids::suffix(ids::SUFFIX_LENGTH))
 }
 
 async fn try_create_once(
@@ -116,31 +121,37 @@ async fn try_create_once(
     let kind = &call.kind;
     prepare::apply_defaults(call, &mut object);
     let object = track(None, object)?;
+
     let name = meta::name(&object).to_owned();
     let mut admission =
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
+
     let name = meta::name(&object).to_owned();
     // Upstream's storage makes this check, so its result is used only after admission.
     let version_check = check_has_no_version(&object);
     dedup_owner_references(call, &mut object, "after mutating admission");
     prepare_new_object(call, &mut object);
+
     let key = call.key(&name);
     for _ in 0..ALLOCATIONS_MAX {
         // A retry needs the object as it was before allocation and conversion.
         let original = (kind.strategy.may_allocate() || !kind.is_stored()).then(|| object.clone());
         let mut attempt = object;
+
         let view = call.api.data.cached();
         let write = call.write();
         let view = StoreView(view);
         let mut companions = kind.strategy.companions(&write, Some(&mut attempt), None, &view)?;
         companions.extend(namespace_precondition(call, &view));
+
         let mut errors = metadata::validate_create(kind, &attempt);
         errors.extend(kind.strategy.validate_create(&write, &attempt));
         reject_invalid(call, &name, &errors)?;
         let attempt = admission.validate(attempt).await?;
         version_check.clone()?;
         companions.extend(quota_write_for(call, &key, Some(&attempt), None).companions(&view)?);
+
         if options.dry_run {
             if let Some(entry) = view.0.get(&key) {
                 return Err(already_exists_error(call, &name, &entry));
@@ -148,6 +159,7 @@ async fn try_create_once(
             let result = convert::dry_run_result(call, attempt).await?;
             return Ok(Written::without_storing(result, true));
         }
+
         let stored = convert::to_storage_version(call, attempt, &mut companions).await?;
         let expires_at_ms = expiry_time_millis(call, &stored);
         let change = Change {
@@ -159,6 +171,7 @@ async fn try_create_once(
             patient: false,
             companions,
         };
+
         let quota = quota_write_for(call, &key, Some(&stored), None);
         match quota.commit(&call.api.data, change).await? {
             Outcome::Stored(entry) => {
@@ -170,8 +183,10 @@ async fn try_create_once(
             }
             Outcome::Conflict(None) | Outcome::Taken | Outcome::Removed(_) => {}
         }
+
         object = original.unwrap_or(stored);
     }
+
     let reason = "concurrent requests took the IPs, ports or quota it needs; please try again";
     Err(Status::conflict(&kind.gvr(), &name, reason))
 }
@@ -193,9 +208,11 @@ fn prepare_new_object(call: &Call, object: &mut Value) {
     prepare::apply_defaults(call, object);
     prepare::set_system_fields(call, object);
     kind.strategy.prepare_create(&call.write(), object);
+
     if kind.strategy.counts_generation() {
         meta::set(object, &["metadata", "generation"], 1);
     }
+
     for text in kind.strategy.warnings(object, None) {
         call.warn(text);
     }
@@ -219,10 +236,15 @@ fn quota_write_for<'a>(
     new: Option<&'a Value>,
     old: Option<&'a Value>,
 ) -> quota::Write<'a> {
-    let attributes = &call.attributes;
-    let (namespace, subresource) = (&attributes.namespace, &attributes.subresource);
-    let (group, resource) = (&call.kind.gvk.group, &call.kind.resource);
-    quota::Write { group, resource, namespace, key, subresource, new, old }
+    quota::Write {
+        group: &call.kind.gvk.group,
+        resource: &call.kind.resource,
+        namespace: &call.attributes.namespace,
+        key,
+        subresource: &call.attributes.subresource,
+        new,
+        old,
+    }
 }
 
 fn already_exists_error(call: &Call, name: &str, entry: &Entry) -> Status {
@@ -292,10 +314,12 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
     if call.attributes.subresource.is_empty() {
         warn_inert(call, &call.kind);
     }
+
     let mut entry = call.api.data.cached().get(&key);
     if entry.is_none() {
         entry = call.api.data.fresh().await?.get(&key);
     }
+
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let Some(current) = entry else {
             if !rules.create {
@@ -309,16 +333,18 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
                 other => return other,
             }
         };
+
         let step = match plan_update(call, rules, next, &key, &current).await {
-            Ok(UpdatePlan::Store(new, old, companions)) => {
+            Ok(UpdatePlan::Store { new, old, companions }) => {
                 commit_update(call, &key, &current, new, &old, companions).await?
             }
-            Ok(UpdatePlan::Remove(new, old)) => {
+            Ok(UpdatePlan::Remove { new, old }) => {
                 remove_finalized(call, &key, &current, new, &old).await?
             }
             Ok(UpdatePlan::NoWrite(written)) => UpdateAttemptResult::NotCommitted(Ok(written)),
             Err(status) => UpdateAttemptResult::NotCommitted(Err(status)),
         };
+
         match step {
             UpdateAttemptResult::Done(written) => return Ok(written),
             UpdateAttemptResult::Conflict(now) => entry = now,
@@ -333,6 +359,7 @@ pub async fn update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Result<Wr
             }
         }
     }
+
     Err(Status::stale(&call.kind.gvr(), name))
 }
 
@@ -340,6 +367,7 @@ async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Res
     let mut create = call.for_name(&call.attributes.name);
     "create".clone_into(&mut create.attributes.verb);
     crate::api::authorize::authorize(&call.api, &create.attributes).await?;
+
     let mut body = next(None)?;
     if !meta::uid(&body).is_empty() {
         let reason = format!(
@@ -348,10 +376,12 @@ async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Res
         );
         return Err(Status::conflict(&call.kind.gvr(), &call.attributes.name, &reason));
     }
+
     prepare::wipe_system_fields(&mut body);
     // As upstream, `resourceVersion` is a precondition only if the object exists.
     meta::remove(&mut body, &["metadata", "resourceVersion"]);
     prepare::check_name_and_namespace(call, &mut body)?;
+
     let written = Box::pin(create_owned(&create, body, rules.options, rules.track)).await;
     for text in create.warnings.into_inner() {
         call.warn(text);
@@ -361,10 +391,10 @@ async fn create_on_update(call: &Call, rules: &Rules<'_>, next: Next<'_>) -> Res
 
 /// The action that an update requires.
 enum UpdatePlan {
-    /// Store the new object. Also holds the old object and the other keys to write.
-    Store(Value, Arc<Value>, Vec<Companion>),
-    /// Remove the object, whose last finalizer is gone. Holds the new and the old object.
-    Remove(Value, Arc<Value>),
+    /// Store the new object, and write the other keys in the same transaction.
+    Store { new: Value, old: Arc<Value>, companions: Vec<Companion> },
+    /// Remove the object, whose last finalizer is gone.
+    Remove { new: Value, old: Arc<Value> },
     /// Write nothing: the update is a no-op or a dry run.
     NoWrite(Written),
 }
@@ -386,12 +416,15 @@ async fn plan_update(
     key: &Bytes,
     entry: &Entry,
 ) -> Result<UpdatePlan> {
-    let (kind, name) = (&call.kind, call.attributes.name.as_str());
+    let kind = &call.kind;
+    let name = call.attributes.name.as_str();
     let dry_run = rules.options.dry_run;
+
     let old = Arc::new(convert::entry_to_object(call, entry).await?);
     let mut new = next(Some(&old))?;
     prepare::check_name_and_namespace(call, &mut new)?;
     check_preconditions(call, &mut new, &old)?;
+
     let is_node_status = kind.gvk.group.is_empty()
         && kind.resource == "nodes"
         && call.attributes.subresource == "status";
@@ -406,27 +439,32 @@ async fn plan_update(
         // `nodes/status`. `prepare::update` restores the stored spec.
         new["spec"] = spec;
     }
+
     let mut admission = Admission::new(call, Operation::Update, name, Some(old.clone()), dry_run)
         .with_options(rules.options);
     let mut new = admission.mutate(new).await?;
     dedup_owner_references(call, &mut new, "after mutating admission");
     prepare::defaults_of_changed(call, &mut new, &old, &mut normalized);
     prepare::update(call, &mut new, &old);
+
     let write = call.write();
     let view = StoreView(call.api.data.cached());
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
+
     reject_invalid(call, name, &prepare::validate_update(call, &new, &old))?;
     for text in kind.strategy.warnings(&new, Some(&old)) {
         call.warn(text);
     }
     prepare::keep_times_of_unchanged(&mut new, &old);
+
     let new = admission.validate(new).await?;
     if prepare::completes_deletion(call, &new, &old) {
         return Ok(match dry_run {
             true => UpdatePlan::NoWrite(Written::without_storing(new, false)),
-            false => UpdatePlan::Remove(new, old),
+            false => UpdatePlan::Remove { new, old },
         });
     }
+
     companions.extend(quota_write_for(call, key, Some(&new), Some(&old)).companions(&view)?);
     let migrates =
         || kind.crd_version().map_or(Ok(false), |version| version.needs_migration(entry));
@@ -434,12 +472,13 @@ async fn plan_update(
         let bytes = convert::entry_to_json_bytes(call, entry).await?;
         return Ok(UpdatePlan::NoWrite(Written { value: new, bytes, created: false }));
     }
+
     Ok(match dry_run {
         true => UpdatePlan::NoWrite(Written::without_storing(
             convert::dry_run_result(call, new).await?,
             false,
         )),
-        false => UpdatePlan::Store(new, old, companions),
+        false => UpdatePlan::Store { new, old, companions },
     })
 }
 
@@ -461,31 +500,31 @@ async fn commit_update(
         patient: call.kind.strategy.has_patient_updates(),
         companions,
     };
-    Ok(
-        match quota_write_for(call, key, Some(&stored), Some(old))
-            .commit(&call.api.data, change)
-            .await?
-        {
-            Outcome::Stored(entry) => {
-                let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
-                UpdateAttemptResult::Done(Written { value, bytes, created: false })
-            }
-            Outcome::Conflict(now) => UpdateAttemptResult::Conflict(now),
-            Outcome::Taken | Outcome::Removed(_) => {
-                UpdateAttemptResult::Conflict(Some(entry.clone()))
-            }
-        },
-    )
+
+    let quota = quota_write_for(call, key, Some(&stored), Some(old));
+    Ok(match quota.commit(&call.api.data, change).await? {
+        // A lost race for another key is retried with the same entry.
+        Outcome::Stored(entry) => {
+            let (value, bytes) = convert::to_write_response(call, stored, &entry).await?;
+            UpdateAttemptResult::Done(Written { value, bytes, created: false })
+        }
+        Outcome::Conflict(now) => UpdateAttemptResult::Conflict(now),
+        Outcome::Taken | Outcome::Removed(_) => UpdateAttemptResult::Conflict(Some(entry.clone())),
+    })
 }
 
 fn check_preconditions(call: &Call, new: &mut Value, old: &Value) -> Result<()> {
-    let (kind, name) = (&call.kind, call.attributes.name.as_str());
-    let (want, have) = (meta::uid(new), meta::uid(old));
+    let kind = &call.kind;
+    let name = call.attributes.name.as_str();
+
+    let want = meta::uid(new);
+    let have = meta::uid(old);
     if !want.is_empty() && want != have {
         let reason =
             format!("Precondition failed: UID in precondition: {want}, UID in object meta: {have}");
         return Err(Status::conflict(&kind.gvr(), name, &reason));
     }
+
     let version = meta::resource_version(new).to_owned();
     let current = meta::resource_version(old);
     if matches!(version.as_str(), "" | "0") {
@@ -502,6 +541,7 @@ fn check_preconditions(call: &Call, new: &mut Value, old: &Value) -> Result<()> 
     } else if version != current {
         return Err(Status::stale(&kind.gvr(), name));
     }
+
     Ok(())
 }
 
@@ -528,9 +568,16 @@ pub async fn remove(call: &Call, key: &Bytes, expected: u64, old: &Value) -> Res
     let view = StoreView(call.api.data.cached());
     let mut companions = call.kind.strategy.companions(&call.write(), None, Some(old), &view)?;
     companions.extend(quota_write_for(call, key, None, Some(old)).companions(&view)?);
-    let term = call.request.term;
-    let (value, expires_at_ms, patient) = (None, None, false);
-    let change = Change { key, expected, value, expires_at_ms, term, patient, companions };
+
+    let change = Change {
+        key,
+        expected,
+        value: None,
+        expires_at_ms: None,
+        term: call.request.term,
+        patient: false,
+        companions,
+    };
     quota_write_for(call, key, None, Some(old)).commit(&call.api.data, change).await
 }
 
@@ -559,12 +606,14 @@ pub(crate) async fn rewrite_if_changed(
     let kind = &call.kind;
     let key = call.key(name);
     let mut entry = call.api.data.fresh().await?.get(&key);
+
     for _ in 0..PATCH_ATTEMPTS_MAX {
         let current = entry.ok_or_else(|| Status::not_found(&kind.gvr(), name))?;
         let mut new = convert::entry_to_object(call, &current).await?;
         if !change(&mut new)? || dry_run {
             return Ok(new);
         }
+
         let mut companions = Vec::new();
         let stored = convert::to_storage_version(call, new, &mut companions).await?;
         let change = Change {
@@ -576,6 +625,7 @@ pub(crate) async fn rewrite_if_changed(
             patient: false,
             companions,
         };
+
         match call.api.data.commit(change).await? {
             Outcome::Stored(entry) => {
                 return Ok(convert::to_write_response(call, stored, &entry).await?.0);
@@ -584,6 +634,7 @@ pub(crate) async fn rewrite_if_changed(
             Outcome::Taken | Outcome::Removed(_) => entry = Some(current),
         }
     }
+
     Err(Status::stale(&kind.gvr(), name))
 }
 
