@@ -7,6 +7,7 @@ use std::path::Path;
 
 /// The child modules of `api`, lowest first. A module may import from its own row and earlier ones.
 const LAYERS: &[&[&str]] = &[
+    &["pacer"],
     &["storage"],
     &["negotiate"],
     &["offload"],
@@ -25,8 +26,7 @@ const LAYERS: &[&[&str]] = &[
     &["authn"],
     &["audit"],
     &["flow_control"],
-    // The shared state and the types that it holds. These depend on each other: `Api` holds the
-    // registry and the admission plugins, and custom kinds and plugins call webhooks through `Api`.
+    // The shared state and the types that it holds.
     &[
         "state",
         "registry",
@@ -39,6 +39,8 @@ const LAYERS: &[&[&str]] = &[
         "authz",
         "bootstrap",
         "backend",
+        "versions",
+        "watches",
     ],
     &["authorize"],
     &["table"],
@@ -53,19 +55,17 @@ const LAYERS: &[&[&str]] = &[
     &["aggregation"],
     &["member_proxy"],
     &["server_metrics"],
-    &["health_metrics"],
     &["server_info"],
     &["discovery"],
     &["openapi"],
     &["dispatch"],
     &["chain"],
     &["server"],
+    &["compat"],
 ];
 
 /// The upward imports that remain, as (importer, imported). Do not add to this list.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // Webhooks and policies convert and default objects with the handlers' functions.
-    ("admission", "handlers"),
     // The controller that writes a policy's status is a client of the API.
     ("admission", "local"),
 ];
