@@ -20,6 +20,7 @@ use crate::net::options::{IpvsScheduler, PodNetworkBackend};
 use crate::object::Value;
 use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
 use crate::reconcile::{Informer, Informers};
+use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::background_job;
 use crate::stdx::clock::SharedClock;
@@ -98,17 +99,29 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
         version: crate::object::version::git_version(),
     };
     let engine = Arc::new(runtime::engine::docker::DockerEngine::new(&options.docker_host)?);
-    let pods = network.pods();
-    let (client, informers, clock) = (options.client, &options.informers, options.clock);
-    let node = runtime::Node::build(config, client, informers, engine, pods, clock, tasks)?;
     let path = flags.pod_manifest_path.clone();
+    let settings = Settings {
+        config,
+        options: flags,
+        storage_dir: options.data_dir.join(runtime::volumes::STORAGE),
+        cluster_ca: Some(options.ca_pem),
+    };
+    let dependencies = Dependencies {
+        client: options.client,
+        informers: &options.informers,
+        engine,
+        network: network.pods(),
+        clock: options.clock,
+        tasks,
+    };
+    let node = runtime::Node::new(settings, dependencies)?;
+
     if let Some(path) = path.as_ref().filter(|path| !path.exists()) {
         tracing::warn!(path = %path.display(), "--pod-manifest-path does not exist yet");
     }
     let path = path.unwrap_or_else(|| options.data_dir.join(static_pods::DIRECTORY));
     let node = node.with_static_pods(ManifestSource { path, prepare: prepare_static_pod });
-    node.set_options(flags);
-    node.set_cluster_ca(options.ca_pem);
+
     node.enable_graceful_shutdown();
     let logs = options.logs;
     logs.collect_container_logs(node.container_logs());
@@ -122,7 +135,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     if let Some(listener) = options.kubelet {
         node.listen(listener);
     }
-    node.set_storage_dir(options.data_dir.join(runtime::volumes::STORAGE));
+
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
     Ok(Started { streams, pods, network })

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use super::hierarchy::write_file;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::pod::resources::ENGINE_MEMORY_MIN;
 use crate::runtime::stats::cgroup::Cgroups;
 
 /// Whether a container with this memory limit needs [`set_container_memory_options`].
-pub(in crate::runtime) fn needs_memory_options(host: &Host, memory_limit: i64) -> bool {
-    let is_v2 = host.engine_info.read().cgroup_version == "2";
-    host.cgroups().hierarchy().is_some() && (is_v2 || is_below_engine_minimum(memory_limit))
+pub(in crate::runtime) fn needs_memory_options(kubelet: &Kubelet, memory_limit: i64) -> bool {
+    let is_v2 = kubelet.engine_info.read().cgroup_version == "2";
+    kubelet.cgroups.hierarchy().is_some() && (is_v2 || is_below_engine_minimum(memory_limit))
 }
 
 fn is_below_engine_minimum(memory_limit: i64) -> bool {

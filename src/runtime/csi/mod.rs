@@ -4,7 +4,7 @@
 //! to the API, [`Volume`] makes the calls for one volume, and [`kubelet_dir`] provides the paths that
 //! drivers' manifests expect.
 
-pub(crate) mod grpc;
+pub(super) mod drivers;
 pub(crate) mod kubelet_dir;
 pub(crate) mod messages;
 pub(crate) mod node_status;

@@ -7,32 +7,27 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
-use super::registry::Driver;
+use super::drivers::Driver;
 use crate::client::{PatchKind, Target};
 use crate::object::Gvr;
 use crate::reconcile::Object;
-use crate::runtime::Host;
-use crate::runtime::volumes::manager::write_options;
 use crate::runtime::volumes::record::MountRecord;
+use crate::runtime::volumes::state::write_options;
+use crate::runtime::{Host, Kubelet};
 use crate::stdx::sort::StableSort;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// The CSI drivers that this process has reported to the API, by name, each with the Node's uid at that
-/// time. CSINode entries written by a previous process are kept, because their drivers may be about to
-/// start.
-pub(super) type Reported = BTreeMap<String, (String, Arc<Driver>)>;
-
 /// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
-pub(crate) async fn sync(host: &Host) -> Result<()> {
-    let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
+pub(in crate::runtime) async fn sync(kubelet: &Kubelet) -> Result<()> {
+    let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
     let listed = node.status.as_ref().and_then(|status| status.volumes_in_use.clone());
     let mut result = Ok(());
-    if BTreeSet::from_iter(listed.unwrap_or_default()) != volume_ids_in_use(host) {
-        result = report_in_use(host).await;
+    if BTreeSet::from_iter(listed.unwrap_or_default()) != volume_ids_in_use(kubelet) {
+        result = report_in_use(kubelet).await;
     }
-    let drivers = &host.volume_manager().drivers;
+    let drivers = &kubelet.volumes.drivers;
     let (registered, reported) = (drivers.all(), drivers.reported.lock().clone());
     let names: BTreeSet<&String> = registered.keys().chain(reported.keys()).collect();
     for name in names {
@@ -41,7 +36,8 @@ pub(crate) async fn sync(host: &Host) -> Result<()> {
         if reported.get(name) == wanted.as_ref() {
             continue;
         }
-        match (update_csi_node_driver(host, &node, name, driver.map(Arc::as_ref)).await, wanted) {
+        match (update_csi_node_driver(kubelet, &node, name, driver.map(Arc::as_ref)).await, wanted)
+        {
             (Ok(()), Some(wanted)) => drop(drivers.reported.lock().insert(name.clone(), wanted)),
             (Ok(()), None) => drop(drivers.reported.lock().remove(name)),
             (Err(error), _) => result = Err(error.context(format!("cannot report driver {name}"))),
@@ -50,8 +46,9 @@ pub(crate) async fn sync(host: &Host) -> Result<()> {
     result
 }
 
-fn volume_ids_in_use(host: &Host) -> BTreeSet<String> {
-    host.volume_manager()
+fn volume_ids_in_use(kubelet: &Kubelet) -> BTreeSet<String> {
+    kubelet
+        .volumes
         .records
         .filter(|record| record.state.in_use)
         .iter()
@@ -61,12 +58,12 @@ fn volume_ids_in_use(host: &Host) -> BTreeSet<String> {
 
 /// Writes the Node's `status.volumesInUse`, which keeps the attach/detach controller from detaching those
 /// volumes.
-pub(super) async fn report_in_use(host: &Host) -> Result<()> {
-    let _lock = host.volume_manager().acquire_named_lock("volumesInUse").await;
-    let volumes = Some(volume_ids_in_use(host)).filter(|volumes| !volumes.is_empty());
-    let target = Target::object(&core::Node::gvr(), "", &host.config.name).sub("status");
+pub(super) async fn report_in_use(kubelet: &Kubelet) -> Result<()> {
+    let _lock = kubelet.volumes.acquire_named_lock("volumesInUse").await;
+    let volumes = Some(volume_ids_in_use(kubelet)).filter(|volumes| !volumes.is_empty());
+    let target = Target::object(&core::Node::gvr(), "", &kubelet.config.name).sub("status");
     let patch = json!({"status": {"volumesInUse": volumes}});
-    let written = host.client.patch(&target, PatchKind::Merge, patch, &write_options()).await;
+    let written = kubelet.client.patch(&target, PatchKind::Merge, patch, &write_options()).await;
     written.map(drop).context("cannot update the Node's volumesInUse")
 }
 

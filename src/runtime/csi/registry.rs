@@ -1,102 +1,38 @@
 //! Plugin registration: a driver is registered while its socket is in `plugins_registry`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::storage::v1 as storage;
-use parking_lot::Mutex;
-use prost::Message;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::net::unix::pipe;
-use tokio::sync::watch;
 
-use super::messages::{NodeCapabilitiesResponse, NodeInfo, PluginInfo, RegistrationStatus};
-use super::{grpc, kubelet_dir, node_status};
+use super::drivers::{Driver, RegistrationSocket};
+use super::kubelet_dir;
+use super::messages::{NodeCapabilitiesResponse, PluginInfo, RegistrationStatus};
 use crate::model::local_path;
-use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object};
-use crate::runtime::volumes::manager::RETRY;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::volumes::state::RETRY;
+use crate::runtime::{Host, Kubelet, SharedKubelet, grpc};
 use crate::stdx::tasks::RESTART;
 
-/// Timeout of a call to a driver (as upstream).
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a call to a plugin registration socket, and of the CSIDriver informer's initial list.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of registration sockets that are scanned.
 const SOCKETS_MAX: usize = 256;
 
-/// A plugin registration socket. The inode and creation time distinguish it from an earlier socket at the
-/// same path.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct RegistrationSocket {
-    created: (i64, i64),
-    inode: u64,
-    path: PathBuf,
-}
-
-/// A registered driver.
-#[derive(Clone, Default, PartialEq)]
-pub(super) struct Driver {
-    pub name: String,
-    pub info: NodeInfo,
-    pub capabilities: Vec<i32>,
-    pub endpoint: PathBuf,
-}
-
-impl Driver {
-    pub async fn call<R: Message + Default>(
-        &self,
-        method: &str,
-        request: &impl Message,
-    ) -> Result<R> {
-        grpc::call(&self.endpoint, &format!("csi.v1.Node/{method}"), request, CALL_TIMEOUT).await
-    }
-}
-
-/// The CSI drivers registered on a node.
-#[derive(Default)]
-pub(crate) struct Drivers {
-    registered: Mutex<BTreeMap<RegistrationSocket, Arc<Driver>>>,
-    /// Notified when a driver or a CSIDriver object changes.
-    changed: watch::Sender<()>,
-    /// True once registration has been attempted for the sockets that existed at startup.
-    scanned: watch::Sender<bool>,
-    objects: OnceLock<(Informer<storage::CSIDriver>, Subscription)>,
-    pub(super) reported: Mutex<node_status::Reported>,
-}
-
-impl Drivers {
-    pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
-    }
-
-    /// Returns the registered drivers by name. If a driver has several sockets, the newest is used.
-    pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
-        self.registered.lock().values().map(|one| (one.name.clone(), one.clone())).collect()
-    }
-
-    pub(super) async fn get(&self, name: &str) -> Result<Arc<Driver>> {
-        if !self.all().contains_key(name) {
-            self.scanned.subscribe().wait_for(|done| *done).await.map(drop)?;
-        }
-        self.all().remove(name).with_context(|| {
-            format!("driver name {name} not found in the list of registered CSI drivers")
-        })
-    }
-}
-
 /// Returns the CSIDriver informer, which is started on first use.
-fn csi_driver_informer(host: &Host) -> &Informer<storage::CSIDriver> {
-    let drivers = &host.volume_manager().drivers;
+fn csi_driver_informer(kubelet: &Kubelet) -> &Informer<storage::CSIDriver> {
+    let drivers = &kubelet.volumes.drivers;
     let start = || {
         let objects: Informer<storage::CSIDriver> =
-            Informer::start(&host.tasks, host.client.clone(), "", "", "");
+            Informer::start(&kubelet.tasks, kubelet.client.clone(), "", "", "");
         let changed = drivers.changed.clone();
         let subscription = objects.subscribe(move |_| changed.send_replace(()));
         (objects, subscription)
@@ -105,34 +41,37 @@ fn csi_driver_informer(host: &Host) -> &Informer<storage::CSIDriver> {
 }
 
 /// The spec of a CSIDriver; empty if there is no such object.
-pub(crate) async fn csi_driver_spec(host: &Host, name: &str) -> Result<storage::CSIDriverSpec> {
-    let synced = tokio::time::timeout(SHORT_TIMEOUT, csi_driver_informer(host).synced()).await;
+pub(in crate::runtime) async fn csi_driver_spec(
+    kubelet: &Kubelet,
+    name: &str,
+) -> Result<storage::CSIDriverSpec> {
+    let synced = tokio::time::timeout(SHORT_TIMEOUT, csi_driver_informer(kubelet).synced()).await;
     synced.context("cannot list CSIDriver objects")?;
-    Ok(csi_driver_informer(host)
+    Ok(csi_driver_informer(kubelet)
         .get("", name)
         .map(|object| object.spec.clone())
         .unwrap_or_default())
 }
 
-pub(crate) fn start(host: &SharedHost) {
-    let shared = host.clone();
-    host.tasks.spawn_loop("CSI plugin registration", RESTART, move || {
-        let host = shared.clone();
+pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_loop("CSI plugin registration", RESTART, move || {
+        let kubelet = shared.clone();
         async move {
-            let ended = watch_sockets(&host).await;
-            host.volume_manager().drivers.scanned.send_replace(true);
+            let ended = watch_sockets(&kubelet).await;
+            kubelet.volumes.drivers.scanned.send_replace(true);
             ended
         }
     });
 }
 
-async fn watch_sockets(host: &Host) -> Result<()> {
+async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
     let (dir, drivers) =
-        (host.config.data_dir.join(kubelet_dir::REGISTRY), &host.volume_manager().drivers);
+        (kubelet.config.data_dir.join(kubelet_dir::REGISTRY), &kubelet.volumes.drivers);
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
     let events = events.context("raise the sysctl fs.inotify.max_user_instances")?;
     fs::create_dir_all(&dir)?;
-    fs::create_dir_all(host.config.data_dir.join(kubelet_dir::PLUGINS))?;
+    fs::create_dir_all(kubelet.config.data_dir.join(kubelet_dir::PLUGINS))?;
     inotify::add_watch(&events, &dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
     // The inotify descriptor is read like a pipe; any event triggers a rescan.
     let (events, mut buffer) = (pipe::Receiver::from_owned_fd_unchecked(events)?, [0; 1024]);
@@ -142,10 +81,10 @@ async fn watch_sockets(host: &Host) -> Result<()> {
         let before = drivers.registered.lock().len();
         drivers.registered.lock().retain(|socket, _| found.contains(socket));
         if drivers.registered.lock().len() != before {
-            host.volume_manager().changed.send_replace(());
+            kubelet.volumes.changed.send_replace(());
         }
         let results = futures::future::join_all(
-            found.iter().map(|one| register_or_refresh_driver(host, one)),
+            found.iter().map(|one| register_or_refresh_driver(kubelet, one)),
         )
         .await;
         drivers.scanned.send_replace(true);
@@ -184,23 +123,23 @@ fn list_registration_sockets(dir: &Path) -> Result<BTreeSet<RegistrationSocket>>
 /// Registers the CSI driver behind a socket, or refreshes its maximum number of volumes per node. Returns
 /// the delay until the next refresh.
 async fn register_or_refresh_driver(
-    host: &Host,
+    kubelet: &Kubelet,
     socket: &RegistrationSocket,
 ) -> Result<Option<Duration>> {
     let period = |driver: &Driver| {
-        let object = csi_driver_informer(host).get("", &driver.name)?;
+        let object = csi_driver_informer(kubelet).get("", &driver.name)?;
         let seconds = object.spec.node_allocatable_update_period_seconds?;
         Some(Duration::from_secs(seconds.clamp(10, 86_400).unsigned_abs()))
     };
-    let drivers = &host.volume_manager().drivers;
+    let drivers = &kubelet.volumes.drivers;
     let known = drivers.registered.lock().get(socket).cloned();
     let driver = Arc::new(match &known {
-        None => register(host, &socket.path).await?,
+        None => register(kubelet, &socket.path).await?,
         Some(known) if period(known).is_none() => return Ok(None),
         Some(known) => Driver { info: known.call("NodeGetInfo", &()).await?, ..(**known).clone() },
     });
     drivers.registered.lock().insert(socket.clone(), driver.clone());
-    host.volume_manager().changed.send_replace(());
+    kubelet.volumes.changed.send_replace(());
     if known.is_none() {
         tracing::info!(driver = %driver.name, "CSI driver registered");
         drivers.changed.send_replace(());

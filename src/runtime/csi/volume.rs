@@ -10,19 +10,19 @@ use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use prost::Message;
 use serde_json::json;
 
-use super::grpc::RpcError;
+use super::drivers::Driver;
 use super::messages::{self, AccessMode, VolumeCapability};
-use super::registry::{self, Driver};
-use super::{kubelet_dir, node_status, sha256_hex};
+use super::{kubelet_dir, node_status, registry, sha256_hex};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::Object;
-use crate::runtime::Host;
+use crate::runtime::grpc::RpcError;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::stats::machine::Disk;
 use crate::runtime::volumes::record::{MountProgress, MountRecord};
 use crate::runtime::volumes::resolve::get_api_object;
 use crate::runtime::volumes::{system, tree};
+use crate::runtime::{Host, Kubelet};
 
 type StringMap = BTreeMap<String, String>;
 
@@ -34,7 +34,7 @@ pub(crate) struct NotAttachedError(String);
 /// A pod's CSI volume and its driver. The caller must hold the volume's lock for every method except
 /// [`Volume::stats`].
 pub(crate) struct Volume<'a> {
-    host: &'a Host,
+    kubelet: &'a Kubelet,
     record: MountRecord,
     source: &'a core::CSIPersistentVolumeSource,
     driver: Arc<Driver>,
@@ -42,13 +42,13 @@ pub(crate) struct Volume<'a> {
 
 impl<'a> Volume<'a> {
     /// Looks up the volume's CSI driver; fails if it is not registered.
-    pub async fn new(
-        host: &'a Host,
+    pub(in crate::runtime) async fn new(
+        kubelet: &'a Kubelet,
         record: &MountRecord,
         source: &'a core::CSIPersistentVolumeSource,
     ) -> Result<Self> {
-        let driver = host.volume_manager().drivers.get(&source.driver).await?;
-        Ok(Self { host, record: record.clone(), source, driver })
+        let driver = kubelet.volumes.drivers.get(&source.driver).await?;
+        Ok(Self { kubelet, record: record.clone(), source, driver })
     }
 
     fn supports(&self, capability: i32) -> bool {
@@ -60,13 +60,13 @@ impl<'a> Volume<'a> {
     }
 
     fn host_path(&self, path: &Path) -> PathBuf {
-        self.host.config.data_dir.join(path)
+        self.kubelet.config.data_dir.join(path)
     }
 
     /// Resolves a path under the kubelet's root as the CSI driver sees it. The driver's socket path shows
     /// whether it uses `/var/lib/kubelet` or the real root directory.
     fn path_seen_by_driver(&self, path: &Path) -> String {
-        let node_dir = &self.host.config.data_dir;
+        let node_dir = &self.kubelet.config.data_dir;
         let standard =
             !self.driver.endpoint.starts_with(node_dir) && kubelet_dir::is_node_dir(node_dir);
         let root = if standard { Path::new(kubelet_dir::PATH) } else { node_dir };
@@ -120,7 +120,7 @@ impl<'a> Volume<'a> {
         let Some(reference) = reference.clone() else { return Ok(StringMap::new()) };
         let namespace = reference.namespace.unwrap_or_default();
         let name = reference.name.unwrap_or_default();
-        let secret: core::Secret = get_api_object(self.host, &namespace, &name)
+        let secret: core::Secret = get_api_object(self.kubelet, &namespace, &name)
             .await
             .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
         let mut values = StringMap::new();
@@ -134,13 +134,13 @@ impl<'a> Volume<'a> {
     }
 
     async fn save_record(&self) -> Result<()> {
-        self.host.volume_manager().records.put(&self.host.config, &self.record).await
+        self.kubelet.volumes.records.put(&self.kubelet.config, &self.record).await
     }
 
     /// Checks the VolumeAttachment, then calls `NodeStageVolume` and `NodePublishVolume` as needed.
     /// Returns the volume's updated state record.
     pub async fn mount(mut self, model: &PodModel) -> Result<MountRecord> {
-        let spec = registry::csi_driver_spec(self.host, &self.driver.name).await?;
+        let spec = registry::csi_driver_spec(self.kubelet, &self.driver.name).await?;
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let modes = spec.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
         let modes = modes.unwrap_or_else(|| vec!["Persistent".to_owned()]);
@@ -153,7 +153,7 @@ impl<'a> Volume<'a> {
         if self.record.state.in_use {
             self.attachment_publish_context().await?;
             self.save_record().await?;
-            node_status::report_in_use(self.host).await?;
+            node_status::report_in_use(self.kubelet).await?;
         }
         // Re-read the VolumeAttachment: the volume may have been detached before `volumesInUse` was set.
         let context = self.attachment_publish_context().await?;
@@ -166,7 +166,7 @@ impl<'a> Volume<'a> {
 
     /// Calls `NodePublishVolume` again, with fresh secrets and ServiceAccount tokens.
     pub async fn republish(mut self, model: &PodModel) -> Result<()> {
-        let spec = registry::csi_driver_spec(self.host, &self.driver.name).await?;
+        let spec = registry::csi_driver_spec(self.kubelet, &self.driver.name).await?;
         let context = self.attachment_publish_context().await?;
         self.publish(model, &spec, context).await
     }
@@ -177,11 +177,11 @@ impl<'a> Volume<'a> {
             return Ok(StringMap::new());
         }
         let id =
-            sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.host.config.name]);
+            sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.kubelet.config.name]);
         let name = format!("csi-{id}");
         // The Node authorizer responds with 403 while the VolumeAttachment does not exist.
         let is_missing = |status: &Status| [403, 404].contains(&status.code);
-        let found: VolumeAttachment = match get_api_object(self.host, "", &name).await {
+        let found: VolumeAttachment = match get_api_object(self.kubelet, "", &name).await {
             Err(error) if error.downcast_ref().is_some_and(is_missing) => {
                 bail!(NotAttachedError(name))
             }
@@ -217,7 +217,7 @@ impl<'a> Volume<'a> {
     }
 
     async fn stage(&mut self, model: &PodModel, context: &StringMap) -> Result<()> {
-        for other in self.host.volume_manager().records.others_sharing_volume(&self.record) {
+        for other in self.kubelet.volumes.records.others_sharing_volume(&self.record) {
             if other.state.staged && system::is_mounted(&self.host_path(&other.target())).await? {
                 self.record.state.staged = true;
                 return self.save_record().await;
@@ -254,7 +254,7 @@ impl<'a> Volume<'a> {
         if spec.pod_info_on_mount == Some(true) {
             request.volume_context.extend(pod_info_volume_context(model, self.is_inline()));
         }
-        let tokens = token_volume_context(self.host, model, spec).await?;
+        let tokens = token_volume_context(self.kubelet, model, spec).await?;
         match spec.service_account_token_in_secrets {
             Some(true) => request.secrets.extend(tokens),
             _ => request.volume_context.extend(tokens),
@@ -287,7 +287,7 @@ impl<'a> Volume<'a> {
 
     /// Calls `NodeUnpublishVolume`, then `NodeUnstageVolume` if no other pod uses the volume.
     pub async fn unmount(self) -> Result<()> {
-        let others = self.host.volume_manager().records.others_sharing_volume(&self.record);
+        let others = self.kubelet.volumes.records.others_sharing_volume(&self.record);
         if self.record.state.published {
             self.unpublish_or_unstage("NodeUnpublishVolume", &self.record.target()).await?;
         }

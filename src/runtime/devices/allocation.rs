@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::core::v1 as core;
 
+use super::client::Plugin;
+use super::manager::{Allocation, DeviceState};
 use super::messages::{
     AllocateResponse, DeviceAccess, DeviceCandidates, DeviceIds, DeviceIdsByContainer,
     PreferredAllocationRequest,
 };
-use super::plugin::Plugin;
-use super::{Allocation, DeviceState};
 use crate::model::predicates::{amounts, is_terminal, pod_requests};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::runtime::Host;
 use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
+use crate::runtime::{Host, Kubelet};
 use crate::stdx::sort::StableSort;
 
 /// The environment variables, mounts and device nodes that device plugins add to a container.
@@ -52,8 +52,8 @@ impl ContainerDevices {
 
 /// Allocates a container's devices unless it has them already, and lets their plugins prepare them. Call
 /// it before each creation of the container.
-pub(crate) async fn prepare_container(
-    host: &Host,
+pub(in crate::runtime) async fn prepare_container(
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
 ) -> Result<ContainerDevices, String> {
@@ -61,9 +61,9 @@ pub(crate) async fn prepare_container(
     let limits = amounts(unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref()));
     for (resource, count) in limits {
         // Extended resources without a plugin are only counted by the scheduler.
-        if count > 0 && host.devices().state.lock().resources.contains_key(&resource) {
+        if count > 0 && kubelet.devices.state.lock().resources.contains_key(&resource) {
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            let access = prepare_devices(host, model, unit, &resource, count).await;
+            let access = prepare_devices(kubelet, model, unit, &resource, count).await;
             all.add(access.map_err(|error| format!("cannot allocate {resource}: {error:#}"))?);
         }
     }
@@ -71,13 +71,13 @@ pub(crate) async fn prepare_container(
 }
 
 async fn prepare_devices(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
     resource: &str,
     count: usize,
 ) -> Result<DeviceAccess> {
-    let manager = host.devices();
+    let manager = &kubelet.devices;
     let (plugin, turn) = {
         let state = manager.state.lock();
         let known = state.resources.get(resource).context("the resource is unknown")?;
@@ -92,7 +92,7 @@ async fn prepare_devices(
     let allocation = match existing {
         Some(allocation) => allocation,
         None => {
-            let allocation = allocate(host, connected()?, model, unit, resource, count).await?;
+            let allocation = allocate(kubelet, connected()?, model, unit, resource, count).await?;
             manager.state.lock().allocations.push(allocation.clone());
             allocation
         }
@@ -100,7 +100,7 @@ async fn prepare_devices(
     drop(turn);
     // Checkpoint the allocation before the container is created, so that a restarted kubelet knows its
     // devices.
-    manager.write_checkpoint(host).await?;
+    manager.write_checkpoint(kubelet).await?;
     if allocation.needs_pre_start {
         connected()?.call::<()>("PreStartContainer", &DeviceIds { ids: allocation.ids }).await?;
     }
@@ -108,7 +108,7 @@ async fn prepare_devices(
 }
 
 async fn allocate(
-    host: &Host,
+    kubelet: &Kubelet,
     plugin: &Plugin,
     model: &PodModel,
     unit: &PodContainer,
@@ -116,8 +116,8 @@ async fn allocate(
     count: usize,
 ) -> Result<Allocation> {
     let (mut ids, mut free) = {
-        let mut state = host.devices().state.lock();
-        state.release_unused_allocations(host);
+        let mut state = kubelet.devices.state.lock();
+        state.release_unused_allocations(kubelet);
         state.candidates(resource, model.pod.uid())
     };
     ids.truncate(count);
@@ -195,14 +195,14 @@ impl DeviceState {
 /// Returns upstream's reason and message if a connected plugin has too few devices left for a new pod.
 /// Without its plugin the pod waits instead, because plugins start later than the kubelet.
 pub(in crate::runtime) fn check_admission(
-    host: &Host,
+    kubelet: &Kubelet,
     pod: &core::Pod,
 ) -> Option<(String, String)> {
-    let mut state = host.devices().state.lock();
+    let mut state = kubelet.devices.state.lock();
     if state.resources.is_empty() {
         return None;
     }
-    state.release_unused_allocations(host);
+    state.release_unused_allocations(kubelet);
     pod_requests(pod).into_iter().find_map(|(resource, count)| {
         state.resources.get(&resource)?.plugin.as_ref()?;
         let (reusable, free) = state.candidates(&resource, pod.uid());

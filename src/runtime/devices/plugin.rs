@@ -17,54 +17,33 @@ use prost::Message;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
+use super::client::{Plugin, VERSION};
 use super::messages::{DeviceList, PluginOptions, RegisterRequest};
 use super::registration::serve_connection;
 use crate::object::names::validate_qualified_name;
-use crate::runtime::csi::grpc;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Kubelet, SharedKubelet, grpc};
 
 /// The subdirectory of the kubelet's root that holds the sockets of the kubelet and the plugins.
 const DIRECTORY: &str = "device-plugins";
 const KUBELET_SOCKET: &str = "kubelet.sock";
-const VERSION: &str = "v1beta1";
 const CONNECTIONS_MAX: usize = 32;
 /// How long a connection to the registration socket may stay open.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of a call to a plugin. Preparing a device may include resetting it.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of attempts to connect to a new device plugin, which may register before it listens.
 const CONNECT_ATTEMPTS: u32 = 50;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum size of a device list (gRPC's default).
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// A connected device plugin.
-pub(super) struct Plugin {
-    socket: PathBuf,
-    pub options: PluginOptions,
-}
-
-impl Plugin {
-    pub async fn call<R: Message + Default>(
-        &self,
-        method: &str,
-        request: &impl Message,
-    ) -> Result<R> {
-        let path = format!("{VERSION}.DevicePlugin/{method}");
-        let response = grpc::call(&self.socket, &path, request, CALL_TIMEOUT).await;
-        response.with_context(|| format!("{method} failed"))
-    }
-}
-
 /// Accepts device plugin registrations on the kubelet's Unix socket.
-pub(super) async fn accept_registrations(host: SharedHost) -> Result<()> {
-    let dir = host.config.data_dir.join(DIRECTORY);
+pub(super) async fn accept_registrations(kubelet: SharedKubelet) -> Result<()> {
+    let dir = kubelet.config.data_dir.join(DIRECTORY);
     let listener = listen(&dir).with_context(|| format!("cannot listen in {}", dir.display()))?;
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                let served = serve_connection(accepted?.0, |request| register(&host, request));
+                let served = serve_connection(accepted?.0, |request| register(&kubelet, request));
                 connections.push(tokio::time::timeout(CONNECTION_TIMEOUT, served));
             }
             Some(result) = connections.next() => {
@@ -108,14 +87,14 @@ fn validate_registration(request: &RegisterRequest) -> Result<()> {
     Ok(())
 }
 
-fn register(host: &SharedHost, request: RegisterRequest) -> Result<()> {
+fn register(kubelet: &SharedKubelet, request: RegisterRequest) -> Result<()> {
     let resource = request.resource_name.clone();
     let replaced = validate_registration(&request)
-        .and_then(|()| host.devices().begin_registration(&resource, &host.tasks.stop_token()))
+        .and_then(|()| kubelet.devices.begin_registration(&resource, &kubelet.tasks.stop_token()))
         .inspect_err(|error| tracing::warn!("rejected device plugin registration: {error:#}"))?;
-    let socket = host.config.data_dir.join(DIRECTORY).join(&request.endpoint);
-    let shared = host.clone();
-    host.tasks.spawn_once(format!("device plugin {resource}"), async move {
+    let socket = kubelet.config.data_dir.join(DIRECTORY).join(&request.endpoint);
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_once(format!("device plugin {resource}"), async move {
         let follow = follow_plugin(&shared, &resource, socket, &replaced);
         replaced.run_until_cancelled(follow).await;
     });
@@ -124,17 +103,22 @@ fn register(host: &SharedHost, request: RegisterRequest) -> Result<()> {
 
 /// Watches a plugin's device list until it disconnects, or until a new registration of the resource
 /// cancels `replaced`.
-async fn follow_plugin(host: &Host, resource: &str, socket: PathBuf, replaced: &CancellationToken) {
+async fn follow_plugin(
+    kubelet: &Kubelet,
+    resource: &str,
+    socket: PathBuf,
+    replaced: &CancellationToken,
+) {
     match connect_to_plugin(socket).await {
         Ok(plugin) => {
             tracing::info!(resource, "device plugin registered");
-            let result = watch_devices(host, resource, Arc::new(plugin), replaced).await;
+            let result = watch_devices(kubelet, resource, Arc::new(plugin), replaced).await;
             let cause = result.err().map(|error| format!("{error:#}"));
             tracing::info!(resource, cause, "device plugin disconnected");
         }
         Err(error) => tracing::warn!(resource, "cannot reach the device plugin: {error:#}"),
     }
-    host.devices().disconnect(host, resource, replaced);
+    kubelet.devices.disconnect(kubelet, resource, replaced);
 }
 
 async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {
@@ -151,7 +135,7 @@ async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {
 
 /// Calls `ListAndWatch` and records each device list, until the stream ends.
 async fn watch_devices(
-    host: &Host,
+    kubelet: &Kubelet,
     resource: &str,
     plugin: Arc<Plugin>,
     replaced: &CancellationToken,
@@ -173,7 +157,7 @@ async fn watch_devices(
                 Err(frame) => return frame.trailers_ref().map_or(Ok(()), grpc::check_status),
             }
             while let Some(list) = take_message::<DeviceList>(&mut buffer)? {
-                host.devices().update_devices(host, resource, &plugin, list, replaced).await;
+                kubelet.devices.update_devices(kubelet, resource, &plugin, list, replaced).await;
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::messages::RegisterRequest;
-use crate::runtime::csi::grpc::encode_frame;
+use crate::runtime::grpc::encode_frame;
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Maximum bytes read from a connection: HTTP/2's initial window, which is never extended.

@@ -14,7 +14,7 @@ use crate::model::predicates::{amount, pod_limits};
 use crate::object::quantity::Quantity;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::resources::quantity;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Host, SharedKubelet};
 
 const RESOURCE: &str = "ephemeral-storage";
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -23,20 +23,23 @@ const INTERVAL_MAX: Duration = Duration::from_secs(120);
 const PAUSE_FACTOR: u32 = 20;
 
 /// Periodically evicts pods that exceed their ephemeral storage limits.
-pub(super) async fn enforce_storage_limits(host: SharedHost) -> anyhow::Result<()> {
+pub(super) async fn enforce_storage_limits(kubelet: SharedKubelet) -> anyhow::Result<()> {
     let mut spent = Duration::ZERO;
     loop {
         tokio::time::sleep((spent * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         spent = Duration::ZERO;
-        for pod in
-            host.active_pods().into_iter().filter(|pod| !is_critical(pod) && host.has_worker(pod))
+        for pod in kubelet
+            .workers
+            .active_pods()
+            .into_iter()
+            .filter(|pod| !is_critical(pod) && kubelet.workers.has_worker(pod))
         {
             let started = tokio::time::Instant::now();
-            let violation = check_pod(&host, &pod).await;
+            let violation = check_pod(&kubelet, &pod).await;
             spent += started.elapsed();
             if let Some(message) = violation {
-                evict_pod(&host, &pod, message, Some(HARD_GRACE_SECONDS), false).await;
-                remove_stopped_containers(&host, &pod).await;
+                evict_pod(&kubelet, &pod, message, Some(HARD_GRACE_SECONDS), false).await;
+                remove_stopped_containers(&kubelet, &pod).await;
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
 use crate::runtime::stats::machine;
 use crate::runtime::volumes::{system, tree};
-use crate::runtime::{Host, SharedHost, labels, node};
+use crate::runtime::{Host, Kubelet, SharedKubelet, labels, node};
 use crate::stdx::sort::StableSort;
 
 /// Maximum number of pods whose disk usage is measured concurrently.
@@ -29,10 +29,10 @@ fn to_signed(number: u64) -> i64 {
 }
 
 /// Reads all eviction signals, using only counters that the kernel keeps in memory.
-pub(super) fn observe_signals(host: &Host) -> Observations {
+pub(super) fn observe_signals(kubelet: &Kubelet) -> Observations {
     // Unit tests must not depend on the state of the machine that runs them.
     #[cfg(test)]
-    if let Some(observations) = host.eviction().fake_observations() {
+    if let Some(observations) = kubelet.eviction.fake_observations() {
         return observations;
     }
     let mut all = Observations::new();
@@ -43,23 +43,23 @@ pub(super) fn observe_signals(host: &Host) -> Observations {
         }
     };
     if let Some(available) = node::read_meminfo_field("MemAvailable") {
-        observe(Signal::Memory, available, host.machine.memory);
+        observe(Signal::Memory, available, kubelet.machine.memory);
     }
-    let reserved = host.options().cgroups.reserved().get("memory").copied().unwrap_or(0);
+    let reserved = kubelet.options.cgroups.reserved().get("memory").copied().unwrap_or(0);
     // Without reserved memory, the machine runs out of memory before the pods' root cgroup reaches its
     // limit.
     if reserved > 0
-        && let Some(root) = host.cgroups().root_cgroup()
+        && let Some(root) = kubelet.cgroups.root_cgroup()
         && let Some(used) = root.unreclaimable_memory()
     {
-        let capacity = host.machine.memory - reserved;
+        let capacity = kubelet.machine.memory - reserved;
         observe(Signal::PodsMemory, capacity - to_signed(used), capacity);
     }
     let tasks_max = to_signed(machine::tasks_max());
     observe(Signal::Pids, tasks_max - to_signed(machine::count_processes()), tasks_max);
     for (path, space, inodes) in [
-        (&host.config.data_dir, Signal::NodeFs, Signal::NodeFsInodes),
-        (&docker_root(host), Signal::ImageFs, Signal::ImageFsInodes),
+        (&kubelet.config.data_dir, Signal::NodeFs, Signal::NodeFsInodes),
+        (&docker_root(kubelet), Signal::ImageFs, Signal::ImageFsInodes),
     ] {
         if let Some(disk) = machine::disk(path) {
             observe(space, to_signed(disk.available), to_signed(disk.capacity));
@@ -69,34 +69,35 @@ pub(super) fn observe_signals(host: &Host) -> Observations {
     all
 }
 
-fn docker_root(host: &Host) -> PathBuf {
-    host.image_directory()
+fn docker_root(kubelet: &Kubelet) -> PathBuf {
+    kubelet.image_directory()
 }
 
 /// Whether Docker's data is on another filesystem than the data directory.
-pub(super) fn has_separate_image_filesystem(host: &Host) -> bool {
+pub(super) fn has_separate_image_filesystem(kubelet: &Kubelet) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    device(&docker_root(host)).is_some_and(|images| Some(images) != device(&host.config.data_dir))
+    device(&docker_root(kubelet))
+        .is_some_and(|images| Some(images) != device(&kubelet.config.data_dir))
 }
 
 /// Measures each pod's usage of the resource that an eviction signal monitors.
 pub(super) async fn measure_pods(
-    host: &SharedHost,
+    kubelet: &SharedKubelet,
     signal: Signal,
     pods: Vec<Arc<core::Pod>>,
 ) -> Vec<PodUsage> {
     if matches!(signal, Signal::Memory | Signal::PodsMemory | Signal::Pids) {
-        return measure_cgroups(host, signal, pods).await;
+        return measure_cgroups(kubelet, signal, pods).await;
     }
-    let is_shared = !has_separate_image_filesystem(host);
+    let is_shared = !has_separate_image_filesystem(kubelet);
     let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
     let measure = |pod: Arc<core::Pod>| async move {
         let (mut containers, mut volumes) = (BTreeMap::new(), BTreeMap::new());
         if is_shared || is_image_fs {
-            containers = measure_container_storage(host, &pod, signal.counts_bytes()).await;
+            containers = measure_container_storage(kubelet, &pod, signal.counts_bytes()).await;
         }
         if is_shared || !is_image_fs {
-            volumes = measure_empty_dirs(host, &pod, signal.counts_bytes(), |_| true).await;
+            volumes = measure_empty_dirs(kubelet, &pod, signal.counts_bytes(), |_| true).await;
         }
         PodUsage { total: containers.values().chain(volumes.values()).sum(), containers, pod }
     };
@@ -106,21 +107,21 @@ pub(super) async fn measure_pods(
 
 /// Measures the working set or the number of processes of each pod.
 async fn measure_cgroups(
-    host: &SharedHost,
+    kubelet: &SharedKubelet,
     signal: Signal,
     pods: Vec<Arc<core::Pod>>,
 ) -> Vec<PodUsage> {
     let amount = |usage: &crate::runtime::engine::Usage| {
         to_signed(if signal == Signal::Pids { usage.pids } else { usage.working_set })
     };
-    let sample = tokio::time::timeout(SAMPLE_TIMEOUT, host.stats.sample(host)).await;
+    let sample = tokio::time::timeout(SAMPLE_TIMEOUT, kubelet.stats.sample(&kubelet.host)).await;
     let sampled = sample.map(|sample| sample.containers).unwrap_or_default();
     let measure = |pod: Arc<core::Pod>| {
         let own = sampled.iter().filter(|one| one.pod.uid() == pod.uid());
         let containers: BTreeMap<String, i64> =
             own.map(|one| (one.container.clone(), amount(&one.usage))).collect();
         // The pod's cgroup also counts memory-backed volumes, and containers that have just started.
-        let whole = host.cgroups().pod_cgroup(&pod).and_then(|cgroup| cgroup.usage());
+        let whole = kubelet.cgroups.pod_cgroup(&pod).and_then(|cgroup| cgroup.usage());
         let total = whole.as_ref().map_or(0, amount).max(containers.values().sum());
         PodUsage { pod, total, containers }
     };

@@ -5,34 +5,33 @@
 //! single pods.
 
 mod limits;
+mod manager;
 mod measure;
 mod options;
 mod plan;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use parking_lot::Mutex;
 
+use self::manager::REASON;
 use self::plan::{Assessment, PressureTracker, Shortage};
 use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
 use super::worker::Termination;
-use super::{Host, SharedHost, images, labels};
+use super::{Host, Kubelet, SharedKubelet, images, labels};
 use crate::model::predicates::is_terminal;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::tasks::RESTART;
 
 pub(crate) use self::options::{EvictionOptions, Signal};
 pub(crate) use self::plan::{Observations, Pressure};
+pub(crate) use manager::EvictionManager;
 
 #[cfg(test)]
 pub(crate) use self::plan::Observation;
 
-/// The `status.reason` of evicted pods, and of pods that are rejected under node pressure.
-const REASON: &str = "Evicted";
 /// The grace period of a hard eviction (as upstream).
 const HARD_GRACE_SECONDS: i64 = 1;
 /// How long to wait for an evicted pod beyond its grace period (as upstream).
@@ -42,56 +41,32 @@ const RELEASE_DELAY: Duration = Duration::from_secs(1);
 /// Minimum interval between attempts to reclaim disk space when there is no pod to evict.
 const IDLE_RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The node's pressure conditions.
-#[derive(Default)]
-pub(crate) struct EvictionManager {
-    conditions: Mutex<BTreeSet<Pressure>>,
-    /// Fake eviction signals that replace the machine's in unit tests.
-    #[cfg(test)]
-    pub(crate) fake_signals: Mutex<Observations>,
-}
-
-impl EvictionManager {
-    pub fn has_condition(&self, condition: Pressure) -> bool {
-        self.conditions.lock().contains(&condition)
-    }
-
-    /// Returns the reason and message if the node's pressure conditions forbid a new pod.
-    pub(super) fn check_admission(&self, pod: &core::Pod) -> Option<(String, String)> {
-        let message = plan::rejection_message(&self.conditions.lock(), pod)?;
-        Some((REASON.to_owned(), message))
-    }
-
-    #[cfg(test)]
-    fn fake_observations(&self) -> Option<Observations> {
-        Some(self.fake_signals.lock().clone())
-    }
-}
-
 /// Starts the eviction manager's tasks.
-pub(super) fn start(host: &SharedHost) {
-    let shared = host.clone();
-    host.tasks.spawn_loop("eviction", RESTART, move || PressureMonitor::new(shared.clone()).run());
-    let shared = host.clone();
-    host.tasks.spawn_loop("storage limits", RESTART, move || {
+pub(super) fn start(kubelet: &SharedKubelet) {
+    let shared = kubelet.clone();
+    kubelet
+        .tasks
+        .spawn_loop("eviction", RESTART, move || PressureMonitor::new(shared.clone()).run());
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_loop("storage limits", RESTART, move || {
         limits::enforce_storage_limits(shared.clone())
     });
 }
 
 /// Monitors the eviction signals, and reclaims resources or evicts pods under node pressure.
 struct PressureMonitor {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     tracker: PressureTracker,
     /// When disk space was last reclaimed without a pod to evict, on the monotonic clock.
     idle_since: Option<Duration>,
 }
 
 impl PressureMonitor {
-    fn new(host: SharedHost) -> Self {
-        let options = &host.options().eviction;
+    fn new(kubelet: SharedKubelet) -> Self {
+        let options = &kubelet.options.eviction;
         let period = options.eviction_pressure_transition_period;
         let tracker = PressureTracker::new(options.thresholds(), period);
-        Self { host, tracker, idle_since: None }
+        Self { kubelet, tracker, idle_since: None }
     }
 
     async fn run(mut self) -> anyhow::Result<()> {
@@ -108,11 +83,11 @@ impl PressureMonitor {
 
     /// Checks the eviction thresholds and publishes the node's pressure conditions.
     fn assess(&mut self) -> Assessment {
-        let host = &self.host;
-        let observations: Observations = measure::observe_signals(host);
-        let assessment = self.tracker.assess(&observations, host.clock.monotonic());
+        let kubelet = &self.kubelet;
+        let observations: Observations = measure::observe_signals(kubelet);
+        let assessment = self.tracker.assess(&observations, kubelet.clock.monotonic());
         let new = assessment.conditions.clone();
-        let old = std::mem::replace(&mut *host.eviction().conditions.lock(), new);
+        let old = std::mem::replace(&mut *kubelet.eviction.conditions.lock(), new);
         for condition in assessment.conditions.difference(&old) {
             let signals = observations.iter().filter(|(signal, _)| signal.pressure() == *condition);
             let signals: Vec<String> = signals
@@ -124,7 +99,7 @@ impl PressureMonitor {
             tracing::warn!(condition, %signals, "eviction threshold met");
         }
         if old != assessment.conditions {
-            host.request_node_status_update();
+            kubelet.request_node_status_update();
         }
         assessment
     }
@@ -132,12 +107,12 @@ impl PressureMonitor {
     /// Reclaims a resource, if necessary by evicting a pod. Returns whether the node should be observed
     /// again soon.
     async fn relieve(&mut self, mut shortage: Shortage) -> bool {
-        let (host, signal) = (self.host.clone(), shortage.threshold.signal);
+        let (kubelet, signal) = (self.kubelet.clone(), shortage.threshold.signal);
         let is_disk = signal.pressure() == Pressure::Disk;
-        let mut pods = host.active_pods();
-        pods.retain(|pod| !is_critical(pod) && host.has_worker(pod));
+        let mut pods = kubelet.workers.active_pods();
+        pods.retain(|pod| !is_critical(pod) && kubelet.workers.has_worker(pod));
 
-        let now = host.clock.monotonic();
+        let now = kubelet.clock.monotonic();
         let is_idle =
             self.idle_since.is_some_and(|at| now.saturating_sub(at) < IDLE_RECLAIM_INTERVAL);
         if pods.is_empty() && (!is_disk || is_idle) {
@@ -145,13 +120,13 @@ impl PressureMonitor {
         }
         if !is_disk || !is_idle {
             let message = format!("Attempting to reclaim {}", signal.resource());
-            host.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
+            kubelet.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
         }
         if is_disk && !is_idle {
-            reclaim_disk_space(&host, signal).await;
+            reclaim_disk_space(&kubelet, signal).await;
         }
 
-        let mut usage = measure::measure_pods(&host, signal, pods).await;
+        let mut usage = measure::measure_pods(&kubelet, signal, pods).await;
         // Check the thresholds again: node pressure may have ended while resources were reclaimed and
         // pods measured.
         match self.assess().shortage {
@@ -163,7 +138,7 @@ impl PressureMonitor {
         let Some(victim) = plan::select_victim(signal, &usage) else {
             if !is_idle {
                 self.idle_since = Some(now);
-                record_nothing_to_evict(&host, signal);
+                record_nothing_to_evict(&kubelet, signal);
             }
             return false;
         };
@@ -173,20 +148,20 @@ impl PressureMonitor {
         let grace = match shortage.threshold.grace_period {
             None => Some(HARD_GRACE_SECONDS),
             Some(_) => {
-                let limit = host.options().eviction.eviction_max_pod_grace_period;
+                let limit = kubelet.options.eviction.eviction_max_pod_grace_period;
                 limit.map(|limit| i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1))
             }
         };
         let message = plan::eviction_message(&shortage, victim);
         super::stats::operations::record_eviction(signal.name());
         tokio::select! {
-            () = evict_pod(&host, &victim.pod, message, grace, true) => {}
+            () = evict_pod(&kubelet, &victim.pod, message, grace, true) => {}
             () = self.wait_for_hard_shortage(), if shortage.threshold.grace_period.is_some() => {
                 return true;
             }
         }
         if is_disk {
-            remove_stopped_containers(&host, &victim.pod).await;
+            remove_stopped_containers(&kubelet, &victim.pod).await;
         }
         true
     }
@@ -215,7 +190,7 @@ fn record_nothing_to_evict(host: &Host, signal: Signal) {
 /// Evicts a pod and waits until it has stopped. `is_disruption` is false if the pod exceeded its own
 /// storage limit.
 async fn evict_pod(
-    host: &Host,
+    kubelet: &Kubelet,
     pod: &Arc<core::Pod>,
     message: String,
     grace_seconds: Option<i64>,
@@ -223,7 +198,7 @@ async fn evict_pod(
 ) {
     let model = PodModel::new(pod.clone());
     tracing::warn!(pod = %pod.key(), "evicting pod: {}", message.trim_end());
-    host.pod_event(&model, EventType::Warning, REASON, message.clone());
+    kubelet.pod_event(&model, EventType::Warning, REASON, message.clone());
     let termination = Termination {
         reason: REASON.to_owned(),
         message,
@@ -232,23 +207,26 @@ async fn evict_pod(
     };
     let grace = model.grace_seconds().min(grace_seconds.unwrap_or(i64::MAX));
     let timeout = CLEANUP_TIMEOUT.saturating_add(Duration::from_secs(grace.unsigned_abs()));
-    if tokio::time::timeout(timeout, host.terminate_pod(pod.uid(), termination)).await.is_err() {
+    if tokio::time::timeout(timeout, kubelet.workers.terminate_pod(pod.uid(), termination))
+        .await
+        .is_err()
+    {
         tracing::warn!(pod = %pod.key(), "the evicted pod has not stopped after {timeout:?}");
     }
 }
 
 /// Frees disk space by removing the containers of terminated pods, then unused images.
-async fn reclaim_disk_space(host: &SharedHost, signal: Signal) {
+async fn reclaim_disk_space(kubelet: &SharedKubelet, signal: Signal) {
     let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
-    if !is_image_fs && measure::has_separate_image_filesystem(host) {
+    if !is_image_fs && measure::has_separate_image_filesystem(kubelet) {
         return;
     }
-    for pod in host.pods.list("") {
+    for pod in kubelet.pods.list("") {
         if is_terminal(&pod) {
-            remove_stopped_containers(host, &pod).await;
+            remove_stopped_containers(kubelet, &pod).await;
         }
     }
-    images::gc::remove_unused_images(host).await;
+    images::gc::remove_unused_images(kubelet).await;
 }
 
 /// Removes the containers of a pod that has stopped, with their writable layers and logs.

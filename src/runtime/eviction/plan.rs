@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::options::{Signal, Threshold};
 use crate::model::predicates::{amounts, pod_requests, tolerates};
 use crate::object::quantity::Quantity;
+use crate::object::well_known::taint;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::preemption::is_critical;
 use crate::runtime::pod::resources;
@@ -261,7 +262,7 @@ pub(super) fn rejection_message(
     if conditions.iter().all(|condition| *condition == Pressure::Memory) {
         let model = PodModel::new(Arc::new(pod.clone()));
         let taint = core::Taint {
-            key: "node.kubernetes.io/memory-pressure".to_owned(),
+            key: taint::MEMORY_PRESSURE.to_owned(),
             effect: "NoSchedule".to_owned(),
             ..core::Taint::default()
         };

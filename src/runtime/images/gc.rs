@@ -20,7 +20,7 @@ use crate::reconcile::informer::CacheSync;
 use crate::runtime::engine::{Engine, EngineError, Image};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Host, Kubelet, SharedKubelet};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::RESTART;
@@ -38,26 +38,27 @@ struct UnusedImage {
     last_used: Timestamp,
 }
 
-pub(super) fn start(host: &SharedHost) {
-    let shared = host.clone();
-    host.tasks
+pub(super) fn start(kubelet: &SharedKubelet) {
+    let shared = kubelet.clone();
+    kubelet
+        .tasks
         .spawn_loop("image garbage collection", RESTART, move || collect_forever(shared.clone()));
 }
 
-async fn collect_forever(host: SharedHost) -> Result<()> {
-    host.pods.synced().await;
-    let maximum_age = host.options().images.image_maximum_gc_age;
+async fn collect_forever(kubelet: SharedKubelet) -> Result<()> {
+    kubelet.pods.synced().await;
+    let maximum_age = kubelet.images.options.image_maximum_gc_age;
     let interval = if maximum_age.is_zero() { INTERVAL } else { maximum_age.min(INTERVAL) };
     let job = BackgroundJob::new(JobKind::IMAGE_GC);
     loop {
-        let has_volumes = volumes::remove_unused_extractions(&host).await;
-        let has_images = collect_images(&host).await;
+        let has_volumes = volumes::remove_unused_extractions(&kubelet).await;
+        let has_images = collect_images(&kubelet).await;
         job.record(&has_volumes.as_ref().and(has_images.as_ref()));
         let mut is_idle = true;
         for result in [has_volumes, has_images] {
             is_idle &= !result.inspect_err(log_failure).unwrap_or(true);
         }
-        let requested = host.images.collect.notified();
+        let requested = kubelet.images.collect.notified();
         if is_idle {
             requested.await;
         } else {
@@ -76,30 +77,30 @@ fn log_failure(error: &anyhow::Error) {
 
 /// Removes unused images by maximum age and disk usage thresholds. Returns whether the node has pulled
 /// images.
-pub(super) async fn collect_images(host: &Host) -> Result<bool> {
-    if host.images.records.load(&host.config.data_dir).await?.lock().is_empty() {
+pub(super) async fn collect_images(kubelet: &Kubelet) -> Result<bool> {
+    if kubelet.images.records.load(&kubelet.config.data_dir).await?.lock().is_empty() {
         return Ok(false);
     }
-    let options = &host.options().images;
-    let mut unused = find_unused_images(host).await?.into_iter().peekable();
+    let options = &kubelet.images.options;
+    let mut unused = find_unused_images(kubelet).await?.into_iter().peekable();
     let maximum_age = options.image_maximum_gc_age;
     let is_too_old =
-        |one: &UnusedImage| !maximum_age.is_zero() && age(host, one.last_used) > maximum_age;
+        |one: &UnusedImage| !maximum_age.is_zero() && age(kubelet, one.last_used) > maximum_age;
     while let Some(one) = unused.next_if(is_too_old) {
-        remove_recorded_image(host, &one.image).await?;
+        remove_recorded_image(kubelet, &one.image).await?;
     }
     let (high, low) = (options.image_gc_high_threshold, options.image_gc_low_threshold);
-    if high == 100 || disk_use_percent(host).await? < u64::from(high) {
+    if high == 100 || disk_use_percent(kubelet).await? < u64::from(high) {
         return Ok(true);
     }
     // Images share layers, so their sizes do not tell how much a removal frees.
-    while disk_use_percent(host).await? > u64::from(low) {
+    while disk_use_percent(kubelet).await? > u64::from(low) {
         let Some(one) = unused.next() else { break };
-        remove_recorded_image(host, &one.image).await?;
+        remove_recorded_image(kubelet, &one.image).await?;
     }
-    let used = disk_use_percent(host).await?;
+    let used = disk_use_percent(kubelet).await?;
     if used >= u64::from(high) {
-        report_full_disk(host, used);
+        report_full_disk(kubelet, used);
     }
     Ok(true)
 }
@@ -136,7 +137,7 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
     let mut ids_in_use = host.engine.container_image_ids().await?;
     ids_in_use.extend(volumes::image_ids_in_use(host).await?);
     let (wanted, now) = (image_names_of_pods(host), host.clock.now());
-    let minimum_age = host.options().images.image_minimum_gc_age;
+    let minimum_age = host.images.options.image_minimum_gc_age;
     let mut unused = Vec::new();
     {
         let mut records = file.lock();
@@ -219,8 +220,8 @@ fn display_name(image: &Image) -> &str {
 }
 
 /// Returns the usage in percent of the filesystem that holds the images; 0 until Docker has been reached.
-async fn disk_use_percent(host: &Host) -> Result<u64> {
-    let root = host.image_directory();
+async fn disk_use_percent(kubelet: &Kubelet) -> Result<u64> {
+    let root = kubelet.image_directory();
     if root.as_os_str().is_empty() {
         return Ok(0);
     }

@@ -13,12 +13,14 @@
 //! | `accounts` | the users and groups that an image defines |
 //! | `populate` | copies of an image's files in empty volumes |
 
+pub(super) mod account_cache;
 pub(in crate::runtime) mod accounts;
 mod credentials;
 pub mod embedded;
 mod extract;
 pub(crate) mod gc;
 mod import;
+mod manager;
 pub(crate) mod options;
 pub(crate) mod populate;
 mod pull;
@@ -36,28 +38,20 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard, RwLock};
 
+use self::credentials::Login;
+use self::manager::PULL_DELAY;
 use super::engine::Image;
 use super::pod::model::{PodContainer, PodModel};
 use super::worker::status::Waiting;
-use super::{Host, SharedHost};
+use super::{Host, SharedKubelet};
 use crate::reconcile::{EventType, Object};
-use crate::stdx::clock::SharedClock;
-use credentials::Login;
-use records::PullRecords;
 
+pub use manager::Images;
 pub use reference::with_tag;
 
-/// Initial backoff after a failed pull (as upstream).
-const PULL_DELAY: Duration = Duration::from_secs(10);
-/// Maximum backoff after a failed pull.
-const PULL_DELAY_MAX: Duration = Duration::from_secs(300);
 /// How long the status shows ErrImagePull before it changes to ImagePullBackOff.
 pub const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
-/// Maximum number of tracked pull failures; the oldest is evicted first.
-const FAILURES_MAX: usize = 4096;
 
 /// A container's image is not available.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,89 +62,14 @@ pub struct ImageError {
     pub retry: Option<Timestamp>,
 }
 
-struct PullFailure {
-    delay: Duration,
-    since: Timestamp,
-    error: String,
-}
-
-/// The image manager's state: pull backoff by pod and image, pulls in progress, and pulled images.
-pub struct Images {
-    clock: SharedClock,
-    failures: Mutex<BTreeMap<(String, String), PullFailure>>,
-    /// One lock for each image that is being pulled or waited for.
-    pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    records: PullRecords,
-    /// Write-locked while image archives are being imported from `images/`.
-    importing: RwLock<()>,
-    /// Guards the extracted image volumes: read-locked during volume setup, write-locked during garbage
-    /// collection.
-    volume_store: Arc<RwLock<()>>,
-    /// Triggers an image garbage collection.
-    collect: Notify,
-    accounts: accounts::AccountCache,
-}
-
-impl Images {
-    /// Creates an image pull tracker with no recorded failures.
-    pub fn new(clock: SharedClock) -> Self {
-        Self {
-            clock,
-            failures: Mutex::default(),
-            pulls: Mutex::default(),
-            records: PullRecords::default(),
-            importing: RwLock::default(),
-            volume_store: Arc::default(),
-            collect: Notify::new(),
-            accounts: accounts::AccountCache::default(),
-        }
-    }
-
-    /// Locks an image for pulling, so that pods that start together pull it only once.
-    async fn lock_pull(&self, image: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut pulls = self.pulls.lock();
-            pulls.retain(|_, lock| Arc::strong_count(lock) > 1);
-            pulls.entry(image.to_owned()).or_default().clone()
-        };
-        lock.lock_owned().await
-    }
-
-    fn current_backoff(&self, key: &(String, String)) -> Option<(Timestamp, String)> {
-        let failures = self.failures.lock();
-        let failure = failures.get(key)?;
-        let until = failure.since + failure.delay;
-        (self.clock.now() < until).then(|| (until, failure.error.clone()))
-    }
-
-    fn record_failure(&self, key: (String, String), error: String) {
-        let mut failures = self.failures.lock();
-        let delay = failures.get(&key).map_or(PULL_DELAY, |known| known.delay * 2);
-        let since = self.clock.now();
-        failures.insert(key, PullFailure { delay: delay.min(PULL_DELAY_MAX), since, error });
-        if failures.len() > FAILURES_MAX {
-            let oldest = failures.iter().min_by_key(|(_, failure)| failure.since);
-            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
-                failures.remove(&oldest);
-            }
-        }
-    }
-
-    /// Clears a deleted pod's image pull backoff, and triggers garbage collection of its image volumes.
-    pub fn forget(&self, uid: &str) {
-        self.collect.notify_one();
-        self.failures.lock().retain(|(owner, _), _| owner != uid);
-    }
-}
-
 fn waiting_state(reason: &str, message: impl Into<String>) -> Waiting {
     Waiting { reason: reason.to_owned(), message: message.into() }
 }
 
 /// Starts the image manager's tasks.
-pub(super) fn start(host: &SharedHost) {
-    import::start(host);
-    gc::start(host);
+pub(super) fn start(kubelet: &SharedKubelet) {
+    import::start(&kubelet.host);
+    gc::start(kubelet);
 }
 
 /// Returns a container's image, pulling it as its pull policy requires, and records events.

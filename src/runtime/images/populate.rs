@@ -25,7 +25,7 @@ use crate::runtime::engine::{ContainerSpec, EngineError};
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::runtime::{Host, labels};
+use crate::runtime::{Host, Kubelet, labels};
 use crate::stdx::ids;
 
 /// A directory that exists in the volume until the copy is complete, so that a broken copy is repeated.
@@ -33,8 +33,8 @@ const INCOMPLETE: &str = ".clusterd-copy-incomplete";
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Fills the container's empty volumes that the pod's annotation names.
-pub(crate) async fn fill_empty_volumes(
-    host: &Host,
+pub(in crate::runtime) async fn fill_empty_volumes(
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
     image_id: &str,
@@ -49,15 +49,15 @@ pub(crate) async fn fill_empty_volumes(
             volume.empty_dir.is_some()
                 || volume.ephemeral.is_some()
                 || volume.persistent_volume_claim.is_some()
-        }) && !host.volume_manager().is_read_only(model, &mount.name);
+        }) && !kubelet.volumes.is_read_only(model, &mount.name);
         let Some(root) = volumes.get(&mount.name).filter(|_| is_whole && is_named && is_writable)
         else {
             continue;
         };
-        let _copying = host.images.lock_pull(&format!("fill {}", root.display())).await;
+        let _copying = kubelet.images.lock_pull(&format!("fill {}", root.display())).await;
         let path = root.clone();
         if run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await? {
-            fill(host, model, image_id, &mount.mount_path, root.clone()).await.with_context(
+            fill(kubelet, model, image_id, &mount.mount_path, root.clone()).await.with_context(
                 || format!("cannot copy {} from the image to its volume", mount.mount_path),
             )?;
         }

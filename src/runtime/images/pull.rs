@@ -20,7 +20,7 @@ struct PullSource {
 
 /// Reads the registries file. It is read for each pull, so a change needs no restart.
 async fn read_registries(host: &Host) -> Result<Registries> {
-    let path = host.options().images.private_registry.clone();
+    let path = host.images.options.private_registry.clone();
     run_on_blocking_thread(move || Registries::load(path.as_deref()).map_err(anyhow::Error::msg))
         .await
 }
@@ -85,7 +85,7 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
         run_on_blocking_thread(move || Ok(credentials::read_node_logins(&node_dir))).await?;
     let image = Reference::parse(name);
     let mut references = registries.mirrored_names(&image);
-    let may_fall_back = !host.options().images.disable_default_registry_endpoint;
+    let may_fall_back = !host.images.options.disable_default_registry_endpoint;
     if references.is_empty() || (may_fall_back && !references.contains(&image)) {
         references.push(image.clone());
     }

@@ -8,8 +8,9 @@ use crate::client::fake::FakeServer;
 use crate::reconcile::Informers;
 use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
 use crate::runtime::engine::{ContainerSpec, Engine};
+use crate::runtime::kubelet::{Dependencies, Settings};
 use crate::runtime::options::KubeletOptions;
-use crate::runtime::{Node, NodeConfig};
+use crate::runtime::{Host, Node, NodeConfig, SharedKubelet};
 use crate::stdx::clock::ManualClock;
 use crate::stdx::ids;
 use crate::stdx::tasks::Tasks;
@@ -36,7 +37,7 @@ impl Fixture {
     }
 
     /// Builds a kubelet that is not started. A second call simulates a restart.
-    fn host(&self, options: ImageOptions) -> SharedHost {
+    fn host(&self, options: ImageOptions) -> SharedKubelet {
         let config = NodeConfig {
             name: "n1".into(),
             ip: "192.0.2.1".parse().unwrap(),
@@ -52,12 +53,18 @@ impl Fixture {
         let (client, tasks) = (FakeServer::new(self.clock.clone()).client(), &self.tasks);
         let (informers, network) = (Informers::new(client.clone(), tasks), FakeNetwork::default());
         let (engine, clock) = (self.engine.clone(), self.clock.clone());
-        let node = Node::build(config, client, &informers, engine, Arc::new(network), clock, tasks);
-        let (node, private_registry) =
-            (node.unwrap(), Some(self.dir.path().join("registries.yaml")));
+        let dependencies = Dependencies {
+            client,
+            informers: &informers,
+            engine,
+            network: Arc::new(network),
+            clock,
+            tasks,
+        };
+        let private_registry = Some(self.dir.path().join("registries.yaml"));
         let images = ImageOptions { private_registry, ..options };
-        node.set_options(KubeletOptions { images, ..KubeletOptions::default() });
-        node.host
+        let options = KubeletOptions { images, ..KubeletOptions::default() };
+        Node::new(Settings { options, ..Settings::new(config) }, dependencies).unwrap().kubelet
     }
 
     async fn has_image(&self, name: &str) -> bool {

@@ -18,7 +18,8 @@ use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::sync::CancellationToken;
 
-use super::{ImageError, ImageRequest, PULL_DELAY, extract, waiting_state};
+use super::manager::PULL_DELAY;
+use super::{ImageError, ImageRequest, extract, waiting_state};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::ContainerSpec;
 use crate::runtime::pod::model::{PodContainer, PodModel};

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::object::time;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 use crate::runtime::eviction::Pressure;
 
 /// Upstream's reason, message and event reason for one status of a pressure condition.
@@ -51,22 +51,22 @@ const PRESSURES: [(Pressure, Wording, Wording); 3] = [
 
 /// Returns the node's current conditions. `health` tells whether the container engine works.
 pub(super) fn node_conditions(
-    host: &Host,
+    kubelet: &Kubelet,
     node: &Value,
     health: &Result<(), String>,
 ) -> Vec<Value> {
-    let now = host.clock.now();
+    let now = kubelet.clock.now();
     let known = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut conditions = Vec::new();
     for (pressure, present, absent) in &PRESSURES {
-        let is_present = host.eviction().has_condition(*pressure);
+        let is_present = kubelet.eviction.has_condition(*pressure);
         let (value, Wording(reason, message, _)) =
             if is_present { ("True", present) } else { ("False", absent) };
         let name = pressure.condition_type();
         conditions.push(build_node_condition(known, name, value, reason, message, now));
     }
     let (value, reason, message) = match health {
-        _ if host.shutdown().is_shutting_down() => {
+        _ if kubelet.shutdown.is_shutting_down() => {
             ("False", "KubeletNotReady", "node is shutting down")
         }
         Ok(()) => ("True", "KubeletReady", "kubelet is posting ready status"),

@@ -3,11 +3,12 @@
 //! The Lease is a cheap liveness signal, renewed every 10 seconds. The status is written when it changes,
 //! at least every five minutes, and immediately when a condition or a device changes.
 
+pub(super) mod cached;
 pub mod cleanup;
 mod conditions;
 pub(in crate::runtime) mod cri_logs;
 pub(crate) mod log_links;
-mod resources;
+pub(super) mod resources;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,10 +18,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use self::resources::{ResourceList, resource_list};
 use super::engine::{EngineFeatures, Image};
-use super::{Host, Machine, NodeConfig, SharedHost};
+use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
 use crate::client::{PatchKind, Target, WriteOptions};
+use crate::object::quantity::Quantity;
 use crate::object::status::Result;
+use crate::object::well_known::label;
 use crate::object::{Gvr, Map, Status, meta, time};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Object};
@@ -28,6 +32,7 @@ use crate::stdx::backoff::Backoff;
 use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::Policy;
 
+pub use super::compat::start_heartbeats as start;
 pub use resources::allocatable;
 
 /// Interval between Lease renewals, and between node status checks.
@@ -92,11 +97,11 @@ pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
     };
     let mut labels = config.labels.clone();
     for (key, value) in [
-        ("kubernetes.io/hostname", config.name.as_str()),
-        ("kubernetes.io/os", "linux"),
-        ("kubernetes.io/arch", arch),
-        ("beta.kubernetes.io/os", "linux"),
-        ("beta.kubernetes.io/arch", arch),
+        (label::HOSTNAME, config.name.as_str()),
+        (label::OS, "linux"),
+        (label::ARCH, arch),
+        (label::BETA_OS, "linux"),
+        (label::BETA_ARCH, arch),
     ] {
         labels.insert(key.to_owned(), value.to_owned());
     }
@@ -104,19 +109,22 @@ pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
 }
 
 /// Starts the node status and Lease loops. `health` reports whether the engine is reachable.
-pub fn start(host: &SharedHost, health: watch::Receiver<std::result::Result<(), String>>) {
+pub(super) fn start_heartbeats(
+    kubelet: &SharedKubelet,
+    health: watch::Receiver<std::result::Result<(), String>>,
+) {
     let (sender, uid) = watch::channel(String::new());
-    let (own, pod_cidr) = (host.clone(), Arc::new(LastPodCidr::watch(host)));
-    host.tasks.spawn_loop("node status", RETRY, move || {
-        let (host, health) = (own.clone(), health.clone());
+    let (own, pod_cidr) = (kubelet.clone(), Arc::new(LastPodCidr::watch(kubelet)));
+    kubelet.tasks.spawn_loop("node status", RETRY, move || {
+        let (kubelet, health) = (own.clone(), health.clone());
         let updater =
-            StatusUpdater { host, health, uid: sender.clone(), pod_cidr: pod_cidr.clone() };
+            StatusUpdater { kubelet, health, uid: sender.clone(), pod_cidr: pod_cidr.clone() };
         retry_heartbeat("status", move || updater.clone().run())
     });
-    let own = host.clone();
-    host.tasks.spawn_loop("node lease", RETRY, move || {
-        let (host, uid) = (own.clone(), uid.clone());
-        retry_heartbeat("lease", move || renew_lease(host.clone(), uid.clone()))
+    let own = kubelet.clone();
+    kubelet.tasks.spawn_loop("node lease", RETRY, move || {
+        let (kubelet, uid) = (own.clone(), uid.clone());
+        retry_heartbeat("lease", move || renew_lease(kubelet.host.clone(), uid.clone()))
     });
 }
 
@@ -180,7 +188,7 @@ impl LastPodCidr {
 
 #[derive(Clone)]
 struct StatusUpdater {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     health: watch::Receiver<std::result::Result<(), String>>,
     /// Publishes the Node's uid for the Lease's owner reference.
     uid: watch::Sender<String>,
@@ -194,7 +202,7 @@ impl StatusUpdater {
         let (mut written, mut is_cached) = (None::<Duration>, false);
         loop {
             let status = self.build_node_status(&node).await;
-            let now = self.host.clock.monotonic();
+            let now = self.kubelet.clock.monotonic();
             let is_due = written.is_none_or(|written| now - written >= STATUS_INTERVAL);
             if is_due || status_changed(node.get("status").unwrap_or(&Value::Null), &status) {
                 // The cache may be stale, so it only decides that there is nothing to write.
@@ -208,7 +216,7 @@ impl StatusUpdater {
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
-                () = self.host.node_status_update_requested() => {}
+                () = self.kubelet.node_status_update_requested() => {}
             }
             // Others change the Node too: the node controller sets its conditions to Unknown after missed
             // heartbeats.
@@ -222,45 +230,45 @@ impl StatusUpdater {
     /// Returns the Node from the informer, unless it is missing or older than `known`.
     fn cached_node(&self, known: &Value) -> Option<Value> {
         let revision: u64 = meta::resource_version(known).parse().ok()?;
-        let cached = self.host.nodes.get("", &self.host.config.name)?;
+        let cached = self.kubelet.nodes.get("", &self.kubelet.config.name)?;
         (cached.revision() >= revision).then(|| cached.to_value())
     }
 
     async fn read_node(&self) -> Result<Value> {
-        self.host.client.get(&Target::object(&nodes_gvr(), "", &self.host.config.name)).await
+        self.kubelet.client.get(&Target::object(&nodes_gvr(), "", &self.kubelet.config.name)).await
     }
 
     /// Updates the Node's labels and annotations, or creates the Node if it does not exist.
     async fn register(&self) -> Result<Value> {
-        let host = &self.host;
-        let target = Target::object(&nodes_gvr(), "", &host.config.name);
-        let labels = labels(&host.config);
-        let annotations = &host.config.annotations;
+        let kubelet = &self.kubelet;
+        let target = Target::object(&nodes_gvr(), "", &kubelet.config.name);
+        let labels = labels(&kubelet.config);
+        let annotations = &kubelet.config.annotations;
         let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
-        match host.client.patch(&target, PatchKind::Merge, patch, &write_options()).await {
+        match kubelet.client.patch(&target, PatchKind::Merge, patch, &write_options()).await {
             Err(status) if status.is_not_found() => {}
             other => return other,
         }
         let mut spec = json!({});
-        if !host.config.taints.is_empty() {
-            spec["taints"] = json!(host.config.taints);
+        if !kubelet.config.taints.is_empty() {
+            spec["taints"] = json!(kubelet.config.taints);
         }
         let mut body = json!({
             "apiVersion": "v1",
             "kind": "Node",
             "metadata":
-                {"name": host.config.name, "labels": labels, "annotations": annotations},
+                {"name": kubelet.config.name, "labels": labels, "annotations": annotations},
             "spec": spec,
         });
         body["status"] = self.build_node_status(&body).await;
         let created = self.create(body).await?;
-        self.host.record_node_event(EventType::Normal, "Starting", "Starting kubelet.");
+        self.kubelet.record_node_event(EventType::Normal, "Starting", "Starting kubelet.");
         Ok(created)
     }
 
     /// Creates the Node with its previous pod CIDR, unless that is now assigned to another node.
     async fn create(&self, body: Value) -> Result<Value> {
-        let (client, collection) = (&self.host.client, Target::all(&nodes_gvr(), ""));
+        let (client, collection) = (&self.kubelet.client, Target::all(&nodes_gvr(), ""));
         let pod_cidr = self.pod_cidr.receiver.borrow().clone();
         if !pod_cidr.is_empty() {
             let mut with_cidr = body.clone();
@@ -278,42 +286,42 @@ impl StatusUpdater {
 
     async fn write_node_status(&self, node: &Value, status: Value) -> Result<Value> {
         let changes = conditions::transition_events(&node["status"], &status);
-        let target = Target::object(&nodes_gvr(), "", &self.host.config.name).sub("status");
+        let target = Target::object(&nodes_gvr(), "", &self.kubelet.config.name).sub("status");
         let body = json!({"status": status});
-        let client = &self.host.client;
+        let client = &self.kubelet.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
         for reason in changes {
-            let message = format!("Node {} status is now: {reason}", self.host.config.name);
-            self.host.record_node_event(EventType::Normal, reason, &message);
+            let message = format!("Node {} status is now: {reason}", self.kubelet.config.name);
+            self.kubelet.record_node_event(EventType::Normal, reason, &message);
         }
         Ok(written)
     }
 
     async fn build_node_status(&self, node: &Value) -> Value {
-        let host = &self.host;
-        let (capacity, allocatable) = resources::status_lists(host);
+        let kubelet = &self.kubelet;
+        let (capacity, allocatable) = status_lists(kubelet);
         let health = self.health.borrow().clone();
         let mut status = json!({
             "capacity": capacity,
             "allocatable": allocatable,
             "addresses": [
-                {"type": "InternalIP", "address": host.config.ip.to_string()},
-                {"type": "Hostname", "address": host.config.name},
+                {"type": "InternalIP", "address": kubelet.config.ip.to_string()},
+                {"type": "Hostname", "address": kubelet.config.name},
             ],
-            "daemonEndpoints": {"kubeletEndpoint": {"Port": host.config.port}},
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet.config.port}},
             "features": {"supplementalGroupsPolicy": true},
-            "nodeInfo": node_info(host),
-            "conditions": conditions::node_conditions(host, node, &health),
+            "nodeInfo": node_info(kubelet),
+            "conditions": conditions::node_conditions(kubelet, node, &health),
         });
         let extended_resources = extended_resources_patch(node, &status["capacity"]);
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
             allocatable.extend(extended_resources);
         }
-        let features = host.engine_features().lock().clone();
+        let features = kubelet.engine_features.lock().clone();
         if !features.runtimes.is_empty() {
             status["runtimeHandlers"] = runtime_handler_list(features);
         }
-        if let Ok(images) = host.engine.images().await {
+        if let Ok(images) = kubelet.engine.images().await {
             status["images"] = image_list(images);
         }
         status
@@ -369,7 +377,7 @@ fn node_info(host: &Host) -> Value {
     let uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
     let name = rustix::system::uname();
     json!({
-        "architecture": labels(&host.config)["kubernetes.io/arch"],
+        "architecture": labels(&host.config)[label::ARCH],
         "bootID": boot_id(),
         "containerRuntimeVersion": format!("docker://{}", engine.version),
         "kernelVersion": name.release().to_string_lossy(),
@@ -439,6 +447,21 @@ async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
     }
 }
 
+/// Returns the Node's `status.capacity` and `status.allocatable`, with the resources of device plugins.
+fn status_lists(kubelet: &Kubelet) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
+    let texts = |list: ResourceList| -> BTreeMap<String, String> {
+        list.into_iter().map(|(name, quantity)| (name, quantity.to_string())).collect()
+    };
+    let Machine { cpus, memory, disk, .. } = kubelet.machine;
+    let mut capacity = resource_list(cpus * 1000, memory, disk, kubelet.options.max_pods);
+    let mut allocatable = kubelet.allocatable();
+    for (name, (all, healthy)) in kubelet.devices.capacity(kubelet.clock.monotonic()) {
+        capacity.insert(name.clone(), Quantity::from_units(all as i64));
+        allocatable.insert(name, Quantity::from_units(healthy as i64));
+    }
+    (texts(capacity), texts(allocatable))
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
@@ -470,17 +493,18 @@ mod tests {
     #[tokio::test]
     async fn a_deleted_node_reregisters_with_its_previous_pod_cidr() {
         let (fixture, tasks) = (Fixture::new(), Tasks::new());
-        let mut host = Arc::into_inner(fixture.unstarted_kubelet_host(&tasks)).unwrap();
+        let mut kubelet = Arc::into_inner(fixture.unstarted_kubelet_host(&tasks)).unwrap();
+        let host = Arc::get_mut(&mut kubelet.host).unwrap();
         let server = FakeServer::new(host.clock.clone());
         host.client = server.client();
         host.nodes = Informers::new(server.client(), &tasks).of();
         let node = json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": "10.42.7.0/24"}});
         server.put(&nodes_gvr(), node);
-        let pod_cidr = Arc::new(LastPodCidr::watch(&host));
+        let pod_cidr = Arc::new(LastPodCidr::watch(host));
         host.nodes.reached(server.revision()).await;
         let health = watch::channel(Ok(())).1;
         let uid = watch::channel(String::new()).0;
-        let updater = StatusUpdater { host: Arc::new(host), health, uid, pod_cidr };
+        let updater = StatusUpdater { kubelet: Arc::new(kubelet), health, uid, pod_cidr };
         let at = |revision: u64| json!({"metadata": {"resourceVersion": revision.to_string()}});
         assert!(updater.cached_node(&at(server.revision())).is_some());
         assert!(updater.cached_node(&at(server.revision() + 1)).is_none(), "the cache is stale");

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use crate::object::quantity::Quantity;
+use crate::runtime::Machine;
 use crate::runtime::eviction::Signal;
 use crate::runtime::options::KubeletOptions;
-use crate::runtime::{Host, Machine};
 
-type ResourceList = BTreeMap<String, Quantity>;
+pub(super) type ResourceList = BTreeMap<String, Quantity>;
 
-fn resource_list(millicores: i64, memory: i64, disk: i64, pods: u16) -> ResourceList {
+pub(super) fn resource_list(millicores: i64, memory: i64, disk: i64, pods: u16) -> ResourceList {
     let list = [
         ("cpu", Quantity::from_millis(millicores.max(0))),
         ("memory", Quantity::from_bytes(memory.max(0))),
@@ -25,7 +25,10 @@ pub fn allocatable(machine: &Machine) -> BTreeMap<String, Quantity> {
 }
 
 /// Returns the capacity minus the reserved resources and the hard eviction thresholds.
-fn allocatable_with_options(machine: &Machine, options: &KubeletOptions) -> ResourceList {
+pub(in crate::runtime) fn allocatable_with_options(
+    machine: &Machine,
+    options: &KubeletOptions,
+) -> ResourceList {
     let reserved = options.cgroups.reserved();
     let unreserved = |name: &str, all: i64| all - reserved.get(name).copied().unwrap_or(0);
     let usable = |name: &str, signal, all: i64| {
@@ -37,28 +40,6 @@ fn allocatable_with_options(machine: &Machine, options: &KubeletOptions) -> Reso
         usable("ephemeral-storage", Signal::NodeFs, machine.disk),
         options.max_pods,
     )
-}
-
-impl Host {
-    /// Returns the CPU, memory, ephemeral storage and number of pods that pods may request in total.
-    pub(crate) fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        allocatable_with_options(&self.machine, self.options())
-    }
-}
-
-/// Returns the Node's `status.capacity` and `status.allocatable`, with the resources of device plugins.
-pub(super) fn status_lists(host: &Host) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
-    let texts = |list: ResourceList| -> BTreeMap<String, String> {
-        list.into_iter().map(|(name, quantity)| (name, quantity.to_string())).collect()
-    };
-    let Machine { cpus, memory, disk, .. } = host.machine;
-    let mut capacity = resource_list(cpus * 1000, memory, disk, host.options().max_pods);
-    let mut allocatable = host.allocatable();
-    for (name, (all, healthy)) in host.devices().capacity(host.clock.monotonic()) {
-        capacity.insert(name.clone(), Quantity::from_units(all as i64));
-        allocatable.insert(name, Quantity::from_units(healthy as i64));
-    }
-    (texts(capacity), texts(allocatable))
 }
 
 #[cfg(test)]

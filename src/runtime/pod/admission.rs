@@ -6,15 +6,16 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::model::predicates::{
     Amounts, amounts, host_ports, node_affinity_matches, pod_requests, untolerated,
 };
+use crate::object::well_known::label;
 use crate::reconcile::Object;
-use crate::runtime::Host;
 use crate::runtime::static_pods::is_static;
 use crate::stdx::sort::StableSort;
+
+pub use crate::runtime::compat::check_pod_admission;
 
 /// The resources that every node has, in the order in which upstream checks them.
 const STANDARD_RESOURCES: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
@@ -58,34 +59,6 @@ impl Rejection {
     }
 }
 
-/// Returns the reason and message if the node must reject the pod.
-pub fn check_pod_admission(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
-    let mut others = host.active_pods();
-    others.retain(|other| other.uid() != pod.uid());
-    let rejection = check_fit(pod, &others, &cached_node(host)).err()?;
-    Some((rejection.reason, rejection.message))
-}
-
-/// Whether the kubelet has reported the Node's resources.
-pub(in crate::runtime) fn has_allocatable(node: &core::Node) -> bool {
-    node.status.as_ref().is_some_and(|status| status.allocatable.is_some())
-}
-
-/// Returns this node's Node object from the informer cache, or until then one built from local labels and
-/// resources.
-pub(in crate::runtime) fn cached_node(host: &Host) -> Arc<core::Node> {
-    let known = host.nodes.get("", &host.config.name);
-    known.filter(|node| has_allocatable(node)).unwrap_or_else(|| {
-        let allocatable = host.allocatable().into_iter();
-        let allocatable = allocatable.map(|(name, amount)| (name, Quantity(amount.to_string())));
-        let mut node = core::Node::default();
-        node.metadata.name = Some(host.config.name.clone());
-        node.metadata.labels = Some(crate::runtime::node::labels(&host.config));
-        node.status.get_or_insert_default().allocatable = Some(allocatable.collect());
-        Arc::new(node)
-    })
-}
-
 /// Runs upstream's admission predicates, in upstream's order.
 pub(in crate::runtime) fn check_fit(
     pod: &core::Pod,
@@ -108,7 +81,7 @@ pub(in crate::runtime) fn check_fit(
 }
 
 fn check_operating_system(pod: &core::Pod) -> Result<(), Rejection> {
-    if pod.label("kubernetes.io/os").is_some_and(|name| name != "linux") {
+    if pod.label(label::OS).is_some_and(|name| name != "linux") {
         let message =
             "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return Err(Rejection::new("PodOSSelectorNodeLabelDoesNotMatch", message));

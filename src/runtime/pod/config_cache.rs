@@ -7,7 +7,7 @@
 //! It is therefore read when a pod starts or renews its token, and watched only if it differs from the CA.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -20,7 +20,6 @@ use crate::client::{SharedClient, Target};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::reflector::{self, Scope};
 use crate::reconcile::{Informer, Object};
-use crate::runtime::Node;
 use crate::stdx::tasks::Tasks;
 
 /// Timeout for the initial sync of the watch on one ConfigMap or Secret.
@@ -66,28 +65,18 @@ pub struct ConfigCache {
     on_change: OnChange,
     watches: Mutex<BTreeMap<Key, Watch>>,
     /// The expected content of [`ROOT_CA`].
-    root_ca: OnceLock<Arc<core::ConfigMap>>,
-    /// The volume manager.
-    pub(in crate::runtime) volumes: crate::runtime::volumes::manager::Manager,
-    /// The kubelet's node-wide managers other than the volume manager.
-    pub(in crate::runtime) managers: crate::runtime::managers::Managers,
-    /// The pods that have a worker.
-    pub(in crate::runtime) pods: crate::runtime::worker::registry::PodRegistry,
+    root_ca: Option<Arc<core::ConfigMap>>,
 }
 
 impl ConfigCache {
     /// Creates an empty cache.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self {
-            client,
-            tasks,
-            on_change,
-            watches: Mutex::default(),
-            root_ca: OnceLock::new(),
-            volumes: Default::default(),
-            managers: Default::default(),
-            pods: Default::default(),
-        }
+        Self { client, tasks, on_change, watches: Mutex::default(), root_ca: None }
+    }
+
+    /// Sets the certificate that `kube-root-ca.crt` normally has.
+    pub(in crate::runtime) fn with_cluster_ca(self, pem: Option<String>) -> Self {
+        Self { root_ca: pem.map(root_ca_config_map), ..self }
     }
 
     /// Sets the ConfigMaps and Secrets that a pod refers to, starting and stopping watches as needed.
@@ -135,7 +124,7 @@ impl ConfigCache {
         let field = format!("metadata.name={name}");
         let client = self.client.clone();
         let is_deferred =
-            *kind == SourceKind::ConfigMap && name == ROOT_CA && self.root_ca.get().is_some();
+            *kind == SourceKind::ConfigMap && name == ROOT_CA && self.root_ca.is_some();
         let (informer, subscription) = match kind {
             SourceKind::ConfigMap => {
                 let informer = match is_deferred {
@@ -158,7 +147,7 @@ impl ConfigCache {
     /// Returns the cluster's CA if the object needs no watch. Otherwise its watch is running afterwards.
     async fn read_root_ca(&self, key: &Key) -> Option<Arc<core::ConfigMap>> {
         let next_read = self.watches.lock().get(key)?.next_read?;
-        let expected = self.root_ca.get()?.clone();
+        let expected = self.root_ca.clone()?;
         if Instant::now() < next_read {
             return Some(expected);
         }
@@ -221,13 +210,6 @@ impl ConfigCache {
             }
         }
         Ok(found)
-    }
-}
-
-impl Node {
-    /// Sets the certificate that `kube-root-ca.crt` normally has. Call it before [`Node::start`].
-    pub(crate) fn set_cluster_ca(&self, pem: String) {
-        self.host.sources.root_ca.get_or_init(|| root_ca_config_map(pem));
     }
 }
 
@@ -294,13 +276,6 @@ pub use self::{
     ConfigCache as Sources, ConfigMapsAndSecrets as Found, referenced_objects as wanted,
 };
 
-impl ConfigCache {
-    #[doc(hidden)]
-    pub fn hold(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
-        self.register(uid, namespace, wanted);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -320,7 +295,7 @@ mod tests {
         };
         let client = FlakyClient::new(server.client());
         let cache = ConfigCache::new(client.clone(), Tasks::new(), Arc::new(|_| {}));
-        cache.root_ca.get_or_init(|| root_ca_config_map("own".to_owned()));
+        let cache = cache.with_cluster_ca(Some("own".to_owned()));
         let wanted = BTreeSet::from([(SourceKind::ConfigMap, ROOT_CA.to_owned())]);
         cache.register("uid", "shop", &wanted);
         let read_after = async |delay| {

@@ -15,8 +15,11 @@ use crate::reconcile::Object;
 use crate::runtime::engine::{
     ContainerSpec, Image, Mount, Namespace, Propagation, Resources, Security,
 };
+use crate::runtime::volumes::state::Manager;
 use crate::runtime::volumes::{Volumes, host};
 use crate::runtime::{Host, labels};
+
+pub use crate::runtime::compat::container;
 
 /// The default `terminationMessagePath`.
 pub const TERMINATION_LOG: &str = "/dev/termination-log";
@@ -109,8 +112,9 @@ pub struct ContainerInputs<'a> {
 }
 
 /// Builds the spec of one container. Errors use upstream's messages.
-pub fn container(
+pub(in crate::runtime) fn build_container(
     host: &Host,
+    volume_manager: &Manager,
     model: &PodModel,
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
@@ -160,7 +164,7 @@ pub fn container(
             None => shared,
         },
         sysctls: BTreeMap::new(),
-        mounts: build_container_mounts(host, model, unit, inputs, &variables)?,
+        mounts: build_container_mounts(host, volume_manager, model, unit, inputs, &variables)?,
         resources: resources::container_cgroup_settings(model, unit, &host.machine),
         security: security::security_options(model, unit, &engine, &seccomp_dir)?,
         stop_signal: spec
@@ -188,6 +192,7 @@ pub fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> std::p
 
 fn build_container_mounts(
     host: &Host,
+    volume_manager: &Manager,
     model: &PodModel,
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
@@ -216,7 +221,7 @@ fn build_container_mounts(
                 target
             }
         };
-        let read_only = host.volume_manager().is_read_only(model, &mount.name);
+        let read_only = volume_manager.is_read_only(model, &mount.name);
         mounts.push(Mount {
             source: source.display().to_string(),
             target: to_absolute_path(&mount.mount_path),

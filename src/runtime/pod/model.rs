@@ -250,13 +250,6 @@ fn from_ephemeral_container(container: &core::EphemeralContainer) -> Option<PodC
 #[doc(hidden)]
 pub use self::{ContainerKind as Kind, PodContainer as Unit, PodModel as Model};
 
-impl PodModel {
-    #[doc(hidden)]
-    pub fn was_made(&self, name: &str) -> bool {
-        self.was_created(name)
-    }
-}
-
 #[cfg(test)]
 pub(in crate::runtime) mod tests {
     use super::*;

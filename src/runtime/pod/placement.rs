@@ -12,9 +12,9 @@ use super::model::PodModel;
 use crate::client::Target;
 use crate::object::meta;
 use crate::reconcile::Object;
-use crate::runtime::Host;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
 use crate::runtime::engine::{Container, ContainerOptions, Device, EngineError};
+use crate::runtime::{Host, Kubelet};
 
 const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
 const RUNTIME_LABEL: &str = "io.clusterd.runtime";
@@ -36,22 +36,22 @@ pub(in crate::runtime) struct Placement {
 impl Placement {
     /// Resolves the pod's RuntimeClass and creates the pod's cgroup, for a new sandbox.
     pub(in crate::runtime) async fn prepare(
-        host: &Host,
+        kubelet: &Kubelet,
         model: &PodModel,
         limits: &CgroupLimits,
     ) -> Result<Self, String> {
         let runtime = match model.spec().runtime_class_name.as_deref() {
             None | Some("") => String::new(),
-            Some(class) => resolve_runtime_class(host, class).await?,
+            Some(class) => resolve_runtime_class(kubelet, class).await?,
         };
-        let parent = match host.cgroups().apply_pod(host, &model.pod, limits).await {
+        let parent = match kubelet.cgroups.apply_pod(kubelet, &model.pod, limits).await {
             Ok(parent) => parent,
             // Fail pod setup on a container engine error, instead of running the pod without its cgroup.
             Err(error) if error.is::<EngineError>() => {
                 return Err(error.to_string());
             }
             Err(error) => {
-                host.cgroups().warn_once(&error);
+                kubelet.cgroups.warn_once(&error);
                 None
             }
         };
@@ -69,21 +69,21 @@ impl Placement {
         set.map(|(name, value)| (name.to_owned(), value.clone()))
     }
 
-    pub(in crate::runtime) fn supports_recursive_read_only(&self, host: &Host) -> bool {
-        host.engine_features().lock().recursive_read_only_runtimes.contains(&self.runtime)
+    pub(in crate::runtime) fn supports_recursive_read_only(&self, kubelet: &Kubelet) -> bool {
+        kubelet.engine_features.lock().recursive_read_only_runtimes.contains(&self.runtime)
     }
 
     /// Sets the limits of the pod's cgroup, if the pod has one.
     pub(in crate::runtime) async fn set_pod_limits(
         &self,
-        host: &Host,
+        kubelet: &Kubelet,
         model: &PodModel,
         limits: &CgroupLimits,
     ) -> anyhow::Result<()> {
         if self.cgroup_parent.is_empty() {
             return Ok(());
         }
-        host.cgroups().apply_pod(host, &model.pod, limits).await.map(drop)
+        kubelet.cgroups.apply_pod(kubelet, &model.pod, limits).await.map(drop)
     }
 
     /// Returns the sandbox's container options. It always uses the default OCI runtime, because the node

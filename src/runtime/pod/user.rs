@@ -9,9 +9,10 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::model::{PodContainer, PodModel};
 use crate::reconcile::EventType;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 use crate::runtime::engine::{Container, ContainerSpec, EngineError, Image, Limitation};
-use crate::runtime::images::accounts::{self, Accounts};
+use crate::runtime::images::account_cache::Accounts;
+use crate::runtime::images::accounts;
 
 /// Holds the uid, the gid and the further groups, separated by commas.
 const USER_LABEL: &str = "io.clusterd.user";
@@ -41,7 +42,7 @@ struct ProcessUser {
 
 /// Sets the user and groups in a container's spec.
 pub(in crate::runtime) async fn apply(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
     image: &Image,
@@ -52,7 +53,7 @@ pub(in crate::runtime) async fn apply(
     let is_strict = policy == Some("Strict");
 
     let name = if spec.user.is_empty() { &image.user } else { &spec.user };
-    let accounts = accounts::read(host, model, &image.id).await.map_err(UserError::Read);
+    let accounts = accounts::read(kubelet, model, &image.id).await.map_err(UserError::Read);
     let mut user = match accounts.and_then(|accounts| resolve(name, &accounts, is_strict)) {
         Ok(user) => user,
         Err(error) if is_strict => return Err(error),
@@ -75,14 +76,14 @@ pub(in crate::runtime) async fn apply(
     spec.labels.insert(USER_LABEL.to_owned(), ids.collect::<Vec<_>>().join(","));
 
     if user.uid != 0 {
-        warn_of_ignored_capabilities(host, model, unit, spec);
+        warn_of_ignored_capabilities(kubelet, model, unit, spec);
     }
     Ok(())
 }
 
 /// Explains why a program will lack the capabilities that were added for it.
 fn warn_of_ignored_capabilities(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
     spec: &ContainerSpec,
@@ -90,10 +91,10 @@ fn warn_of_ignored_capabilities(
     let limitation = Limitation::IgnoresFileCapabilities;
     if spec.security.no_new_privileges
         && !spec.security.cap_add.is_empty()
-        && host.engine_features().lock().limitations.contains(&limitation)
+        && kubelet.engine_features.lock().limitations.contains(&limitation)
     {
         let reason = "FileCapabilitiesIgnored";
-        host.record_container_event(
+        kubelet.record_container_event(
             model,
             unit,
             EventType::Warning,

@@ -23,7 +23,7 @@ use crate::client::node::NodeBody;
 use crate::client::{SharedClient, Target, User, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta};
-use crate::runtime::SharedHost;
+use crate::runtime::SharedKubelet;
 use crate::runtime::server;
 use crate::stdx::accept::accept;
 use crate::stdx::http2::omit_body;
@@ -51,15 +51,16 @@ pub struct Listener {
 
 /// State shared by all connections.
 struct ServerState {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     certificates: CertificateAuthenticator,
 }
 
 /// Accepts connections until the kubelet shuts down.
-pub(in crate::runtime) fn serve(host: &SharedHost, listener: Listener) {
+pub(in crate::runtime) fn serve(kubelet: &SharedKubelet, listener: Listener) {
     let acceptor = TlsAcceptor::from(listener.tls);
-    let state = Arc::new(ServerState { host: host.clone(), certificates: listener.certificates });
-    accept("kubelet port", listener.socket, &host.tasks, move |stream, _| {
+    let state =
+        Arc::new(ServerState { kubelet: kubelet.clone(), certificates: listener.certificates });
+    accept("kubelet port", listener.socket, &kubelet.tasks, move |stream, _| {
         serve_connection(state.clone(), acceptor.clone(), stream)
     });
 }
@@ -72,7 +73,7 @@ async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream
     let peer_certs = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let peer_certs: Arc<[CertificateDer<'static>]> =
         peer_certs.iter().map(|one| one.clone().into_owned()).collect();
-    let stop = state.host.tasks.stop_token();
+    let stop = state.kubelet.tasks.stop_token();
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let (state, peer_certs) = (state.clone(), peer_certs.clone());
         async move {
@@ -109,7 +110,7 @@ async fn handle_request(
     peer_certs: &[CertificateDer<'_>],
     request: Request<NodeBody>,
 ) -> Response<NodeBody> {
-    let client = &state.host.client;
+    let client = &state.kubelet.client;
     let token = parse_bearer(request.headers());
     let user = match authenticate(state, peer_certs, token.as_deref()).await {
         Ok(Some(user)) => user,
@@ -122,10 +123,10 @@ async fn handle_request(
     let verb = verb_for_http_method(request.method());
     let wanted = node_subresources_for_path(request.uri().path());
     for subresource in &wanted {
-        match authorize(client, &user, &state.host.config.name, verb, subresource).await {
+        match authorize(client, &user, &state.kubelet.config.name, verb, subresource).await {
             Ok(false) => {}
             Ok(true) => {
-                let result = server::handle(&state.host, request).await;
+                let result = server::route(&state.kubelet, request).await;
                 return result.unwrap_or_else(|status| {
                     let code = StatusCode::from_u16(status.code);
                     error_response(
@@ -178,7 +179,8 @@ async fn authenticate(
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": token}});
     let response =
-        create_review(&state.host.client, "authentication.k8s.io", "tokenreviews", review).await?;
+        create_review(&state.kubelet.client, "authentication.k8s.io", "tokenreviews", review)
+            .await?;
     let status = &response["status"];
     if status["authenticated"] != true {
         return Ok(None);

@@ -7,10 +7,10 @@
 pub mod listener;
 pub mod logs;
 mod node_logs;
+mod query;
 mod running_pods;
 pub mod streaming;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -22,80 +22,51 @@ use tracing::Instrument;
 use self::streaming::upgrade::{self, Upgrade};
 use self::streaming::{Verb, websocket};
 use super::pod::model::PodModel;
-use super::pod_span;
-use super::stats::kubelet;
-use super::{SharedHost, stats};
+use super::stats::{self, kubelet};
+use super::{SharedHost, SharedKubelet, pod_span};
 use crate::client::node::{NodeBody, NodeStreams, full_body};
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
 use crate::stdx::percent;
 
-/// A parsed query string, in which a parameter may have several values.
-#[derive(Clone, Debug, Default)]
-pub struct Query {
-    values: BTreeMap<String, Vec<String>>,
-}
-
-impl Query {
-    /// Parses a query string without its leading `?`.
-    pub fn parse(text: &str) -> Self {
-        let mut values = BTreeMap::<String, Vec<String>>::new();
-        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            values
-                .entry(percent::decode_query(name))
-                .or_default()
-                .push(percent::decode_query(value));
-        }
-        Self { values }
-    }
-
-    /// Returns the first value of a query parameter.
-    pub fn get(&self, name: &str) -> Option<&str> {
-        self.all(name).first().map(String::as_str)
-    }
-
-    /// Returns all values of a query parameter, in order.
-    pub fn all(&self, name: &str) -> &[String] {
-        self.values.get(name).map(Vec::as_slice).unwrap_or_default()
-    }
-
-    /// Whether a boolean parameter is "true" or "1".
-    pub fn is_set(&self, name: &str) -> bool {
-        matches!(self.get(name), Some("true" | "1"))
-    }
-}
+pub use super::compat::handle;
+pub use query::Query;
 
 /// The kubelet API for an API server in the same process.
 pub struct LocalNode {
-    host: SharedHost,
+    kubelet: SharedKubelet,
 }
 
 impl LocalNode {
     /// Creates an in-process handle to this kubelet's API.
-    pub fn new(host: SharedHost) -> Self {
-        Self { host }
+    pub(super) fn for_kubelet(kubelet: SharedKubelet) -> Self {
+        Self { kubelet }
     }
 }
 
 #[async_trait]
 impl NodeStreams for LocalNode {
     async fn call(&self, node: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
-        if node != self.host.config.name {
+        if node != self.kubelet.config.name {
             let message =
-                format!("this process is the node {:?}, not {node:?}", self.host.config.name);
+                format!("this process is the node {:?}, not {node:?}", self.kubelet.config.name);
             return Err(Status::unavailable(message));
         }
-        handle(&self.host, request).await
+        route(&self.kubelet, request).await
     }
 }
 
 /// Routes a kubelet API request to its handler.
-pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
+pub(super) async fn route(
+    kubelet: &SharedKubelet,
+    request: Request<NodeBody>,
+) -> Result<Response<NodeBody>> {
     let decode = |part: &str| percent::decode_query(&part.replace('+', "%2B"));
     let path: Vec<String> = request.uri().path().split('/').skip(1).map(decode).collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let query = Query::parse(request.uri().query().unwrap_or(""));
+    let host = &kubelet.host;
+
     match path.as_slice() {
         ["healthz"] => Ok(text_response("text/plain", "ok")),
         ["containerLogs", namespace, pod, container] => {
@@ -129,17 +100,15 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
             let pod = find_pod(host, namespace, pod)?;
             streaming::port_forward(host, request, &pod, &query).instrument(span).await
         }
-        ["pods"] => {
-            let items: Vec<_> = host.pods.list("").iter().map(|pod| pod.to_value()).collect();
-            let list =
-                json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
-            Ok(text_response("application/json", list.to_string()))
-        }
-        ["runningpods"] | ["runningpods", ""] => running_pods::list(host).await,
+        ["pods"] => Ok(list_pods(host)),
+        ["runningpods"] | ["runningpods", ""] => running_pods::list(kubelet).await,
         ["logs", rest @ ..] => node_logs::serve(rest, &query).await,
         ["stats", "summary"] => {
             let brief = query.is_set("only_cpu_and_memory");
-            Ok(text_response("application/json", stats::summary(host, brief).await.to_string()))
+            Ok(text_response(
+                "application/json",
+                stats::build_summary(kubelet, brief).await.to_string(),
+            ))
         }
         ["metrics", "resource"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::resource(host).await))
@@ -150,16 +119,22 @@ pub async fn handle(host: &SharedHost, request: Request<NodeBody>) -> Result<Res
         ["metrics", "node"] => {
             Ok(text_response(METRICS_CONTENT_TYPE, stats::metrics::node_exporter().await))
         }
-        ["metrics"] => job_metrics(host, query.get("job").unwrap_or("")).await,
+        ["metrics"] => job_metrics(kubelet, query.get("job").unwrap_or("")).await,
         ["metrics", "probes"] => {
-            Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(host)))
+            Ok(text_response(METRICS_CONTENT_TYPE, kubelet::probe_metrics(kubelet)))
         }
         _ => Err(Status::no_such_path()),
     }
 }
 
-async fn job_metrics(host: &SharedHost, job: &str) -> Result<Response<NodeBody>> {
-    let text = kubelet::job_metrics(host, job).await.ok_or_else(|| {
+fn list_pods(host: &SharedHost) -> Response<NodeBody> {
+    let items: Vec<_> = host.pods.list("").iter().map(|pod| pod.to_value()).collect();
+    let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
+    text_response("application/json", list.to_string())
+}
+
+async fn job_metrics(kubelet: &SharedKubelet, job: &str) -> Result<Response<NodeBody>> {
+    let text = kubelet::job_metrics(kubelet, job).await.ok_or_else(|| {
         Status::failure(404, "NotFound", format!("a node has no metrics of the job {job:?}"))
     })?;
     Ok(text_response(METRICS_CONTENT_TYPE, text))

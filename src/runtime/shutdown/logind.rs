@@ -8,7 +8,7 @@ use futures::StreamExt;
 use zbus::{Connection, MessageStream, OwnedFd};
 
 use super::systemd::{self, BusObject};
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Kubelet, SharedKubelet};
 use crate::stdx::duration;
 use crate::stdx::tasks::RESTART;
 
@@ -31,16 +31,16 @@ const LOGIND: BusObject = BusObject {
 };
 
 /// Starts waiting for a shutdown of the host, unless that is disabled or the host has no systemd.
-pub(crate) fn start(host: &SharedHost) {
-    if host.options().shutdown.shutdown_grace_period.is_zero() || !systemd::is_booted() {
+pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
+    if kubelet.options.shutdown.shutdown_grace_period.is_zero() || !systemd::is_booted() {
         return;
     }
-    let shared = host.clone();
-    host.tasks.spawn_loop("node shutdown", RESTART, move || {
-        let host = shared.clone();
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_loop("node shutdown", RESTART, move || {
+        let kubelet = shared.clone();
         async move {
             for failures in 1.. {
-                match inhibit_shutdowns(&host).await {
+                match inhibit_shutdowns(&kubelet).await {
                     Err(error) if failures == WARNING_FAILURES => tracing::warn!(
                         "graceful node shutdown needs dbus and systemd-logind; install them or set \
                          --shutdown-grace-period 0: {error:#}"
@@ -56,14 +56,14 @@ pub(crate) fn start(host: &SharedHost) {
 
 /// Holds the inhibitor lock and stops the pods before each host shutdown, until the D-Bus connection
 /// fails.
-async fn inhibit_shutdowns(host: &Host) -> Result<()> {
+async fn inhibit_shutdowns(kubelet: &Kubelet) -> Result<()> {
     let bus = systemd::connect().await?;
     let mut signals = LOGIND.signals(&bus, "PrepareForShutdown").await?;
-    let period = negotiate_period(&bus, host.options().shutdown.shutdown_grace_period).await?;
+    let period = negotiate_period(&bus, kubelet.options.shutdown.shutdown_grace_period).await?;
     loop {
         let mut lock = None;
         if !is_preparing_for_shutdown(&bus).await? {
-            super::resume_pods(host);
+            super::resume_pods(kubelet);
             let arguments = ("shutdown", "clusterd", "Stopping pods", "delay");
             let reply = LOGIND.call(&bus, "Inhibit", &arguments).await?;
             lock = Some(reply.body().deserialize::<OwnedFd>()?);
@@ -71,7 +71,7 @@ async fn inhibit_shutdowns(host: &Host) -> Result<()> {
             tracing::info!(%period, "graceful node shutdown is enabled");
         }
         wait_for_shutdown_state(&bus, &mut signals, true).await?;
-        super::stop_pods(host, period).await;
+        super::stop_pods(kubelet, period).await;
         drop(lock);
         // logind resets `PreparingForShutdown` only if the shutdown fails or is cancelled.
         wait_for_shutdown_state(&bus, &mut signals, false).await?;

@@ -5,116 +5,49 @@
 //! stopped without being failed, and its containers restart after the boot.
 
 mod logind;
+mod options;
+mod state;
 mod systemd;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use clap::Args;
 use k8s_openapi::api::core::v1 as core;
 
 use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
 use super::worker::Termination;
-use super::{Host, static_pods};
+use super::{Host, Kubelet, static_pods};
 use crate::reconcile::Object;
-use crate::stdx::duration;
 
-pub(crate) use logind::{LOGIND_DROP_IN, start};
+pub(crate) use logind::LOGIND_DROP_IN;
+pub(super) use logind::start;
+pub(crate) use options::ShutdownOptions;
+pub(crate) use state::ShutdownState;
 
-const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(150);
-const GRACE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
-/// By default, critical pods get one fifth of the shutdown grace period.
-const CRITICAL_DIVISOR: u32 = 5;
 /// How long to wait for a pod to stop after its grace period has expired.
 const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the last status updates of the stopped pods.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The flags for graceful node shutdown.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct ShutdownOptions {
-    /// How long a reboot or power-off is delayed for pods to terminate; 0 disables graceful shutdown
-    #[arg(long, value_name = "DURATION", env = "CLUSTERD_SHUTDOWN_GRACE_PERIOD")]
-    #[arg(default_value = "150s", value_parser = duration::parse_flag)]
-    shutdown_grace_period: Duration,
-    /// Part of --shutdown-grace-period reserved for critical pods [default: one fifth of it]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
-    shutdown_grace_period_critical_pods: Option<Duration>,
-}
-
-impl Default for ShutdownOptions {
-    fn default() -> Self {
-        Self {
-            shutdown_grace_period: DEFAULT_GRACE_PERIOD,
-            shutdown_grace_period_critical_pods: None,
-        }
-    }
-}
-
-impl ShutdownOptions {
-    pub fn validate(&self) -> Result<(), String> {
-        let total = self.shutdown_grace_period;
-        if total > GRACE_PERIOD_MAX {
-            return Err("--shutdown-grace-period must not exceed 24h".to_owned());
-        }
-        match self.shutdown_grace_period_critical_pods {
-            Some(critical) if critical > total => Err(format!(
-                "--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period ({})",
-                duration::format(total)
-            )),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the non-critical pods' share of the shutdown grace period `total`, which logind may have
-    /// shortened.
-    fn regular_period(&self, total: Duration) -> Duration {
-        let configured = self.shutdown_grace_period;
-        let critical = self.shutdown_grace_period_critical_pods;
-        let regular = configured.saturating_sub(critical.unwrap_or(configured / CRITICAL_DIVISOR));
-        if total >= configured {
-            regular
-        } else {
-            total.mul_f64(regular.div_duration_f64(configured))
-        }
-    }
-}
-
-/// Whether the host is shutting down.
-#[derive(Default)]
-pub(crate) struct ShutdownState(AtomicBool);
-
-impl ShutdownState {
-    pub fn is_shutting_down(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
-    }
-
-    /// Returns upstream's reason and message for rejecting a new pod while the node shuts down.
-    pub(super) fn check_admission(&self) -> Option<(String, String)> {
-        let message = "Pod was rejected as the node is shutting down.";
-        self.is_shutting_down().then(|| ("NodeShutdown".to_owned(), message.to_owned()))
-    }
-}
-
 /// Marks the node as not ready and stops all pods within the shutdown grace period, critical pods last.
-pub(super) async fn stop_pods(host: &Host, total: Duration) {
-    host.shutdown().0.store(true, Ordering::SeqCst);
-    host.request_node_status_update();
+pub(super) async fn stop_pods(kubelet: &Kubelet, total: Duration) {
+    kubelet.shutdown.begin();
+    kubelet.request_node_status_update();
     let started = tokio::time::Instant::now();
     let (critical, regular): (Vec<_>, Vec<_>) =
-        host.active_pods().into_iter().partition(|pod| is_critical(pod));
+        kubelet.workers.active_pods().into_iter().partition(|pod| is_critical(pod));
     let pods = critical.len() + regular.len();
     tracing::info!(pods, "the host is shutting down; stopping pods");
-    let has_other_node = host.cluster_nodes().iter().any(|node| accepts_pods(host, node));
-    let period = host.options().shutdown.regular_period(total);
-    stop_pod_group(host, &regular, period, has_other_node).await;
+    let has_other_node =
+        kubelet.cluster_nodes.list("").iter().any(|node| accepts_pods(kubelet, node));
+    let period = kubelet.options.shutdown.regular_period(total);
+    stop_pod_group(kubelet, &regular, period, has_other_node).await;
     let period = total.saturating_sub(started.elapsed().min(period));
-    stop_pod_group(host, &critical, period, has_other_node).await;
-    let mut changes = host.pods.changes();
+    stop_pod_group(kubelet, &critical, period, has_other_node).await;
+    let mut changes = kubelet.pods.changes();
     let wait_for_statuses = async {
-        while host.pods.list("").iter().any(|pod| reports_running(pod)) {
+        while kubelet.pods.list("").iter().any(|pod| reports_running(pod)) {
             if changes.changed().await.is_err() {
                 break;
             }
@@ -125,16 +58,16 @@ pub(super) async fn stop_pods(host: &Host, total: Duration) {
 }
 
 /// Restarts the stopped pods after a shutdown was cancelled.
-pub(super) fn resume_pods(host: &Host) {
-    if host.shutdown().0.swap(false, Ordering::SeqCst) {
+pub(super) fn resume_pods(kubelet: &Kubelet) {
+    if kubelet.shutdown.cancel() {
         tracing::info!("the shutdown was cancelled; restarting pods");
-        host.pods.list("").iter().for_each(|pod| host.resume_pod(pod.uid()));
-        host.request_node_status_update();
+        kubelet.pods.list("").iter().for_each(|pod| kubelet.workers.resume_pod(pod.uid()));
+        kubelet.request_node_status_update();
     }
 }
 
 async fn stop_pod_group(
-    host: &Host,
+    kubelet: &Kubelet,
     pods: &[Arc<core::Pod>],
     period: Duration,
     has_other_node: bool,
@@ -144,7 +77,7 @@ async fn stop_pod_group(
     for pod in pods {
         stops.push(async move {
             if restarts_after_boot(&PodModel::new(pod.clone()), has_other_node) {
-                return host.suspend_pod(pod.uid(), grace).await;
+                return kubelet.workers.suspend_pod(pod.uid(), grace).await;
             }
             let termination = Termination {
                 reason: "Terminated".to_owned(),
@@ -152,7 +85,7 @@ async fn stop_pod_group(
                 disruption_reason: Some("TerminationByKubelet".to_owned()),
                 grace_seconds: Some(grace),
             };
-            host.terminate_pod(pod.uid(), termination).await;
+            kubelet.workers.terminate_pod(pod.uid(), termination).await;
         });
     }
     let stopped = futures::future::join_all(stops);

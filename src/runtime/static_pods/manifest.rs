@@ -1,17 +1,18 @@
 //! Reads static pod manifests, and turns their documents into pods for this node.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
-use super::{HASH_ANNOTATION, MIRROR_ANNOTATION, PreparePod, SOURCE_ANNOTATION};
+use super::PreparePod;
+use super::annotations::{HASH_ANNOTATION, MIRROR_ANNOTATION, SOURCE_ANNOTATION};
+use crate::object::schema;
 use crate::object::schema::decode::{self, Validation};
-use crate::object::{Gvk, meta, schema};
+use crate::object::{Gvk, meta};
 use crate::reconcile::Object;
 use crate::runtime::csi::sha256_hex;
 use crate::runtime::pod::config_cache::referenced_objects;

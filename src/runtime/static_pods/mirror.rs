@@ -7,13 +7,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
-use super::{MIRROR_ANNOTATION, is_mirror};
+use super::annotations::{MIRROR_ANNOTATION, is_mirror};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::runtime::worker::status;
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Host, SharedKubelet};
 use crate::stdx::backoff::Backoff;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
@@ -64,16 +64,16 @@ fn plan_writes(
 
 /// Updates the mirror pods whenever a static pod or a pod in the API changes.
 pub(super) async fn sync_mirror_pods(
-    host: SharedHost,
+    kubelet: SharedKubelet,
     api_pods: Informer<core::Pod>,
 ) -> anyhow::Result<()> {
     // The kubelet's pod cache merges static and API pods, so it signals changes to either and syncs after
     // both.
-    host.pods.synced().await;
-    let (mut changes, mut failures) = (host.pods.changes(), 0_u32);
+    kubelet.pods.synced().await;
+    let (mut changes, mut failures) = (kubelet.pods.changes(), 0_u32);
     let mut done = BTreeMap::new();
     loop {
-        let mut writes = plan_writes(&host.static_pods().list(), &api_pods.list(""));
+        let mut writes = plan_writes(&kubelet.static_pods.list(), &api_pods.list(""));
         let mut failed = Vec::new();
         for (key, write) in &writes {
             // Do not repeat a mirror pod write: the informer may lag behind it, or the patch may have
@@ -83,7 +83,7 @@ pub(super) async fn sync_mirror_pods(
             if is_repeated {
                 continue;
             }
-            if let Err(error) = execute_write(&host, key, write).await {
+            if let Err(error) = execute_write(&kubelet, key, write).await {
                 match failures == WARNING_FAILURES {
                     true => tracing::warn!(pod = %key, %error, "failed to write mirror pod"),
                     false => tracing::debug!(pod = %key, %error, "failed to write mirror pod"),
@@ -99,7 +99,7 @@ pub(super) async fn sync_mirror_pods(
             continue;
         }
         failures = failures.saturating_add(1);
-        let mut static_changes = host.static_pods().subscribe();
+        let mut static_changes = kubelet.static_pods.subscribe();
         tokio::time::timeout(RETRY.delay(failures), static_changes.changed()).await.ok();
     }
 }

@@ -11,12 +11,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::ManifestSource;
+use super::annotations::MIRROR_ANNOTATION;
 use super::manifest::{self, ManifestFiles};
-use super::{MIRROR_ANNOTATION, ManifestSource};
 use crate::model::predicates::is_terminal;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Informer, Object, ObjectKey};
-use crate::runtime::SharedHost;
+use crate::runtime::SharedKubelet;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::files;
@@ -39,7 +40,7 @@ struct StoppingPod {
 }
 
 pub(super) struct ManifestWatcher {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     api_pods: Informer<core::Pod>,
     source: ManifestSource,
     files: Option<ManifestFiles>,
@@ -52,9 +53,13 @@ pub(super) struct ManifestWatcher {
 }
 
 impl ManifestWatcher {
-    pub fn new(host: SharedHost, api_pods: Informer<core::Pod>, source: ManifestSource) -> Self {
+    pub fn new(
+        kubelet: SharedKubelet,
+        api_pods: Informer<core::Pod>,
+        source: ManifestSource,
+    ) -> Self {
         Self {
-            host,
+            kubelet,
             api_pods,
             source,
             files: None,
@@ -68,7 +73,7 @@ impl ManifestWatcher {
     pub async fn run(mut self) -> anyhow::Result<()> {
         let stored = tokio::fs::read(self.valid_manifests_path()).await.unwrap_or_default();
         self.valid = serde_json::from_slice(&stored).unwrap_or_default();
-        let (node, prepare) = (&self.host.config.name, self.source.prepare);
+        let (node, prepare) = (&self.kubelet.config.name, self.source.prepare);
         let parse = |text: &String| manifest::parse_manifest(text, node, prepare).ok();
         let mut stored_pods: Vec<core::Pod> =
             self.valid.values().filter_map(parse).flatten().collect();
@@ -78,7 +83,7 @@ impl ManifestWatcher {
                 self.load_manifests().await?;
             }
             self.wait_for_replaced_pods(std::mem::take(&mut stored_pods));
-            if !self.wanted.is_empty() && !self.host.static_pods().is_loaded() {
+            if !self.wanted.is_empty() && !self.kubelet.static_pods.is_loaded() {
                 tokio::time::timeout(MIRROR_WAIT, self.api_pods.synced()).await.ok();
             }
             self.publish_pods();
@@ -90,10 +95,10 @@ impl ManifestWatcher {
     /// new versions do not run beside them.
     fn wait_for_replaced_pods(&mut self, stored_pods: Vec<core::Pod>) {
         for pod in stored_pods {
-            let (key, directory) = (pod.key(), self.host.config.pod_dir(pod.uid()));
+            let (key, directory) = (pod.key(), self.kubelet.config.pod_dir(pod.uid()));
             if self.wanted.get(&key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
                 let grace = PodModel::new(Arc::new(pod)).grace_seconds().unsigned_abs();
-                let deadline = (self.host.clock.monotonic() + REMOVAL_TIMEOUT)
+                let deadline = (self.kubelet.clock.monotonic() + REMOVAL_TIMEOUT)
                     .saturating_add(Duration::from_secs(grace));
                 self.stopping.insert(key, StoppingPod { directory, deadline });
             }
@@ -101,7 +106,7 @@ impl ManifestWatcher {
     }
 
     fn valid_manifests_path(&self) -> PathBuf {
-        self.host.config.data_dir.join(VALID_MANIFESTS_FILE)
+        self.kubelet.config.data_dir.join(VALID_MANIFESTS_FILE)
     }
 
     /// Reads the manifests and, if they have changed, recomputes the desired static pods.
@@ -122,7 +127,7 @@ impl ManifestWatcher {
         self.files = Some(files);
         for problem in problems.difference(&self.reported) {
             tracing::warn!("{problem}");
-            self.host.record_node_event(EventType::Warning, "InvalidStaticPod", problem);
+            self.kubelet.record_node_event(EventType::Warning, "InvalidStaticPod", problem);
         }
         self.reported = problems;
         if self.valid != before {
@@ -137,7 +142,7 @@ impl ManifestWatcher {
 
     /// Parses the manifests into the desired static pods, and returns the errors found.
     fn parse_manifests(&mut self, files: &ManifestFiles) -> BTreeSet<String> {
-        let (node, prepare) = (&self.host.config.name, self.source.prepare);
+        let (node, prepare) = (&self.kubelet.config.name, self.source.prepare);
         let parse = |text: &String| manifest::parse_manifest(text, node, prepare);
         let (mut problems, mut defined_in) = (BTreeSet::new(), BTreeMap::new());
         self.valid.retain(|path, _| files.contains_key(path));
@@ -178,16 +183,16 @@ impl ManifestWatcher {
     /// is gone. Two versions of a pod must not run together, because they may use the same ports and
     /// files.
     fn publish_pods(&mut self) {
-        let (host, now) = (&self.host, self.host.clock.monotonic());
-        let running = host.static_pods().list();
+        let (kubelet, now) = (&self.kubelet, self.kubelet.clock.monotonic());
+        let running = kubelet.static_pods.list();
         for (key, pod) in &running {
             if self.wanted.get(key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
                 tracing::info!(pod = %key, "stopping static pod");
                 let grace = PodModel::new(pod.clone()).grace_seconds().unsigned_abs();
                 let deadline = (now + REMOVAL_TIMEOUT).saturating_add(Duration::from_secs(grace));
-                let directory = host.config.pod_dir(pod.uid());
+                let directory = kubelet.config.pod_dir(pod.uid());
                 self.stopping.insert(key.clone(), StoppingPod { directory, deadline });
-                host.static_pods().remove(key);
+                kubelet.static_pods.remove(key);
             }
         }
         // A pod has stopped once its directory is gone, because the pod worker removes that last.
@@ -195,18 +200,18 @@ impl ManifestWatcher {
         for (key, pod) in &self.wanted {
             if !running.contains_key(key) && !self.stopping.contains_key(key) {
                 tracing::info!(pod = %key, "starting static pod");
-                host.static_pods().insert(self.with_initial_state(pod.clone()));
+                kubelet.static_pods.insert(self.with_initial_state(pod.clone()));
             }
         }
-        host.static_pods().mark_loaded();
+        kubelet.static_pods.mark_loaded();
     }
 
     /// Sets a static pod's creation time, and restores the status that it had before the kubelet
     /// restarted.
     fn with_initial_state(&self, mut pod: core::Pod) -> core::Pod {
-        pod.metadata.creation_timestamp = Some(Time(self.host.clock.now()));
+        pod.metadata.creation_timestamp = Some(Time(self.kubelet.clock.now()));
         let mirror: Option<Arc<core::Pod>> = self.api_pods.get_by_key(&pod.key());
-        if let Some(mirror) = mirror.filter(|_| !self.host.static_pods().is_loaded())
+        if let Some(mirror) = mirror.filter(|_| !self.kubelet.static_pods.is_loaded())
             && mirror.annotation(MIRROR_ANNOTATION) == Some(pod.uid())
             && !is_terminal(&mirror)
         {

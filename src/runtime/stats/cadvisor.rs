@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 
 use super::cgroup_details::{DetailCgroups, Details, DeviceIo};
-use super::group_by_pod;
-use super::machine::{self, Interface};
+use super::history::{ContainerStats, Sample};
+use super::interface::Interface;
 use super::metrics::{NANOS_PER_SECOND, container_labels, pod_labels};
-use super::sample::{ContainerStats, Sample};
+use super::{group_by_pod, machine};
 use crate::runtime::Machine;
 use crate::runtime::images::embedded::PAUSE_IMAGE;
 use crate::stdx::metrics::ScrapeTimeFamily;

@@ -6,50 +6,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
+use super::ephemeral_cache::{ContainerUsage, EmptyDirUsage, EphemeralUsageCache, PodUsage};
+use super::history::ContainerStats;
 use super::machine::{self, Disk};
-use super::sample::ContainerStats;
 use super::volumes::{WAIT, cache_duration};
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::runtime::engine::EngineError;
 use crate::runtime::volumes::{system, tree};
-use crate::runtime::{Host, SharedHost};
-
-/// The last measurement of each running pod.
-#[derive(Default)]
-pub(super) struct EphemeralUsageCache {
-    /// By pod uid.
-    pods: Mutex<BTreeMap<String, PodUsage>>,
-    /// Held by the one task that measures.
-    measuring: Arc<tokio::sync::Mutex<()>>,
-}
-
-struct PodUsage {
-    /// By container id; `None` if the measurement failed.
-    containers: BTreeMap<String, Option<ContainerUsage>>,
-    empty_dirs: Vec<EmptyDirUsage>,
-    at: Timestamp,
-    /// On the monotonic clock.
-    expires: Duration,
-}
-
-#[derive(Clone, Copy)]
-struct ContainerUsage {
-    writable_layer: u64,
-    logs: u64,
-}
-
-struct EmptyDirUsage {
-    name: String,
-    bytes: u64,
-    inodes: u64,
-}
+use crate::runtime::{Host, Kubelet, SharedKubelet};
 
 struct DuePod {
     pod: Arc<core::Pod>,
@@ -64,28 +33,28 @@ pub(super) struct Filesystems {
 }
 
 impl Filesystems {
-    pub(super) fn read(host: &Host) -> Self {
-        let docker_root = host.engine_info.read().root.clone();
+    pub(super) fn read(kubelet: &Kubelet) -> Self {
+        let docker_root = kubelet.engine_info.read().root.clone();
         Self {
-            node: machine::disk(&host.config.data_dir).unwrap_or_default(),
-            images: machine::disk(&host.image_directory()).unwrap_or_default(),
+            node: machine::disk(&kubelet.config.data_dir).unwrap_or_default(),
+            images: machine::disk(&kubelet.image_directory()).unwrap_or_default(),
             logs: machine::disk(docker_root.as_ref()).unwrap_or_default(),
         }
     }
 }
 
 /// Measures the pods whose usage is old or lacks a container. `pods` has the running containers by pod uid.
-pub(super) async fn refresh(host: &SharedHost, pods: &BTreeMap<&str, Vec<&ContainerStats>>) {
-    let cache = &host.stats.ephemeral;
+pub(super) async fn refresh(kubelet: &SharedKubelet, pods: &BTreeMap<&str, Vec<&ContainerStats>>) {
+    let cache = &kubelet.ephemeral_usage;
     let Ok(measuring) = cache.measuring.clone().try_lock_owned() else { return };
-    let due = cache.find_due(pods, host.clock.monotonic());
+    let due = cache.find_due(pods, kubelet.clock.monotonic());
     if due.is_empty() {
         return;
     }
 
     let (done, finished) = oneshot::channel();
-    let own = host.clone();
-    host.tasks.spawn_once("ephemeral storage usage", async move {
+    let own = kubelet.clone();
+    kubelet.tasks.spawn_once("ephemeral storage usage", async move {
         own.tasks.stop_token().run_until_cancelled(measure_pods(&own, due)).await;
         drop(measuring);
         done.send(()).ok();
@@ -93,22 +62,22 @@ pub(super) async fn refresh(host: &SharedHost, pods: &BTreeMap<&str, Vec<&Contai
     tokio::time::timeout(WAIT, finished).await.ok();
 }
 
-async fn measure_pods(host: &Host, due: Vec<DuePod>) {
+async fn measure_pods(kubelet: &Kubelet, due: Vec<DuePod>) {
     for DuePod { pod, container_ids } in due {
-        let started = host.clock.monotonic();
+        let started = kubelet.clock.monotonic();
         let mut containers = BTreeMap::new();
         for id in container_ids {
-            let usage = measure_container(host, &id).await.inspect_err(|error| {
+            let usage = measure_container(kubelet, &id).await.inspect_err(|error| {
                 tracing::debug!(container = %id, %error, "failed to measure disk usage");
             });
             containers.insert(id, usage.ok());
         }
-        let empty_dirs = measure_empty_dirs(host, &pod).await;
+        let empty_dirs = measure_empty_dirs(kubelet, &pod).await;
 
-        let now = host.clock.monotonic();
+        let now = kubelet.clock.monotonic();
         let expires = now + cache_duration(now.saturating_sub(started));
-        let usage = PodUsage { containers, empty_dirs, at: host.clock.now(), expires };
-        host.stats.ephemeral.pods.lock().insert(pod.uid().to_owned(), usage);
+        let usage = PodUsage { containers, empty_dirs, at: kubelet.clock.now(), expires };
+        kubelet.ephemeral_usage.pods.lock().insert(pod.uid().to_owned(), usage);
     }
 }
 

@@ -1,50 +1,11 @@
 //! The kubelet's metrics about itself: its process and tasks (`/metrics`) and its probes
 //! (`/metrics/probes`). Resource usage of pods is in [`crate::runtime::stats`].
 
-use std::collections::BTreeMap;
-
-use parking_lot::Mutex;
-
 use super::{KUBELET_JOB, metrics, operations, volumes};
 use crate::client::request_metrics;
 use crate::reconcile::Object;
-use crate::runtime::worker::probes::{Outcome, ProbeKind, ProbeTarget};
-use crate::runtime::{Host, Node, SharedHost};
+use crate::runtime::{Host, SharedKubelet};
 use crate::stdx::metrics::{ScrapeTimeFamily, process};
-
-/// A Prometheus job, and the function that appends its metrics.
-pub(super) type JobMetrics = (&'static str, Box<dyn Fn(&mut String) + Send + Sync>);
-
-/// The labels of a probe counter: container, probe kind and result.
-type Series = (String, ProbeKind, &'static str);
-
-/// Probe counts by pod uid.
-#[derive(Default)]
-pub(crate) struct ProbeCounts(Mutex<BTreeMap<String, BTreeMap<Series, u64>>>);
-
-impl ProbeCounts {
-    /// Increments the counter for one probe result.
-    pub(in crate::runtime) fn record(
-        &self,
-        subject: &ProbeTarget,
-        kind: ProbeKind,
-        outcome: &Outcome,
-    ) {
-        let result = match outcome {
-            Outcome::Success => "successful",
-            Outcome::Failure(_) => "failed",
-            Outcome::Error(_) => "unknown",
-        };
-        let mut pods = self.0.lock();
-        let pod = pods.entry(subject.model.pod.uid().to_owned()).or_default();
-        *pod.entry((subject.unit.name().to_owned(), kind, result)).or_default() += 1;
-    }
-
-    /// Drops the probe metrics of a pod that has left the node.
-    pub(in crate::runtime) fn remove_pod_series(&self, uid: &str) {
-        self.0.lock().remove(uid);
-    }
-}
 
 /// Renders `/metrics/probes`.
 pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
@@ -70,30 +31,20 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
     out
 }
 
-impl Node {
-    /// Adds the metrics of another Prometheus job to the kubelet's `/metrics`.
-    pub(crate) fn add_job_metrics(
-        &self,
-        job: &'static str,
-        write: impl Fn(&mut String) + Send + Sync + 'static,
-    ) {
-        self.host.stats.other_metrics.lock().push((job, Box::new(write)));
-    }
-}
-
 /// Renders `/metrics` for one Prometheus job, or for all with "". Returns `None` for an unknown job.
-pub(in crate::runtime) async fn job_metrics(host: &SharedHost, job: &str) -> Option<String> {
+pub(in crate::runtime) async fn job_metrics(kubelet: &SharedKubelet, job: &str) -> Option<String> {
     let is_selected = |name: &str| job.is_empty() || job == name;
     let (mut out, mut is_known) = (String::new(), is_selected(KUBELET_JOB));
     if is_known {
-        out = volumes::render_volume_metrics(host).await
-            + &metrics::running_pod_metrics(host)
-            + &process_metrics(host);
+        out = volumes::render_volume_metrics(kubelet).await
+            + &metrics::running_pod_metrics(kubelet)
+            + &process_metrics(kubelet);
         operations::write(&mut out);
         request_metrics::OVER_HTTPS.write(&mut out);
     }
-    for (_, write) in host.stats.other_metrics.lock().iter().filter(|(name, _)| is_selected(name)) {
-        write(&mut out);
+
+    for other in kubelet.other_metrics.lock().iter().filter(|other| is_selected(other.job)) {
+        (other.write)(&mut out);
         is_known = true;
     }
     process::write(&mut out);

@@ -7,28 +7,12 @@ use std::path::Path;
 use crate::runtime::Host;
 use crate::runtime::engine::Usage;
 
+pub use super::interface::Interface;
+
 /// Nanoseconds per tick in `/proc/stat`.
 const NANOS_PER_TICK: u64 = 10_000_000;
 /// The shift that converts the KiB values in `/proc/meminfo` to bytes.
 const KIB: u32 = 10;
-
-/// The traffic counters of a network interface.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Interface {
-    /// The interface name, such as "eth0".
-    pub name: String,
-    /// Received bytes, packets, errors and dropped packets.
-    pub received: [u64; 4],
-    /// Transmitted bytes, packets, errors and dropped packets.
-    pub sent: [u64; 4],
-}
-
-impl Interface {
-    /// Whether this is the host's end of a pod's or a Docker container's interface.
-    pub(super) fn leads_to_container(&self) -> bool {
-        self.name.starts_with("cld") || self.name.starts_with("veth")
-    }
-}
 
 /// A line of `/proc/diskstats`.
 pub(super) struct BlockDevice {

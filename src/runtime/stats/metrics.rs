@@ -4,7 +4,7 @@
 
 use tokio::task::JoinError;
 
-use super::sample::{ContainerStats, Sample};
+use super::history::{ContainerStats, Sample};
 use super::{group_by_pod, total_usage};
 use crate::reconcile::Object;
 use crate::runtime::{Host, SharedHost};

@@ -8,24 +8,32 @@ mod cadvisor;
 pub mod cgroup;
 mod cgroup_details;
 mod ephemeral;
+pub(super) mod ephemeral_cache;
+mod history;
+mod interface;
 pub(super) mod kubelet;
 pub mod machine;
 pub mod metrics;
 pub(crate) mod node_exporter;
 pub(super) mod operations;
+mod probe_counts;
 pub mod sample;
+pub(super) mod volume_cache;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::SharedHost;
+use self::history::{ContainerStats, SampleWithCpuRates};
+use self::interface::Interface;
+use self::machine::Disk;
+use super::SharedKubelet;
 use super::engine::Usage;
 use crate::object::time;
 use crate::reconcile::Object;
-use machine::{Disk, Interface};
-use sample::{ContainerStats, SampleWithCpuRates};
+
+pub use super::compat::summary;
 
 /// The Prometheus job of the kubelet's own metrics.
 pub(crate) const KUBELET_JOB: &str = "kubelet";
@@ -92,24 +100,26 @@ fn disk_stats_json(disk: Disk, now: &str) -> Value {
 
 /// Builds `/stats/summary`; `brief` is the `only_cpu_and_memory` parameter. In addition to upstream's
 /// fields it has `window`, the averaging period in seconds, which the metrics API reports.
-pub async fn summary(host: &SharedHost, brief: bool) -> Value {
-    let rated = host.stats.sample_with_rates(host).await;
+pub(super) async fn build_summary(kubelet: &SharedKubelet, brief: bool) -> Value {
+    let rated = kubelet.stats.sample_with_rates(&kubelet.host).await;
     let now = time::seconds(rated.sample.at);
     let pods = group_by_pod(&rated.sample.containers);
     let mut entries: Vec<Value> =
         pods.values().map(|all| pod_stats_json(&rated, all, brief, &now)).collect();
 
     if !brief {
-        let (measured, ()) =
-            tokio::join!(volumes::collect_volume_stats(host), ephemeral::refresh(host, &pods));
-        let filesystems = ephemeral::Filesystems::read(host);
+        let (measured, ()) = tokio::join!(
+            volumes::collect_volume_stats(kubelet),
+            ephemeral::refresh(kubelet, &pods)
+        );
+        let filesystems = ephemeral::Filesystems::read(kubelet);
         for (entry, containers) in entries.iter_mut().zip(pods.values()) {
             volumes::add_to_summary(entry, &measured);
-            host.stats.ephemeral.add_to_summary(entry, containers, &filesystems);
+            kubelet.ephemeral_usage.add_to_summary(entry, containers, &filesystems);
         }
     }
 
-    json!({"node": node_stats_json(host, &rated, brief, &now), "pods": entries,
+    json!({"node": node_stats_json(kubelet, &rated, brief, &now), "pods": entries,
         "window": rated.window.as_secs_f64()})
 }
 
@@ -149,12 +159,17 @@ fn pod_stats_json(
     pod
 }
 
-fn node_stats_json(host: &SharedHost, rated: &SampleWithCpuRates, brief: bool, now: &str) -> Value {
+fn node_stats_json(
+    kubelet: &SharedKubelet,
+    rated: &SampleWithCpuRates,
+    brief: bool,
+    now: &str,
+) -> Value {
     let usage = &rated.sample.machine;
-    let total = u64::try_from(host.machine.memory).ok();
+    let total = u64::try_from(kubelet.machine.memory).ok();
     let started = jiff::Timestamp::from_second(machine::boot_seconds()).unwrap_or_default();
     let mut node = json!({
-        "nodeName": host.config.name,
+        "nodeName": kubelet.config.name,
         "startTime": time::seconds(started),
         "cpu": cpu_stats_json(usage, rated.machine, now),
         "memory": memory_stats_json(usage, total, now),
@@ -165,10 +180,10 @@ fn node_stats_json(host: &SharedHost, rated: &SampleWithCpuRates, brief: bool, n
     if let Some(network) = network_stats_json(&machine::own_interfaces(), now) {
         node["network"] = network;
     }
-    if let Some(found) = machine::disk(&host.config.data_dir) {
+    if let Some(found) = machine::disk(&kubelet.config.data_dir) {
         node["fs"] = disk_stats_json(found, now);
     }
-    if let Some(found) = machine::disk(&host.image_directory()) {
+    if let Some(found) = machine::disk(&kubelet.image_directory()) {
         node["runtime"] = json!({"imageFs": disk_stats_json(found, now), "containerFs": disk_stats_json(found, now)});
     }
     node["rlimit"] = json!({"time": now, "maxpid": machine::pid_max(), "curproc": usage.pids});

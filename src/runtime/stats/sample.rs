@@ -3,7 +3,7 @@
 //! A rate needs two samples. An earlier request's sample is the baseline if it is recent enough;
 //! otherwise the request takes a baseline and waits briefly for a second sample.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,97 +13,18 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::cgroup::Cgroups;
 use super::cgroup_details::DetailCgroups;
-use super::kubelet::JobMetrics;
-use super::machine::{self, Interface};
+use super::history::ContainerProcess;
+use super::machine;
 use crate::runtime::SharedHost;
-use crate::runtime::engine::{State, Usage};
+use crate::runtime::engine::State;
 use crate::runtime::pod::model::{PodContainer, PodModel};
+
+pub use super::history::{ContainerStats, Sample, SampleWithCpuRates, Sampler};
 
 /// Maximum number of containers that are measured concurrently.
 const CONCURRENT_MEASUREMENTS_MAX: usize = 8;
 /// Minimum time between the two samples from which a CPU usage rate is computed.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
-/// The window that frequent requests get. A shorter one would make the rates that autoscalers read noisy.
-const WINDOW_PREFERRED: Duration = Duration::from_secs(10);
-/// Minimum time between two samples that are kept as baselines.
-const BASELINE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum age of an earlier sample that is used as the baseline for CPU usage rates.
-const WINDOW_MAX: Duration = Duration::from_secs(60);
-
-/// The resource usage of a running container.
-#[derive(Clone, Debug)]
-pub struct ContainerStats {
-    /// The container's pod.
-    pub pod: Arc<core::Pod>,
-    /// The container's name.
-    pub container: String,
-    /// The container id.
-    pub id: String,
-    /// The image in the container's status.
-    pub image: String,
-    /// The container's start time.
-    pub started: Timestamp,
-    /// The container's memory limit in bytes, if it has one.
-    pub memory_limit: Option<u64>,
-    /// CPU, memory and process usage.
-    pub usage: Usage,
-    /// The interfaces of the pod's network namespace.
-    pub interfaces: Vec<Interface>,
-}
-
-/// The usage of a node and its containers at one point in time.
-#[derive(Clone, Debug)]
-pub struct Sample {
-    /// The wall-clock time of the sample.
-    pub at: Timestamp,
-    /// The monotonic time of the sample, for computing CPU usage rates.
-    pub moment: Duration,
-    /// The usage of the whole machine.
-    pub machine: Usage,
-    /// The usage of each running container.
-    pub containers: Vec<ContainerStats>,
-}
-
-/// A sample, with CPU rates since the previous one.
-#[derive(Clone, Debug)]
-pub struct SampleWithCpuRates {
-    /// The later of the two samples from which the CPU usage rates were computed.
-    pub sample: Sample,
-    /// The time between the two samples.
-    pub window: Duration,
-    /// The machine's CPU usage in nanocores.
-    pub machine: u64,
-    /// Each container's CPU usage in nanocores, by container id.
-    pub containers: HashMap<String, u64>,
-}
-
-/// Samples the resource usage of the node and its containers, and caches the last sample.
-#[derive(Default)]
-pub struct Sampler {
-    /// The counters behind `/metrics/probes`.
-    pub(crate) probes: super::kubelet::ProbeCounts,
-    /// Each appends the metrics of another component of the node to `/metrics`.
-    pub(super) other_metrics: parking_lot::Mutex<Vec<JobMetrics>>,
-    pub(super) ephemeral: super::ephemeral::EphemeralUsageCache,
-    processes: parking_lot::Mutex<HashMap<String, ContainerProcess>>,
-    /// It is locked while sampling, so that concurrent requests share one result.
-    history: tokio::sync::Mutex<SampleHistory>,
-}
-
-#[derive(Default)]
-struct SampleHistory {
-    last: Option<Arc<SampleWithCpuRates>>,
-    /// The samples that CPU rates may be computed from, oldest first.
-    baselines: VecDeque<Sample>,
-}
-
-/// The pid and cgroups of a container, which do not change while it runs.
-#[derive(Clone, Debug)]
-struct ContainerProcess {
-    pid: i64,
-    groups: Option<Cgroups>,
-    details: Option<DetailCgroups>,
-}
 
 /// A container that is running according to its pod's status.
 struct RunningContainer {
@@ -221,75 +142,16 @@ impl Sampler {
     }
 }
 
-impl SampleHistory {
-    /// Leaves as the first baseline the newest one that gives the preferred window, or else the oldest.
-    fn discard_old_baselines(&mut self, now: Duration) {
-        self.baselines.retain(|baseline| now <= baseline.moment + WINDOW_MAX);
-        while self.baselines.get(1).is_some_and(|next| now >= next.moment + WINDOW_PREFERRED) {
-            self.baselines.pop_front();
-        }
-    }
-
-    /// Computes the rates of a new sample. There must be a baseline.
-    fn add(&mut self, sample: Sample) -> Arc<SampleWithCpuRates> {
-        if self
-            .baselines
-            .back()
-            .is_some_and(|last| sample.moment >= last.moment + BASELINE_INTERVAL)
-        {
-            self.baselines.push_back(sample.clone());
-        }
-        self.last.insert(Arc::new(compute_cpu_rates(&self.baselines[0], sample))).clone()
-    }
-}
-
-/// Computes CPU usage rates between two samples. A container that started in between is measured from
-/// zero CPU time.
-fn compute_cpu_rates(base: &Sample, sample: Sample) -> SampleWithCpuRates {
-    let window = sample.moment.saturating_sub(base.moment);
-    let before: HashMap<&str, u64> =
-        base.containers.iter().map(|one| (one.id.as_str(), one.usage.cpu_nanos)).collect();
-    let containers = sample.containers.iter().map(|one| {
-        let rate = match before.get(one.id.as_str()) {
-            Some(before) => to_nanocores(one.usage.cpu_nanos.saturating_sub(*before), window),
-            None => {
-                let age = Duration::try_from(sample.at.duration_since(one.started));
-                to_nanocores(one.usage.cpu_nanos, age.unwrap_or(window).min(window))
-            }
-        };
-        (one.id.clone(), rate)
-    });
-    SampleWithCpuRates {
-        window,
-        machine: to_nanocores(
-            sample.machine.cpu_nanos.saturating_sub(base.machine.cpu_nanos),
-            window,
-        ),
-        containers: containers.collect(),
-        sample,
-    }
-}
-
-/// Converts nanoseconds of CPU time in a window to nanocores.
-fn to_nanocores(nanos: u64, window: Duration) -> u64 {
-    let window = window.as_nanos().max(1);
-    u64::try_from(u128::from(nanos) * 1_000_000_000 / window).unwrap_or(u64::MAX)
-}
-
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::{ContainerStats as Measured, SampleWithCpuRates as Rated};
 
-impl Sampler {
-    #[doc(hidden)]
-    pub async fn rated(&self, host: &SharedHost) -> Arc<SampleWithCpuRates> {
-        self.sample_with_rates(host).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::engine::Usage;
+    use crate::runtime::stats::history::SampleHistory;
+    use crate::runtime::stats::history::compute_cpu_rates;
 
     fn sample_with_cpu_usage(second: u64, used: &[(&str, u64)]) -> Sample {
         let start = Timestamp::from_second(1_000).unwrap();

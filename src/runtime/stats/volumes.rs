@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::machine::{self, Disk};
+use super::volume_cache::CachedVolumeUsage;
 use crate::object::time;
 use crate::reconcile::Object;
 use crate::runtime::volumes::record::{MountRecord, VolumeBackend};
 use crate::runtime::volumes::{system, tree};
-use crate::runtime::{Host, SharedHost, csi};
+use crate::runtime::{Kubelet, SharedKubelet, csi};
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// How long a volume's measured disk usage is cached (as upstream).
@@ -31,18 +31,6 @@ pub(super) const WAIT: Duration = Duration::from_secs(1);
 /// Limits concurrent directory walks.
 static WALKS: Semaphore = Semaphore::const_new(2);
 
-/// The last measured disk usage of each volume, by volume id.
-#[derive(Default)]
-pub(crate) struct VolumeUsageCache(Mutex<BTreeMap<String, CachedVolumeUsage>>);
-
-#[derive(Default)]
-struct CachedVolumeUsage {
-    usage: Option<(Disk, Timestamp)>,
-    /// When the cached volume usage expires, on the monotonic clock.
-    expires: Duration,
-    running: bool,
-}
-
 /// The usage of one volume of one pod.
 pub(super) struct VolumeStats {
     record: MountRecord,
@@ -51,14 +39,14 @@ pub(super) struct VolumeStats {
     at: Timestamp,
 }
 
-pub(super) async fn collect_volume_stats(host: &SharedHost) -> Vec<VolumeStats> {
-    let records = host.volume_manager().records.filter(|record| record.state.path.is_some());
+pub(super) async fn collect_volume_stats(kubelet: &SharedKubelet) -> Vec<VolumeStats> {
+    let records = kubelet.volumes.records.filter(|record| record.state.path.is_some());
     let ids: BTreeSet<String> = records.iter().map(MountRecord::id).collect();
-    host.volume_manager().usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
+    kubelet.volumes.usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
     let started: Vec<_> =
-        records.iter().filter_map(|record| start_measurement_if_due(host, record)).collect();
+        records.iter().filter_map(|record| start_measurement_if_due(kubelet, record)).collect();
     tokio::time::timeout(WAIT, futures::future::join_all(started)).await.ok();
-    let (pods, cache) = (host.pods.list(""), host.volume_manager().usage.0.lock());
+    let (pods, cache) = (kubelet.pods.list(""), kubelet.volumes.usage.0.lock());
     let measured = |record: MountRecord| {
         let (usage, at) = cache.get(&record.id())?.usage?;
         let namespace = pods.iter().find(|pod| pod.uid() == record.pod)?.namespace().to_owned();
@@ -70,22 +58,22 @@ pub(super) async fn collect_volume_stats(host: &SharedHost) -> Vec<VolumeStats> 
 /// Starts measuring a volume's disk usage if the cached value has expired; the returned channel signals
 /// completion.
 fn start_measurement_if_due(
-    host: &SharedHost,
+    kubelet: &SharedKubelet,
     record: &MountRecord,
 ) -> Option<oneshot::Receiver<()>> {
-    let mut cache = host.volume_manager().usage.0.lock();
+    let mut cache = kubelet.volumes.usage.0.lock();
     let entry = cache.entry(record.id()).or_default();
-    if entry.running || entry.expires > host.clock.monotonic() {
+    if entry.running || entry.expires > kubelet.clock.monotonic() {
         return None;
     }
     entry.running = true;
     drop(cache);
     let (done, ended) = oneshot::channel();
-    let (tasks, host, record) = (&host.tasks, host.clone(), record.clone());
+    let (tasks, kubelet, record) = (&kubelet.tasks, kubelet.clone(), record.clone());
     let stop = tasks.stop_token();
     tasks.spawn_once("volume usage", async move {
-        let started = host.clock.monotonic();
-        let Some(usage) = stop.run_until_cancelled(measure_volume_usage(&host, &record)).await
+        let started = kubelet.clock.monotonic();
+        let Some(usage) = stop.run_until_cancelled(measure_volume_usage(&kubelet, &record)).await
         else {
             return;
         };
@@ -94,11 +82,11 @@ fn start_measurement_if_due(
             tracing::debug!(%pod_uid, %volume, "failed to measure volume usage: {error:#}");
             None
         });
-        let usage = usage.map(|usage| (usage, host.clock.now()));
-        let now = host.clock.monotonic();
+        let usage = usage.map(|usage| (usage, kubelet.clock.now()));
+        let now = kubelet.clock.monotonic();
         let age_max = usage.map_or(AGE_MAX, |_| cache_duration(now.saturating_sub(started)));
         let entry = CachedVolumeUsage { usage, expires: now + age_max, running: false };
-        host.volume_manager().usage.0.lock().insert(record.id(), entry);
+        kubelet.volumes.usage.0.lock().insert(record.id(), entry);
         done.send(()).ok();
     });
     Some(ended)
@@ -108,10 +96,12 @@ pub(super) fn cache_duration(measurement: Duration) -> Duration {
     measurement.saturating_mul(SLOW_AGE_FACTOR).clamp(AGE_MAX, SLOW_AGE_MAX)
 }
 
-async fn measure_volume_usage(host: &Host, record: &MountRecord) -> Result<Option<Disk>> {
+async fn measure_volume_usage(kubelet: &Kubelet, record: &MountRecord) -> Result<Option<Disk>> {
     let path = record.state.path.clone().context("not mounted")?;
     match &record.source {
-        VolumeBackend::Csi(source) => csi::Volume::new(host, record, source).await?.stats().await,
+        VolumeBackend::Csi(source) => {
+            csi::Volume::new(kubelet, record, source).await?.stats().await
+        }
         VolumeBackend::LocalPath { enforce_size: false, .. } => {
             let (_permit, capacity) = (WALKS.acquire().await?, u64::try_from(record.capacity)?);
             system::run_on_blocking_thread(move || {
@@ -162,10 +152,10 @@ const GAUGES: [(&str, &str, fn(&Disk) -> u64); 6] = [
 
 /// Renders the `kubelet_volume_stats_*` metrics and `clusterd_volume_data_missing`, with one series per
 /// PersistentVolumeClaim.
-pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
+pub(in crate::runtime) async fn render_volume_metrics(kubelet: &SharedKubelet) -> String {
     let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
     let claims: BTreeMap<_, _> =
-        collect_volume_stats(host).await.into_iter().filter_map(series).collect();
+        collect_volume_stats(kubelet).await.into_iter().filter_map(series).collect();
     let mut text = String::new();
     for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {
         let help = format!("[ALPHA] {help} the volume");
@@ -176,7 +166,7 @@ pub(crate) async fn render_volume_metrics(host: &SharedHost) -> String {
         }
         family.write(&mut text);
     }
-    host.volume_manager().data_guard.write_metrics(&mut text);
+    kubelet.volumes.data_guard.write_metrics(&mut text);
     text
 }
 

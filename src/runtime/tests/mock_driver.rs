@@ -16,8 +16,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::runtime::csi::grpc::encode_frame;
 use crate::runtime::csi::messages::*;
+use crate::runtime::grpc::encode_frame;
 use crate::stdx::tasks::Tasks;
 
 pub(super) const NAME: &str = "mock.example.com";

@@ -15,8 +15,10 @@ use serde_json::{Value, json};
 use super::engine::fake::{FakeEngine, FakeNetwork};
 use super::engine::{ContainerSpec, Engine, State};
 use super::kubelet::RELIST_INTERVAL;
+use super::kubelet::{Dependencies, Settings};
+use super::options::KubeletOptions;
 use super::worker::hooks;
-use super::{Node, NodeConfig, SharedHost, labels};
+use super::{Node, NodeConfig, SharedKubelet, labels};
 use crate::client::fake::FakeServer;
 use crate::client::fake::flaky::FlakyClient;
 use crate::client::node::full_body;
@@ -62,8 +64,8 @@ impl Fixture {
     }
 
     /// Returns the shared state of a kubelet that has not been started.
-    pub(super) fn unstarted_kubelet_host(&self, tasks: &Tasks) -> SharedHost {
-        self.build_node(tasks, self.client.clone()).host
+    pub(super) fn unstarted_kubelet_host(&self, tasks: &Tasks) -> SharedKubelet {
+        self.build_node(tasks, self.client.clone()).kubelet
     }
 
     fn start_node(&self) -> Tasks {
@@ -76,6 +78,15 @@ impl Fixture {
     }
 
     fn build_node(&self, tasks: &Tasks, client: SharedClient) -> Node {
+        self.build_node_with_options(tasks, client, KubeletOptions::default())
+    }
+
+    fn build_node_with_options(
+        &self,
+        tasks: &Tasks,
+        client: SharedClient,
+        options: KubeletOptions,
+    ) -> Node {
         let config = NodeConfig {
             name: "n1".into(),
             ip: "192.0.2.1".parse().unwrap(),
@@ -90,7 +101,9 @@ impl Fixture {
         };
         let (engine, clock) = (self.engine.clone(), self.clock.clone());
         let (informers, network) = (Informers::new(client.clone(), tasks), self.network.clone());
-        Node::build(config, client, &informers, engine, network, clock, tasks).unwrap()
+        let dependencies =
+            Dependencies { client, informers: &informers, engine, network, clock, tasks };
+        Node::new(Settings { options, ..Settings::new(config) }, dependencies).unwrap()
     }
 
     /// Starts a container with these labels and returns its id.

@@ -33,10 +33,10 @@ fn has_memory(pod: &Value, mebibytes: i64) -> bool {
 
 impl Fixture {
     /// Starts a kubelet. Also returns the node's allocatable memory in mebibytes.
-    async fn start_node_with_host(&self) -> (Tasks, SharedHost, i64) {
+    async fn start_node_with_host(&self) -> (Tasks, SharedKubelet, i64) {
         let tasks = Tasks::new();
         let node = self.build_node(&tasks, self.client.clone());
-        let host = node.host.clone();
+        let host = node.kubelet.clone();
         node.start();
         self.wait_until(|_| !host.nodes.is_empty()).await;
         let memory = host.allocatable()["memory"].units() >> 20;
@@ -222,8 +222,8 @@ async fn a_terminated_pod_fails_once_its_containers_have_stopped() {
         fixture.engine.exit(&fixture.engine.running("k8s_main_").unwrap(), 0);
         fixture.engine.release();
     };
-    tokio::join!(host.terminate_pod(meta::uid(&pod), termination), exit_with_success);
-    assert!(host.active_pods().is_empty() && fixture.network.attached().is_empty());
+    tokio::join!(host.workers.terminate_pod(meta::uid(&pod), termination), exit_with_success);
+    assert!(host.workers.active_pods().is_empty() && fixture.network.attached().is_empty());
     let status = &fixture.wait_for_pod("web", |pod| pod_phase(pod) == "Failed").await["status"];
     assert_eq!(
         (&status["reason"], &status["message"]),
@@ -237,11 +237,11 @@ async fn a_suspended_pod_stays_stopped_until_it_is_resumed() {
     let fixture = fixture();
     let (node, host, _) = fixture.start_node_with_host().await;
     let pod = fixture.run_pod("web", pod_spec("main")).await;
-    host.suspend_pod(meta::uid(&pod), 5).await;
+    host.workers.suspend_pod(meta::uid(&pod), 5).await;
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert_eq!(fixture.engine.running("k8s_main_"), None);
     assert_eq!(pod_phase(&fixture.wait_for_pod("web", |_| true).await), "Running");
-    host.resume_pod(meta::uid(&pod));
+    host.workers.resume_pod(meta::uid(&pod));
     fixture.wait_for_pod("web", |pod| first_container_status(pod)["ready"] == true).await;
     node.shutdown().await;
 }

@@ -26,7 +26,7 @@ async fn healthy_probes_run_once_per_period_and_end_with_their_pod() {
         (String::new(), i32::from(runs.len() > 200))
     });
     let node = fixture.build_node(&tasks, fixture.client.clone());
-    let host = node.host.clone();
+    let host = node.kubelet.clone();
     node.start();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let idle = live_task_count();

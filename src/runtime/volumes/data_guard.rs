@@ -4,32 +4,28 @@
 //! [`super::presence`] looks for that data. A pod's own mount record shows the same without the API, so a pod
 //! that has run restarts while no master is reachable.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1 as core;
-use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::OnceCell;
 
-use super::manager::write_options;
 use super::presence::{Contents, Location};
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::get_api_object;
+use super::state::write_options;
 use super::system::run_on_blocking_thread;
 use crate::client::PatchKind;
 use crate::model::storage::ClaimOrVolume;
 use crate::object::Status;
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::{EventType, Object, ObjectKey};
+use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::State;
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::{Host, labels};
+use crate::runtime::{Host, Kubelet, labels};
 use crate::stdx::files;
-use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// The file in the node's directory that holds [`first_revision`].
 const FIRST_REVISION_FILE: &str = "volume-records-since";
@@ -47,59 +43,6 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 struct DataMissing {
     path: PathBuf,
     volume: String,
-}
-
-/// What the node knows about the data of its pods' volumes.
-#[derive(Default)]
-pub(crate) struct DataGuard {
-    /// Whether the data was missing at the last check, by pod uid and claim.
-    checks: Mutex<BTreeMap<String, BTreeMap<ObjectKey, bool>>>,
-    first_revision: OnceCell<u64>,
-}
-
-impl DataGuard {
-    pub(super) fn forget_pod(&self, uid: &str) {
-        self.checks.lock().remove(uid);
-    }
-
-    /// Stores the result of a check, and returns whether it differs from the last one.
-    fn set_missing(&self, model: &PodModel, record: &MountRecord, is_missing: bool) -> bool {
-        let claim = ObjectKey::new(model.pod.namespace(), record.claim.as_deref().unwrap_or(""));
-        let mut checks = self.checks.lock();
-
-        checks.entry(record.pod.clone()).or_default().insert(claim, is_missing) != Some(is_missing)
-    }
-
-    fn missing_claims(&self, uid: &str) -> Vec<String> {
-        let checks = self.checks.lock();
-        let missing = checks.get(uid).into_iter().flatten().filter(|(_, is_missing)| **is_missing);
-
-        missing.map(|(claim, _)| claim.name.clone()).collect()
-    }
-
-    /// Writes `clusterd_volume_data_missing`, with one series for each claim that a pod needs.
-    pub(crate) fn write_metrics(&self, out: &mut String) {
-        let mut claims: BTreeMap<ObjectKey, bool> = BTreeMap::new();
-        for (claim, is_missing) in self.checks.lock().values().flatten() {
-            *claims.entry(claim.clone()).or_default() |= *is_missing;
-        }
-        if claims.is_empty() {
-            return;
-        }
-
-        let mut family = ScrapeTimeFamily::new(
-            "clusterd_volume_data_missing",
-            "Whether a pod waits because the data that its volume has held is missing",
-        );
-        for (claim, is_missing) in &claims {
-            let labels = [
-                ("namespace", claim.namespace.as_str()),
-                ("persistentvolumeclaim", claim.name.as_str()),
-            ];
-            family.add_sample(&labels, f64::from(u8::from(*is_missing)));
-        }
-        family.write(out);
-    }
 }
 
 /// The permission to set up a volume. [`Clearance::record_use`] must succeed before a container gets it.
@@ -127,22 +70,22 @@ impl Clearance {
 
 /// Fails if the volume's data is missing. Returns `None` for a volume that is not node-local.
 pub(super) async fn check(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     record: &MountRecord,
 ) -> Result<Option<Clearance>> {
-    let Some(location) = Location::of(host, record) else { return Ok(None) };
-    let guard = &host.volume_manager().data_guard;
+    let Some(location) = Location::of(kubelet, record) else { return Ok(None) };
+    let guard = &kubelet.volumes.data_guard;
     let contents = location.inspect(record).await?;
 
     let was_mounted = record.state.path.is_some();
-    if was_mounted && is_as_pod_left_it(host, record, contents).await? {
+    if was_mounted && is_as_pod_left_it(kubelet, record, contents).await? {
         guard.set_missing(model, record, false);
         return Ok(Some(Clearance { location, to_record: None, replaces_data: false }));
     }
 
     let missing = DataMissing { path: location.path.clone(), volume: record.name.clone() };
-    let volume: core::PersistentVolume = match get_api_object(host, "", &record.name).await {
+    let volume: core::PersistentVolume = match get_api_object(kubelet, "", &record.name).await {
         Ok(volume) => volume,
         Err(_) if was_mounted => {
             guard.set_missing(model, record, true);
@@ -151,21 +94,21 @@ pub(super) async fn check(
         Err(error) => return Err(error),
     };
 
-    let first_revision = first_revision(host).await;
-    let usage = usage_on_node(&volume, &model.pod, &host.config.name, first_revision);
+    let first_revision = first_revision(kubelet).await;
+    let usage = usage_on_node(&volume, &model.pod, &kubelet.config.name, first_revision);
     let is_lost = was_mounted || is_data_lost(usage, contents, record);
     let is_accepted = is_empty_volume_accepted(&volume);
 
     let has_changed = guard.set_missing(model, record, is_lost && !is_accepted);
     if is_lost && !is_accepted {
         if has_changed {
-            record_claim_event(host, &volume, "VolumeDataMissing", missing.to_string());
+            record_claim_event(kubelet, &volume, "VolumeDataMissing", missing.to_string());
         }
         return Err(missing.into());
     }
     if is_lost {
         let message = format!("starting with an empty volume in {}", location.path.display());
-        record_claim_event(host, &volume, "EmptyVolumeAccepted", message);
+        record_claim_event(kubelet, &volume, "EmptyVolumeAccepted", message);
     }
 
     // Every other record already protects the data, so the pod need not wait for its update, which a master
@@ -272,7 +215,7 @@ async fn write_record(host: &Host, volume: &core::PersistentVolume) -> Result<()
 /// Updates the record of a mounted volume: one from an earlier release or a snapshot, or one with an
 /// acceptance that was not needed and must not excuse a later loss.
 pub(super) async fn update_record(
-    host: &Host,
+    kubelet: &Kubelet,
     record: &MountRecord,
     volume: &core::PersistentVolume,
 ) -> Result<()> {
@@ -281,17 +224,17 @@ pub(super) async fn update_record(
     }
 
     // If the data is gone, the next start of a container needs the acceptance.
-    let Some(location) = Location::of(host, record) else { return Ok(()) };
+    let Some(location) = Location::of(kubelet, record) else { return Ok(()) };
     if location.inspect(record).await? != Contents::Intact {
         return Ok(());
     }
 
-    Ok(write_record(host, volume).await?)
+    Ok(write_record(kubelet, volume).await?)
 }
 
 /// Completes when data that the pod waits for is back, and never if it waits for none.
-pub(super) async fn data_returned(host: &Host, uid: &str) {
-    let manager = host.volume_manager();
+pub(super) async fn data_returned(kubelet: &Kubelet, uid: &str) {
+    let manager = &kubelet.volumes;
     let claims = manager.data_guard.missing_claims(uid);
     let mut records = manager.records.records_for_pod(uid);
     records.retain(|record| record.claim.as_ref().is_some_and(|claim| claims.contains(claim)));
@@ -302,7 +245,7 @@ pub(super) async fn data_returned(host: &Host, uid: &str) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         for record in &records {
-            if let Some(location) = Location::of(host, record)
+            if let Some(location) = Location::of(kubelet, record)
                 && matches!(location.inspect(record).await, Ok(Contents::Intact))
             {
                 return;
@@ -312,9 +255,9 @@ pub(super) async fn data_returned(host: &Host, uid: &str) {
 }
 
 /// Returns the store's revision when this node, with this data directory, began to record the use of volumes.
-pub(super) async fn first_revision(host: &Host) -> u64 {
-    let cell = &host.volume_manager().data_guard.first_revision;
-    *cell.get_or_init(|| read_first_revision(host)).await
+pub(super) async fn first_revision(kubelet: &Kubelet) -> u64 {
+    let cell = &kubelet.volumes.data_guard.first_revision;
+    *cell.get_or_init(|| read_first_revision(kubelet)).await
 }
 
 async fn read_first_revision(host: &Host) -> u64 {

@@ -5,15 +5,15 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
 use super::local_path::Volume;
-use super::manager::write_options;
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::{get_api_object, storage_bytes};
+use super::state::write_options;
 use crate::client::PatchKind;
 use crate::object::time;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::csi::grpc::RpcError;
+use crate::runtime::grpc::RpcError;
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::{Host, csi};
+use crate::runtime::{Host, Kubelet, csi};
 
 type Claim = core::PersistentVolumeClaim;
 
@@ -45,7 +45,7 @@ fn is_node_expansion_pending(claim: &Claim) -> bool {
 
 /// Expands a mounted volume if its claim is waiting for node expansion.
 pub(super) async fn expand_if_pending(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     mut record: MountRecord,
     cached: &Claim,
@@ -53,28 +53,28 @@ pub(super) async fn expand_if_pending(
     if !is_node_expansion_pending(cached) && claim_capacity_bytes(cached) <= record.capacity {
         return Ok(());
     }
-    let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
-    let claim: Claim = get_api_object(host, cached.namespace(), cached.name()).await?;
+    let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
+    let claim: Claim = get_api_object(kubelet, cached.namespace(), cached.name()).await?;
     if is_node_expansion_pending(&claim) {
-        record.capacity = expand_and_mark_resized(host, model, &record, claim).await?;
+        record.capacity = expand_and_mark_resized(kubelet, model, &record, claim).await?;
     } else if claim_capacity_bytes(&claim) > record.capacity {
         record.capacity = claim_capacity_bytes(&claim);
         // Another node has already updated the PVC's capacity, but a ReadWriteMany volume must be
         // expanded on every node.
         if record.has_mode("ReadWriteMany") && claim.annotation(NOT_REQUIRED).is_none() {
-            expand_volume(host, &record, record.capacity).await?;
+            expand_volume(kubelet, &record, record.capacity).await?;
         }
     }
-    host.volume_manager().records.put(&host.config, &record).await
+    kubelet.volumes.records.put(&kubelet.config, &record).await
 }
 
-async fn expand_volume(host: &Host, record: &MountRecord, bytes: i64) -> Result<()> {
+async fn expand_volume(kubelet: &Kubelet, record: &MountRecord, bytes: i64) -> Result<()> {
     match &record.source {
         VolumeBackend::Csi(source) => {
-            csi::Volume::new(host, record, source).await?.expand(bytes).await
+            csi::Volume::new(kubelet, record, source).await?.expand(bytes).await
         }
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            Volume::new(host, handle).grow_filesystem(bytes).await
+            Volume::new(kubelet, handle).grow_filesystem(bytes).await
         }
         VolumeBackend::Local(_) if !record.block => {
             anyhow::bail!("local volumes are not expanded: grow the file system on the node")
@@ -86,30 +86,30 @@ async fn expand_volume(host: &Host, record: &MountRecord, bytes: i64) -> Result<
 /// Expands the mounted volume to the capacity of its PersistentVolume, marks the resize as finished in
 /// the PVC's status, and returns the new size.
 async fn expand_and_mark_resized(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     record: &MountRecord,
     mut claim: Claim,
 ) -> Result<i64> {
-    let volume: core::PersistentVolume = get_api_object(host, "", &record.name).await?;
+    let volume: core::PersistentVolume = get_api_object(kubelet, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
     let bytes = storage_bytes(Some(&size));
     if resize_status(&claim).is_some_and(|step| step != IN_PROGRESS) {
         let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
-        claim = patch_claim_status(host, &claim, status).await?;
+        claim = patch_claim_status(kubelet, &claim, status).await?;
     }
-    if let Err(error) = expand_volume(host, record, bytes).await {
-        report_failure(host, &claim, &error).await?;
+    if let Err(error) = expand_volume(kubelet, record, bytes).await {
+        report_failure(kubelet, &claim, &error).await?;
         return Err(error);
     }
     let done = [PENDING, ERROR, "Resizing", "ControllerResizeError"];
     let left = claim_conditions(&claim).iter().filter(|one| !done.contains(&one.type_.as_str()));
     let status = json!({"capacity": size, "conditions": left.collect::<Vec<_>>(),
         "allocatedResourceStatuses": {"storage": null}});
-    patch_claim_status(host, &claim, status).await?;
-    let (name, node) = (&record.name, &host.config.name);
+    patch_claim_status(kubelet, &claim, status).await?;
+    let (name, node) = (&record.name, &kubelet.config.name);
     let message = format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}");
-    host.pod_event(model, EventType::Normal, "FileSystemResizeSuccessful", message);
+    kubelet.pod_event(model, EventType::Normal, "FileSystemResizeSuccessful", message);
     Ok(bytes)
 }
 

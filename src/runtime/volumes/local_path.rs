@@ -12,15 +12,15 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::FallocateFlags;
 use serde_json::json;
 
-use super::manager::write_options;
 use super::record::{MountRecord, csi_unique_volume_name};
+use super::state::write_options;
 use super::system::{self, host_command, run, run_on_blocking_thread};
 use crate::client::PatchKind;
 use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
 };
 use crate::reconcile::Object;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 
 /// The minimum size of a volume's image file: the smallest ext4 file system with a journal.
 const IMAGE_BYTES_MIN: u64 = 8 << 20;
@@ -38,14 +38,14 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    pub fn new(host: &Host, handle: &str) -> Self {
-        let storage = host.volume_manager().storage_dir(&host.config);
+    pub fn new(kubelet: &Kubelet, handle: &str) -> Self {
+        let storage = kubelet.volumes.storage_dir.clone();
         let directory = storage.join(handle);
         Self {
             image: directory.with_extension("img"),
             partial: directory.with_extension("partial"),
             resizing: directory.with_extension("resizing"),
-            mount_point: host.config.data_dir.join("local-path").join(handle),
+            mount_point: kubelet.config.data_dir.join("local-path").join(handle),
             directory,
             storage,
         }
@@ -188,14 +188,14 @@ async fn preallocate_file(path: &Path, capacity: i64) -> Result<()> {
 
 /// Deletes the `local-path` volumes whose deletion is requested by a Node annotation, and writes each
 /// result back to that annotation.
-pub(super) async fn delete_requested_volumes(host: &Host) -> Result<()> {
-    let Some(node) = host.nodes.get("", &host.config.name) else { return Ok(()) };
+pub(super) async fn delete_requested_volumes(kubelet: &Kubelet) -> Result<()> {
+    let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
     let mut result = Ok(());
     for (key, old) in node.metadata.annotations.iter().flatten() {
         let Some(handle) = key.strip_prefix(DELETE_PREFIX).filter(|_| old != DELETE_DONE) else {
             continue;
         };
-        let deleted = delete_volume(host, handle).await;
+        let deleted = delete_volume(kubelet, handle).await;
         let new = match &deleted {
             Ok(()) => DELETE_DONE.to_owned(),
             Err(error) => format!("{DELETE_FAILED}{error:#}"),
@@ -207,17 +207,17 @@ pub(super) async fn delete_requested_volumes(host: &Host) -> Result<()> {
             let path = format!("/metadata/annotations/{}", key.replace('/', "~1"));
             let patch = json!([{"op": "test", "path": path, "value": old},
                 {"op": "replace", "path": path, "value": new}]);
-            host.client.patch(&node.target(), PatchKind::Json, patch, &write_options()).await?;
+            kubelet.client.patch(&node.target(), PatchKind::Json, patch, &write_options()).await?;
         }
     }
     result
 }
 
-async fn delete_volume(host: &Host, handle: &str) -> Result<()> {
+async fn delete_volume(kubelet: &Kubelet, handle: &str) -> Result<()> {
     ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
     let id = csi_unique_volume_name(DRIVER, handle);
-    let _lock = host.volume_manager().acquire_named_lock(&id).await;
-    let users = host.volume_manager().records.filter(|record| record.id() == id);
+    let _lock = kubelet.volumes.acquire_named_lock(&id).await;
+    let users = kubelet.volumes.records.filter(|record| record.id() == id);
     ensure!(users.is_empty(), "a pod on the node still uses the volume");
-    Volume::new(host, handle).delete().await
+    Volume::new(kubelet, handle).delete().await
 }

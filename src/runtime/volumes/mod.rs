@@ -8,6 +8,7 @@
 pub mod atomic;
 mod builtin;
 pub mod content;
+mod data_checks;
 mod data_guard;
 mod expand;
 pub mod host;
@@ -19,6 +20,7 @@ mod presence;
 pub(crate) mod record;
 pub(crate) mod resolve;
 pub(crate) mod selinux;
+pub(super) mod state;
 pub(crate) mod system;
 pub(crate) mod tree;
 
@@ -88,8 +90,7 @@ pub fn prepare(
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::new();
     let mut charge = Charge::standalone(Resource::Bytes("files in all volumes"), POD_BYTES_MAX);
-    let is_prepared_here =
-        |volume: &&core::Volume| !manager::is_managed(volume) && volume.image.is_none();
+    let is_prepared_here = |volume: &&core::Volume| !is_managed(volume) && volume.image.is_none();
     for volume in model.spec().volumes.iter().flatten().filter(is_prepared_here) {
         let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
         let path =
@@ -143,6 +144,14 @@ pub fn clean(pod_dir: &Path) -> std::io::Result<()> {
         true => std::fs::remove_file(pod_dir),
         false => host::remove(pod_dir),
     }
+}
+
+/// Whether the volume manager handles this volume: a PVC, generic ephemeral, NFS or CSI volume.
+pub(crate) fn is_managed(volume: &core::Volume) -> bool {
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || volume.nfs.is_some()
+        || volume.csi.is_some()
 }
 
 #[cfg(test)]

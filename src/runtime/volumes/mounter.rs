@@ -12,14 +12,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::local_path::Volume;
-use super::manager::{RETRY, is_managed};
 use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
-use super::{Volumes, builtin, data_guard, expand, resolve, system, tree};
+use super::state::RETRY;
+use super::{Volumes, builtin, data_guard, expand, is_managed, resolve, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::{Host, SharedHost, csi};
+use crate::runtime::{Kubelet, SharedKubelet, csi};
 use crate::stdx::tasks::Tasks;
 
 /// How long to wait for a CSI volume to be attached before reporting a failure.
@@ -28,7 +28,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 struct Mounter {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     model: PodModel,
     /// A watch on each of the pod's claims, by claim name.
     claims: BTreeMap<String, (Informer<core::PersistentVolumeClaim>, Subscription)>,
@@ -46,7 +46,7 @@ struct Mounter {
 
 /// Runs a pod's mount task until it is stopped, and sends the volumes' host paths once all are mounted.
 pub(super) async fn run(
-    host: SharedHost,
+    kubelet: SharedKubelet,
     model: PodModel,
     tasks: Tasks,
     sender: watch::Sender<Option<Volumes>>,
@@ -60,14 +60,14 @@ pub(super) async fn run(
         let (field, wake) = (format!("metadata.name={name}"), wake.clone());
         claims.entry(name).or_insert_with(|| {
             let claim: Informer<core::PersistentVolumeClaim> =
-                Informer::start(&tasks, host.client.clone(), model.pod.namespace(), "", &field);
+                Informer::start(&tasks, kubelet.client.clone(), model.pod.namespace(), "", &field);
             let subscription = claim.subscribe(move |_| wake.notify_one());
             (claim, subscription)
         });
     }
-    let mut drivers = host.volume_manager().drivers.subscribe();
+    let mut drivers = kubelet.volumes.drivers.subscribe();
     let mut mounter = Mounter {
-        host,
+        kubelet,
         model,
         claims,
         local_volumes: BTreeMap::new(),
@@ -91,7 +91,7 @@ pub(super) async fn run(
 
         tokio::select! {
             () = stop.cancelled() => {}
-            () = data_guard::data_returned(&mounter.host, mounter.model.pod.uid()) => {}
+            () = data_guard::data_returned(&mounter.kubelet, mounter.model.pod.uid()) => {}
             () = wake.notified() => {}
             _ = drivers.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -129,15 +129,15 @@ impl Mounter {
 
     /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume.
     fn watch_local_volumes(&mut self, tasks: &Tasks, wake: &Arc<Notify>) {
-        for record in self.host.volume_manager().records.records_for_pod(self.model.pod.uid()) {
+        for record in self.kubelet.volumes.records.records_for_pod(self.model.pod.uid()) {
             let is_watched = self.local_volumes.contains_key(&record.name);
-            if is_watched || Location::of(&self.host, &record).is_none() {
+            if is_watched || Location::of(&self.kubelet, &record).is_none() {
                 continue;
             }
 
             let field = format!("metadata.name={}", record.name);
             let volume: Informer<core::PersistentVolume> =
-                Informer::start(tasks, self.host.client.clone(), "", "", &field);
+                Informer::start(tasks, self.kubelet.client.clone(), "", "", &field);
             let wake = wake.clone();
             let subscription = volume.subscribe(move |_| wake.notify_one());
             self.local_volumes.insert(record.name, (volume, subscription));
@@ -147,11 +147,11 @@ impl Mounter {
     /// Records the use of mounted volumes in the API; returns the delay until a retry, if one is needed.
     async fn update_records(&mut self) -> Option<Duration> {
         let mut failed = false;
-        for record in self.host.volume_manager().records.records_for_pod(self.model.pod.uid()) {
+        for record in self.kubelet.volumes.records.records_for_pod(self.model.pod.uid()) {
             let watched = self.local_volumes.get(&record.name);
             let volume = watched.and_then(|(informer, _)| informer.get("", &record.name));
             if let Some(volume) = volume.filter(|_| self.mounted.contains_key(&record.volume))
-                && let Err(error) = data_guard::update_record(&self.host, &record, &volume).await
+                && let Err(error) = data_guard::update_record(&self.kubelet, &record, &volume).await
             {
                 tracing::debug!(volume = %record.name, "failed to record the volume's use: {error:#}");
                 failed = true;
@@ -163,18 +163,18 @@ impl Mounter {
     }
 
     fn find_mount_record(&self, volume: &core::Volume) -> Option<MountRecord> {
-        self.host.volume_manager().records.get(self.model.pod.uid(), &volume.name)
+        self.kubelet.volumes.records.get(self.model.pod.uid(), &volume.name)
     }
 
     async fn sync_mount(&mut self, volume: &core::Volume) -> Result<Option<Duration>> {
-        let (host, model) = (&self.host, &self.model);
+        let (kubelet, model) = (&self.kubelet, &self.model);
         let is_new = !self.mounted.contains_key(&volume.name);
         if is_new {
-            self.mounted.insert(volume.name.clone(), mount(host, model, volume).await?);
+            self.mounted.insert(volume.name.clone(), mount(kubelet, model, volume).await?);
         }
         let Some(record) = self.find_mount_record(volume) else { return Ok(None) };
         let VolumeBackend::Csi(source) = &record.source else { return Ok(None) };
-        if csi::registry::csi_driver_spec(host, &source.driver).await?.requires_republish
+        if csi::registry::csi_driver_spec(kubelet, &source.driver).await?.requires_republish
             != Some(true)
         {
             return Ok(None);
@@ -183,8 +183,8 @@ impl Mounter {
             return Ok(Some(*due - Instant::now()));
         }
         if !is_new {
-            let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
-            csi::Volume::new(host, &record, source).await?.republish(model).await?;
+            let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
+            csi::Volume::new(kubelet, &record, source).await?.republish(model).await?;
         }
         self.republish.insert(volume.name.clone(), Instant::now() + REPUBLISH_INTERVAL);
         Ok(Some(REPUBLISH_INTERVAL))
@@ -197,7 +197,7 @@ impl Mounter {
         };
         let cached = |name: &String| self.claims.get(name)?.0.get(self.model.pod.namespace(), name);
         let Some(claim) = record.claim.as_ref().and_then(cached) else { return Ok(()) };
-        expand::expand_if_pending(&self.host, &self.model, record, &claim).await
+        expand::expand_if_pending(&self.kubelet, &self.model, record, &claim).await
     }
 
     fn record_mount_failure(
@@ -211,30 +211,30 @@ impl Mounter {
             .find_mount_record(volume)
             .map_or_else(|| volume.name.clone(), |record| record.name);
         let message = format!("MountVolume.{step} failed for volume {name:?} : {error:#}");
-        self.host.pod_event(&self.model, EventType::Warning, reason, message);
+        self.kubelet.pod_event(&self.model, EventType::Warning, reason, message);
     }
 }
 
 /// Returns the mount record for a pod's volume. It is resolved from the API until the first successful
 /// mount, so that a corrected PersistentVolume takes effect; after that the persisted record is used.
 async fn desired_mount_record(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     volume: &core::Volume,
 ) -> Result<MountRecord> {
-    let known = host.volume_manager().records.get(model.pod.uid(), &volume.name);
+    let known = kubelet.volumes.records.get(model.pod.uid(), &volume.name);
     if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
         return Ok(known.clone());
     }
-    let mut record = resolve::resolve_mount_record(host, model, volume).await?;
+    let mut record = resolve::resolve_mount_record(kubelet, model, volume).await?;
     match known {
         Some(known) if known.id() == record.id() && known.target() == record.target() => {
             record.state = known.state;
         }
-        Some(known) => unmount(host, &known).await?,
+        Some(known) => unmount(kubelet, &known).await?,
         None => {}
     }
-    let others = host.volume_manager().records.records_for_pod(&record.pod);
+    let others = kubelet.volumes.records.records_for_pod(&record.pod);
     ensure!(
         others.iter().all(|one| one.target() != record.target() || one.id() == record.id()),
         "an inline volume and a PV of this pod are both named {:?}: rename one",
@@ -245,35 +245,35 @@ async fn desired_mount_record(
 
 /// Repeats the mount of a node-local volume, which checks its data, and replaces it if its loss is accepted.
 pub(super) async fn remount_if_node_local(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     volume: &core::Volume,
 ) -> Result<()> {
-    let record = host.volume_manager().records.get(model.pod.uid(), &volume.name);
-    if record.is_some_and(|record| Location::of(host, &record).is_some()) {
-        mount(host, model, volume).await?;
+    let record = kubelet.volumes.records.get(model.pod.uid(), &volume.name);
+    if record.is_some_and(|record| Location::of(kubelet, &record).is_some()) {
+        mount(kubelet, model, volume).await?;
     }
 
     Ok(())
 }
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
-async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
+async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
     let (mut record, records) =
-        (desired_mount_record(host, model, volume).await?, &host.volume_manager().records);
-    let _lock = host.volume_manager().acquire_named_lock(&record.id()).await;
+        (desired_mount_record(kubelet, model, volume).await?, &kubelet.volumes.records);
+    let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
     let others = records.others_sharing_volume(&record);
     ensure!(
         !record.has_mode("ReadWriteOncePod") || others.iter().all(|one| one.pod == record.pod),
         "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
     );
-    records.put(&host.config, &record).await?;
+    records.put(&kubelet.config, &record).await?;
 
-    let clearance = data_guard::check(host, model, &record).await?;
-    let path = set_up_storage(host, model, &mut record).await?;
+    let clearance = data_guard::check(kubelet, model, &record).await?;
+    let path = set_up_storage(kubelet, model, &mut record).await?;
     let is_replaced = clearance.as_ref().is_some_and(|clearance| clearance.replaces_data);
     if let Some(clearance) = clearance {
-        clearance.record_use(host, &mut record).await?;
+        clearance.record_use(kubelet, &mut record).await?;
     }
 
     // As upstream, `fsGroup` is applied only for the first pod that mounts the volume, so file ownership
@@ -286,17 +286,17 @@ async fn mount(host: &Host, model: &PodModel, volume: &core::Volume) -> Result<P
     }
 
     record.state.path = Some(path.clone());
-    records.put(&host.config, &record).await?;
+    records.put(&kubelet.config, &record).await?;
     Ok(path)
 }
 
 /// Makes the volume's storage available on the host, creating it if need be; returns the path for containers.
 async fn set_up_storage(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     record: &mut MountRecord,
 ) -> Result<PathBuf> {
-    let target = host.config.data_dir.join(record.target());
+    let target = kubelet.config.data_dir.join(record.target());
     let path = match record.source.clone() {
         VolumeBackend::HostPath(source) => {
             let check = move || super::host::host_path(&source).map_err(|error| anyhow!(error));
@@ -312,17 +312,17 @@ async fn set_up_storage(
         }
         VolumeBackend::Nfs(source) => builtin::mount_nfs(record, &source, target).await?,
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            Volume::new(host, &handle).mount(record).await?
+            Volume::new(kubelet, &handle).mount(record).await?
         }
         VolumeBackend::LocalPath { handle, enforce_size: false } => {
-            let dir = Volume::new(host, &handle).directory().await?;
+            let dir = Volume::new(kubelet, &handle).directory().await?;
             builtin::set_up_host_directory(record, dir, target).await?
         }
         VolumeBackend::Csi(source) => {
             // A volume that is still mounted after a kubelet restart needs no calls to the CSI driver or
             // the API server.
             if record.state.path.is_none() || !system::is_mounted(&target).await? {
-                *record = csi::Volume::new(host, record, &source).await?.mount(model).await?;
+                *record = csi::Volume::new(kubelet, record, &source).await?.mount(model).await?;
             }
             target
         }
@@ -332,28 +332,28 @@ async fn set_up_storage(
 }
 
 /// Undoes a complete or partial mount and removes its record. It deletes no data.
-pub(super) async fn unmount(host: &Host, record: &MountRecord) -> Result<()> {
-    let manager = host.volume_manager();
+pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<()> {
+    let manager = &kubelet.volumes;
     let _lock = manager.acquire_named_lock(&record.id()).await;
     match &record.source {
         VolumeBackend::Csi(_) if !record.state.staged && !record.state.published => {}
         VolumeBackend::Csi(source) => {
-            csi::Volume::new(host, record, source).await?.unmount().await?
+            csi::Volume::new(kubelet, record, source).await?.unmount().await?
         }
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
             if manager.records.others_sharing_volume(record).is_empty() {
-                Volume::new(host, handle).unmount().await?;
+                Volume::new(kubelet, handle).unmount().await?;
             }
         }
-        _ => system::unmount(&host.config.data_dir.join(record.target())).await?,
+        _ => system::unmount(&kubelet.config.data_dir.join(record.target())).await?,
     }
 
     let is_last = manager.records.others_sharing_volume(record).is_empty();
-    if let Some(location) = Location::of(host, record).filter(|_| is_last) {
+    if let Some(location) = Location::of(kubelet, record).filter(|_| is_last) {
         location.mark_released().await;
     }
 
-    manager.records.remove(&host.config, record).await;
+    manager.records.remove(&kubelet.config, record).await;
     manager.changed.send_replace(());
     Ok(())
 }

@@ -15,11 +15,11 @@ use anyhow::{Context, Result};
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
+use super::builtin;
 use super::local_path::Volume;
 use super::record::{MountRecord, VolumeBackend};
-use super::system::run_on_blocking_thread;
-use super::{builtin, system};
-use crate::runtime::Host;
+use super::system::{self, run_on_blocking_thread};
+use crate::runtime::Kubelet;
 
 /// The extended attribute of a directory that may be empty.
 const MAY_BE_EMPTY: &str = "user.clusterd.may-be-empty";
@@ -46,16 +46,16 @@ pub(super) struct Location {
 impl Location {
     /// Returns `None` for network and CSI volumes, whose mount fails without their storage, and for raw
     /// block devices, whose content has no meaning to the node.
-    pub fn of(host: &Host, record: &MountRecord) -> Option<Self> {
-        let mut mount_point = host.config.data_dir.join(record.target());
+    pub fn of(kubelet: &Kubelet, record: &MountRecord) -> Option<Self> {
+        let mut mount_point = kubelet.config.data_dir.join(record.target());
         let path = match &record.source {
             VolumeBackend::HostPath(source) => PathBuf::from(&source.path),
             VolumeBackend::Local(source) if !record.block => PathBuf::from(&source.path),
             VolumeBackend::LocalPath { handle, enforce_size: false } => {
-                Volume::new(host, handle).directory
+                Volume::new(kubelet, handle).directory
             }
             VolumeBackend::LocalPath { handle, enforce_size: true } => {
-                let volume = Volume::new(host, handle);
+                let volume = Volume::new(kubelet, handle);
                 mount_point = volume.mount_point;
                 volume.image
             }

@@ -15,7 +15,7 @@ use super::record::VolumeBackend;
 use super::system::run_on_blocking_thread;
 use super::{Volumes, tree};
 use crate::reconcile::Object;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 use crate::runtime::engine::Mount;
 use crate::runtime::pod::model::PodModel;
 
@@ -26,16 +26,21 @@ static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| Path::new("/sys/fs/selinux/
 
 /// Labels the volumes and files that a container is about to get. A failure is only logged, because the
 /// engine may not confine its containers.
-pub(crate) async fn relabel(host: &Host, model: &PodModel, volumes: &Volumes, mounts: &[Mount]) {
+pub(in crate::runtime) async fn relabel(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    volumes: &Volumes,
+    mounts: &[Mount],
+) {
     if !*IS_ENABLED {
         return;
     }
 
     let declared = model.spec().volumes.iter().flatten();
-    let owned = declared.filter(|volume| is_relabelled(host, model, volume));
+    let owned = declared.filter(|volume| is_relabelled(kubelet, model, volume));
     let mut paths: Vec<PathBuf> =
         owned.filter_map(|volume| volumes.get(&volume.name)).cloned().collect();
-    paths.extend(generated_files(&host.config.pod_dir(model.pod.uid()), mounts));
+    paths.extend(generated_files(&kubelet.config.pod_dir(model.pod.uid()), mounts));
 
     for path in paths {
         let root = path.clone();
@@ -48,8 +53,8 @@ pub(crate) async fn relabel(host: &Host, model: &PodModel, volumes: &Volumes, mo
 }
 
 /// As upstream, the host's own files keep their labels. So do volumes of other systems.
-fn is_relabelled(host: &Host, model: &PodModel, volume: &core::Volume) -> bool {
-    match host.volume_manager().records.get(model.pod.uid(), &volume.name) {
+fn is_relabelled(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> bool {
+    match kubelet.volumes.records.get(model.pod.uid(), &volume.name) {
         Some(record) => {
             let is_local =
                 matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });

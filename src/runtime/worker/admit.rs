@@ -10,10 +10,11 @@ use super::status::REJECTED;
 use super::{Termination, Worker};
 use crate::client::Target;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::Host;
+use crate::runtime::node::cached::{cached_node, has_allocatable};
 use crate::runtime::pod::admission::{self, Rejection};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::{container_spec, preemption, sysctls};
+use crate::runtime::{Kubelet, devices};
 
 /// Timeout for reading the Node from a master; after it, admission uses the cached Node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +36,8 @@ impl Worker {
             self.registration.allocate(pod);
             self.is_admission_done = true;
         } else if self.observed {
-            self.is_admission_done = self.try_admit(&admission::cached_node(&self.host)).is_ok();
+            self.is_admission_done =
+                self.try_admit(&cached_node(&self.kubelet, &self.kubelet.options)).is_ok();
         }
     }
 
@@ -48,24 +50,24 @@ impl Worker {
         if std::mem::replace(&mut self.is_admission_done, true) {
             return;
         }
-        let node = read_node(&self.host).await;
+        let node = read_node(&self.kubelet).await;
         let mut result = self.try_admit(&node);
         for _ in 0..PREEMPTIONS_MAX {
             let Err(Rejection { shortages, .. }) = &result else { break };
             if !preemption::is_critical(&self.model.pod) || shortages.is_empty() {
                 break;
             }
-            let running = self.host.active_pods();
+            let running = self.kubelet.workers.active_pods();
             let Some(victims) = preemption::select_victims(&self.model.pod, running, shortages)
             else {
                 break;
             };
-            futures::future::join_all(victims.into_iter().map(|pod| preempt(&self.host, pod)))
+            futures::future::join_all(victims.into_iter().map(|pod| preempt(&self.kubelet, pod)))
                 .await;
             result = self.try_admit(&node);
         }
         if let Err(Rejection { reason, message, .. }) = result {
-            self.host.pod_event(&self.model, EventType::Warning, &reason, message.clone());
+            self.kubelet.pod_event(&self.model, EventType::Warning, &reason, message.clone());
             self.failure = Some((reason, format!("{REJECTED}{message}")));
         }
     }
@@ -76,25 +78,32 @@ impl Worker {
             let message = format!("{field} is not supported by this node");
             return Err(Rejection::new("UnsupportedField", message));
         }
-        if let Some((reason, message)) = self.host.check_node_admission(pod) {
+        if let Some((reason, message)) = check_node_admission(&self.kubelet, pod) {
             return Err(Rejection::new(reason, message));
         }
-        sysctls::check(pod, &self.host.options().allowed_unsafe_sysctls)?;
+        sysctls::check(pod, &self.kubelet.options.allowed_unsafe_sysctls)?;
         self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
     }
 }
 
-async fn read_node(host: &Host) -> Arc<core::Node> {
-    let target = Target::object(&core::Node::gvr(), "", &host.config.name);
-    let response = tokio::time::timeout(NODE_TIMEOUT, host.client.get(&target)).await;
-    let node =
-        response.ok().and_then(Result::ok).and_then(|node| core::Node::from_value(node).ok());
-    node.filter(admission::has_allocatable).map_or_else(|| admission::cached_node(host), Arc::new)
+/// Returns the reason and message if a shutdown, resource pressure or a lack of devices forbids a new pod.
+fn check_node_admission(kubelet: &Kubelet, pod: &core::Pod) -> Option<(String, String)> {
+    let rejection = kubelet.shutdown.check_admission();
+    let rejection = rejection.or_else(|| kubelet.eviction.check_admission(pod));
+    rejection.or_else(|| devices::check_admission(kubelet, pod))
 }
 
-async fn preempt(host: &Host, victim: Arc<core::Pod>) {
+async fn read_node(kubelet: &Kubelet) -> Arc<core::Node> {
+    let target = Target::object(&core::Node::gvr(), "", &kubelet.config.name);
+    let response = tokio::time::timeout(NODE_TIMEOUT, kubelet.client.get(&target)).await;
+    let node =
+        response.ok().and_then(Result::ok).and_then(|node| core::Node::from_value(node).ok());
+    node.filter(has_allocatable).map_or_else(|| cached_node(kubelet, &kubelet.options), Arc::new)
+}
+
+async fn preempt(kubelet: &Kubelet, victim: Arc<core::Pod>) {
     let victim = PodModel::new(victim);
-    host.pod_event(&victim, EventType::Warning, "Preempting", PREEMPTED.to_owned());
+    kubelet.pod_event(&victim, EventType::Warning, "Preempting", PREEMPTED.to_owned());
     let termination = Termination {
         reason: "Preempting".to_owned(),
         message: PREEMPTED.to_owned(),
@@ -103,6 +112,6 @@ async fn preempt(host: &Host, victim: Arc<core::Pod>) {
     };
     // The victim's resources are free once its containers stop, even if its volumes cannot be unmounted.
     let grace = Duration::from_secs(victim.grace_seconds().unsigned_abs());
-    let terminated = host.terminate_pod(victim.pod.uid(), termination);
+    let terminated = kubelet.workers.terminate_pod(victim.pod.uid(), termination);
     tokio::time::timeout(grace.saturating_add(TEARDOWN_TIMEOUT), terminated).await.ok();
 }

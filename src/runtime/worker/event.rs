@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 
-use super::probes::ProbeKind;
+use super::probe_types::ProbeKind;
 use super::status::Waiting;
 use crate::object::Status;
 use crate::reconcile::CacheEntry;

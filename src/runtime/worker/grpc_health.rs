@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::net::TcpStream;
 
 use super::http_get;
-use crate::runtime::csi::grpc;
+use crate::runtime::grpc;
 
 /// The longest response that is read.
 const RESPONSE_BYTES_MAX: usize = 10 * 1024;

@@ -46,7 +46,7 @@ impl Worker {
             let limit = ContainerResources::new(&self.model, unit).memory_limit;
             let newest = plan::newest(&self.attempts, unit.name());
             if let Some(container) = newest.filter(|_| plan::is_running(newest))
-                && cgroups::needs_memory_options(&self.host, limit)
+                && cgroups::needs_memory_options(&self.kubelet, limit)
             {
                 let container = container.clone();
                 self.spawn_detached(async move {
@@ -88,7 +88,8 @@ impl Worker {
             if !self.termination_messages.contains_key(&container.id) {
                 // Insert an empty placeholder, so that the termination message is read only once.
                 self.termination_messages.insert(container.id.clone(), String::new());
-                let (host, model) = (self.host.clone(), self.model.clone());
+                let host = self.kubelet.host.clone();
+                let model = self.model.clone();
                 self.spawn_operation(
                     "",
                     ops::read_termination_message(host, model, unit, container),
@@ -103,7 +104,7 @@ impl Worker {
             self.forget_container(&name, &event.id);
             return;
         }
-        match self.host.engine.inspect(&event.id).await {
+        match self.kubelet.engine.inspect(&event.id).await {
             Ok(container) => self.update_container(&name, container),
             Err(EngineError::NotFound(_)) => {
                 self.forget_container(&name, &event.id);
@@ -194,8 +195,8 @@ impl Worker {
                     Ok(renew) => self.renew_at = renew,
                     Err(error) => {
                         let model = &self.model;
-                        self.host.pod_event(model, EventType::Warning, "FailedMount", error);
-                        self.renew_at = Some(self.host.clock.now() + RETRY);
+                        self.kubelet.pod_event(model, EventType::Warning, "FailedMount", error);
+                        self.renew_at = Some(self.kubelet.clock.now() + RETRY);
                     }
                 }
             }
@@ -213,7 +214,7 @@ impl Worker {
     }
 
     fn retry_after(&mut self, name: &str, delay: Duration) {
-        self.retry_at.insert(name.to_owned(), self.host.clock.now() + delay);
+        self.retry_at.insert(name.to_owned(), self.kubelet.clock.now() + delay);
     }
 
     fn handle_setup_result(&mut self, result: Result<ReadySandbox, String>) {
@@ -249,7 +250,7 @@ impl Worker {
                 if let Some(container) = failed.container {
                     self.update_container(name, *container);
                 }
-                let retry = failed.retry.unwrap_or_else(|| self.host.clock.now() + RETRY * 30);
+                let retry = failed.retry.unwrap_or_else(|| self.kubelet.clock.now() + RETRY * 30);
                 self.retry_at.insert(name.to_owned(), retry);
             }
         }

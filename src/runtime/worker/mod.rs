@@ -5,6 +5,7 @@
 //! deletion, and all state changes go through one event loop.
 
 mod admit;
+pub(super) mod attempt;
 mod event;
 mod grpc_health;
 mod handlers;
@@ -12,6 +13,7 @@ pub mod hooks;
 pub mod http_get;
 mod ops;
 pub mod plan;
+pub(super) mod probe_types;
 pub mod probes;
 mod probing;
 pub(super) mod registry;
@@ -35,7 +37,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{Instrument, Span};
 
 use self::plan::{Health, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason};
-use self::probes::ProbeKind;
+use self::probe_types::ProbeKind;
 use self::registry::Registration;
 use self::resize::ResizeState;
 use self::status::Waiting;
@@ -44,7 +46,7 @@ use super::pod::config_cache;
 use super::pod::model::PodModel;
 use super::stats::operations;
 use super::volumes::Volumes;
-use super::{SharedHost, labels, pod_span};
+use super::{SharedKubelet, labels, pod_span};
 use crate::object::Value;
 use crate::reconcile::{CacheEntry, EventType, Object};
 
@@ -89,7 +91,7 @@ impl Mailbox {
 
 /// Manages one pod on this node.
 pub struct Worker {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     mailbox: Mailbox,
     events: mpsc::Receiver<Event>,
     /// The pod with the resources that the node has allocated, which lag its spec during a resize.
@@ -141,8 +143,8 @@ pub struct Worker {
 impl Worker {
     /// Creates a worker for a pod and its existing containers. If `containers` is `None`, the worker
     /// first lists them from the engine.
-    pub fn new(
-        host: SharedHost,
+    pub(in crate::runtime) fn for_pod(
+        kubelet: SharedKubelet,
         pod: CacheEntry<core::Pod>,
         containers: Option<Vec<Container>>,
     ) -> (Mailbox, Self) {
@@ -150,18 +152,18 @@ impl Worker {
         let mailbox = Mailbox { sender, overflow: Arc::default(), finished: Arc::default() };
         let (resize, allocated) = ResizeState::from_status(pod.object);
         let model = Arc::new(PodModel::new(allocated));
-        let first_seen = host.clock.now();
+        let first_seen = kubelet.clock.now();
         let grace = model.grace_seconds();
         // If any container was ever created, the pod had a sandbox, even if both have since been removed
         // from the container engine.
         let had_sandbox = model.units.iter().any(|unit| model.was_created(unit.name()));
         let mut worker = Self {
-            registration: Registration::new(&host, model.pod.uid()),
+            registration: Registration::new(&kubelet.workers, model.pod.uid()),
             is_admission_done: false,
             resize,
             termination: None,
             is_suspended: false,
-            host,
+            kubelet,
             mailbox: mailbox.clone(),
             events,
             span: pod_span(model.pod.namespace(), model.pod.name()),
@@ -212,7 +214,7 @@ impl Worker {
     }
 
     async fn event_loop(&mut self) {
-        let stop = self.host.tasks.stop_token();
+        let stop = self.kubelet.tasks.stop_token();
         self.register_references();
         if !self.wait_for_initial_list(&stop).await {
             return;
@@ -231,7 +233,7 @@ impl Worker {
             let sleep = async {
                 match wake {
                     Some(until) => {
-                        let delay = until.duration_since(self.host.clock.now());
+                        let delay = until.duration_since(self.kubelet.clock.now());
                         tokio::time::sleep(delay.try_into().unwrap_or(Duration::ZERO)).await;
                     }
                     None => std::future::pending().await,
@@ -281,11 +283,11 @@ impl Worker {
             return;
         }
         let (key, uid) = (self.model.pod.key(), self.model.pod.uid().to_owned());
-        match self.host.pods.entry(&key).filter(|pod| pod.object.uid() == uid) {
+        match self.kubelet.pods.entry(&key).filter(|pod| pod.object.uid() == uid) {
             Some(pod) => self.handle_event(Event::Pod(pod)).await,
             None => self.handle_event(Event::Gone).await,
         }
-        match self.host.engine.list(labels::POD_UID, &uid).await {
+        match self.kubelet.engine.list(labels::POD_UID, &uid).await {
             Ok(containers) => {
                 self.replace_known_containers(containers);
                 self.refresh_memory_options();
@@ -299,7 +301,7 @@ impl Worker {
 
     fn register_references(&self) {
         let pod = &self.model.pod;
-        self.host.sources.register(
+        self.kubelet.sources.register(
             pod.uid(),
             pod.namespace(),
             &config_cache::referenced_objects(&self.model),
@@ -338,7 +340,7 @@ impl Worker {
         let before = self.model.clone();
         let allocated = self.resize.separate_request(&before.pod, pod.object);
         self.set_allocated_pod(allocated);
-        let age = self.host.clock.now().duration_since(self.first_seen);
+        let age = self.kubelet.clock.now().duration_since(self.first_seen);
         operations::record_if_started(&before.pod, &self.model.pod, age);
         operations::record_terminations(&before.pod, &self.model.pod);
         if before.pod.spec != self.model.pod.spec {
@@ -377,7 +379,7 @@ impl Worker {
     /// of the next sync.
     fn sync(&mut self) -> Option<Timestamp> {
         let deadline = self.enforce_active_deadline();
-        let now = self.host.clock.now();
+        let now = self.kubelet.clock.now();
         self.retry_at.retain(|_, until| *until > now);
         self.write_retry_at.take_if(|until| *until <= now);
         let resize_retry = self.sync_resize(now);
@@ -448,7 +450,7 @@ impl Worker {
         }
         if let Some(unit) = self.model.unit(name) {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
-            self.host.record_container_event(
+            self.kubelet.record_container_event(
                 &self.model,
                 unit,
                 EventType::Warning,
@@ -461,7 +463,7 @@ impl Worker {
     /// Returns the pod IP that probes and lifecycle hooks connect to.
     fn probe_pod_ip(&self) -> Option<IpAddr> {
         match self.model.host_network() {
-            true => Some(self.host.config.ip),
+            true => Some(self.kubelet.config.ip),
             false => self.addresses.first().copied(),
         }
     }
@@ -478,7 +480,7 @@ impl Worker {
         }
         (self.refreshing, self.stale_volumes, self.renew_at) = (true, false, None);
         let refresh = setup::refresh_volume_content(
-            self.host.clone(),
+            self.kubelet.clone(),
             self.model.clone(),
             self.addresses.clone(),
         );
@@ -504,9 +506,9 @@ impl Worker {
     }
 
     fn spawn_detached(&self, operation: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.host.tasks.stop_token();
+        let stop = self.kubelet.tasks.stop_token();
         let operation = operation.instrument(self.span.clone());
-        self.host.tasks.spawn_once(format!("pod {}", self.model.pod.name()), async move {
+        self.kubelet.tasks.spawn_once(format!("pod {}", self.model.pod.name()), async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
@@ -534,13 +536,6 @@ impl Drop for LostResultGuard {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::{OperationResult as Done, ReadySandbox as Ready, StartError as NotStarted};
-
-impl Mailbox {
-    #[doc(hidden)]
-    pub fn has_left(&self) -> bool {
-        self.is_finished()
-    }
-}
 
 #[cfg(test)]
 mod tests;

@@ -13,14 +13,13 @@ use k8s_openapi::api::core::v1::LifecycleHandler;
 use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
-use super::hooks;
 use super::plan::{self, FailedProbe};
-use super::probes::ProbeKind;
+use super::probe_types::ProbeKind;
 use super::setup::{
     SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
 };
 use super::status::Waiting;
-use super::{OperationResult, RETRY, StartError, Worker};
+use super::{OperationResult, RETRY, StartError, Worker, hooks};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::{
@@ -34,7 +33,9 @@ use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
 use crate::runtime::pod::user;
 use crate::runtime::volumes::{self, Volumes};
-use crate::runtime::{Host, SharedHost, cgroups, devices, images, labels, static_pods};
+use crate::runtime::{
+    Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
+};
 
 /// Maximum size of a termination message (as upstream).
 const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
@@ -53,11 +54,11 @@ impl Worker {
     pub(super) fn start_pod_setup(&mut self, attempt: u32) {
         self.busy.insert(String::new());
         let existing = self.sandbox.clone();
-        let (host, model, stop) =
-            (self.host.clone(), self.model.clone(), self.cancel_starts.clone());
+        let (kubelet, model, stop) =
+            (self.kubelet.clone(), self.model.clone(), self.cancel_starts.clone());
         let request = SandboxRequest { attempt, existing, limits: self.pod_cgroup_limits() };
         self.spawn_operation("", async move {
-            let result = set_up_pod(&host, &model, request, &stop).await;
+            let result = set_up_pod(&kubelet, &model, request, &stop).await;
             OperationResult::Setup(result)
         });
     }
@@ -76,7 +77,7 @@ impl Worker {
         // Remove a container that was created but never started, because the new one needs its name.
         let unstarted = list.last().filter(|last| last.state == State::Created);
         let start = StartContainerOperation {
-            host: self.host.clone(),
+            kubelet: self.kubelet.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
             attempt,
@@ -109,9 +110,15 @@ impl Worker {
     ) {
         let Some(unit) = self.model.unit(name) else { return };
         self.busy.insert(name.to_owned());
-        self.host.record_container_event(&self.model, unit, EventType::Normal, "Killing", message);
+        self.kubelet.record_container_event(
+            &self.model,
+            unit,
+            EventType::Normal,
+            "Killing",
+            message,
+        );
         let kill = KillContainerOperation {
-            host: self.host.clone(),
+            host: self.kubelet.host.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
             id: id.to_owned(),
@@ -129,9 +136,9 @@ impl Worker {
         self.busy.insert(String::new());
         self.sandbox_id = None;
         let sandbox = self.sandbox.take();
-        let (host, model) = (self.host.clone(), self.model.clone());
+        let (kubelet, model) = (self.kubelet.clone(), self.model.clone());
         self.spawn_operation("", async move {
-            OperationResult::TearDown(teardown(&host, &model, sandbox).await)
+            OperationResult::TearDown(teardown(&kubelet, &model, sandbox).await)
         });
     }
 }
@@ -164,7 +171,7 @@ pub(super) async fn stop_with_shorter_grace(host: SharedHost, id: String, grace:
 
 /// The operation that starts one container.
 struct StartContainerOperation {
-    host: SharedHost,
+    kubelet: SharedKubelet,
     model: Arc<PodModel>,
     unit: PodContainer,
     attempt: u32,
@@ -181,10 +188,10 @@ struct StartContainerOperation {
 impl StartContainerOperation {
     async fn run(self) -> Result<Container, StartError> {
         for id in &self.remove {
-            self.host.engine.remove(id).await.ok();
+            self.kubelet.engine.remove(id).await.ok();
         }
         if let Some(old) = self.attempt.checked_sub(RETAINED_ATTEMPTS as u32) {
-            let pod_dir = self.host.config.pod_dir(self.model.pod.uid());
+            let pod_dir = self.kubelet.config.pod_dir(self.model.pod.uid());
             let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
             tokio::fs::remove_file(file).await.ok();
         }
@@ -194,13 +201,13 @@ impl StartContainerOperation {
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let permit = tokio::select! {
-            permit = self.host.turns.container() => permit,
+            permit = self.kubelet.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let id = permit.run(self.create_and_start(&spec, &options)).await?;
         let container = self.inspect_container(&id).await?;
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
-        if cgroups::needs_memory_options(&self.host, memory_limit) {
+        if cgroups::needs_memory_options(&self.kubelet, memory_limit) {
             cgroups::set_container_memory_options(&container, memory_limit).await;
         }
         let lifecycle = self.unit.spec.lifecycle.as_ref();
@@ -213,7 +220,7 @@ impl StartContainerOperation {
 
     /// Builds the container's engine spec and options from its environment, images and devices.
     async fn build_container_spec(&self) -> Result<(ContainerSpec, ContainerOptions), StartError> {
-        let (host, model, unit) = (&self.host, &self.model, &self.unit);
+        let (kubelet, model, unit) = (&self.kubelet, &self.model, &self.unit);
         let snapshot =
             self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
         let image_error = |error: images::ImageError| StartError {
@@ -222,14 +229,14 @@ impl StartContainerOperation {
             container: None,
         };
         let image =
-            images::ensure(host, model, unit, &snapshot.secrets).await.map_err(image_error)?;
-        let image_volumes = images::volumes::ensure(host, model, unit, &snapshot.secrets).await;
+            images::ensure(kubelet, model, unit, &snapshot.secrets).await.map_err(image_error)?;
+        let image_volumes = images::volumes::ensure(kubelet, model, unit, &snapshot.secrets).await;
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
-        let checked = volumes::manager::check_container_volumes(host, model, unit).await;
+        let checked = volumes::manager::check_container_volumes(kubelet, model, unit).await;
         checked.map_err(|error| self.create_error(&error))?;
         // Boxed, because few pods use it and every start would carry its state.
-        Box::pin(images::populate::fill_empty_volumes(host, model, unit, &image.id, &volumes))
+        Box::pin(images::populate::fill_empty_volumes(kubelet, model, unit, &image.id, &volumes))
             .await
             .map_err(|error| self.create_error(&format!("{error:#}")))?;
         let inputs = ContainerInputs {
@@ -240,28 +247,28 @@ impl StartContainerOperation {
             volumes: &volumes,
             target: self.target.as_deref(),
         };
-        let spec = container_spec::container(host, model, unit, &inputs);
+        let spec = container_spec::build_container(kubelet, &kubelet.volumes, model, unit, &inputs);
         let mut spec = spec.map_err(|error| self.config_error(error))?;
-        Box::pin(volumes::selinux::relabel(host, model, &volumes, &spec.mounts)).await;
-        let user = Box::pin(user::apply(host, model, unit, &image, &mut spec)).await;
+        Box::pin(volumes::selinux::relabel(kubelet, model, &volumes, &spec.mounts)).await;
+        let user = Box::pin(user::apply(kubelet, model, unit, &image, &mut spec)).await;
         user.map_err(|error| self.config_error(error.to_string()))?;
-        let mounted = cri_logs::mount_if_needed(host, model, unit, &mut spec).await;
+        let mounted = cri_logs::mount_if_needed(kubelet, model, unit, &mut spec).await;
         mounted.map_err(|error| {
             self.create_error(&format!("cannot provide /var/log/pods: {error}"))
         })?;
 
-        let plugins = devices::prepare_container(host, model, unit).await;
+        let plugins = devices::prepare_container(kubelet, model, unit).await;
         let mut plugins = plugins.map_err(|error| self.create_error(&error))?;
         // The pod's own variables and mounts take precedence over those of device plugins.
         plugins.env.append(&mut spec.env);
         spec.env = plugins.env;
         plugins.mounts.retain(|mount| spec.mounts.iter().all(|own| own.target != mount.target));
         spec.mounts.append(&mut plugins.mounts);
-        let devices = host.volume_manager().container_volume_devices(model, unit);
+        let devices = kubelet.volumes.container_volume_devices(model, unit);
         plugins.devices.extend(devices.map_err(|error| self.create_error(&error))?);
 
-        let mut options = self.placement.container_options(host, model, plugins.devices);
-        let is_supported = self.placement.supports_recursive_read_only(host);
+        let mut options = self.placement.container_options(kubelet, model, plugins.devices);
+        let is_supported = self.placement.supports_recursive_read_only(kubelet);
         options.recursive_read_only =
             container_spec::recursive_read_only_targets(unit, is_supported)
                 .map_err(|error| self.config_error(error.to_string()))?;
@@ -273,7 +280,7 @@ impl StartContainerOperation {
     }
 
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
-        self.host.engine.inspect(id).await.map_err(|error| {
+        self.kubelet.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
         })
     }
@@ -287,12 +294,12 @@ impl StartContainerOperation {
         let created = self.create_container(spec, options).await;
         let id = created.map_err(|error| self.create_error(&error.to_string()))?;
         self.record_event("Created", "Container created");
-        if let Err(error) = self.host.engine.start(&id).await {
+        if let Err(error) = self.kubelet.engine.start(&id).await {
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
-            failed.container = self.host.engine.inspect(&id).await.ok().map(Box::new);
+            failed.container = self.kubelet.engine.inspect(&id).await.ok().map(Box::new);
             // A container that failed to start counts as exited, so the restart backoff applies.
-            failed.retry = Some(self.host.clock.now());
+            failed.retry = Some(self.kubelet.clock.now());
             return Err(failed);
         }
         self.record_event("Started", "Container started");
@@ -304,18 +311,23 @@ impl StartContainerOperation {
         spec: &ContainerSpec,
         options: &ContainerOptions,
     ) -> Result<String, EngineError> {
-        match self.host.engine.create_with_options(spec, options).await {
+        match self.kubelet.engine.create_with_options(spec, options).await {
             Err(EngineError::Conflict(_)) => {
-                remove_container_attempt(&self.host, &self.model, self.unit.name(), self.attempt)
-                    .await?;
-                self.host.engine.create_with_options(spec, options).await
+                remove_container_attempt(
+                    &self.kubelet,
+                    &self.model,
+                    self.unit.name(),
+                    self.attempt,
+                )
+                .await?;
+                self.kubelet.engine.create_with_options(spec, options).await
             }
             other => other,
         }
     }
 
     async fn read_container_inputs(&self) -> Result<Snapshot, String> {
-        let services = &self.host.services;
+        let services = &self.kubelet.services;
         // Do not wait for the Service informer for a static pod, which must start without a master.
         if !static_pods::is_static(&self.model.pod) {
             let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
@@ -324,7 +336,7 @@ impl StartContainerOperation {
             })?;
         }
         let mut found =
-            read_env_and_volume_inputs(&self.host, &self.model, &self.addresses).await?;
+            read_env_and_volume_inputs(&self.kubelet, &self.model, &self.addresses).await?;
         found.services = services.list(self.model.pod.namespace());
         found.services.extend(services.get("default", "kubernetes"));
         Ok(found)
@@ -335,13 +347,13 @@ impl StartContainerOperation {
         id: &str,
         hook: &LifecycleHandler,
     ) -> Result<(), StartError> {
-        let run = hooks::run(&self.host, &self.unit, id, self.address, hook);
+        let run = hooks::run(&self.kubelet, &self.unit, id, self.address, hook);
         let end = tokio::select! {
             end = run => end,
             () = self.stop.cancelled() => return Ok(()),
         };
         let Err(error) = end else { return Ok(()) };
-        self.host.record_container_event(
+        self.kubelet.record_container_event(
             &self.model,
             &self.unit,
             EventType::Warning,
@@ -349,7 +361,7 @@ impl StartContainerOperation {
             "PostStartHook failed".to_owned(),
         );
         let kill = KillContainerOperation {
-            host: self.host.clone(),
+            host: self.kubelet.host.clone(),
             model: self.model.clone(),
             unit: self.unit.clone(),
             id: id.to_owned(),
@@ -358,13 +370,13 @@ impl StartContainerOperation {
         };
         let mut failed = self.retryable_start_error("PostStartHookError", &error);
         failed.container = kill.run().await.map(Box::new);
-        failed.retry = Some(self.host.clock.now());
+        failed.retry = Some(self.kubelet.clock.now());
         Err(failed)
     }
 
     fn record_event(&self, reason: &str, message: &str) {
         let (model, unit) = (&self.model, &self.unit);
-        self.host.record_container_event(
+        self.kubelet.record_container_event(
             model,
             unit,
             EventType::Normal,
@@ -375,7 +387,7 @@ impl StartContainerOperation {
 
     fn record_failure(&self, error: &str) {
         let message = format!("Error: {error}");
-        self.host.record_container_event(
+        self.kubelet.record_container_event(
             &self.model,
             &self.unit,
             EventType::Warning,
@@ -397,7 +409,7 @@ impl StartContainerOperation {
     fn retryable_start_error(&self, reason: &str, message: &str) -> StartError {
         StartError {
             waiting: Waiting { reason: reason.to_owned(), message: message.to_owned() },
-            retry: Some(self.host.clock.now() + RETRY),
+            retry: Some(self.kubelet.clock.now() + RETRY),
             container: None,
         }
     }
@@ -502,19 +514,23 @@ async fn read_log_tail(host: &Host, id: &str) -> String {
 }
 
 /// Releases the pod's sandbox, network and volumes. Containers are retained for their logs.
-async fn teardown(host: &Host, model: &PodModel, sandbox: Option<Container>) -> Result<(), String> {
+async fn teardown(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    sandbox: Option<Container>,
+) -> Result<(), String> {
     let uid = model.pod.uid();
     if !model.host_network() {
-        host.network.detach(uid).await.map_err(|error| format!("{error:#}"))?;
+        kubelet.network.detach(uid).await.map_err(|error| format!("{error:#}"))?;
     }
     if let Some(sandbox) = sandbox {
-        host.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
+        kubelet.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
     }
-    host.cgroups().remove_pod(uid).await;
-    volumes::manager::unmount_pod_volumes(host, uid).await.inspect_err(|error| {
-        host.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
+    kubelet.cgroups.remove_pod(uid).await;
+    volumes::manager::unmount_pod_volumes(kubelet, uid).await.inspect_err(|error| {
+        kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
     })?;
-    let pod_dir = host.config.pod_dir(uid);
+    let pod_dir = kubelet.config.pod_dir(uid);
     let clean = move || {
         // Termination message files are retained as long as their containers.
         volumes::clean(&pod_dir.join("volume-subpaths"))?;

@@ -3,7 +3,6 @@
 //! Each probe has its own task, because periods differ and a slow probe must not delay others. A task
 //! reports only changes of the result; the planner decides what follows.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -12,55 +11,12 @@ use super::{grpc_health, hooks, http_get};
 use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
-use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Host, SharedHost};
+
+pub use super::probe_types::{Outcome, ProbeKind, ProbeTarget};
 
 /// Maximum attempts per probe period if the probe cannot be run (as upstream).
 const ATTEMPTS: usize = 3;
-
-/// The kind of a container probe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ProbeKind {
-    /// Checks that the container has finished starting.
-    Startup,
-    /// Checks that the container can serve traffic.
-    Readiness,
-    /// Checks that the container does not need a restart.
-    Liveness,
-}
-
-impl ProbeKind {
-    /// Every kind of probe.
-    pub const ALL: [Self; 3] = [Self::Startup, Self::Readiness, Self::Liveness];
-
-    /// Returns the container's probe of this kind, if it has one.
-    pub fn of(self, unit: &PodContainer) -> Option<&core::Probe> {
-        match self {
-            Self::Startup => unit.spec.startup_probe.as_ref(),
-            Self::Readiness => unit.spec.readiness_probe.as_ref(),
-            Self::Liveness => unit.spec.liveness_probe.as_ref(),
-        }
-    }
-
-    pub(in crate::runtime) fn display_name(self) -> &'static str {
-        match self {
-            Self::Startup => "Startup",
-            Self::Readiness => "Readiness",
-            Self::Liveness => "Liveness",
-        }
-    }
-}
-
-/// The outcome of one probe run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The probe succeeded.
-    Success,
-    /// The probe failed, with this output.
-    Failure(String),
-    /// The probe could not be run. This counts towards neither `successThreshold` nor `failureThreshold`.
-    Error(String),
-}
 
 /// Counts consecutive outcomes against `successThreshold` and `failureThreshold`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -87,21 +43,6 @@ impl ThresholdTracker {
         self.reported = Some(good);
         Some(good)
     }
-}
-
-/// The container to probe.
-#[derive(Clone)]
-pub struct ProbeTarget {
-    /// The container's pod.
-    pub model: std::sync::Arc<PodModel>,
-    /// The container's spec.
-    pub unit: PodContainer,
-    /// The container id.
-    pub id: String,
-    /// The pod's IP.
-    pub address: Option<IpAddr>,
-    /// The time since the container started.
-    pub age: Duration,
 }
 
 /// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
@@ -276,13 +217,6 @@ pub use self::{
     ProbeTarget as Subject, ThresholdTracker as Verdict, run_once as once,
     run_periodically as watch,
 };
-
-impl ThresholdTracker {
-    #[doc(hidden)]
-    pub fn take(&mut self, good: bool, probe: &core::Probe) -> Option<bool> {
-        self.record(good, probe)
-    }
-}
 
 #[cfg(test)]
 mod tests {

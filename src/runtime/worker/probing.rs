@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::plan::{self, FailedProbe};
-use super::probes::{self, ProbeKind, ProbeTarget};
-use super::{Event, Worker};
+use super::probe_types::{ProbeKind, ProbeTarget};
+use super::{Event, Worker, probes};
 use crate::runtime::engine::State;
 use crate::runtime::pod::container_spec;
 
@@ -49,7 +49,7 @@ impl Worker {
                 if !due || kind.of(unit).is_none() || self.probers.contains_key(&key) {
                     continue;
                 }
-                let age = self.host.clock.now().duration_since(started_at);
+                let age = self.kubelet.clock.now().duration_since(started_at);
                 let subject = ProbeTarget {
                     model: self.model.clone(),
                     unit: unit.clone(),
@@ -66,10 +66,11 @@ impl Worker {
     fn start_prober(&self, kind: ProbeKind, subject: ProbeTarget) -> DropGuard {
         let (events, id) = (self.mailbox.sender.clone(), subject.id.clone());
         let (publish, mut results) = watch::channel(false);
-        let prober = probes::run_periodically(self.host.clone(), kind, subject, move |good| {
-            publish.send_replace(good);
-            kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
-        });
+        let prober =
+            probes::run_periodically(self.kubelet.host.clone(), kind, subject, move |good| {
+                publish.send_replace(good);
+                kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
+            });
         // A probe result change is reported only once, so wait for space in the pod worker's event queue
         // instead of dropping it.
         let deliver = async move {

@@ -11,8 +11,8 @@ use tokio::sync::{Notify, watch};
 
 use super::resize::order::PendingResize;
 use crate::model::predicates::is_terminal;
-use crate::reconcile::Object;
-use crate::runtime::{Host, SharedHost};
+use crate::reconcile::{Informer, Object};
+use crate::stdx::clock::SharedClock;
 
 /// A request to stop a pod and set its phase to Failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,13 +59,15 @@ struct SharedPodState {
 type PodStates = BTreeMap<String, Arc<SharedPodState>>;
 
 /// The shared state of each pod worker, by pod uid.
-#[derive(Default)]
 pub(in crate::runtime) struct PodRegistry {
-    pods: Mutex<PodStates>,
+    states: Mutex<PodStates>,
+    /// The pods bound to this node.
+    pods: Informer<core::Pod>,
+    clock: SharedClock,
 }
 
-fn list_active_pods(host: &Host, states: &PodStates) -> Vec<Arc<core::Pod>> {
-    let pods = host.pods.list("").into_iter().filter(|pod| !is_terminal(pod));
+fn list_active_pods(registry: &PodRegistry, states: &PodStates) -> Vec<Arc<core::Pod>> {
+    let pods = registry.pods.list("").into_iter().filter(|pod| !is_terminal(pod));
     let allocated = |pod: Arc<core::Pod>| match states.get(pod.uid()) {
         Some(state) => state.allocated.lock().clone(),
         // After a restart, the workers of running pods may not exist yet.
@@ -79,19 +81,19 @@ pub(super) fn was_admitted(pod: &core::Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-impl Host {
-    fn pod_states(&self) -> &Mutex<PodStates> {
-        &self.sources.pods.pods
+impl PodRegistry {
+    pub(crate) fn new(pods: Informer<core::Pod>, clock: SharedClock) -> Self {
+        Self { states: Mutex::default(), pods, clock }
     }
 
     /// Returns the admitted pods that have not finished, with their allocated resources.
     pub(crate) fn active_pods(&self) -> Vec<Arc<core::Pod>> {
-        list_active_pods(self, &self.pod_states().lock())
+        list_active_pods(self, &self.states.lock())
     }
 
     /// Whether a pod has a worker, without which it cannot be stopped.
     pub(crate) fn has_worker(&self, pod: &core::Pod) -> bool {
-        self.pod_states().lock().contains_key(pod.uid())
+        self.states.lock().contains_key(pod.uid())
     }
 
     /// Updates the stop request for a pod's worker. Returns the pod's stop progress, or `None` if it has
@@ -101,7 +103,7 @@ impl Host {
         uid: &str,
         change: impl FnOnce(&mut StopRequest),
     ) -> Option<watch::Receiver<Activity>> {
-        let state = self.pod_states().lock().get(uid).cloned()?;
+        let state = self.states.lock().get(uid).cloned()?;
         change(&mut state.request.lock());
         state.wake.notify_one();
         Some(state.activity.subscribe())
@@ -121,7 +123,7 @@ impl Host {
     }
 
     /// Stops a pod's containers without failing the pod, and waits for that. None starts again until
-    /// [`Host::resume_pod`] or a restart of the kubelet.
+    /// [`Self::resume_pod`] or a restart of the kubelet.
     pub(crate) async fn suspend_pod(&self, uid: &str, grace_seconds: i64) {
         let suspend = |request: &mut StopRequest| request.suspension_grace = Some(grace_seconds);
         if let Some(mut activity) = self.change_stop_request(uid, suspend) {
@@ -137,13 +139,13 @@ impl Host {
 
 /// A worker's entry in the [`PodRegistry`]. Dropping it releases the pod's resources.
 pub(super) struct Registration {
-    host: SharedHost,
+    registry: Arc<PodRegistry>,
     uid: String,
     state: Arc<SharedPodState>,
 }
 
 impl Registration {
-    pub(super) fn new(host: &SharedHost, uid: &str) -> Self {
+    pub(super) fn new(registry: &Arc<PodRegistry>, uid: &str) -> Self {
         let state = Arc::new(SharedPodState {
             allocated: Mutex::default(),
             request: Mutex::default(),
@@ -151,8 +153,8 @@ impl Registration {
             pending_resize: Mutex::default(),
             wake: Notify::new(),
         });
-        host.pod_states().lock().insert(uid.to_owned(), state.clone());
-        Self { host: host.clone(), uid: uid.to_owned(), state }
+        registry.states.lock().insert(uid.to_owned(), state.clone());
+        Self { registry: registry.clone(), uid: uid.to_owned(), state }
     }
 
     /// Allocates a pod's resources if the admission check passes, given the node's other active pods.
@@ -161,8 +163,8 @@ impl Registration {
         pod: &Arc<core::Pod>,
         check: impl FnOnce(&[Arc<core::Pod>]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let states = self.host.pod_states().lock();
-        let mut others = list_active_pods(&self.host, &states);
+        let states = self.registry.states.lock();
+        let mut others = list_active_pods(&self.registry, &states);
         others.retain(|other| other.uid() != self.uid);
         check(&others)?;
         self.allocate(pod);
@@ -183,7 +185,7 @@ impl Registration {
     }
 
     fn wake_deferred_resizes(&self) {
-        let states = self.host.pod_states().lock();
+        let states = self.registry.states.lock();
         let deferred = states.values().filter(|one| one.pending_resize.lock().is_some());
         deferred.for_each(|state| state.wake.notify_one());
     }
@@ -192,7 +194,7 @@ impl Registration {
     pub(super) fn set_pending_resize(&self, requested: Option<&Arc<core::Pod>>) {
         let mut pending = self.state.pending_resize.lock();
         let old = pending.take();
-        let since = old.as_ref().map_or_else(|| self.host.clock.monotonic(), |old| old.since);
+        let since = old.as_ref().map_or_else(|| self.registry.clock.monotonic(), |old| old.since);
         *pending = requested.map(|requested| PendingResize { requested: requested.clone(), since });
         drop(pending);
 
@@ -204,7 +206,7 @@ impl Registration {
 
     /// Returns the pending resizes of all pods of the node.
     pub(super) fn pending_resizes(&self) -> Vec<PendingResize> {
-        let states = self.host.pod_states().lock();
+        let states = self.registry.states.lock();
         states.values().filter_map(|state| state.pending_resize.lock().clone()).collect()
     }
 
@@ -228,7 +230,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.release();
         self.set_activity(Activity::Finished);
-        let mut states = self.host.pod_states().lock();
+        let mut states = self.registry.states.lock();
         // A replacement worker may have registered already.
         if states.get(&self.uid).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             states.remove(&self.uid);

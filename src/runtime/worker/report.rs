@@ -1,13 +1,14 @@
 //! A pod worker's API writes: status updates, and the final deletion of the pod.
 
-use super::plan;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1 as core;
+
 use super::status::{self, StatusInputs, TrueCondition};
-use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops};
+use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops, plan};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{CacheEntry, Object};
-use k8s_openapi::api::core::v1 as core;
-use std::sync::Arc;
 
 fn pods_gvr() -> Gvr {
     Gvr::new("", "v1", "pods")
@@ -28,7 +29,7 @@ impl Worker {
         {
             let generation = self.model.pod.metadata.generation;
             let condition = TrueCondition { kind: "DisruptionTarget", reason, message, generation };
-            condition.set_in(&mut status, self.host.clock.now());
+            condition.set_in(&mut status, self.kubelet.clock.now());
         }
         status
     }
@@ -48,11 +49,11 @@ impl Worker {
             sandbox: plan::is_running(sandbox)
                 && (self.sandbox_id.is_some() || self.addresses.is_empty()),
             addresses: &self.addresses,
-            host: self.host.config.ip,
+            host: self.kubelet.config.ip,
             failure,
             ended,
             first_seen: self.first_seen,
-            now: self.host.clock.now(),
+            now: self.kubelet.clock.now(),
         })
     }
 
@@ -61,7 +62,7 @@ impl Worker {
         if self.gone || self.deleting {
             return true;
         }
-        let now = self.host.clock.now();
+        let now = self.kubelet.clock.now();
         if self.writing || self.write_retry_at.is_some_and(|until| until > now) {
             return false;
         }
@@ -70,7 +71,7 @@ impl Worker {
         let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
-        if let Some(pod) = self.host.static_pods().set_status(uid, &new) {
+        if let Some(pod) = self.kubelet.static_pods.set_status(uid, &new) {
             self.handle_pod_update(CacheEntry::changed(pod));
             return true;
         }
@@ -84,7 +85,7 @@ impl Worker {
         let pod = &self.model.pod;
         tracing::trace!(%patch, "updating pod status");
         let target = Target::object(&pods_gvr(), pod.namespace(), pod.name()).sub("status");
-        let client = self.host.client.clone();
+        let client = self.kubelet.client.clone();
         self.writing = true;
         self.spawn_operation("", async move {
             let options =
@@ -105,7 +106,7 @@ impl Worker {
             Err(status) => {
                 tracing::debug!(error = %status, "failed to update pod status");
                 self.last_patch = None;
-                self.write_retry_at = Some(self.host.clock.now() + WRITE_RETRY);
+                self.write_retry_at = Some(self.kubelet.clock.now() + WRITE_RETRY);
             }
         }
     }
@@ -127,7 +128,7 @@ impl Worker {
             uid: Some(pod.uid().to_owned()),
             ..DeleteOptions::default()
         };
-        let client = self.host.client.clone();
+        let client = self.kubelet.client.clone();
         self.spawn_operation("", async move {
             OperationResult::Deleted(client.delete(&target, &options).await.map(drop))
         });
@@ -143,17 +144,17 @@ impl Worker {
             }
             Err(status) => {
                 tracing::debug!(error = %status, "failed to delete pod");
-                self.write_retry_at = Some(self.host.clock.now() + WRITE_RETRY);
+                self.write_retry_at = Some(self.kubelet.clock.now() + WRITE_RETRY);
             }
         }
     }
 
     fn release_pod_resources(&mut self) {
         let uid = self.model.pod.uid().to_owned();
-        self.host.sources.release(&uid);
-        self.host.images.forget(&uid);
-        self.host.stats.probes.remove_pod_series(&uid);
-        self.spawn_detached(ops::remove_pod_resources(self.host.clone(), uid));
+        self.kubelet.sources.release(&uid);
+        self.kubelet.images.forget(&uid);
+        self.kubelet.stats.probes.remove_pod_series(&uid);
+        self.spawn_detached(ops::remove_pod_resources(self.kubelet.host.clone(), uid));
         self.mailbox.finished.store(true, std::sync::atomic::Ordering::SeqCst);
         self.ended = true;
     }

@@ -9,8 +9,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::plan;
-use super::{RETRY, ReadySandbox};
+use super::{RETRY, ReadySandbox, plan};
 use crate::client::{Target, WriteOptions};
 use crate::object::{Gvr, meta, time};
 use crate::reconcile::{EventType, Object};
@@ -19,12 +18,12 @@ use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
 use crate::runtime::pod::env::Snapshot;
-use crate::runtime::pod::etc_files::Resolver;
+use crate::runtime::pod::etc_files::{self, Resolver};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::Placement;
-use crate::runtime::pod::{config_cache, container_spec, etc_files};
+use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::{self, Tokens, Volumes};
-use crate::runtime::{Host, SharedHost, labels};
+use crate::runtime::{Host, Kubelet, SharedKubelet, labels};
 
 /// The file in which systemd-resolved lists the name servers that it forwards to.
 const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
@@ -59,17 +58,17 @@ async fn give_up_after_stop<T>(
 
 /// Reads the current inputs of a pod's environment and volumes, except Services.
 pub(super) async fn read_env_and_volume_inputs(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     addresses: &[IpAddr],
 ) -> Result<Snapshot, String> {
     let wanted = config_cache::referenced_objects(model);
-    let found = host.sources.read(model.pod.namespace(), &wanted).await?;
+    let found = kubelet.sources.read(model.pod.namespace(), &wanted).await?;
     Ok(Snapshot {
         config_maps: found.config_maps,
         secrets: found.secrets,
         services: Vec::new(),
-        node: host.downward_api_node_info(),
+        node: kubelet.downward_api_node_info(),
         addresses: addresses.to_vec(),
     })
 }
@@ -86,31 +85,31 @@ pub(super) struct SandboxRequest {
 
 /// Sets up a pod's volumes, sandbox and network, reusing whatever already exists.
 pub(super) async fn set_up_pod(
-    host: &SharedHost,
+    kubelet: &SharedKubelet,
     model: &PodModel,
     request: SandboxRequest,
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, String> {
-    let pod_dir = host.config.pod_dir(model.pod.uid());
+    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
-    let managed = volumes::manager::wait_for_pod_mounts(host, model, stop).await?;
+    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
     let mounts = async {
-        let prepared = match wait_for_sources(host, model, stop).await {
-            Ok(()) => prepare_volumes(host, model, &[]).await,
+        let prepared = match wait_for_sources(kubelet, model, stop).await {
+            Ok(()) => prepare_volumes(kubelet, model, &[]).await,
             Err(error) if stop.is_cancelled() => return Err(error),
             Err(error) => Err(error),
         };
         prepared.inspect_err(|error| {
-            host.pod_event(model, EventType::Warning, "FailedMount", error.clone());
+            kubelet.pod_event(model, EventType::Warning, "FailedMount", error.clone());
         })
     };
     let sandbox = async {
-        let created = ensure_sandbox(host, model, request, stop).await;
+        let created = ensure_sandbox(kubelet, model, request, stop).await;
         created.inspect_err(|error| {
             // Do not emit a failure Event for a terminating pod.
             if !stop.is_cancelled() {
                 let message = format!("Failed to create pod sandbox: {error}");
-                host.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
+                kubelet.pod_event(model, EventType::Warning, "FailedCreatePodSandBox", message);
             }
         })
     };
@@ -119,12 +118,12 @@ pub(super) async fn set_up_pod(
     volumes.extend(managed);
     let (sandbox, addresses) = sandbox?;
     let text = |error: std::io::Error| format!("cannot write the pod's files: {error}");
-    write_pod_network_files(host, model, &pod_dir, &addresses).await.map_err(text)?;
+    write_pod_network_files(kubelet, model, &pod_dir, &addresses).await.map_err(text)?;
     Ok(ReadySandbox { sandbox, addresses, volumes, renew })
 }
 
 async fn ensure_sandbox(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     request: SandboxRequest,
     stop: &CancellationToken,
@@ -136,32 +135,32 @@ async fn ensure_sandbox(
         dead => {
             // The sandbox has exited, or the previous kubelet process died before starting it.
             if let Some(dead) = dead {
-                host.engine.remove(&dead.id).await.map_err(|error| error.to_string())?;
+                kubelet.engine.remove(&dead.id).await.map_err(|error| error.to_string())?;
             }
             if attempt > 0 {
-                host.cgroups().forget_driver();
+                kubelet.cgroups.forget_driver();
             }
             // A low CPU limit would slow down the start of the sandbox, so it is set afterwards.
             let initial = CgroupLimits { cpu_quota: None, ..limits };
-            let placement = Placement::prepare(host, model, &initial).await?;
+            let placement = Placement::prepare(kubelet, model, &initial).await?;
             let permit = tokio::select! {
-                permit = host.turns.sandbox() => permit,
+                permit = kubelet.turns.sandbox() => permit,
                 () = stop.cancelled() => return Err("the pod is terminating".to_owned()),
             };
-            let create = permit.run(create_sandbox(host, model, attempt, &placement));
+            let create = permit.run(create_sandbox(kubelet, model, attempt, &placement));
             let (created, ()) = tokio::join!(create, async {
                 if !model.host_network() {
-                    prepared = host.network.prepare(&pod).await;
+                    prepared = kubelet.network.prepare(&pod).await;
                 }
             });
-            let created = created.inspect_err(|_| host.cgroups().forget_driver());
+            let created = created.inspect_err(|_| kubelet.cgroups.forget_driver());
             (created.map_err(|error| error.to_string())?, true)
         }
     };
     if !is_new || limits.cpu_quota.is_some() {
         let placement = Placement::from_sandbox(&container);
-        if let Err(error) = placement.set_pod_limits(host, model, &limits).await {
-            host.cgroups().warn_once(&error);
+        if let Err(error) = placement.set_pod_limits(kubelet, model, &limits).await {
+            kubelet.cgroups.warn_once(&error);
         }
     }
     if model.host_network() {
@@ -172,7 +171,7 @@ async fn ensure_sandbox(
     };
     let netns = PathBuf::from(format!("/proc/{pid}/ns/net"));
     let attached = match prepared {
-        Ok(()) => host.network.attach(&pod, &netns, &model.host_ports()).await,
+        Ok(()) => kubelet.network.attach(&pod, &netns, &model.host_ports()).await,
         Err(error) => Err(error),
     };
     match attached {
@@ -181,7 +180,7 @@ async fn ensure_sandbox(
             // Remove a newly created sandbox, so that the retry starts clean. Keep a pre-existing
             // sandbox: its containers may be running with a working network.
             if is_new {
-                host.engine.remove(&container.id).await.ok();
+                kubelet.engine.remove(&container.id).await.ok();
             }
             Err(format!("failed to set up pod network: {error:#}"))
         }
@@ -230,12 +229,12 @@ pub(super) async fn remove_container_attempt(
 }
 
 async fn write_pod_network_files(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     pod_dir: &Path,
     addresses: &[IpAddr],
 ) -> std::io::Result<()> {
-    let domain = &host.config.cluster_domain;
+    let domain = &kubelet.config.cluster_domain;
     tokio::fs::create_dir_all(pod_dir).await?;
     let own_hosts = match model.host_network() {
         true => read_host_file("/etc/hosts".into()).await.unwrap_or_default(),
@@ -244,8 +243,8 @@ async fn write_pod_network_files(
     let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
-    let resolver = read_host_resolv_conf(host, model).await?;
-    let resolver = etc_files::resolv_conf(model, host.config.cluster_dns, domain, &resolver);
+    let resolver = read_host_resolv_conf(kubelet, model).await?;
+    let resolver = etc_files::resolv_conf(model, kubelet.config.cluster_dns, domain, &resolver);
     tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
 }
 
@@ -256,8 +255,8 @@ async fn read_host_file(path: PathBuf) -> std::io::Result<String> {
 /// Returns the resolver configuration that a pod inherits from the node. A name server on the node's
 /// loopback address is unreachable from the pod network, so the servers behind systemd-resolved replace it,
 /// or else the cluster's DNS server, which forwards to it.
-async fn read_host_resolv_conf(host: &Host, model: &PodModel) -> std::io::Result<String> {
-    match &host.options().resolv_conf {
+async fn read_host_resolv_conf(kubelet: &Kubelet, model: &PodModel) -> std::io::Result<String> {
+    match &kubelet.options.resolv_conf {
         Some(path) if path.as_os_str().is_empty() => return Ok(String::new()),
         Some(path) => {
             let describe = |error| std::io::Error::other(format!("{}: {error}", path.display()));
@@ -274,18 +273,18 @@ async fn read_host_resolv_conf(host: &Host, model: &PodModel) -> std::io::Result
     if Resolver::parse(&resolved).is_reachable_from_pods() {
         return Ok(resolved);
     }
-    Ok(host.config.cluster_dns.map_or(own, |server| resolver.resolv_conf_with_server(server)))
+    Ok(kubelet.config.cluster_dns.map_or(own, |server| resolver.resolv_conf_with_server(server)))
 }
 
 async fn prepare_volumes(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     addresses: &[IpAddr],
 ) -> Result<(Volumes, Option<Timestamp>), String> {
-    let pod_dir = host.config.pod_dir(model.pod.uid());
-    let snapshot = read_env_and_volume_inputs(host, model, addresses).await?;
-    let (tokens, renew) = request_projected_tokens(host, model).await?;
-    let (model, node_dir) = (model.clone(), host.config.data_dir.clone());
+    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
+    let snapshot = read_env_and_volume_inputs(kubelet, model, addresses).await?;
+    let (tokens, renew) = request_projected_tokens(kubelet, model).await?;
+    let (model, node_dir) = (model.clone(), kubelet.config.data_dir.clone());
     let prepare = move || {
         kubelet_dir::ensure_mounted(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
         volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(|error| error.to_string())
@@ -296,11 +295,11 @@ async fn prepare_volumes(
 
 /// Rewrites a pod's volumes with current content; returns the time of the next token renewal.
 pub(super) async fn refresh_volume_content(
-    host: SharedHost,
+    kubelet: SharedKubelet,
     model: Arc<PodModel>,
     addresses: Vec<IpAddr>,
 ) -> Result<Option<Timestamp>, String> {
-    prepare_volumes(&host, &model, &addresses).await.map(|(_, renew)| renew)
+    prepare_volumes(&kubelet, &model, &addresses).await.map(|(_, renew)| renew)
 }
 
 /// Requests tokens for all projected volumes; also returns the earliest renewal time.
@@ -398,7 +397,7 @@ mod tests {
         let limits = CgroupLimits::for_pod(&model, None);
         let request = |attempt, existing| SandboxRequest { attempt, existing, limits };
         let (sandbox, _) = ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap();
-        host.network = Arc::new(FailingNetwork);
+        Arc::get_mut(&mut host.host).unwrap().network = Arc::new(FailingNetwork);
         for (attempt, existing) in [(0, Some(sandbox.clone())), (1, None)] {
             let error =
                 ensure_sandbox(&host, &model, request(attempt, existing), &stop).await.unwrap_err();

@@ -68,13 +68,6 @@ impl StartPermit<'_> {
 #[doc(hidden)]
 pub use self::{StartLimiter as Turns, StartPermit as Turn};
 
-impl StartPermit<'_> {
-    #[doc(hidden)]
-    pub async fn spend<T>(self, work: impl Future<Output = T>) -> T {
-        self.run(work).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -96,7 +96,7 @@ impl Worker {
                 && plan::is_running(Some(container))
             {
                 self.spawn_detached(ops::stop_with_shorter_grace(
-                    self.host.clone(),
+                    self.kubelet.host.clone(),
                     container.id.clone(),
                     grace,
                 ));
@@ -114,12 +114,12 @@ impl Worker {
         if self.has_ended_for_good() {
             return None;
         }
-        if deadline > self.host.clock.now() {
+        if deadline > self.kubelet.clock.now() {
             return Some(deadline);
         }
         let message = "Pod was active on the node longer than the specified deadline".to_owned();
         let model = &self.model;
-        self.host.pod_event(model, EventType::Normal, "DeadlineExceeded", message.clone());
+        self.kubelet.pod_event(model, EventType::Normal, "DeadlineExceeded", message.clone());
         self.failure = Some(("DeadlineExceeded".to_owned(), message));
         self.cancel_starts.cancel();
         None

@@ -8,8 +8,8 @@ use bollard::models::{Runtime, SystemInfo};
 use prost::Message;
 use serde::Deserialize;
 
-use crate::runtime::csi::grpc;
 use crate::runtime::engine::{EngineFeatures, Limitation};
+use crate::runtime::grpc;
 
 /// The type of containerd's plug-ins that store layers.
 const SNAPSHOTTER: &str = "io.containerd.snapshotter.v1";

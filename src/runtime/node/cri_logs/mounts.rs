@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::READER_LABEL;
-use crate::runtime::Host;
+use crate::runtime::Kubelet;
 use crate::runtime::engine::{ContainerSpec, Mount, Propagation};
 use crate::runtime::pod::model::{PodContainer, PodModel};
 
@@ -20,13 +20,13 @@ struct HostMount {
 
 /// Mounts the copies over the container's view of `/var/log/pods`, if it could not follow the links there.
 pub(in crate::runtime) async fn mount_if_needed(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
     spec: &mut ContainerSpec,
 ) -> io::Result<()> {
-    let Some(cri_logs) = host.cri_logs() else { return Ok(()) };
-    let docker_logs = Path::new(&host.engine_info.read().root).join("containers");
+    let Some(cri_logs) = kubelet.cri_logs() else { return Ok(()) };
+    let docker_logs = Path::new(&kubelet.engine_info.read().root).join("containers");
 
     let copies = cri_logs.layout.pods();
     if add_mounts(&host_mounts(model, unit), &docker_logs, &copies, &mut spec.mounts) {

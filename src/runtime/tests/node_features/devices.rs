@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
 use super::*;
-use crate::runtime::csi::grpc::{self, encode_frame};
 use crate::runtime::devices::messages::*;
+use crate::runtime::grpc::{self, encode_frame};
 
 const RESOURCE: &str = "example.com/widget";
 
@@ -114,7 +114,7 @@ async fn register(node_dir: &Path, version: &str) -> Result<(), String> {
 }
 
 impl Fixture {
-    async fn wait_for_widgets(&self, host: &SharedHost, capacity: &str, allocatable: &str) {
+    async fn wait_for_widgets(&self, host: &SharedKubelet, capacity: &str, allocatable: &str) {
         // Admission reads the kubelet's cached copy of the Node.
         self.wait_until(|_| {
             let node = host.nodes.get("", "n1").map(|node| node.to_value()).unwrap_or_default();

@@ -3,9 +3,9 @@
 use super::*;
 use crate::runtime::eviction::{Observation, Signal};
 
-fn set_available(host: &SharedHost, signal: Signal, available: i64) {
+fn set_available(host: &SharedKubelet, signal: Signal, available: i64) {
     let observed = Observation { available, capacity: 1000 };
-    host.eviction().fake_signals.lock().insert(signal, observed);
+    host.eviction.fake_signals.lock().insert(signal, observed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn a_pod_is_not_evicted_until_it_has_a_worker() {
     let host = fixture.start_node_with_flags(flags);
     set_available(&host, Signal::Pids, 499);
     sleep_seconds(60).await;
-    assert_eq!(host.active_pods().len(), 1);
+    assert_eq!(host.workers.active_pods().len(), 1);
     let events = fixture.event_messages();
     assert!(!events.iter().any(|event| event.starts_with("Evict")), "{events:#?}");
     fixture.engine.set_unreachable(false);

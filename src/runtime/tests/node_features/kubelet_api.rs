@@ -2,7 +2,7 @@
 
 use super::*;
 
-async fn get_json(host: &SharedHost, path: &str) -> Value {
+async fn get_json(host: &SharedKubelet, path: &str) -> Value {
     serde_json::from_str(&kubelet_get(host, path).await.unwrap()).unwrap()
 }
 

@@ -17,10 +17,10 @@ impl Fixture {
         Self::with_clock(TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap()))
     }
 
-    fn start_node_with_flags(&self, flags: &str) -> SharedHost {
-        let node = self.build_node(&Tasks::new(), self.client.clone());
-        node.set_options(parse_flags(flags).unwrap());
-        let host = node.host.clone();
+    fn start_node_with_flags(&self, flags: &str) -> SharedKubelet {
+        let options = parse_flags(flags).unwrap();
+        let node = self.build_node_with_options(&Tasks::new(), self.client.clone(), options);
+        let host = node.kubelet.clone();
         node.start();
         host
     }
@@ -53,8 +53,8 @@ async fn sleep_seconds(seconds: u64) {
 }
 
 /// Returns the body of a response of the kubelet API.
-async fn kubelet_get(host: &SharedHost, path: &str) -> Result<String, crate::object::Status> {
+async fn kubelet_get(host: &SharedKubelet, path: &str) -> Result<String, crate::object::Status> {
     let request = Request::get(path).body(full_body("")).unwrap();
-    let body = crate::runtime::server::handle(host, request).await?.into_body();
+    let body = crate::runtime::server::route(host, request).await?.into_body();
     Ok(String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap())
 }

@@ -30,7 +30,7 @@ impl Fixture {
         dir
     }
 
-    async fn assert_pod_waits(&self, host: &SharedHost, pod: &str) {
+    async fn assert_pod_waits(&self, host: &SharedKubelet, pod: &str) {
         self.create_pod(pod, pod_with_claim()).await;
         wait_for_gauge(self, host, 1).await;
         self.wait_for_event("is missing: restore it").await;
@@ -39,12 +39,12 @@ impl Fixture {
     }
 }
 
-async fn wait_for_gauge(fixture: &Fixture, host: &SharedHost, value: u8) {
+async fn wait_for_gauge(fixture: &Fixture, host: &SharedKubelet, value: u8) {
     let sample = format!("{GAUGE} {value}");
     fixture
         .wait_until(|_| {
             let mut text = String::new();
-            host.volume_manager().data_guard.write_metrics(&mut text);
+            host.volumes.data_guard.write_metrics(&mut text);
             text.contains(&sample)
         })
         .await;

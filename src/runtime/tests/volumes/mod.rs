@@ -106,16 +106,16 @@ impl Fixture {
         .await;
     }
 
-    fn start_kubelet(&self) -> SharedHost {
+    fn start_kubelet(&self) -> SharedKubelet {
         let node = self.build_node(&Tasks::new(), self.client.clone());
-        let host = node.host.clone();
+        let host = node.kubelet.clone();
         node.start();
         host
     }
 }
 
 /// The value of one of the claim's `kubelet_volume_stats_` metrics.
-async fn volume_metric_value(host: &SharedHost, name: &str) -> u64 {
+async fn volume_metric_value(host: &SharedKubelet, name: &str) -> u64 {
     let series = format!("_{name}{{namespace=\"default\",persistentvolumeclaim=\"web-v\"}} ");
     for _ in 0..2000 {
         if let [_, rest] =

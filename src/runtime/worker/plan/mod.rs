@@ -14,6 +14,8 @@ use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
+pub use super::attempt::attempt_of;
+
 /// The initial CrashLoopBackOff delay (as upstream).
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// The maximum CrashLoopBackOff delay.
@@ -199,12 +201,6 @@ fn next_attempt_number(state: &PodState<'_>, name: &str) -> u32 {
             None => 0,
         },
     }
-}
-
-/// Returns the attempt number in a container's label.
-pub fn attempt_of(container: &Container) -> u32 {
-    let label = container.labels.get(labels::ATTEMPT);
-    label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns a container's exit code, if it has exited.

@@ -26,7 +26,8 @@ use crate::model::predicates::pod_quantities;
 use crate::object::pod_resources::ResourceField;
 use crate::reconcile::EventType;
 use crate::runtime::cgroups::CgroupLimits;
-use crate::runtime::pod::admission::{self, Shortage};
+use crate::runtime::node::cached::cached_node;
+use crate::runtime::pod::admission::Shortage;
 use crate::runtime::pod::allocation::Allocation;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
@@ -136,14 +137,14 @@ impl Worker {
     }
 
     fn allocated_limits(&self, model: &PodModel) -> CgroupLimits {
-        CgroupLimits::for_pod(model, self.host.options().cgroups.pod_max_pids)
+        CgroupLimits::for_pod(model, self.kubelet.options.cgroups.pod_max_pids)
     }
 
     pub(super) async fn restore_resize_checkpoint(&mut self) {
         if self.attempts.is_empty() {
             return;
         }
-        let Some(checkpoint) = Checkpoint::read(&self.host, &self.model).await else { return };
+        let Some(checkpoint) = Checkpoint::read(&self.kubelet, &self.model).await else { return };
         let pod = self.resize.requested.take().unwrap_or_else(|| self.model.pod.clone());
         (self.resize.accepted, self.resize.outdated) = (checkpoint.accepted, checkpoint.outdated);
         let allocated = self.resize.keep_allocation(&checkpoint.allocation, pod);
@@ -195,7 +196,7 @@ impl Worker {
     }
 
     fn try_accept_resize(&mut self, requested: Arc<core::Pod>) {
-        let node = admission::cached_node(&self.host);
+        let node = cached_node(&self.kubelet, &self.kubelet.options);
         let pending = self.registration.pending_resizes();
         let allocated = self.registration.try_allocate(&requested, |others| {
             let shortage =
@@ -295,7 +296,7 @@ impl Worker {
             return;
         }
         let operation = ResizeOperation {
-            host: self.host.clone(),
+            kubelet: self.kubelet.clone(),
             model: self.model.clone(),
             placement: self.sandbox.as_ref().map(Placement::from_sandbox).unwrap_or_default(),
             in_place,
@@ -320,7 +321,7 @@ impl Worker {
         self.resize.outdated.retain(|name, _| !outcome.updated.contains(name));
         let pod = self.model.pod.clone();
         if let Some(error) = outcome.error {
-            self.resize.retry_at = Some(self.host.clock.now() + RETRY);
+            self.resize.retry_at = Some(self.kubelet.clock.now() + RETRY);
             if self.resize.error.is_none() {
                 self.record_resize_event(&pod, "ResizeError", "error", Some(&error));
                 self.resize.error = Some(error);
@@ -352,7 +353,7 @@ impl Worker {
             summary["error"] = error.into();
         }
         let kind = if error.is_some() { EventType::Warning } else { EventType::Normal };
-        self.host.pod_event(&self.model, kind, reason, format!("Pod resize {step}: {summary}"));
+        self.kubelet.pod_event(&self.model, kind, reason, format!("Pod resize {step}: {summary}"));
     }
 
     /// Adds to a pod's status the resize conditions, pod-level resources and resources of containers not
@@ -393,7 +394,7 @@ impl Worker {
             });
         for (kind, condition) in [(PENDING, pending), (IN_PROGRESS, in_progress)] {
             match condition.filter(|_| !self.has_ended_for_good()) {
-                Some(condition) => condition.set_in(status, self.host.clock.now()),
+                Some(condition) => condition.set_in(status, self.kubelet.clock.now()),
                 None => {
                     status.conditions.iter_mut().for_each(|all| all.retain(|one| one.type_ != kind))
                 }

@@ -14,7 +14,7 @@ use crate::runtime::pod::allocation::Allocation;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::{ContainerResources, container_cgroup_settings};
-use crate::runtime::{Host, SharedHost};
+use crate::runtime::{Host, Kubelet, SharedKubelet};
 
 /// A container that was started before a resize and does not have the allocated resources yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,8 +56,8 @@ impl Checkpoint {
         host.config.pod_dir(model.pod.uid()).join("resources.json")
     }
 
-    pub(super) async fn read(host: &Host, model: &PodModel) -> Option<Self> {
-        serde_json::from_slice(&tokio::fs::read(Self::path(host, model)).await.ok()?).ok()
+    pub(super) async fn read(kubelet: &Kubelet, model: &PodModel) -> Option<Self> {
+        serde_json::from_slice(&tokio::fs::read(Self::path(kubelet, model)).await.ok()?).ok()
     }
 
     async fn write(&self, host: &Host, model: &PodModel) -> anyhow::Result<()> {
@@ -83,7 +83,7 @@ pub(in crate::runtime::worker) struct ResizeOutcome {
 
 /// One attempt to apply a resize to the pod's cgroups. It can be repeated after a failure or a crash.
 pub(super) struct ResizeOperation {
-    pub host: SharedHost,
+    pub kubelet: SharedKubelet,
     pub model: Arc<PodModel>,
     pub placement: Placement,
     pub checkpoint: Checkpoint,
@@ -108,17 +108,17 @@ impl ResizeOperation {
     /// Applies the resize. The pod cgroup's limits are raised first and lowered last, because container
     /// limits cannot exceed them.
     async fn apply(&mut self, updated: &mut Vec<String>) -> anyhow::Result<()> {
-        let (host, model) = (&self.host, &self.model);
-        self.checkpoint.write(host, model).await?;
+        let (kubelet, model) = (&self.kubelet, &self.model);
+        self.checkpoint.write(kubelet, model).await?;
         for (unit, container, actual) in &self.in_place {
             self.check_container_memory(unit, container, actual).await?;
         }
-        self.placement.set_pod_limits(host, model, &self.interim_limits).await?;
+        self.placement.set_pod_limits(kubelet, model, &self.interim_limits).await?;
         for (unit, container, _) in &self.in_place {
-            let settings = container_cgroup_settings(model, unit, &host.machine);
-            host.engine.update(&container.id, &settings).await?;
+            let settings = container_cgroup_settings(model, unit, &kubelet.machine);
+            kubelet.engine.update(&container.id, &settings).await?;
             let memory_limit = ContainerResources::new(model, unit).memory_limit;
-            if cgroups::needs_memory_options(host, memory_limit) {
+            if cgroups::needs_memory_options(kubelet, memory_limit) {
                 cgroups::set_container_memory_options(container, memory_limit).await;
             }
             self.checkpoint.outdated.remove(unit.name());
@@ -126,10 +126,10 @@ impl ResizeOperation {
         }
         if let Some(limits) = &self.final_limits {
             self.check_pod_memory(limits).await?;
-            self.placement.set_pod_limits(host, model, limits).await?;
+            self.placement.set_pod_limits(kubelet, model, limits).await?;
             self.checkpoint.accepted = None;
         }
-        self.checkpoint.write(host, model).await
+        self.checkpoint.write(kubelet, model).await
     }
 
     async fn check_container_memory(
@@ -142,14 +142,14 @@ impl ResizeOperation {
         if limit == 0 || (1..=limit).contains(&actual.memory_limit) {
             return Ok(());
         }
-        let used = self.host.engine.usage(&container.id).await?.working_set;
+        let used = self.kubelet.engine.usage(&container.id).await?.working_set;
         check_memory_limit(&format!("container {:?}", unit.name()), limit, used)
     }
 
     async fn check_pod_memory(&self, limits: &CgroupLimits) -> anyhow::Result<()> {
         let lowered = limits.memory.filter(|_| limits.memory != self.interim_limits.memory);
         let (Some(limit), Some(cgroup)) =
-            (lowered, self.host.cgroups().pod_cgroup(&self.model.pod))
+            (lowered, self.kubelet.cgroups.pod_cgroup(&self.model.pod))
         else {
             return Ok(());
         };

@@ -1,0 +1,104 @@
+//! The image manager's state, which all pulls, imports and collections share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard, RwLock};
+
+use super::account_cache::AccountCache;
+use super::options::ImageOptions;
+use super::records::PullRecords;
+use crate::stdx::clock::SharedClock;
+
+/// Initial backoff after a failed pull (as upstream).
+pub(super) const PULL_DELAY: Duration = Duration::from_secs(10);
+
+/// Maximum backoff after a failed pull.
+const PULL_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum number of tracked pull failures; the oldest is evicted first.
+const FAILURES_MAX: usize = 4096;
+
+struct PullFailure {
+    delay: Duration,
+    pub(super) since: Timestamp,
+    pub(super) error: String,
+}
+
+/// The image manager's state: pull backoff by pod and image, pulls in progress, and pulled images.
+pub struct Images {
+    pub(super) options: ImageOptions,
+    pub(super) clock: SharedClock,
+    failures: Mutex<BTreeMap<(String, String), PullFailure>>,
+    /// One lock for each image that is being pulled or waited for.
+    pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    pub(super) records: PullRecords,
+    /// Write-locked while image archives are being imported from `images/`.
+    pub(super) importing: RwLock<()>,
+    /// Guards the extracted image volumes: read-locked during volume setup, write-locked during garbage
+    /// collection.
+    pub(super) volume_store: Arc<RwLock<()>>,
+    /// Triggers an image garbage collection.
+    pub(super) collect: Notify,
+    pub(super) accounts: AccountCache,
+}
+
+impl Images {
+    /// Creates an image pull tracker with no recorded failures.
+    pub fn new(clock: SharedClock) -> Self {
+        Self::with_options(clock, ImageOptions::default())
+    }
+
+    pub(in crate::runtime) fn with_options(clock: SharedClock, options: ImageOptions) -> Self {
+        Self {
+            options,
+            clock,
+            failures: Mutex::default(),
+            pulls: Mutex::default(),
+            records: PullRecords::default(),
+            importing: RwLock::default(),
+            volume_store: Arc::default(),
+            collect: Notify::new(),
+            accounts: AccountCache::default(),
+        }
+    }
+
+    /// Locks an image for pulling, so that pods that start together pull it only once.
+    pub(super) async fn lock_pull(&self, image: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut pulls = self.pulls.lock();
+            pulls.retain(|_, lock| Arc::strong_count(lock) > 1);
+            pulls.entry(image.to_owned()).or_default().clone()
+        };
+        lock.lock_owned().await
+    }
+
+    pub(super) fn current_backoff(&self, key: &(String, String)) -> Option<(Timestamp, String)> {
+        let failures = self.failures.lock();
+        let failure = failures.get(key)?;
+        let until = failure.since + failure.delay;
+        (self.clock.now() < until).then(|| (until, failure.error.clone()))
+    }
+
+    pub(super) fn record_failure(&self, key: (String, String), error: String) {
+        let mut failures = self.failures.lock();
+        let delay = failures.get(&key).map_or(PULL_DELAY, |known| known.delay * 2);
+        let since = self.clock.now();
+        failures.insert(key, PullFailure { delay: delay.min(PULL_DELAY_MAX), since, error });
+        if failures.len() > FAILURES_MAX {
+            let oldest = failures.iter().min_by_key(|(_, failure)| failure.since);
+            if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
+                failures.remove(&oldest);
+            }
+        }
+    }
+
+    /// Clears a deleted pod's image pull backoff, and triggers garbage collection of its image volumes.
+    pub fn forget(&self, uid: &str) {
+        self.collect.notify_one();
+        self.failures.lock().retain(|(owner, _), _| owner != uid);
+    }
+}

@@ -1,0 +1,232 @@
+//! Builds a kubelet and starts its tasks.
+//!
+//! `state` has what the tasks share. `engine_watch` feeds `sync_loop`, which runs one worker per pod and
+//! has `orphans` clean up after deleted pods.
+
+mod engine_watch;
+mod orphans;
+mod state;
+mod sync_loop;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1 as core;
+use tokio::sync::{mpsc, watch};
+
+use self::engine_watch::watch_engine;
+use self::state::JobMetrics;
+use self::sync_loop::{SyncLoop, Workers};
+use super::engine::SharedEngine;
+use super::images::Images;
+use super::node::log_links::LogLinks;
+use super::options::KubeletOptions;
+use super::pod::config_cache::{ConfigCache, OnChange};
+use super::server;
+use super::server::listener::{self, Listener};
+use super::static_pods::{self, ManifestSource};
+use super::worker::Event;
+use super::worker::start_limiter::StartLimiter;
+use super::{Host, NodeConfig, node, volumes};
+use crate::client::SharedClient;
+use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
+use crate::model::container_logs::ContainerLogs;
+use crate::reconcile::{Informer, Informers, Recorder};
+use crate::stdx::backoff::Backoff;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::{Policy, Tasks};
+
+#[cfg(test)]
+pub(super) use engine_watch::RELIST_INTERVAL;
+pub(super) use state::{Kubelet, SharedKubelet};
+
+/// Capacity of the channel from the engine watcher to the sync loop.
+const ENGINE_EVENTS_MAX: usize = 4096;
+/// Backoff for reconnecting to the engine.
+const ENGINE_RETRY: Policy =
+    Policy::Restart(Backoff::new(Duration::from_millis(100), Duration::from_secs(2)));
+
+/// Everything that the operator has configured for a kubelet.
+pub(crate) struct Settings {
+    pub config: NodeConfig,
+    pub options: KubeletOptions,
+    /// Where `local-path` volumes are stored.
+    pub storage_dir: PathBuf,
+    /// The certificate that `kube-root-ca.crt` normally has.
+    pub cluster_ca: Option<String>,
+}
+
+impl Settings {
+    /// Returns the default settings of a node.
+    pub(super) fn new(config: NodeConfig) -> Self {
+        let storage_dir = config.data_dir.join(volumes::STORAGE);
+        Self { config, options: KubeletOptions::default(), storage_dir, cluster_ca: None }
+    }
+}
+
+/// The other components that a kubelet works with.
+pub(crate) struct Dependencies<'a> {
+    /// A client with the node's identity.
+    pub client: SharedClient,
+    /// The source of the Service and Node informers, which other components share.
+    pub informers: &'a Informers,
+    pub engine: SharedEngine,
+    pub network: SharedPodNetwork,
+    pub clock: SharedClock,
+    /// The kubelet uses this supervisor itself, not a child, so that its shutdown also waits for the
+    /// kubelet's tasks.
+    pub tasks: &'a Tasks,
+}
+
+/// A kubelet that has been built and not yet started.
+pub struct Node {
+    pub(super) kubelet: SharedKubelet,
+    workers: Workers,
+    /// The pods that the API binds to this node, including mirror pods.
+    api_pods: Informer<core::Pod>,
+    log_links: Option<LogLinks>,
+    container_logs: ContainerLogs,
+    manifests: Option<ManifestSource>,
+}
+
+/// Returns the callback that tells a pod's worker about a change to one of its ConfigMaps or Secrets.
+fn notify_worker(workers: Workers) -> OnChange {
+    Arc::new(move |uid: &str| {
+        if let Some(mailbox) = workers.lock().get(uid) {
+            mailbox.send(Event::Sources);
+        }
+    })
+}
+
+impl Node {
+    /// Builds a kubelet without starting it. Fails if the machine's capacity cannot be read.
+    pub(crate) fn new(settings: Settings, dependencies: Dependencies<'_>) -> anyhow::Result<Self> {
+        let Settings { config, options, storage_dir, cluster_ca } = settings;
+        let Dependencies { client, informers, engine, network, clock, tasks } = dependencies;
+
+        std::fs::create_dir_all(config.data_dir.join("pods"))?;
+        let machine = node::machine(&config.data_dir)?;
+
+        let workers = Workers::default();
+        let sources =
+            ConfigCache::new(client.clone(), tasks.clone(), notify_worker(workers.clone()));
+        let recorder = Recorder::new(client.clone(), clock.clone(), tasks, "kubelet", &config.name);
+        let selector = format!("spec.nodeName={}", config.name);
+        let api_pods = Informer::<core::Pod>::start(tasks, client.clone(), "", "", &selector);
+
+        let host = Host {
+            services: informers.of(),
+            pods: Informer::detached(),
+            nodes: informers.selected("", &format!("metadata.name={}", config.name)),
+            sources: sources.with_cluster_ca(cluster_ca),
+            images: Images::with_options(clock.clone(), options.images.clone()),
+            turns: StartLimiter::new(usize::try_from(machine.cpus).unwrap_or(1)),
+            engine_info: Default::default(),
+            stats: Default::default(),
+            tasks: tasks.clone(),
+            config,
+            client,
+            engine,
+            network,
+            clock,
+            recorder,
+            machine,
+        };
+        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, storage_dir, informers.of()));
+        static_pods::merge_pod_sources(&kubelet, &api_pods);
+
+        let container_logs = ContainerLogs::new(kubelet.pods.clone());
+        Ok(Self { kubelet, workers, api_pods, log_links: None, container_logs, manifests: None })
+    }
+
+    /// Adds the metrics of another Prometheus job to the kubelet's `/metrics`.
+    pub(crate) fn add_job_metrics(
+        &self,
+        job: &'static str,
+        write: impl Fn(&mut String) + Send + Sync + 'static,
+    ) {
+        self.kubelet.other_metrics.lock().push(JobMetrics { job, write: Box::new(write) });
+    }
+
+    /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
+    pub fn streams(&self) -> SharedNodeStreams {
+        Arc::new(server::LocalNode::for_kubelet(self.kubelet.clone()))
+    }
+
+    /// Serves the kubelet API on a TLS port, in addition to in-process access.
+    pub fn listen(&self, listener: Listener) {
+        listener::serve(&self.kubelet, listener);
+    }
+
+    /// Adds another component's metrics, in the Prometheus text format, to the kubelet's `/metrics`.
+    pub(crate) fn add_metrics(&self, write: impl Fn(&mut String) + Send + Sync + 'static) {
+        self.add_job_metrics(super::stats::KUBELET_JOB, write);
+    }
+
+    /// Enables the container log symlinks under `/var/log/pods` and `/var/log/containers`.
+    pub(crate) fn with_log_links(self, links: LogLinks) -> Self {
+        Self { log_links: Some(links), ..self }
+    }
+
+    /// Returns the containers' log files. They are published only with [`Node::with_log_links`].
+    pub(crate) fn container_logs(&self) -> ContainerLogs {
+        self.container_logs.clone()
+    }
+
+    /// Returns the pods of this node, with static pods in place of their mirror pods.
+    pub(crate) fn pods(&self) -> Informer<core::Pod> {
+        self.kubelet.pods.clone()
+    }
+
+    /// Delays shutdowns of the host until the pods have stopped.
+    pub(crate) fn enable_graceful_shutdown(&self) {
+        super::shutdown::start(&self.kubelet);
+    }
+
+    /// Enables static pods.
+    pub(crate) fn with_static_pods(self, source: ManifestSource) -> Self {
+        Self { manifests: Some(source), ..self }
+    }
+
+    /// Starts the kubelet's tasks. They stop with the supervisor passed to [`Node::build`].
+    pub fn start(self) {
+        let kubelet = self.kubelet;
+        if self.log_links.is_some() {
+            kubelet.start_cri_logs(self.container_logs.clone());
+        }
+
+        let (health_sender, health) =
+            watch::channel(Err("container runtime status check may not have completed yet".into()));
+        let (sender, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
+        let health_sender = Arc::new(health_sender);
+        let links = self.log_links.map(|links| (links, self.container_logs));
+        let shared = kubelet.clone();
+        kubelet.tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
+            let kubelet = shared.clone();
+            let health_sender = health_sender.clone();
+            let sender = sender.clone();
+            let links = links.clone();
+            async move { watch_engine(&kubelet, &health_sender, &sender, links.as_ref()).await }
+        });
+
+        super::devices::start(&kubelet);
+        node::start_heartbeats(&kubelet, health);
+        static_pods::start(&kubelet, &self.api_pods, self.manifests);
+        super::cgroups::start(&kubelet);
+        super::images::start(&kubelet);
+        super::eviction::start(&kubelet);
+        volumes::manager::start(&kubelet);
+
+        let sync_loop = SyncLoop::new(kubelet.clone(), self.workers);
+        let stop = kubelet.tasks.stop_token();
+        kubelet.tasks.spawn_once("kubelet", async move {
+            tokio::select! {
+                // Check shutdown first, so that a stopped worker is not mistaken for a crashed one.
+                biased;
+                () = stop.cancelled() => {}
+                () = sync_loop.run(engine_updates) => {}
+            }
+        });
+    }
+}
