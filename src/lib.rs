@@ -129,7 +129,7 @@
 //! - **Controllers and the scheduler** cache `reconcile::CachedPod`, in which replicas share their spec. They
 //!   find pods through indexes, and batch their writes under load (`reconcile::batching`).
 //! - **Memory**: objects that no longer change are held as differences from a similar one
-//!   (`store::state::stored`). An idle tunnel has no HTTP/2 state (`membership::tunnel::sessions`).
+//!   (`store::stored`). An idle tunnel has no HTTP/2 state (`membership::tunnel::sessions`).
 //! - **Frequent writes** of statuses, Leases and bindings decode only the fields that they change
 //!   (`api::handlers::write::partial`).
 //! - **Fairness**: `api::flow_control` queues requests by FlowSchema, and `api::pacer` shares the CPU.
@@ -147,7 +147,7 @@
 //! | form | where | why |
 //! |---|---|---|
 //! | JSON bytes | [`store`], watches, responses | encoded once, and shared by all readers |
-//! | differences from another pod's bytes | `store::state::stored` | saves memory in a large cluster |
+//! | differences from another pod's bytes | `store::stored` | saves memory in a large cluster |
 //! | a JSON value | [`api`], [`object`] | one codec, patcher and field manager for all kinds |
 //! | only the changed fields | `api::handlers::write::partial` | statuses and bindings are most writes |
 //! | `k8s_openapi`'s `Pod` | controllers' writes, [`runtime`] | typed, but more than 10 KB |

@@ -1,5 +1,9 @@
 //! Checks project rules that the compiler cannot: layers, module docs, banned calls and lengths.
 
+mod cycles;
+mod imports;
+mod one_of_each;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -41,7 +45,19 @@ const OWNED: &[(&str, &[&str], &str)] = &[
     ("tantivy::", &["logging/index/"], "logging::index"),
     ("tonic::", &["etcd/"], "the etcd endpoint"),
     ("rtnetlink", &["net/"], "the PodNetwork trait"),
-    ("warp::", &["api/server/", "api/server_info.rs", "runtime/server/mod.rs"], "the route table"),
+    (
+        "warp::",
+        &[
+            "api/",
+            "runtime/server/",
+            "dashboard/",
+            "monitoring/",
+            "logging/",
+            "membership/",
+            "client/service",
+        ],
+        "the server that owns the route",
+    ),
     (
         "serde_yaml::",
         &["object/schema", "config.rs", "roles/", "ctl/"],
@@ -83,6 +99,29 @@ fn sources() -> Vec<(String, String)> {
     paths.iter().map(|path| (short(path), fs::read_to_string(path).unwrap())).collect()
 }
 
+/// Whether a file is compiled only for tests.
+fn is_test_file(path: &str) -> bool {
+    let mut segments = path.trim_end_matches(".rs").split('/');
+    segments.any(|it| it.ends_with("tests") || ["testing", "fuzz"].contains(&it))
+}
+
+fn without_tests(text: &str) -> &str {
+    let starts = ["mod tests {", "pub(crate) mod tests {", "pub(super) mod tests {"];
+    let found = starts.iter().filter_map(|start| text.find(&format!("#[cfg(test)]\n{start}")));
+    &text[..found.min().unwrap_or(text.len())]
+}
+
+/// Like [`sources`], without the tests.
+fn product_code() -> Vec<(String, String)> {
+    let files = sources().into_iter().filter(|(path, _)| !is_test_file(path));
+    files.map(|(path, text)| (path, without_tests(&text).to_owned())).collect()
+}
+
+/// Whether a file holds the adapters that keep a folder's released items working.
+fn is_adapter(path: &str) -> bool {
+    path.split('/').nth(1).is_some_and(|name| name.trim_end_matches(".rs") == "compat")
+}
+
 fn report(errors: Vec<String>) {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
@@ -100,6 +139,12 @@ fn imports_go_downward_only() {
             errors.push(format!("{path}: {own} is in no layer"));
             continue;
         };
+
+        // Its released modules have moved up to `model`.
+        if path == "reconcile/compat.rs" {
+            continue;
+        }
+
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             for used in code.split("crate::").skip(1) {
@@ -121,6 +166,23 @@ fn imports_go_downward_only() {
 fn every_file_has_module_docs() {
     let undocumented = |(path, text): (String, String)| (!text.starts_with("//! ")).then_some(path);
     report(sources().into_iter().filter_map(undocumented).collect());
+}
+
+#[test]
+fn modules_have_one_style() {
+    let mut errors = Vec::new();
+
+    for (path, text) in sources() {
+        // The top-level layout is fixed, and has `config.rs`.
+        if root().join("src").join(path.trim_end_matches(".rs")).is_dir() && path != "config.rs" {
+            errors.push(format!("{path}: a module with a folder is that folder's mod.rs"));
+        }
+        if text.contains("super::super") {
+            errors.push(format!("{path}: write a path from `crate` instead of super::super"));
+        }
+    }
+
+    report(errors);
 }
 
 #[test]
@@ -168,8 +230,7 @@ fn function_name(line: &str) -> Option<&str> {
 
 /// Returns a message for the file, and for each of its functions, that has too many lines of code.
 fn length_errors(path: &str, text: &str) -> Vec<String> {
-    let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or("");
-    let code: Vec<&str> = without_tests.lines().filter(|line| is_code(line)).collect();
+    let code: Vec<&str> = without_tests(text).lines().filter(|line| is_code(line)).collect();
 
     let mut errors = Vec::new();
     if code.len() > LINES_MAX {

@@ -1,0 +1,87 @@
+//! Files that depend on each other must be few, and in one folder: a reader has to understand them together.
+
+use std::collections::BTreeSet;
+
+use super::imports::{self, Graph};
+use super::{is_adapter, product_code, report};
+
+const CYCLE_FILES_MAX: usize = 25;
+
+fn reachable<'a>(graph: &'a Graph, start: &'a str) -> BTreeSet<&'a str> {
+    let mut seen = BTreeSet::from([start]);
+    let mut pending = vec![start];
+
+    while let Some(file) = pending.pop() {
+        let used = graph.get(file).into_iter().flatten().map(String::as_str);
+        pending.extend(used.filter(|next| seen.insert(next)));
+    }
+    seen
+}
+
+/// Returns the groups in which each file depends, perhaps indirectly, on all the others.
+fn cycles(graph: &Graph) -> BTreeSet<Vec<&str>> {
+    let reach: std::collections::BTreeMap<_, _> =
+        graph.keys().map(|file| (file.as_str(), reachable(graph, file))).collect();
+
+    let mut cycles = BTreeSet::new();
+    for (file, reached) in &reach {
+        let leads_back = |other: &&str| reach.get(other).is_some_and(|its| its.contains(file));
+        cycles.insert(reached.iter().copied().filter(leads_back).collect::<Vec<_>>());
+    }
+
+    cycles.retain(|files| files.len() > 1);
+    cycles
+}
+
+/// Returns `api/admission` for anything below it, and `api` for the files directly in `api/`.
+fn folder(file: &str) -> String {
+    let directory = file.rsplit_once('/').map_or(file.trim_end_matches(".rs"), |(it, _)| it);
+    directory.split('/').take(2).collect::<Vec<_>>().join("/")
+}
+
+fn cycle_errors(graph: &Graph) -> Vec<String> {
+    let mut errors = Vec::new();
+
+    for files in cycles(graph) {
+        let folders: BTreeSet<String> = files.iter().map(|file| folder(file)).collect();
+        if folders.len() == 1 && files.len() <= CYCLE_FILES_MAX {
+            continue;
+        }
+
+        let mut error = format!("{}: a cycle of {} files in {folders:?}", files[0], files.len());
+        for file in &files {
+            let used = graph[*file].iter().filter(|used| files.contains(&used.as_str()));
+            error += &format!("\n  {file} uses {}", Vec::from_iter(used.cloned()).join(" "));
+        }
+        errors.push(error);
+    }
+
+    errors
+}
+
+#[test]
+#[ignore = "controllers, scheduler, reconcile, roles and config still have such cycles"]
+fn import_cycles_are_small_and_stay_in_one_folder() {
+    let sources = product_code();
+    let files = sources.iter().map(|(path, code)| (path.as_str(), code.as_str()));
+
+    // Nothing but an old name leads to an adapter, so it is no part of the design.
+    let mut graph = imports::graph(files);
+    graph.retain(|file, _| !is_adapter(file));
+
+    assert!(graph["main.rs"].len() + graph["roles/mod.rs"].len() > 1, "no imports were found");
+    report(cycle_errors(&graph));
+}
+
+#[test]
+fn large_cycles_and_those_across_folders_are_found() {
+    let ring = |files: &[String]| -> Graph {
+        let next = files.iter().cycle().skip(1);
+        files.iter().zip(next).map(|(file, next)| (file.clone(), [next.clone()].into())).collect()
+    };
+    let files = |count| Vec::from_iter((0..count).map(|number| format!("api/a/{number}.rs")));
+
+    assert!(cycle_errors(&ring(&files(CYCLE_FILES_MAX))).is_empty());
+    assert_eq!(cycle_errors(&ring(&files(CYCLE_FILES_MAX + 1))).len(), 1);
+    assert_eq!(cycle_errors(&ring(&["api/a/x.rs".into(), "api/y.rs".into()])).len(), 1);
+}

@@ -1,0 +1,98 @@
+//! Checks that shared mechanisms and names are not written a second time.
+
+use std::collections::BTreeMap;
+
+use super::{is_adapter, product_code, report};
+
+struct Mechanism {
+    /// Text that shows an implementation of it.
+    sign: &'static str,
+    /// The only files or folders that may have one.
+    owners: &'static [&'static str],
+}
+
+const MECHANISMS: &[Mechanism] = &[
+    Mechanism { sign: "TcpStream::connect", owners: &["stdx/connector.rs"] },
+    // The released `Connections` takes a connector, not a configuration.
+    Mechanism { sign: "TlsConnector::from", owners: &["stdx/connector.rs", "client/"] },
+    Mechanism { sign: "reqwest::Client::builder", owners: &["stdx/connector.rs"] },
+    Mechanism { sign: "ClientConfig::builder", owners: &["stdx/tls/"] },
+    Mechanism { sign: "load_native_certs", owners: &["stdx/tls/"] },
+    Mechanism { sign: ">>= 7", owners: &["stdx/varint.rs"] },
+    Mechanism { sign: "\"application/grpc\"", owners: &["runtime/grpc", "ingress/", "etcd/"] },
+];
+
+/// The domains of the labels, annotations and taints of Kubernetes and of clusterd.
+const NAME_DOMAINS: &[&str] = &["kubernetes.io/", "k8s.io/", "clusterd.io/"];
+
+fn code_lines(code: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(code.lines()).filter(|(_, line)| super::is_code(line))
+}
+
+#[test]
+#[ignore = "runtime still has its own dialling and gRPC clients"]
+fn each_mechanism_has_one_implementation() {
+    let mut errors = Vec::new();
+
+    for (path, code) in product_code() {
+        for Mechanism { sign, owners } in MECHANISMS {
+            if owners.iter().any(|owner| path.starts_with(owner)) {
+                continue;
+            }
+
+            for (number, _) in code_lines(&code).filter(|(_, line)| line.contains(sign)) {
+                errors.push(format!("{path}:{number}: {sign}: use {}", owners[0]));
+            }
+        }
+    }
+
+    report(errors);
+}
+
+/// Whether a string is a name such as `kubernetes.io/hostname`, and not an API version or a path.
+fn is_qualified_name(text: &str) -> bool {
+    let Some((_, name)) = text.split_once('/') else { return false };
+    let is_version = name.strip_prefix('v').is_some_and(|rest| rest.starts_with(char::is_numeric));
+
+    NAME_DOMAINS.iter().any(|domain| text.contains(domain))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "./-_".contains(c))
+        && !(name.is_empty() || name.contains('/') || is_version)
+}
+
+#[test]
+#[ignore = "controllers, scheduler and model do not use object::well_known yet"]
+fn each_label_and_annotation_name_is_spelled_once() {
+    let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (path, code) in product_code() {
+        for (number, line) in code_lines(&code) {
+            for name in line.split('"').filter(|text| is_qualified_name(text)) {
+                places.entry(name.to_owned()).or_default().push(format!("{path}:{number}"));
+            }
+        }
+    }
+    assert!(places.contains_key("kubernetes.io/hostname"));
+
+    let mut errors = Vec::new();
+    for (name, places) in places.iter().filter(|(_, places)| places.len() > 1) {
+        for place in places.iter().filter(|place| !place.starts_with("object/well_known.rs")) {
+            errors.push(format!("{place}: {name} is spelled twice; see object::well_known"));
+        }
+    }
+    report(errors);
+}
+
+/// An alias of a module or a type has to stay at its released path, so only functions are checked.
+#[test]
+fn adapters_for_released_functions_are_in_compat_files() {
+    let mut errors = Vec::new();
+
+    for (path, code) in product_code().iter().filter(|(path, _)| !is_adapter(path)) {
+        for (number, line) in code_lines(code) {
+            if line.trim_start().starts_with("#[deprecated") {
+                errors.push(format!("{path}:{number}: move this to the folder's compat.rs"));
+            }
+        }
+    }
+
+    report(errors);
+}
