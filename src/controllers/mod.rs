@@ -7,9 +7,11 @@ mod autoscaler;
 mod certificates;
 mod cluster_info;
 mod common;
+mod context;
 mod cronjob;
 mod daemonset;
 mod deployment;
+mod discovery;
 mod disruption;
 mod endpoint_slice_mirroring;
 mod endpoint_slices;
@@ -28,6 +30,7 @@ mod node_lifecycle;
 mod node_taints;
 mod podgc;
 pub(crate) mod queues;
+mod registration;
 mod replicas;
 mod resource_quota;
 mod service_account;
@@ -42,40 +45,19 @@ mod volumes;
 
 use std::sync::Arc;
 
-use crate::client::SharedClient;
-use crate::object::Gvr;
 use crate::reconcile::driver::{self, Controller};
-use crate::reconcile::{Executor, Informers, Recorder};
-use crate::stdx::cidr::Cidr;
-use crate::stdx::clock::SharedClock;
+use crate::reconcile::{Executor, Recorder};
 use crate::stdx::tasks::Tasks;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 
-/// Creates a client that is authenticated as the given user.
-pub type ClientFor = Arc<dyn Fn(&str) -> SharedClient + Send + Sync>;
-
-/// A kind that the API serves.
-#[derive(Clone, Debug)]
-pub struct ServedKind {
-    /// The group, version and resource.
-    pub gvr: Gvr,
-    /// The kind, such as "Deployment".
-    pub kind: String,
-    /// Whether objects of this kind are namespaced.
-    pub namespaced: bool,
-    /// Whether the resource supports the list, watch and delete verbs.
-    pub deletable: bool,
-}
-
-/// An API discovery callback: returns the currently served kinds, including custom resources, with one
-/// version per resource.
-pub type Kinds = Arc<dyn Fn() -> Vec<ServedKind> + Send + Sync>;
-
 pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
+pub use context::{ClientFor, ControllerContext};
+pub use discovery::{Kinds, ServedKind};
 pub use kubernetes_service::ApiServers;
 pub(crate) use node_ipam::DEFAULT_NODE_PREFIX_LENGTH;
+pub use registration::Entry;
 
 use autoscaler::AutoscalerController;
 use cronjob::CronJobController;
@@ -96,6 +78,7 @@ use node_ipam::NodeIpam;
 use node_lifecycle::NodeLifecycle;
 use node_taints::NodeTaintController;
 use podgc::PodGc;
+use registration::{ACCOUNTS, entry};
 use replicas::ReplicasController;
 use resource_quota::ResourceQuotaController;
 use service_cidrs::ServiceCidrController;
@@ -103,47 +86,6 @@ use statefulset::StatefulSetController;
 use taint_eviction::TaintEviction;
 use token_cleaner::TokenCleaner;
 
-/// The dependencies of the controllers.
-#[derive(Clone)]
-pub struct ControllerContext {
-    /// The shared informer factory.
-    pub informers: Informers,
-    /// Creates each controller's client.
-    pub client_for: ClientFor,
-    /// The clock for deadlines and object timestamps.
-    pub clock: SharedClock,
-    /// Discovery, for the controllers that work with objects of any kind.
-    pub kinds: Kinds,
-    /// The cluster's CA certificate (PEM), published in each namespace.
-    pub root_ca: String,
-    /// The endpoints of the `kubernetes` Service.
-    pub servers: ApiServers,
-    /// The cluster CIDR, from which each node gets its pod CIDR.
-    pub cluster_cidr: Cidr,
-    /// Signs approved CSRs with the cluster CA.
-    pub sign: Sign,
-}
-
-/// A registered controller, with the user and event source that it acts as.
-pub struct Entry {
-    /// The user that the controller's API client authenticates as.
-    pub user: String,
-    /// The `source.component` of the Events that the controller records.
-    pub component: &'static str,
-    /// The control loop.
-    pub controller: Arc<dyn Controller>,
-}
-
-/// Pairs a controller with its service account and its event source `component`. An empty `component`
-/// defaults to the service account name.
-fn entry(account: &'static str, component: &'static str, controller: impl Controller) -> Entry {
-    let user = format!("{ACCOUNTS}{account}");
-    let component = if component.is_empty() { account } else { component };
-    Entry { user, component, controller: Arc::new(controller) }
-}
-
-/// The user name prefix of the controllers' service accounts.
-const ACCOUNTS: &str = "system:serviceaccount:kube-system:";
 /// The user name of the API server's loopback client.
 const API_SERVER: &str = "system:apiserver";
 const COLLECTOR: &str = "generic-garbage-collector";

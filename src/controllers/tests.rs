@@ -14,9 +14,9 @@ use tokio::time::sleep;
 use super::*;
 use crate::client::fake::FakeServer;
 use crate::client::{DeleteOptions, Target};
-use crate::object::meta;
-use crate::reconcile::Object;
+use crate::object::{Gvr, meta};
 use crate::reconcile::counters::{Counter, take};
+use crate::reconcile::{Informers, Object};
 use crate::stdx::clock::SystemClock;
 
 struct Cluster {
