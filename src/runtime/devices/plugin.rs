@@ -7,13 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::{Buf, BytesMut};
+use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http_body_util::{BodyExt, Full};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use prost::Message;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +18,7 @@ use super::messages::{DeviceList, PluginOptions, RegisterRequest};
 use super::registration::serve_connection;
 use crate::object::names::validate_qualified_name;
 use crate::runtime::{Kubelet, SharedKubelet, grpc};
+use crate::stdx::retry::Retry;
 
 /// The subdirectory of the kubelet's root that holds the sockets of the kubelet and the plugins.
 const DIRECTORY: &str = "device-plugins";
@@ -32,13 +29,12 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of attempts to connect to a new device plugin, which may register before it listens.
 const CONNECT_ATTEMPTS: u32 = 50;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum size of a device list (gRPC's default).
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Accepts device plugin registrations on the kubelet's Unix socket.
 pub(super) async fn accept_registrations(kubelet: SharedKubelet) -> Result<()> {
     let dir = kubelet.config.data_dir.join(DIRECTORY);
     let listener = listen(&dir).with_context(|| format!("cannot listen in {}", dir.display()))?;
+
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -58,11 +54,13 @@ pub(super) async fn accept_registrations(kubelet: SharedKubelet) -> Result<()> {
 fn listen(dir: &Path) -> std::io::Result<UnixListener> {
     fs::create_dir_all(dir)?;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o750))?;
+
     for entry in fs::read_dir(dir)?.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_socket()) {
             fs::remove_file(entry.path()).ok();
         }
     }
+
     // Bind through `/proc/self/fd`, because the socket's path may exceed the length limit of a socket
     // address.
     let dir = fs::File::open(dir)?;
@@ -76,11 +74,13 @@ fn validate_registration(request: &RegisterRequest) -> Result<()> {
         "requested API version {version:?} is not supported by kubelet. Supported version is \
          {VERSION:?}"
     );
+
     let is_extended = name.contains('/')
         && !name.contains("kubernetes.io/")
         && !name.starts_with("requests.")
         && validate_qualified_name(name).is_empty();
     ensure!(is_extended, "the ResourceName {name:?} is invalid");
+
     let is_file_name =
         Path::new(endpoint).file_name().is_some_and(|file| file == endpoint.as_str());
     ensure!(is_file_name, "the endpoint {endpoint:?} must be the name of a socket in {DIRECTORY}");
@@ -92,6 +92,7 @@ fn register(kubelet: &SharedKubelet, request: RegisterRequest) -> Result<()> {
     let replaced = validate_registration(&request)
         .and_then(|()| kubelet.devices.begin_registration(&resource, &kubelet.tasks.stop_token()))
         .inspect_err(|error| tracing::warn!("rejected device plugin registration: {error:#}"))?;
+
     let socket = kubelet.config.data_dir.join(DIRECTORY).join(&request.endpoint);
     let shared = kubelet.clone();
     kubelet.tasks.spawn_once(format!("device plugin {resource}"), async move {
@@ -118,17 +119,19 @@ async fn follow_plugin(
         }
         Err(error) => tracing::warn!(resource, "cannot reach the device plugin: {error:#}"),
     }
+
     kubelet.devices.disconnect(kubelet, resource, replaced);
 }
 
 async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {
-    let (mut plugin, mut attempt) = (Plugin { socket, options: PluginOptions::default() }, 1);
+    let mut plugin = Plugin { socket, options: PluginOptions::default() };
+    let mut retry = Retry::every(CONNECT_INTERVAL);
+
     plugin.options = loop {
         match plugin.call("GetDevicePluginOptions", &()).await {
-            Err(_) if attempt < CONNECT_ATTEMPTS => attempt += 1,
+            Err(_) if retry.failures() + 1 < CONNECT_ATTEMPTS => retry.sleep().await,
             result => break result?,
         }
-        tokio::time::sleep(CONNECT_INTERVAL).await;
     };
     Ok(plugin)
 }
@@ -140,45 +143,9 @@ async fn watch_devices(
     plugin: Arc<Plugin>,
     replaced: &CancellationToken,
 ) -> Result<()> {
-    let request =
-        http::Request::post(format!("http://localhost/{VERSION}.DevicePlugin/ListAndWatch"))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(Full::new(grpc::encode_frame(&())))?;
-    let stream = TokioIo::new(grpc::connect(&plugin.socket).await?);
-    let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
-    let read_lists = async {
-        let (mut body, mut buffer) =
-            (sender.send_request(request).await?.into_body(), BytesMut::new());
-        while let Some(frame) = body.frame().await {
-            match frame?.into_data() {
-                Ok(data) => buffer.extend_from_slice(&data),
-                Err(frame) => return frame.trailers_ref().map_or(Ok(()), grpc::check_status),
-            }
-            while let Some(list) = take_message::<DeviceList>(&mut buffer)? {
-                kubelet.devices.update_devices(kubelet, resource, &plugin, list, replaced).await;
-            }
-        }
-        Ok(())
-    };
-    tokio::select! {
-        result = read_lists => result,
-        Err(error) = connection => Err(error.into()),
-    }
-}
-
-/// Removes the first gRPC message from a buffer, if it is complete.
-fn take_message<M: Message + Default>(buffer: &mut BytesMut) -> Result<Option<M>> {
-    let length = match buffer[..] {
-        [0, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]) as usize,
-        [1..=255, ..] => bail!("compressed messages are not supported"),
-        _ => return Ok(None),
-    };
-    ensure!(length <= MESSAGE_BYTES_MAX, "a message of {length} bytes is too large");
-    if buffer.len() < 5 + length {
-        return Ok(None);
-    }
-    buffer.advance(5);
-    Ok(Some(M::decode(buffer.split_to(length).freeze())?))
+    let method = format!("{VERSION}.DevicePlugin/ListAndWatch");
+    grpc::watch(&plugin.socket, &method, &(), |list: DeviceList| {
+        kubelet.devices.update_devices(kubelet, resource, &plugin, list, replaced)
+    })
+    .await
 }

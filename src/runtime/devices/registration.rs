@@ -11,15 +11,13 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::messages::RegisterRequest;
-use crate::runtime::grpc::encode_frame;
+use crate::runtime::grpc::{CONTENT_TYPE, PREFIX_BYTES, encode_frame};
 
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Maximum bytes read from a connection: HTTP/2's initial window, which is never extended.
 const CONNECTION_BYTES_MAX: u64 = 65_535;
 /// HTTP/2's default maximum frame payload size.
 const FRAME_BYTES_MAX: usize = 16_384;
-/// The length of gRPC's message prefix.
-const MESSAGE_PREFIX_BYTES: usize = 5;
 /// Maximum characters of an error message, so that it fits into one frame when encoded.
 const ERROR_CHARACTERS_MAX: usize = 1000;
 
@@ -40,18 +38,24 @@ pub(super) async fn serve_connection(
 ) -> Result<()> {
     let (reader, mut writer) = tokio::io::split(connection);
     let mut reader = reader.take(CONNECTION_BYTES_MAX);
+
     writer.write_all(&encode_http2_frame(SETTINGS, 0, 0, &[])).await?;
     let mut preface = [0; PREFACE.len()];
     reader.read_exact(&mut preface).await?;
     ensure!(preface == *PREFACE, "the client does not speak HTTP/2");
-    let (mut bodies, mut head) = (BTreeMap::<u32, Vec<u8>>::new(), [0; 9]);
+
+    let mut bodies = BTreeMap::<u32, Vec<u8>>::new();
+    let mut head = [0; 9];
     while reader.read_exact(&mut head).await.is_ok() {
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        let (kind, flags) = (head[3], head[4]);
+        let kind = head[3];
+        let flags = head[4];
         let stream = u32::from_be_bytes([head[5] & 0x7f, head[6], head[7], head[8]]);
         ensure!(length <= FRAME_BYTES_MAX, "the client sent a frame of {length} bytes");
+
         let mut payload = vec![0; length];
         reader.read_exact(&mut payload).await?;
+
         let reply = match kind {
             SETTINGS if flags & ACK == 0 => encode_http2_frame(SETTINGS, ACK, 0, &[]),
             PING if flags & ACK == 0 => encode_http2_frame(PING, ACK, 0, &payload),
@@ -61,9 +65,9 @@ pub(super) async fn serve_connection(
                 if flags & END_STREAM == 0 {
                     continue;
                 }
+
                 let body = bodies.remove(&stream).unwrap_or_default();
-                let request =
-                    RegisterRequest::decode(body.get(MESSAGE_PREFIX_BYTES..).unwrap_or_default());
+                let request = RegisterRequest::decode(body.get(PREFIX_BYTES..).unwrap_or_default());
                 encode_response(stream, request.map_err(anyhow::Error::from).and_then(&register))
             }
             _ => continue,
@@ -80,8 +84,9 @@ fn encode_http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u
 
 /// Encodes the headers, the empty message and the trailers of a gRPC response.
 fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
-    let head = encode_headers(&[(":status", "200"), ("content-type", "application/grpc")]);
+    let head = encode_headers(&[(":status", "200"), ("content-type", CONTENT_TYPE)]);
     let mut response = encode_http2_frame(HEADERS, END_HEADERS, stream, &head);
+
     let trailers = match result {
         Ok(()) => {
             response.extend(encode_http2_frame(DATA, 0, stream, &encode_frame(&())));
@@ -94,6 +99,7 @@ fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
             encode_headers(&[("grpc-status", "3"), ("grpc-message", &message)])
         }
     };
+
     response.extend(encode_http2_frame(HEADERS, END_HEADERS | END_STREAM, stream, &trailers));
     response
 }

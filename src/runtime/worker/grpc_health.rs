@@ -1,9 +1,7 @@
 //! Calls `grpc.health.v1.Health/Check` for gRPC probes. Errors use upstream's wording.
 
-use anyhow::{Context, anyhow};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use anyhow::Context;
+use http_body_util::Full;
 use prost::Message;
 use tokio::net::TcpStream;
 
@@ -12,8 +10,6 @@ use crate::runtime::grpc;
 
 /// The longest response that is read.
 const RESPONSE_BYTES_MAX: usize = 10 * 1024;
-/// The compression flag and the length that precede a gRPC message.
-const FRAME_HEADER_BYTES: usize = 5;
 
 #[derive(Clone, PartialEq, Message)]
 struct HealthCheckRequest {
@@ -30,8 +26,8 @@ struct HealthCheckResponse {
 /// The reason for which a service does not count as healthy.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unhealthy {
-    #[error("{0}")]
-    Connect(String),
+    #[error(transparent)]
+    Connect(http_get::DialError),
     #[error("error: health rpc probe failed: {0:#}")]
     Call(anyhow::Error),
     #[error("service unhealthy (responded with {0:?})")]
@@ -40,7 +36,7 @@ pub(super) enum Unhealthy {
 
 /// Succeeds if the server reports that `service` is SERVING.
 pub(super) async fn check(host: &str, port: u16, service: &str) -> Result<(), Unhealthy> {
-    let stream = http_get::dial(host, port).await.map_err(Unhealthy::Connect)?;
+    let stream = http_get::connect(host, port).await.map_err(Unhealthy::Connect)?;
     let response = call(stream, service).await.map_err(Unhealthy::Call)?;
 
     let status = match response.status {
@@ -54,33 +50,15 @@ pub(super) async fn check(host: &str, port: u16, service: &str) -> Result<(), Un
 }
 
 async fn call(stream: TcpStream, service: &str) -> anyhow::Result<HealthCheckResponse> {
-    let url = format!("http://{}/grpc.health.v1.Health/Check", stream.peer_addr()?);
+    let authority = stream.peer_addr()?.to_string();
     let message = HealthCheckRequest { service: service.to_owned() };
-    let request = http::Request::post(url)
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
+    let request = grpc::request_head(&authority, "grpc.health.v1.Health/Check")
         .header("user-agent", "kube-probe/1.36")
-        .body(Full::<Bytes>::new(grpc::encode_frame(&message)))?;
+        .body(Full::new(grpc::encode_frame(&message)))?;
 
-    let (mut sender, connection) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    let exchange = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?;
-        grpc::check_status(body.trailers().unwrap_or(&head.headers))?;
-
-        let frame = body.to_bytes();
-        let message = frame.get(FRAME_HEADER_BYTES..).context("the response has no message")?;
-        anyhow::Ok(HealthCheckResponse::decode(message)?)
-    };
-
-    // Drive the connection until the exchange completes.
-    tokio::select! {
-        biased;
-        response = exchange => response,
-        Err(error) = connection => Err(error.into()),
-    }
+    let frame = grpc::send_unary(stream, request, RESPONSE_BYTES_MAX).await?;
+    let message = frame.get(grpc::PREFIX_BYTES..).context("the response has no message")?;
+    Ok(HealthCheckResponse::decode(message)?)
 }
 
 #[cfg(test)]
@@ -92,6 +70,7 @@ mod tests {
     use hyper::body::{Frame, Incoming};
     use hyper::server::conn::http2;
     use hyper::service::service_fn;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -3,17 +3,18 @@
 //! No client library is used: a probe is one request with a deadline on a new connection, and its error
 //! messages appear in events, where they should match upstream's.
 
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{InvalidDnsNameError, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
+use crate::stdx::connector;
 use crate::stdx::tls::unverified_client_config;
 
 /// Maximum size of a response body that is read (10 KiB, as upstream).
@@ -60,13 +61,48 @@ enum RedirectError {
     Scheme(String),
 }
 
+/// Why one request got no response.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    TlsConfig(#[from] rustls::Error),
+    #[error(transparent)]
+    ServerName(#[from] InvalidDnsNameError),
+    #[error(transparent)]
+    Handshake(io::Error),
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+}
+
+/// A TCP connection could not be opened. The text uses Go's wording.
+#[derive(Debug, thiserror::Error)]
+#[error("dial tcp {}:{port}: {}", bracketed(host), describe_dial_error(cause))]
+pub(super) struct DialError {
+    host: String,
+    port: u16,
+    cause: io::Error,
+}
+
+fn describe_dial_error(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
+        io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// Puts an IPv6 address in brackets, so that a port can follow it.
+fn bracketed(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
 impl HttpGet {
     fn url(&self) -> String {
-        let host = match self.host.contains(':') {
-            true => format!("[{}]", self.host),
-            false => self.host.clone(),
-        };
-        format!("{}://{host}:{}{}", self.scheme, self.port, self.path)
+        format!("{}://{}:{}{}", self.scheme, bracketed(&self.host), self.port, self.path)
     }
 
     /// Sends the request and follows same-host redirects. A redirect to another host is returned as is.
@@ -122,51 +158,54 @@ impl HttpGet {
         Ok(Some(request))
     }
 
-    async fn send_once(&self) -> Result<HttpResponse, String> {
-        let stream = dial(&self.host, self.port).await?;
+    async fn send_once(&self) -> Result<HttpResponse, RequestError> {
+        let stream = connect(&self.host, self.port).await?;
         if self.scheme != "https" {
             return self.send_over_stream(stream).await;
         }
-        let config = Arc::new(unverified_client_config().map_err(|error| error.to_string())?);
-        let name = ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
-        let connector = tokio_rustls::TlsConnector::from(config);
-        let stream = connector.connect(name, stream).await.map_err(|error| error.to_string())?;
+
+        let config = unverified_client_config()?;
+        let name = ServerName::try_from(self.host.clone())?;
+        let stream =
+            connector::start_tls(config, name, stream).await.map_err(RequestError::Handshake)?;
         self.send_over_stream(stream).await
     }
 
-    async fn send_over_stream<S>(&self, stream: S) -> Result<HttpResponse, String>
+    async fn send_over_stream<S>(&self, stream: S) -> Result<HttpResponse, RequestError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let text = |error: hyper::Error| error.to_string();
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let exchange = async move {
-            let raw = sender.send_request(self.build_request()?).await.map_err(text)?;
+            let raw = sender.send_request(self.build_request()?).await?;
             let code = raw.status().as_u16();
             let location = raw.headers().get(http::header::LOCATION);
             let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-            let body = Limited::new(raw.into_body(), BODY_BYTES_MAX).collect().await;
+
             // An oversized body is discarded; only the status code matters.
+            let body = Limited::new(raw.into_body(), BODY_BYTES_MAX).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
             let body = String::from_utf8_lossy(&body).into_owned();
             Ok(HttpResponse { code, body, location })
         };
+
         // Drive the connection until the exchange completes.
         tokio::select! {
             response = exchange => response,
-            Err(error) = connection => Err(error.to_string()),
+            Err(error) = connection => Err(error.into()),
         }
     }
 
-    fn build_request(&self) -> Result<http::Request<Empty<Bytes>>, String> {
+    fn build_request(&self) -> http::Result<http::Request<Empty<Bytes>>> {
         let mut builder = http::Request::get(&self.path);
-        let given = |name: &str| self.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
         for (name, value) in &self.headers {
             if !value.is_empty() {
                 builder = builder.header(name, value);
             }
         }
+
+        let given = |name: &str| self.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
         if !given("host") {
             builder = builder.header("Host", format!("{}:{}", self.host, self.port));
         }
@@ -176,20 +215,21 @@ impl HttpGet {
         if !given("accept") {
             builder = builder.header("Accept", "*/*");
         }
-        builder.header("Connection", "close").body(Empty::new()).map_err(|error| error.to_string())
+
+        builder.header("Connection", "close").body(Empty::new())
     }
 }
 
 /// Opens a TCP connection. Errors use Go's wording.
 pub async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
-    TcpStream::connect((host, port)).await.map_err(|error| {
-        let reason = match error.kind() {
-            std::io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
-            std::io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
-            _ => error.to_string(),
-        };
-        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        format!("dial tcp {host}:{port}: {reason}")
+    connect(host, port).await.map_err(|error| error.to_string())
+}
+
+pub(super) async fn connect(host: &str, port: u16) -> Result<TcpStream, DialError> {
+    connector::dial((host, port)).await.map_err(|cause| DialError {
+        host: host.to_owned(),
+        port,
+        cause,
     })
 }
 
