@@ -30,7 +30,7 @@ use super::worker::{Mailbox, Worker};
 use super::{Host, Kubelet, Node, NodeConfig, SharedHost, SharedKubelet, node, stats, volumes};
 use crate::client::SharedClient;
 use crate::client::node::{NodeBody, SharedPodNetwork};
-use crate::object::{Status, Value};
+use crate::object::Status;
 use crate::reconcile::{CacheEntry, EventType, Informer, Informers, Object};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -104,7 +104,7 @@ pub async fn handle(
 }
 
 /// Builds `/stats/summary`; `brief` is the `only_cpu_and_memory` parameter.
-pub async fn summary(host: &SharedHost, brief: bool) -> Value {
+pub async fn summary(host: &SharedHost, brief: bool) -> serde_json::Value {
     stats::build_summary(&kubelet_of(host), brief).await
 }
 

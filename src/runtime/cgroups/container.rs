@@ -1,7 +1,5 @@
 //! The settings of a container's cgroup that Docker's API does not offer.
 
-use std::path::Path;
-
 use super::hierarchy::write_file;
 use crate::runtime::Kubelet;
 use crate::runtime::engine::{Container, State};
@@ -26,24 +24,28 @@ pub(in crate::runtime) async fn set_container_memory_options(
 ) {
     let State::Running { pid, .. } = container.state else { return };
     let id = container.id.clone();
-    let write = move || {
-        let (dir, group, limit_files): (_, _, &[&str]) = match Cgroups::of(pid)? {
-            Cgroups::V1 { memory, .. } => {
-                (memory, None, &["memory.limit_in_bytes", "memory.memsw.limit_in_bytes"])
-            }
-            Cgroups::V2(dir) => (dir, Some(("memory.oom.group", 1)), &["memory.max"]),
-        };
-        // The pid may have been reused, or the process may have moved to a cgroup below the container's.
-        let is_own =
-            |dir: &&Path| dir.file_name().is_some_and(|name| name.to_string_lossy().contains(&id));
-        let dir = dir.ancestors().find(is_own)?;
-        let limits = limit_files.iter().filter(|_| is_below_engine_minimum(memory_limit));
-        for (file, value) in group.into_iter().chain(limits.map(|file| (*file, memory_limit))) {
-            if let Err(error) = write_file(&dir.join(file), &value.to_string()) {
-                tracing::debug!(container = %id, file, %error, "failed to write cgroup file");
-            }
+    tokio::task::spawn_blocking(move || write_memory_options(&id, pid, memory_limit)).await.ok();
+}
+
+/// Returns `None` if the container's cgroup is not found.
+fn write_memory_options(id: &str, pid: i64, memory_limit: i64) -> Option<()> {
+    let (dir, group, limit_files): (_, _, &[&str]) = match Cgroups::of(pid)? {
+        Cgroups::V1 { memory, .. } => {
+            (memory, None, &["memory.limit_in_bytes", "memory.memsw.limit_in_bytes"])
         }
-        Some(())
+        Cgroups::V2(dir) => (dir, Some(("memory.oom.group", 1)), &["memory.max"]),
     };
-    tokio::task::spawn_blocking(write).await.ok();
+
+    // The pid may have been reused, or the process may have moved to a cgroup below the container's.
+    let dir = dir
+        .ancestors()
+        .find(|dir| dir.file_name().is_some_and(|name| name.to_string_lossy().contains(id)))?;
+
+    let limits = limit_files.iter().filter(|_| is_below_engine_minimum(memory_limit));
+    for (file, value) in group.into_iter().chain(limits.map(|file| (*file, memory_limit))) {
+        if let Err(error) = write_file(&dir.join(file), &value.to_string()) {
+            tracing::debug!(container = %id, file, %error, "failed to write cgroup file");
+        }
+    }
+    Some(())
 }

@@ -10,6 +10,7 @@ use anyhow::Context;
 
 use super::limits::{CgroupLimits, Version};
 use super::systemd;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::cgroup::Cgroups;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
@@ -52,6 +53,7 @@ impl Hierarchy {
             (false, true) => Version::V1,
             (false, false) => anyhow::bail!("no cgroup file system is mounted at {MOUNT_POINT}"),
         };
+
         let parent = std::env::var(PARENT_VARIABLE).unwrap_or_default();
         let root = match (driver, parent.trim_matches('/')) {
             (_, "") => root.to_owned(),
@@ -126,6 +128,7 @@ impl Hierarchy {
                 pods.extend(self.parse_pod_uid(&name).map(|uid| (qos, uid)));
             }
         }
+
         pods.sort();
         pods.dedup();
         pods
@@ -147,10 +150,12 @@ impl Hierarchy {
             let name = self.slice_name(path);
             return systemd::apply_slice(&name, limits, self.version).await.context(name);
         }
+
         let files = limits.files(self.version).map(|(file, value)| {
             let controller = file.split('.').next().unwrap_or_default();
             (self.controller_dir(controller, path), file, value)
         });
+
         let version = self.version;
         let write = move || {
             files.iter().try_for_each(|(dir, file, value)| {
@@ -170,6 +175,7 @@ impl Hierarchy {
         if self.driver == Driver::Systemd {
             systemd::stop_slice(&self.slice_name(path)).await?;
         }
+
         let hierarchy = self.clone();
         let path: Vec<String> = path.iter().map(|name| (*name).to_owned()).collect();
         let remove = move || {
@@ -184,7 +190,7 @@ impl Hierarchy {
 
 /// Lists the directories in `dir`, without symlinks.
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let entries = or_log(std::fs::read_dir(dir), dir).into_iter().flatten().flatten();
     let is_dir = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
     entries.filter(is_dir).map(|entry| entry.path()).collect()
 }
@@ -198,6 +204,7 @@ fn create_cgroup(dir: &Path, version: Version) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
+
     // With cgroup v1, a directory directly below the mount point is a controller's file system.
     let parent =
         dir.parent().filter(|parent| version == Version::V2 || *parent != Path::new(MOUNT_POINT));
@@ -206,6 +213,7 @@ fn create_cgroup(dir: &Path, version: Version) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         result => result?,
     }
+
     if version == Version::V2 {
         // A cgroup has the files of only those controllers that its parent enables.
         let control = dir.with_file_name("cgroup.subtree_control");

@@ -58,9 +58,11 @@ impl CgroupLimits {
         let limit = |name: &str, own: fn(&ContainerResources) -> i64| {
             limits.get(name).copied().filter(|_| containers.iter().all(|one| own(one) > 0))
         };
+
         // A very small pod memory limit leaves the OCI runtime too little memory to start a container.
         let is_small = containers.iter().any(|one| one.memory_limit <= ENGINE_MEMORY_MIN);
         let headroom = if is_small { ENGINE_MEMORY_MIN } else { 0 };
+
         Self {
             cpu_request: pod_requests(&model.pod).get("cpu").copied().unwrap_or(0),
             cpu_quota: limit("cpu", |one| one.cpu_limit).map(millicores_to_cpu_quota),

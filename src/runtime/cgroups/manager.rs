@@ -94,6 +94,7 @@ impl CgroupManager {
     async fn detect_hierarchy(&self, host: &Host, root: &Root) -> anyhow::Result<()> {
         let features = host.engine.features().await?;
         self.is_driver_known.store(true, Ordering::SeqCst);
+
         let name = root.name.clone();
         let detect = move || match features.cgroup_driver.as_str() {
             "" => Ok(None),
@@ -102,6 +103,7 @@ impl CgroupManager {
             other => Err(anyhow::anyhow!("Docker's cgroup driver is {other:?}")),
         };
         let found = tokio::task::spawn_blocking(detect).await?;
+
         *self.hierarchy.write() = found.as_ref().ok().cloned().flatten();
         found.map(drop)
     }
@@ -116,11 +118,14 @@ impl CgroupManager {
     ) -> anyhow::Result<Option<String>> {
         let Some(root) = self.root.get() else { return Ok(None) };
         let mut applied = self.applied.lock().await;
+
         if !self.is_driver_known.load(Ordering::SeqCst) {
-            (applied.has_root, applied.burstable_request) = (false, None);
+            applied.has_root = false;
+            applied.burstable_request = None;
             self.detect_hierarchy(host, root).await?;
         }
         let Some(hierarchy) = self.hierarchy() else { return Ok(None) };
+
         if !applied.has_root {
             // With cgroup v1, lowering the root cgroup's memory limit fails while pods use more than the
             // new limit.
@@ -130,9 +135,12 @@ impl CgroupManager {
             hierarchy.apply(BEST_EFFORT, &CgroupLimits::unlimited(0)).await?;
             applied.has_root = true;
         }
-        let (qos, name) = (qos_path(pod), format!("pod{}", pod.uid()));
+
+        let qos = qos_path(pod);
         applied.pods.insert(pod.uid().to_owned(), (qos, limits.cpu_request));
         applied.update_burstable_weight(&hierarchy).await?;
+
+        let name = format!("pod{}", pod.uid());
         let path = pod_path(qos, &name);
         hierarchy.apply(&path, limits).await?;
         Ok(Some(hierarchy.engine_parent(&path)))
@@ -167,11 +175,13 @@ impl CgroupManager {
     async fn try_remove_pod(&self, uid: &str) -> anyhow::Result<()> {
         let mut applied = self.applied.lock().await;
         applied.pods.remove(uid);
+
         let name = format!("pod{uid}");
         for (hierarchy, pods) in self.list_existing().await {
             for (qos, _) in pods.iter().filter(|(_, found)| found == uid) {
                 hierarchy.remove(&pod_path(qos, &name)).await?;
             }
+
             // Keep a systemd root slice: systemd stops it asynchronously, which could kill the next pod.
             let is_unused = applied.pods.is_empty() && pods.iter().all(|(_, found)| found == uid);
             if is_unused && hierarchy.driver == Driver::Cgroupfs {
@@ -179,6 +189,7 @@ impl CgroupManager {
                 hierarchy.remove(&[]).await?;
             }
         }
+
         match self.hierarchy().filter(|_| applied.has_root) {
             Some(hierarchy) => applied.update_burstable_weight(&hierarchy).await,
             None => Ok(()),

@@ -27,10 +27,12 @@ pub(super) fn start(kubelet: &SharedKubelet) {
     let read = |file: &str| std::fs::read_to_string(file).ok()?.trim().parse::<i64>().ok();
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let pids = limits.into_iter().filter_map(read).min().unwrap_or(PIDS_MAX);
+
     let options = &kubelet.options.cgroups;
     if let Err(error) = options.check_reservations(&kubelet.machine, pids) {
         return kubelet.tasks.fail(error);
     }
+
     kubelet.cgroups.root.get_or_init(|| Root {
         name: hierarchy::root_name(&kubelet.config.data_dir),
         limits: CgroupLimits::for_root(&kubelet.machine, pids, &options.reserved()),

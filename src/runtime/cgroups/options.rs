@@ -45,6 +45,7 @@ impl CgroupOptions {
             let Some(&amount) = reserved.get(name).filter(|amount| **amount >= capacity) else {
                 continue;
             };
+
             let format = match name {
                 "cpu" => Quantity::from_millis,
                 "pid" => Quantity::from_units,
@@ -65,14 +66,17 @@ fn parse_reservation(text: &str) -> Result<(String, i64), String> {
     let Some((name, value)) = text.split_once('=') else {
         return Err("expected RESOURCE=QUANTITY, such as memory=1Gi".to_owned());
     };
-    let (name, value) = (name.trim(), value.trim());
+    let name = name.trim();
+    let value = value.trim();
     if !RESERVABLE.contains(&name) {
         return Err(format!("cannot reserve {name:?}; use one of {}", RESERVABLE.join(", ")));
     }
+
     let quantity = Quantity::parse(value).ok().filter(|quantity| !quantity.is_negative());
     let quantity = quantity.ok_or_else(|| {
         format!("{value:?} is not a quantity of zero or more, such as 500m, 2 or 1Gi")
     })?;
+
     let amount = if name == "cpu" { quantity.millis() } else { quantity.units() };
     if matches!(name, "memory" | "ephemeral-storage") && (1..1_000_000).contains(&amount) {
         return Err(format!("{value} is less than a megabyte; use a unit such as Mi or Gi"));

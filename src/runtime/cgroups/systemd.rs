@@ -26,7 +26,8 @@ where
     let call = async {
         let connection =
             Connection::system().await.context("cannot connect to the system D-Bus")?;
-        let (service, path) = (Some("org.freedesktop.systemd1"), "/org/freedesktop/systemd1");
+        let service = Some("org.freedesktop.systemd1");
+        let path = "/org/freedesktop/systemd1";
         let interface = Some("org.freedesktop.systemd1.Manager");
         match connection.call_method(service, path, interface, method, body).await {
             Ok(_) => Ok(true),
@@ -34,6 +35,7 @@ where
             Err(error) => Err(anyhow::Error::new(error).context(format!("{method} failed"))),
         }
     };
+
     tokio::time::timeout(TIMEOUT, Box::pin(call)).await.context("systemd did not respond")?
 }
 
@@ -43,6 +45,7 @@ fn limit_properties(limits: &CgroupLimits, version: Version) -> [(&'static str, 
     let quota = or_unlimited(limits.cpu_quota)
         .checked_mul(1_000_000 / CPU_PERIOD.unsigned_abs())
         .and_then(|per_second| per_second.checked_next_multiple_of(CPU_QUOTA_STEP));
+
     let (cpu, weight, memory) = match version {
         Version::V1 => ("CPUShares", limits.cpu_shares(), "MemoryLimit"),
         Version::V2 => ("CPUWeight", limits.cpu_weight(), "MemoryMax"),
@@ -65,12 +68,14 @@ pub(super) async fn apply_slice(
         let limits = limit_properties(limits, version).into_iter();
         limits.map(|(name, value)| (name, Variant::from(value))).collect()
     };
+
     let mut initial = properties();
     initial.push(("Description", Variant::from("clusterd pods")));
     initial.push(("MemoryAccounting", Variant::from(true)));
     // With default dependencies, a shutdown would stop the slice and kill its containers while Docker is
     // still giving them their grace period.
     initial.push(("DefaultDependencies", Variant::from(false)));
+
     let start = (name, "replace", initial, Vec::<(&str, Properties)>::new());
     if !call_manager("StartTransientUnit", &start, "org.freedesktop.systemd1.UnitExists").await? {
         call_manager("SetUnitProperties", &(name, true, properties()), "").await?;

@@ -30,16 +30,19 @@ pub(crate) fn is_node_dir(node_dir: &Path) -> bool {
 /// that path.
 pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
     static MOUNTING: Mutex<()> = Mutex::new(());
+
     let sources = model.spec().volumes.iter().flatten().filter_map(|one| one.host_path.as_ref());
     let paths = sources.filter_map(|source| Path::new(&source.path).strip_prefix(PATH).ok());
     let paths: Vec<&Path> = paths.collect();
     if paths.is_empty() {
         return Ok(());
     }
+
     let _lock = MOUNTING.lock();
     if is_node_dir(node_dir) {
         return Ok(());
     }
+
     fs::create_dir_all(PATH).with_context(|| format!("cannot create {PATH}"))?;
     if fs::read_dir(PATH)?.next().is_some() {
         // `/var/lib/kubelet` may belong to another kubelet. That is an error only for CSI drivers and device
@@ -54,21 +57,25 @@ pub(crate) fn ensure_mounted(node_dir: &Path, model: &PodModel) -> Result<()> {
         );
         return Ok(());
     }
+
     create_bind_mount(node_dir)
         .with_context(|| format!("cannot mount {} on {PATH}", node_dir.display()))
 }
 
 fn create_bind_mount(node_dir: &Path) -> Result<()> {
-    let (node_dir, points) = (node_dir.canonicalize()?, host::mount_points()?);
+    let node_dir = node_dir.canonicalize()?;
+    let points = host::mount_points()?;
     for name in [PLUGINS, REGISTRY] {
         fs::create_dir_all(node_dir.join(name))?;
     }
+
     // Give the parent mount shared propagation. systemd does so already; other init systems do not.
     let parent_mount = node_dir.ancestors().find(|dir| points.iter().any(|point| point == dir));
     rustix::mount::mount_change(
         parent_mount.unwrap_or(Path::new("/")),
         MountPropagationFlags::SHARED,
     )?;
+
     Ok(rustix::mount::mount_bind_recursive(&node_dir, PATH)?)
 }
 

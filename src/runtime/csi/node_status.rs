@@ -22,20 +22,25 @@ const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-atta
 /// Updates the Node and CSINode where they are out of date. A node without drivers makes no request.
 pub(in crate::runtime) async fn sync(kubelet: &Kubelet) -> Result<()> {
     let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
+
     let listed = node.status.as_ref().and_then(|status| status.volumes_in_use.clone());
     let mut result = Ok(());
     if BTreeSet::from_iter(listed.unwrap_or_default()) != volume_ids_in_use(kubelet) {
         result = report_in_use(kubelet).await;
     }
+
     let drivers = &kubelet.volumes.drivers;
-    let (registered, reported) = (drivers.all(), drivers.reported.lock().clone());
+    let registered = drivers.all();
+    let reported = drivers.reported.lock().clone();
     let names: BTreeSet<&String> = registered.keys().chain(reported.keys()).collect();
+
     for name in names {
         let driver = registered.get(name);
         let wanted = driver.map(|driver| (node.uid().to_owned(), driver.clone()));
         if reported.get(name) == wanted.as_ref() {
             continue;
         }
+
         match (update_csi_node_driver(kubelet, &node, name, driver.map(Arc::as_ref)).await, wanted)
         {
             (Ok(()), Some(wanted)) => drop(drivers.reported.lock().insert(name.clone(), wanted)),
@@ -87,9 +92,11 @@ async fn update_csi_node_driver(
     name: &str,
     driver: Option<&Driver>,
 ) -> Result<()> {
-    let (client, options) = (&host.client, write_options());
+    let client = &host.client;
+    let options = write_options();
     let gvr = Gvr::new("storage.k8s.io", "v1", "csinodes");
     let target = Target::object(&gvr, "", node.name());
+
     let owners =
         json!([{"apiVersion": "v1", "kind": "Node", "name": node.name(), "uid": node.uid()}]);
     let object = match client.get(&target).await {
@@ -101,19 +108,23 @@ async fn update_csi_node_driver(
         }
         found => found?,
     };
+
     let listed = object["spec"]["drivers"].as_array().cloned().unwrap_or_default();
     let (old, mut entries): (Vec<_>, Vec<_>) =
         listed.into_iter().partition(|one| one["name"] == name);
     let patch = |entries: &[Value]| json!({"metadata": {"ownerReferences": owners}, "spec": {"drivers": entries}});
     let new = driver.map(csi_node_driver_entry);
+
     // The fields of a CSINode driver entry are immutable, so a changed entry is removed and added again.
     if let (Some(old), Some(new)) = (old.first(), &new)
         && (old["nodeID"] != new["nodeID"] || old["topologyKeys"] != new["topologyKeys"])
     {
         client.patch(&target, PatchKind::Merge, patch(&entries), &options).await?;
     }
+
     entries.extend(new);
     entries.sort_stable_by_key(|one| one["name"].to_string());
+
     // Write the Node's topology labels first: a provisioner reads them as soon as the driver appears in
     // the CSINode.
     let ids: BTreeMap<&str, &Value> =
@@ -123,6 +134,7 @@ async fn update_csi_node_driver(
     let metadata = json!({"metadata": {"labels": topology.segments,
         "annotations": {NODE_IDS: ids, CONTROLLER_ATTACHES: "true"}}});
     client.patch(&node.target(), PatchKind::Merge, metadata, &options).await?;
+
     client.patch(&target, PatchKind::Merge, patch(&entries), &options).await?;
     Ok(())
 }

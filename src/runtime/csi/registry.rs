@@ -20,12 +20,15 @@ use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object};
 use crate::runtime::volumes::state::RETRY;
 use crate::runtime::{Host, Kubelet, SharedKubelet, grpc};
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 
 /// Timeout of a call to a plugin registration socket, and of the CSIDriver informer's initial list.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of registration sockets that are scanned.
 const SOCKETS_MAX: usize = 256;
+/// The number of failed scans after which one warning is logged.
+const WARNING_FAILURES: u32 = 7;
 
 /// Returns the CSIDriver informer, which is started on first use.
 fn csi_driver_informer(kubelet: &Kubelet) -> &Informer<storage::CSIDriver> {
@@ -66,16 +69,21 @@ pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
 }
 
 async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
-    let (dir, drivers) =
-        (kubelet.config.data_dir.join(kubelet_dir::REGISTRY), &kubelet.volumes.drivers);
+    let dir = kubelet.config.data_dir.join(kubelet_dir::REGISTRY);
+    let drivers = &kubelet.volumes.drivers;
+
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
     let events = events.context("raise the sysctl fs.inotify.max_user_instances")?;
     fs::create_dir_all(&dir)?;
     fs::create_dir_all(kubelet.config.data_dir.join(kubelet_dir::PLUGINS))?;
     inotify::add_watch(&events, &dir, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
+
     // The inotify descriptor is read like a pipe; any event triggers a rescan.
-    let (events, mut buffer) = (pipe::Receiver::from_owned_fd_unchecked(events)?, [0; 1024]);
-    let (mut changed, mut failures) = (drivers.subscribe(), 0);
+    let events = pipe::Receiver::from_owned_fd_unchecked(events)?;
+    let mut buffer = [0; 1024];
+    let mut changed = drivers.subscribe();
+    let mut retry = Retry::new(RETRY);
+
     loop {
         let found = list_registration_sockets(&dir)?;
         let before = drivers.registered.lock().len();
@@ -83,26 +91,30 @@ async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
         if drivers.registered.lock().len() != before {
             kubelet.volumes.changed.send_replace(());
         }
+
         let results = futures::future::join_all(
             found.iter().map(|one| register_or_refresh_driver(kubelet, one)),
         )
         .await;
         drivers.scanned.send_replace(true);
-        failures = if results.iter().any(Result::is_err) { failures + 1 } else { 0 };
+
+        let retry_delay = retry.delay_if(results.iter().any(Result::is_err));
         for (socket, result) in found.iter().zip(&results) {
             // Warn only after several failures: a new socket may not be listening yet, and a stale one
             // refuses connections until the driver's pod restarts.
-            if let (Err(error), 7) = (result, failures) {
+            if let Err(error) = result
+                && retry.failures() == WARNING_FAILURES
+            {
                 tracing::warn!(socket = %socket.path.display(), "failed to register CSI plugin: {error:#}");
             }
         }
-        let retry = Some(RETRY.delay(failures));
-        let delay = results.into_iter().filter_map(|result| result.unwrap_or(retry)).min();
+
+        let delay = results.into_iter().filter_map(|result| result.unwrap_or(retry_delay)).min();
         tokio::select! {
             ready = events.readable() => {
                 ready?;
                 while events.try_read(&mut buffer).is_ok() {}
-                failures = 0;
+                retry.reset();
             }
             _ = changed.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -131,6 +143,7 @@ async fn register_or_refresh_driver(
         let seconds = object.spec.node_allocatable_update_period_seconds?;
         Some(Duration::from_secs(seconds.clamp(10, 86_400).unsigned_abs()))
     };
+
     let drivers = &kubelet.volumes.drivers;
     let known = drivers.registered.lock().get(socket).cloned();
     let driver = Arc::new(match &known {
@@ -138,6 +151,7 @@ async fn register_or_refresh_driver(
         Some(known) if period(known).is_none() => return Ok(None),
         Some(known) => Driver { info: known.call("NodeGetInfo", &()).await?, ..(**known).clone() },
     });
+
     drivers.registered.lock().insert(socket.clone(), driver.clone());
     kubelet.volumes.changed.send_replace(());
     if known.is_none() {
@@ -151,6 +165,7 @@ async fn register(host: &Host, socket: &Path) -> Result<Driver> {
     let method = "pluginregistration.Registration/GetInfo";
     let plugin: PluginInfo = grpc::call(socket, method, &(), SHORT_TIMEOUT).await?;
     let driver = validate_and_query_driver(host, socket, plugin).await;
+
     let error = driver.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
     let status = RegistrationStatus { plugin_registered: driver.is_ok(), error };
     let method = "pluginregistration.Registration/NotifyRegistrationStatus";
@@ -165,6 +180,7 @@ async fn validate_and_query_driver(
 ) -> Result<Driver> {
     let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
     ensure!(kind == "CSIPlugin", "plugin type {kind:?} is not supported");
+
     // Validate the driver name, because it is used in file paths.
     let valid = name.len() <= 63
         && name.to_ascii_lowercase().split('.').all(local_path::is_valid_volume_handle);
@@ -173,6 +189,7 @@ async fn validate_and_query_driver(
         versions.iter().any(|one| one.trim_start_matches('v').split('.').next() == Some("1")),
         "driver {name} supports CSI {versions:?}, but version 1 is required"
     );
+
     let endpoint = match endpoint.trim_start_matches("unix://") {
         "" => socket.to_owned(),
         path => PathBuf::from(path),
@@ -180,6 +197,7 @@ async fn validate_and_query_driver(
     let mut driver = Driver { name, endpoint, ..Driver::default() };
     driver.info = driver.call("NodeGetInfo", &()).await?;
     ensure!(!driver.info.node_id.is_empty(), "NodeGetInfo returned no node ID");
+
     let node = host.nodes.get("", &host.config.name).unwrap_or_default();
     for (key, value) in &driver.info.topology.clone().unwrap_or_default().segments {
         let label = node.label(key).unwrap_or(value);
@@ -189,6 +207,7 @@ async fn validate_and_query_driver(
              label is {key:?}:{label:?}"
         );
     }
+
     let all: NodeCapabilitiesResponse = driver.call("NodeGetCapabilities", &()).await?;
     driver.capabilities =
         all.capabilities.into_iter().filter_map(|one| Some(one.rpc?.value)).collect();

@@ -100,8 +100,10 @@ impl<'a> Volume<'a> {
             _ if single_node_modes => AccessMode::SingleNodeMultiWriter,
             _ => AccessMode::SingleNodeWriter,
         };
+
         let group = model.and_then(|model| model.spec().security_context.as_ref()?.fs_group);
         let group = group.filter(|_| self.supports(messages::VOLUME_MOUNT_GROUP));
+
         Some(VolumeCapability {
             block: self.record.block.then_some(()),
             mount: (!self.record.block).then(|| messages::MountVolume {
@@ -123,6 +125,7 @@ impl<'a> Volume<'a> {
         let secret: core::Secret = get_api_object(self.kubelet, &namespace, &name)
             .await
             .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
+
         let mut values = StringMap::new();
         for (key, value) in secret.data.unwrap_or_default() {
             let Ok(value) = String::from_utf8(value.0) else {
@@ -149,17 +152,20 @@ impl<'a> Volume<'a> {
             "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",
             self.driver.name
         );
+
         self.record.state.in_use = !self.is_inline() && spec.attach_required != Some(false);
         if self.record.state.in_use {
             self.attachment_publish_context().await?;
             self.save_record().await?;
             node_status::report_in_use(self.kubelet).await?;
         }
+
         // Re-read the VolumeAttachment: the volume may have been detached before `volumesInUse` was set.
         let context = self.attachment_publish_context().await?;
         if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
         }
+
         self.publish(model, &spec, context).await?;
         Ok(self.record)
     }
@@ -176,9 +182,11 @@ impl<'a> Volume<'a> {
         if !self.record.state.in_use {
             return Ok(StringMap::new());
         }
+
         let id =
             sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.kubelet.config.name]);
         let name = format!("csi-{id}");
+
         // The Node authorizer responds with 403 while the VolumeAttachment does not exist.
         let is_missing = |status: &Status| [403, 404].contains(&status.code);
         let found: VolumeAttachment = match get_api_object(self.kubelet, "", &name).await {
@@ -187,6 +195,7 @@ impl<'a> Volume<'a> {
             }
             found => found.with_context(|| format!("cannot read VolumeAttachment {name}"))?,
         };
+
         let status = found.status.clone().filter(|_| !found.is_deleting()).unwrap_or_default();
         if status.attached {
             return Ok(status.attachment_metadata.unwrap_or_default());
@@ -207,6 +216,7 @@ impl<'a> Volume<'a> {
     ) -> Result<()> {
         let before = std::mem::replace(flag(&mut self.record.state), true);
         self.save_record().await?;
+
         let Err(error) = self.driver.call::<()>(method, request).await else { return Ok(()) };
         let never_sent = error.is::<std::io::Error>();
         if never_sent || error.downcast_ref().is_some_and(RpcError::is_operation_finished) {
@@ -223,6 +233,7 @@ impl<'a> Volume<'a> {
                 return self.save_record().await;
             }
         }
+
         let request = messages::NodeStageVolumeRequest {
             volume_id: self.source.volume_handle.clone(),
             publish_context: context.clone(),
@@ -231,6 +242,7 @@ impl<'a> Volume<'a> {
             secrets: self.load_secret_data(&self.source.node_stage_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
+
         create_dir(&self.host_path(&self.relative_staging_dir())).await?;
         self.save_state_then_call("NodeStageVolume", &request, |state| &mut state.staged).await
     }
@@ -251,6 +263,7 @@ impl<'a> Volume<'a> {
             secrets: self.load_secret_data(&self.source.node_publish_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
+
         if spec.pod_info_on_mount == Some(true) {
             request.volume_context.extend(pod_info_volume_context(model, self.is_inline()));
         }
@@ -259,11 +272,13 @@ impl<'a> Volume<'a> {
             Some(true) => request.secrets.extend(tokens),
             _ => request.volume_context.extend(tokens),
         }
+
         let target = self.host_path(&self.record.target());
         // The driver creates the target path itself.
         create_dir(target.parent().unwrap_or(&target)).await?;
         self.save_state_then_call("NodePublishVolume", &request, |state| &mut state.published)
             .await?;
+
         if self.needs_fs_group(spec) {
             tree::apply_fs_group(model, &target).await?;
         }
@@ -307,8 +322,10 @@ impl<'a> Volume<'a> {
             Err(error) if error.downcast_ref().is_some_and(RpcError::is_not_found) => {}
             done => done.context(method)?,
         }
+
         let path = self.host_path(path);
         ensure!(!system::is_mounted(&path).await?, "{path:?} is still mounted after {method}");
+
         // Removes only a block volume's mount point (most drivers already have) and empty directories.
         tokio::fs::remove_file(&path).await.ok();
         let is_shared = |dir: &Path| dir.ends_with("volumeDevices/staging");
@@ -325,6 +342,7 @@ impl<'a> Volume<'a> {
         if !self.supports(messages::EXPAND_VOLUME) {
             return Ok(());
         }
+
         let request = messages::NodeExpandVolumeRequest {
             volume_id: self.source.volume_handle.clone(),
             path: self.path_seen_by_driver(&self.record.target()),
@@ -341,9 +359,11 @@ impl<'a> Volume<'a> {
         if !self.supports(messages::GET_VOLUME_STATS) {
             return Ok(None);
         }
+
         let request = self.volume_path_request(&self.record.target());
         let stats: messages::VolumeStatsResponse =
             self.driver.call("NodeGetVolumeStats", &request).await?;
+
         let of = |unit| stats.usage.iter().find(|usage| usage.unit == unit);
         let inodes = of(messages::INODES).cloned().unwrap_or_default();
         let count = |number: i64| u64::try_from(number).unwrap_or(0);
@@ -392,9 +412,11 @@ async fn token_volume_context(
     model: &PodModel,
     spec: &CSIDriverSpec,
 ) -> Result<Option<(String, String)>> {
-    let (pod, accounts) = (&model.pod, Gvr::new("", "v1", "serviceaccounts"));
+    let pod = &model.pod;
+    let accounts = Gvr::new("", "v1", "serviceaccounts");
     let target =
         Target::object(&accounts, pod.namespace(), service_account_name(model)).sub("token");
+
     let mut tokens = BTreeMap::new();
     for wanted in spec.token_requests.as_deref().unwrap_or_default() {
         let audience = Some(&wanted.audience).filter(|audience| !audience.is_empty());
@@ -408,6 +430,7 @@ async fn token_volume_context(
         tokens
             .insert(&wanted.audience, response.context("failed to fetch token")?["status"].clone());
     }
+
     let key = "csi.storage.k8s.io/serviceAccount.tokens".to_owned();
     Ok((!tokens.is_empty()).then(|| (key, json!(tokens).to_string())))
 }

@@ -31,17 +31,23 @@ pub(crate) struct ContainerDevices {
 impl ContainerDevices {
     fn add(&mut self, access: DeviceAccess) {
         self.env.extend(access.env.iter().map(|(name, value)| format!("{name}={value}")));
+
         // Two device plugins may request the same mount path, and Docker rejects duplicate mounts.
         for mount in access.mounts {
             if self.mounts.iter().all(|known| known.target != mount.container_path) {
-                let (source, target) = (mount.host_path, mount.container_path);
-                let read_only = mount.read_only;
-                self.mounts.push(Mount { source, target, read_only, ..Mount::default() });
+                self.mounts.push(Mount {
+                    source: mount.host_path,
+                    target: mount.container_path,
+                    read_only: mount.read_only,
+                    ..Mount::default()
+                });
             }
         }
+
         for node in access.devices {
-            let (source, target) = (node.host_path, node.container_path);
-            let target = if target.is_empty() { source.clone() } else { target };
+            let source = node.host_path;
+            let target =
+                if node.container_path.is_empty() { source.clone() } else { node.container_path };
             if self.devices.iter().all(|known| known.target != target) {
                 let read_only = !node.permissions.is_empty() && !node.permissions.contains('w');
                 self.devices.push(Device { source, target, read_only });
@@ -50,13 +56,28 @@ impl ContainerDevices {
     }
 }
 
+/// A container did not get its devices of one resource.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot allocate {resource}: {cause:#}")]
+pub(crate) struct AllocationError {
+    resource: String,
+    cause: anyhow::Error,
+}
+
+/// The healthy devices that a pod's container can get.
+struct Candidates {
+    /// The devices of the pod's finished init containers.
+    reusable: Vec<String>,
+    free: Vec<String>,
+}
+
 /// Allocates a container's devices unless it has them already, and lets their plugins prepare them. Call
 /// it before each creation of the container.
 pub(in crate::runtime) async fn prepare_container(
     kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
-) -> Result<ContainerDevices, String> {
+) -> Result<ContainerDevices, AllocationError> {
     let mut all = ContainerDevices::default();
     let limits = amounts(unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref()));
     for (resource, count) in limits {
@@ -64,7 +85,7 @@ pub(in crate::runtime) async fn prepare_container(
         if count > 0 && kubelet.devices.state.lock().resources.contains_key(&resource) {
             let count = usize::try_from(count).unwrap_or(usize::MAX);
             let access = prepare_devices(kubelet, model, unit, &resource, count).await;
-            all.add(access.map_err(|error| format!("cannot allocate {resource}: {error:#}"))?);
+            all.add(access.map_err(|cause| AllocationError { resource, cause })?);
         }
     }
     Ok(all)
@@ -84,6 +105,7 @@ async fn prepare_devices(
         (known.plugin.clone(), known.allocating.clone())
     };
     let connected = || plugin.as_deref().context("its device plugin is not registered");
+
     let turn = turn.lock().await;
     let is_own = |one: &&Allocation| {
         one.pod == model.pod.uid() && one.container == unit.name() && one.resource == resource
@@ -98,9 +120,11 @@ async fn prepare_devices(
         }
     };
     drop(turn);
+
     // Checkpoint the allocation before the container is created, so that a restarted kubelet knows its
     // devices.
     manager.write_checkpoint(kubelet).await?;
+
     if allocation.needs_pre_start {
         connected()?.call::<()>("PreStartContainer", &DeviceIds { ids: allocation.ids }).await?;
     }
@@ -115,7 +139,7 @@ async fn allocate(
     resource: &str,
     count: usize,
 ) -> Result<Allocation> {
-    let (mut ids, mut free) = {
+    let Candidates { reusable: mut ids, mut free } = {
         let mut state = kubelet.devices.state.lock();
         state.release_unused_allocations(kubelet);
         state.candidates(resource, model.pod.uid())
@@ -124,6 +148,7 @@ async fn allocate(
     if ids.len() + free.len() < count {
         bail!(unavailable_message(resource, count, ids.len() + free.len()));
     }
+
     if ids.len() < count && plugin.options.get_preferred_allocation_available {
         let candidates = DeviceCandidates {
             available: [&ids[..], &free[..]].concat(),
@@ -138,9 +163,11 @@ async fn allocate(
     }
     free.truncate(count - ids.len());
     ids.extend(free);
+
     let request = DeviceIdsByContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
     let response: AllocateResponse = plugin.call("Allocate", &request).await?;
     let access = response.containers.into_iter().next().context("Allocate returned nothing")?;
+
     let uses_cdi = !access.cdi_devices.is_empty()
         || access.annotations.keys().any(|key| key.starts_with("cdi.k8s.io/"));
     ensure!(
@@ -148,6 +175,7 @@ async fn allocate(
         "the plugin returned CDI devices, which this node does not support; configure it to return \
          device nodes or environment variables"
     );
+
     Ok(Allocation {
         pod: model.pod.uid().to_owned(),
         container: unit.name().to_owned(),
@@ -176,19 +204,21 @@ impl DeviceState {
         }
     }
 
-    /// Returns the healthy devices available to a pod's container: those reusable from the pod's finished
-    /// init containers, and the unallocated ones.
-    fn candidates(&self, resource: &str, pod: &str) -> (Vec<String>, Vec<String>) {
-        let (mut reusable, mut taken) = (BTreeSet::new(), BTreeSet::new());
+    fn candidates(&self, resource: &str, pod: &str) -> Candidates {
+        let mut reusable = BTreeSet::new();
+        let mut taken = BTreeSet::new();
         for one in self.allocations.iter().filter(|one| one.resource == resource) {
             match one.pod == pod && one.is_init_container {
                 true => reusable.extend(&one.ids),
                 false => taken.extend(&one.ids),
             }
         }
+
         let devices = self.resources.get(resource).into_iter().flat_map(|known| &known.devices);
         let usable = devices.filter(|(id, is_healthy)| **is_healthy && !taken.contains(id));
-        usable.map(|(id, _)| id.clone()).partition(|id| reusable.contains(id))
+        let (reusable, free) =
+            usable.map(|(id, _)| id.clone()).partition(|id| reusable.contains(id));
+        Candidates { reusable, free }
     }
 }
 
@@ -202,11 +232,14 @@ pub(in crate::runtime) fn check_admission(
     if state.resources.is_empty() {
         return None;
     }
+
     state.release_unused_allocations(kubelet);
     pod_requests(pod).into_iter().find_map(|(resource, count)| {
         state.resources.get(&resource)?.plugin.as_ref()?;
-        let (reusable, free) = state.candidates(&resource, pod.uid());
-        let (count, available) = (usize::try_from(count).ok()?, reusable.len() + free.len());
+        let Candidates { reusable, free } = state.candidates(&resource, pod.uid());
+        let available = reusable.len() + free.len();
+        let count = usize::try_from(count).ok()?;
+
         let is_known = state.allocations.iter().any(|one| one.pod == pod.uid());
         (available < count && !is_known).then(|| {
             let cause = unavailable_message(&resource, count, available);

@@ -88,6 +88,7 @@ impl DeviceManager {
             }
             None => (0, 0),
         };
+
         let state = self.state.lock();
         state.resources.iter().map(|(name, known)| (name.clone(), count(known))).collect()
     }
@@ -101,6 +102,7 @@ impl DeviceManager {
         let resources = &mut self.state.lock().resources;
         let has_room = resources.len() < RESOURCES_MAX || resources.contains_key(name);
         ensure!(has_room, "the node has {RESOURCES_MAX} device resources already");
+
         let resource = resources.entry(name.to_owned()).or_default();
         std::mem::replace(&mut resource.replaced, stop.child_token()).cancel();
         Ok(resource.replaced.clone())
@@ -132,8 +134,10 @@ impl DeviceManager {
     ) {
         let devices = list.devices.into_iter().map(|one| (one.id, one.health == "Healthy"));
         self.change_resource(name, replaced, |resource| {
-            (resource.devices, resource.plugin) = (devices.collect(), Some(plugin.clone()));
+            resource.devices = devices.collect();
+            resource.plugin = Some(plugin.clone());
         });
+
         if let Err(error) = self.write_checkpoint(host).await {
             tracing::warn!("{error:#}");
         }
@@ -141,7 +145,8 @@ impl DeviceManager {
 
     pub(super) fn disconnect(&self, host: &Host, name: &str, replaced: &CancellationToken) {
         self.change_resource(name, replaced, |resource| {
-            (resource.plugin, resource.disconnected_at) = (None, host.clock.monotonic());
+            resource.plugin = None;
+            resource.disconnected_at = host.clock.monotonic();
         });
     }
 
@@ -149,8 +154,10 @@ impl DeviceManager {
     pub(super) async fn write_checkpoint(&self, host: &Host) -> Result<()> {
         let mut written = self.checkpoint.lock().await;
         let bytes = serde_json::to_vec(&*self.state.lock())?;
+
         if bytes != *written {
-            let (path, content) = (host.config.data_dir.join(CHECKPOINT_FILE), bytes.clone());
+            let path = host.config.data_dir.join(CHECKPOINT_FILE);
+            let content = bytes.clone();
             let result = run_on_blocking_thread(move || Ok(files::replace(&path, &content)?)).await;
             result.context("cannot write the device checkpoint")?;
             *written = bytes;

@@ -27,10 +27,13 @@ fn read_checkpoint(host: &Host) -> DeviceState {
         }
         DeviceState::default()
     });
+
     let boot_id = node::boot_id();
     if state.boot_id != boot_id {
-        (state.boot_id, state.allocations) = (boot_id, Vec::new());
+        state.boot_id = boot_id;
+        state.allocations = Vec::new();
     }
+
     for resource in state.resources.values_mut() {
         resource.disconnected_at = host.clock.monotonic();
     }

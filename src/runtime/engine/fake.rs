@@ -16,8 +16,8 @@ use tokio_stream::wrappers::BroadcastStream;
 
 use super::{
     ArchiveStream, Container, ContainerOptions, ContainerSpec, Credentials, Engine, EngineError,
-    EngineEvent, EngineFeatures, EngineInfo, EventKind, ExecSpec, Image, LogQuery, Output,
-    OutputStream, Resources, Result, Session, State, Usage,
+    EngineEvent, EngineFeatures, EngineFiles, EngineInfo, EventKind, ExecSpec, Image, LogQuery,
+    Output, OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::stdx::clock::SharedClock;
 
@@ -74,7 +74,9 @@ impl FakeEngine {
         for name in images {
             host.add_image(name);
         }
-        let (events, blocked) = (broadcast::channel(EVENTS_MAX).0, watch::channel("").0);
+
+        let events = broadcast::channel(EVENTS_MAX).0;
+        let blocked = watch::channel("").0;
         Self { clock, state: Mutex::new(host), events, blocked }
     }
 
@@ -255,6 +257,19 @@ fn has_label_value(labels: &BTreeMap<String, String>, label: &str, value: &str) 
 }
 
 #[async_trait]
+impl EngineFiles for FakeEngine {
+    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
+        Ok(self.lock_state_if_reachable()?.logs.get(id).map_or(0, |log| log.len() as u64))
+    }
+
+    async fn read_image_files(&self, _: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
+        let host = self.lock_state_if_reachable()?;
+        let files = paths.iter().map(|path| host.image_files.get(*path).cloned());
+        Ok(files.map(Option::unwrap_or_default).collect())
+    }
+}
+
+#[async_trait]
 impl Engine for FakeEngine {
     async fn info(&self) -> Result<EngineInfo> {
         drop(self.lock_state_if_reachable()?);
@@ -292,6 +307,7 @@ impl Engine for FakeEngine {
             let text = format!("The container name {:?} is already in use", spec.name);
             return Err(EngineError::Conflict(text));
         }
+
         let found = host
             .images
             .values()
@@ -299,6 +315,7 @@ impl Engine for FakeEngine {
         let Some(image) = found.cloned() else {
             return Err(EngineError::NotFound(format!("No such image: {}", spec.image)));
         };
+
         host.last_id += 1;
         let id = format!("{:064x}", host.last_id);
         let container = Container {
@@ -336,8 +353,9 @@ impl Engine for FakeEngine {
         Ok(host.disk_usage.get(id).copied().unwrap_or(0))
     }
 
-    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
-        Ok(self.lock_state_if_reachable()?.logs.get(id).map_or(0, |log| log.len() as u64))
+    #[expect(private_interfaces, reason = "as in the trait")]
+    fn files(&self) -> &dyn EngineFiles {
+        self
     }
 
     async fn start(&self, id: &str) -> Result<()> {
@@ -346,6 +364,7 @@ impl Engine for FakeEngine {
             let now = self.clock.now();
             let errors = host.start_errors.clone();
             let (spec, container) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
+
             if let Some(error) = errors.get(&spec.image) {
                 container.state = State::Exited {
                     code: 127,
@@ -356,6 +375,7 @@ impl Engine for FakeEngine {
                 };
                 return Err(EngineError::Failed(error.clone()));
             }
+
             container.state = State::Running { pid: 1, started_at: now };
             container_event(container, EventKind::Started)
         };
@@ -386,6 +406,7 @@ impl Engine for FakeEngine {
         if let Some(error) = &host.update_error {
             return Err(EngineError::Failed(error.clone()));
         }
+
         let (spec, _) = host.containers.get_mut(id).ok_or_else(|| not_found(id))?;
         let Resources { memory, oom_score_adj, .. } = spec.resources;
         let memory = if resources.memory == 0 { memory } else { resources.memory };
@@ -399,7 +420,8 @@ impl Engine for FakeEngine {
         value: &str,
     ) -> Result<BoxStream<'static, Result<EngineEvent>>> {
         drop(self.lock_state_if_reachable()?);
-        let (label, value) = (label.to_owned(), value.to_owned());
+        let label = label.to_owned();
+        let value = value.to_owned();
         let filter = move |event: std::result::Result<EngineEvent, _>| {
             let event = event.map_err(|error| EngineError::Unreachable(format!("{error:?}")));
             let is_filtered = event
@@ -413,6 +435,7 @@ impl Engine for FakeEngine {
     async fn logs(&self, id: &str, query: &LogQuery) -> Result<OutputStream> {
         let host = self.lock_state_if_reachable()?;
         host.containers.get(id).ok_or_else(|| not_found(id))?;
+
         let text = host.logs.get(id).cloned().unwrap_or_default();
         let lines: Vec<&str> = text.split_inclusive('\n').collect();
         let skip = query.tail.map_or(0, |tail| lines.len().saturating_sub(tail as usize));
@@ -428,6 +451,7 @@ impl Engine for FakeEngine {
         let (container, _) = host.containers.get(id).ok_or_else(|| not_found(id))?;
         let (text, code) =
             host.exec.as_ref().map_or((String::new(), 0), |run| run(container, &spec.command));
+
         host.last_id += 1;
         let exec = format!("exec-{}", host.last_id);
         host.exits.insert(exec.clone(), code);
@@ -468,12 +492,6 @@ impl Engine for FakeEngine {
         Ok(Usage { cpu_nanos: 1_000_000, memory: 4096, working_set: 4096, ..Usage::default() })
     }
 
-    async fn read_image_files(&self, _: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
-        let host = self.lock_state_if_reachable()?;
-        let files = paths.iter().map(|path| host.image_files.get(*path).cloned());
-        Ok(files.map(Option::unwrap_or_default).collect())
-    }
-
     async fn image_healthcheck(&self, image: &str) -> Result<Vec<String>> {
         Ok(self.lock_state_if_reachable()?.healthchecks.get(image).cloned().unwrap_or_default())
     }
@@ -484,6 +502,7 @@ impl Engine for FakeEngine {
             .images
             .values()
             .find(|image| image.id == name || image.tags.iter().any(|tag| tag == name));
+
         let same_id = |found: &Image| -> Vec<String> {
             let entries = host.images.iter().filter(|(_, image)| image.id == found.id);
             entries.map(|(tag, _)| tag.clone()).collect()
@@ -503,6 +522,7 @@ impl Engine for FakeEngine {
     async fn pull(&self, name: &str, credentials: Option<&Credentials>) -> Result<()> {
         let mut host = self.lock_state_if_reachable()?;
         host.pulls.push((name.to_owned(), credentials.cloned()));
+
         if !host.pullable.contains(name) {
             return Err(EngineError::NotFound(format!("manifest for {name} not found")));
         }
@@ -521,19 +541,23 @@ impl Engine for FakeEngine {
     async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {
         let unreadable = |error: std::io::Error| EngineError::Failed(error.to_string());
         let chunks: Vec<Bytes> = archive.try_collect().await.map_err(unreadable)?;
-        let (archive, mut names) = (chunks.concat(), Vec::new());
+
+        let archive = chunks.concat();
+        let mut names = Vec::new();
         let mut tar = tar::Archive::new(archive.as_slice());
         for entry in tar.entries().map_err(unreadable)? {
             let mut entry = entry.map_err(unreadable)?;
             if entry.path().map_err(unreadable)?.as_os_str() != "manifest.json" {
                 continue;
             }
+
             let mut text = String::new();
             entry.read_to_string(&mut text).map_err(unreadable)?;
             let manifest: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
             let tags = manifest[0]["RepoTags"].as_array().cloned().unwrap_or_default();
             names.extend(tags.iter().filter_map(|tag| tag.as_str()).map(str::to_owned));
         }
+
         let mut host = self.lock_state_if_reachable()?;
         names.iter().for_each(|name| host.add_image(name));
         Ok(names)
@@ -556,11 +580,13 @@ impl Engine for FakeEngine {
     /// image.
     async fn export(&self, id: &str) -> Result<ArchiveStream> {
         let image_id = self.inspect(id).await?.image_id;
-        let (mut header, mut tar) = (tar::Header::new_gnu(), tar::Builder::new(Vec::new()));
+        let mut header = tar::Header::new_gnu();
         header.set_size(image_id.len() as u64);
         header.set_mode(0o644);
         header.set_uid(rustix::process::geteuid().as_raw().into());
         header.set_gid(rustix::process::getegid().as_raw().into());
+
+        let mut tar = tar::Builder::new(Vec::new());
         let appended = tar.append_data(&mut header, "image-id", image_id.as_bytes());
         let archive = appended.and_then(|()| tar.into_inner()).map(Bytes::from);
         Ok(futures::stream::iter([archive]).boxed())

@@ -461,11 +461,6 @@ pub trait Engine: Send + Sync + 'static {
     async fn disk_usage(&self, _id: &str) -> Result<u64> {
         Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
     }
-    /// Returns the part of [`Engine::disk_usage`] that the container's log files take.
-    #[doc(hidden)]
-    async fn log_disk_usage(&self, _id: &str) -> Result<u64> {
-        Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
-    }
     /// Starts a created container.
     async fn start(&self, id: &str) -> Result<()>;
     /// Sends the stop signal, then SIGKILL after the grace period. Returns once the container has exited.
@@ -533,20 +528,42 @@ pub trait Engine: Send + Sync + 'static {
     async fn export_directory(&self, _id: &str, _path: &str) -> Result<ArchiveStream> {
         Err(EngineError::Failed("this engine cannot copy from a container".to_owned()))
     }
-    /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine
-    /// may create for that, and never starts.
-    #[doc(hidden)]
-    async fn read_image_files(
-        &self,
-        _reader: &ContainerSpec,
-        _paths: &[&str],
-    ) -> Result<Vec<Bytes>> {
-        Err(EngineError::Failed("this engine cannot read the files of an image".to_owned()))
-    }
     /// Returns the command of an image's HEALTHCHECK, which is empty if it has none.
     #[doc(hidden)]
     async fn image_healthcheck(&self, _image: &str) -> Result<Vec<String>> {
         Ok(Vec::new())
+    }
+    /// Returns the operations that only this crate's engines have. Other crates can neither call nor
+    /// override this, because its result is private.
+    #[doc(hidden)]
+    #[expect(private_interfaces, reason = "a trait's method cannot be `pub(crate)`")]
+    fn files(&self) -> &dyn EngineFiles {
+        &NoFiles
+    }
+}
+
+/// Access to an engine's files, through [`Engine::files`].
+#[async_trait]
+pub(crate) trait EngineFiles: Sync {
+    /// Returns the part of [`Engine::disk_usage`] that the container's log files take.
+    async fn log_disk_usage(&self, id: &str) -> Result<u64>;
+
+    /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine
+    /// may create for that, and never starts.
+    async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>>;
+}
+
+/// The files of an engine that another crate implements.
+struct NoFiles;
+
+#[async_trait]
+impl EngineFiles for NoFiles {
+    async fn log_disk_usage(&self, _id: &str) -> Result<u64> {
+        Err(EngineError::Failed("this engine does not report disk usage".to_owned()))
+    }
+
+    async fn read_image_files(&self, _: &ContainerSpec, _: &[&str]) -> Result<Vec<Bytes>> {
+        Err(EngineError::Failed("this engine cannot read the files of an image".to_owned()))
     }
 }
 

@@ -28,12 +28,9 @@ pub(super) async fn enforce_storage_limits(kubelet: SharedKubelet) -> anyhow::Re
     loop {
         tokio::time::sleep((spent * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         spent = Duration::ZERO;
-        for pod in kubelet
-            .workers
-            .active_pods()
-            .into_iter()
-            .filter(|pod| !is_critical(pod) && kubelet.workers.has_worker(pod))
-        {
+
+        let pods = kubelet.workers.active_pods().into_iter();
+        for pod in pods.filter(|pod| !is_critical(pod) && kubelet.workers.has_worker(pod)) {
             let started = tokio::time::Instant::now();
             let violation = check_pod(&kubelet, &pod).await;
             spent += started.elapsed();
@@ -52,6 +49,7 @@ async fn check_pod(host: &Host, pod: &Arc<core::Pod>) -> Option<String> {
     if !has_limit && volumes.is_empty() {
         return None;
     }
+
     let containers = match has_limit {
         true => measure::measure_container_storage(host, pod, true).await,
         false => BTreeMap::new(),
@@ -68,6 +66,7 @@ fn exceeded_limit_message(
 ) -> Option<String> {
     let exceeds =
         |used: Option<&i64>, limit: i64| limit > 0 && used.is_some_and(|used| *used > limit);
+
     for (name, source) in measure::disk_backed_empty_dirs(&model.pod) {
         let Some(limit) = &source.size_limit else { continue };
         if exceeds(volumes.get(name), amount(RESOURCE, limit)) {
@@ -77,6 +76,7 @@ fn exceeded_limit_message(
             ));
         }
     }
+
     let total: i64 = volumes.values().chain(containers.values()).sum();
     let limit = pod_limits(&model.pod).get(RESOURCE).copied().unwrap_or(0);
     if exceeds(Some(&total), limit) {
@@ -85,6 +85,7 @@ fn exceeded_limit_message(
             "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
         ));
     }
+
     model.units.iter().find_map(|unit| {
         let limit = quantity(unit.spec.resources.as_ref()?.limits.as_ref(), RESOURCE)?;
         let name = unit.name();

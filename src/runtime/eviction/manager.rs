@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 
-use super::plan::{self, Observations, Pressure};
+#[cfg(test)]
+use super::plan::Observations;
+use super::plan::{self, Pressure};
 
 /// The node's pressure conditions.
 #[derive(Default)]

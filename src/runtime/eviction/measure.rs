@@ -35,6 +35,7 @@ pub(super) fn observe_signals(kubelet: &Kubelet) -> Observations {
     if let Some(observations) = kubelet.eviction.fake_observations() {
         return observations;
     }
+
     let mut all = Observations::new();
     let mut observe = |signal, available: i64, capacity: i64| {
         // Filesystems without a fixed number of inodes, such as Btrfs, report a capacity of 0.
@@ -42,9 +43,11 @@ pub(super) fn observe_signals(kubelet: &Kubelet) -> Observations {
             all.insert(signal, Observation { available: available.max(0), capacity });
         }
     };
+
     if let Some(available) = node::read_meminfo_field("MemAvailable") {
         observe(Signal::Memory, available, kubelet.machine.memory);
     }
+
     let reserved = kubelet.options.cgroups.reserved().get("memory").copied().unwrap_or(0);
     // Without reserved memory, the machine runs out of memory before the pods' root cgroup reaches its
     // limit.
@@ -55,8 +58,10 @@ pub(super) fn observe_signals(kubelet: &Kubelet) -> Observations {
         let capacity = kubelet.machine.memory - reserved;
         observe(Signal::PodsMemory, capacity - to_signed(used), capacity);
     }
+
     let tasks_max = to_signed(machine::tasks_max());
     observe(Signal::Pids, tasks_max - to_signed(machine::count_processes()), tasks_max);
+
     for (path, space, inodes) in [
         (&kubelet.config.data_dir, Signal::NodeFs, Signal::NodeFsInodes),
         (&docker_root(kubelet), Signal::ImageFs, Signal::ImageFsInodes),
@@ -89,10 +94,12 @@ pub(super) async fn measure_pods(
     if matches!(signal, Signal::Memory | Signal::PodsMemory | Signal::Pids) {
         return measure_cgroups(kubelet, signal, pods).await;
     }
+
     let is_shared = !has_separate_image_filesystem(kubelet);
     let is_image_fs = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
     let measure = |pod: Arc<core::Pod>| async move {
-        let (mut containers, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+        let mut containers = BTreeMap::new();
+        let mut volumes = BTreeMap::new();
         if is_shared || is_image_fs {
             containers = measure_container_storage(kubelet, &pod, signal.counts_bytes()).await;
         }
@@ -101,6 +108,7 @@ pub(super) async fn measure_pods(
         }
         PodUsage { total: containers.values().chain(volumes.values()).sum(), containers, pod }
     };
+
     let measurements: Vec<_> = pods.into_iter().map(measure).collect();
     futures::stream::iter(measurements).buffered(CONCURRENT_MEASUREMENTS_MAX).collect().await
 }
@@ -114,8 +122,10 @@ async fn measure_cgroups(
     let amount = |usage: &crate::runtime::engine::Usage| {
         to_signed(if signal == Signal::Pids { usage.pids } else { usage.working_set })
     };
+
     let sample = tokio::time::timeout(SAMPLE_TIMEOUT, kubelet.stats.sample(&kubelet.host)).await;
     let sampled = sample.map(|sample| sample.containers).unwrap_or_default();
+
     let measure = |pod: Arc<core::Pod>| {
         let own = sampled.iter().filter(|one| one.pod.uid() == pod.uid());
         let containers: BTreeMap<String, i64> =
@@ -135,8 +145,12 @@ pub(super) async fn measure_container_storage(
     pod: &core::Pod,
     counts_bytes: bool,
 ) -> BTreeMap<String, i64> {
-    let mut containers = host.engine.list(labels::POD_UID, pod.uid()).await.unwrap_or_default();
+    let listed = host.engine.list(labels::POD_UID, pod.uid()).await;
+    let mut containers = listed
+        .inspect_err(|error| tracing::debug!(%error, "failed to list containers"))
+        .unwrap_or_default();
     containers.sort_stable_by_key(|container| container.created_at);
+
     let mut newest = BTreeMap::new();
     for container in containers {
         newest.insert(
@@ -145,6 +159,7 @@ pub(super) async fn measure_container_storage(
         );
     }
     newest.remove(labels::SANDBOX_NAME);
+
     let mut usage = BTreeMap::new();
     for (name, container) in newest {
         let used = match counts_bytes {
@@ -167,7 +182,7 @@ async fn count_writable_layer_inodes(container: &Container) -> anyhow::Result<u6
     system::run_on_blocking_thread(move || {
         let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
         let Some(layer) = overlay_upper_dir(&mounts) else { return Ok(0) };
-        Ok(tree::disk_usage(Path::new(layer))?.1)
+        Ok(tree::disk_usage(Path::new(layer))?.inodes)
     })
     .await
 }
@@ -191,9 +206,10 @@ pub(super) async fn measure_empty_dirs(
         if !is_selected(source) {
             continue;
         }
+
         let path = empty_dir_root(host, pod.uid()).join(name);
         match system::run_on_blocking_thread(move || tree::disk_usage(&path)).await {
-            Ok((bytes, inodes)) => {
+            Ok(tree::DiskUsage { bytes, inodes }) => {
                 usage.insert(name.to_owned(), to_signed(if counts_bytes { bytes } else { inodes }));
             }
             Err(error) => tracing::debug!(volume = name, "failed to measure disk usage: {error:#}"),

@@ -47,6 +47,7 @@ pub(super) fn start(kubelet: &SharedKubelet) {
     kubelet
         .tasks
         .spawn_loop("eviction", RESTART, move || PressureMonitor::new(shared.clone()).run());
+
     let shared = kubelet.clone();
     kubelet.tasks.spawn_loop("storage limits", RESTART, move || {
         limits::enforce_storage_limits(shared.clone())
@@ -86,8 +87,10 @@ impl PressureMonitor {
         let kubelet = &self.kubelet;
         let observations: Observations = measure::observe_signals(kubelet);
         let assessment = self.tracker.assess(&observations, kubelet.clock.monotonic());
+
         let new = assessment.conditions.clone();
         let old = std::mem::replace(&mut *kubelet.eviction.conditions.lock(), new);
+
         for condition in assessment.conditions.difference(&old) {
             let signals = observations.iter().filter(|(signal, _)| signal.pressure() == *condition);
             let signals: Vec<String> = signals
@@ -95,9 +98,11 @@ impl PressureMonitor {
                     format!("{} {} of {}", signal.name(), it.available, it.capacity)
                 })
                 .collect();
-            let (condition, signals) = (condition.condition_type(), signals.join(", "));
+            let signals = signals.join(", ");
+            let condition = condition.condition_type();
             tracing::warn!(condition, %signals, "eviction threshold met");
         }
+
         if old != assessment.conditions {
             kubelet.request_node_status_update();
         }
@@ -107,7 +112,8 @@ impl PressureMonitor {
     /// Reclaims a resource, if necessary by evicting a pod. Returns whether the node should be observed
     /// again soon.
     async fn relieve(&mut self, mut shortage: Shortage) -> bool {
-        let (kubelet, signal) = (self.kubelet.clone(), shortage.threshold.signal);
+        let kubelet = self.kubelet.clone();
+        let signal = shortage.threshold.signal;
         let is_disk = signal.pressure() == Pressure::Disk;
         let mut pods = kubelet.workers.active_pods();
         pods.retain(|pod| !is_critical(pod) && kubelet.workers.has_worker(pod));
@@ -199,12 +205,14 @@ async fn evict_pod(
     let model = PodModel::new(pod.clone());
     tracing::warn!(pod = %pod.key(), "evicting pod: {}", message.trim_end());
     kubelet.pod_event(&model, EventType::Warning, REASON, message.clone());
+
     let termination = Termination {
         reason: REASON.to_owned(),
         message,
         disruption_reason: is_disruption.then(|| "TerminationByKubelet".to_owned()),
         grace_seconds,
     };
+
     let grace = model.grace_seconds().min(grace_seconds.unwrap_or(i64::MAX));
     let timeout = CLEANUP_TIMEOUT.saturating_add(Duration::from_secs(grace.unsigned_abs()));
     if tokio::time::timeout(timeout, kubelet.workers.terminate_pod(pod.uid(), termination))
@@ -221,6 +229,7 @@ async fn reclaim_disk_space(kubelet: &SharedKubelet, signal: Signal) {
     if !is_image_fs && measure::has_separate_image_filesystem(kubelet) {
         return;
     }
+
     for pod in kubelet.pods.list("") {
         if is_terminal(&pod) {
             remove_stopped_containers(kubelet, &pod).await;

@@ -128,6 +128,7 @@ impl EvictionOptions {
                 "--eviction-soft: {name} needs --eviction-soft-grace-period, such as {name}=1m"
             ));
         }
+
         match periods.keys().find(|signal| !soft.contains_key(*signal)) {
             Some(signal) => Err(format!(
                 "--eviction-soft-grace-period: {} has no threshold in --eviction-soft",
@@ -145,6 +146,7 @@ impl EvictionOptions {
             let minimum_reclaim = reclaim.copied().unwrap_or(Amount::Units(0));
             Threshold { signal: *signal, amount: *amount, minimum_reclaim, grace_period }
         };
+
         let mut all = Vec::new();
         for (signal, amount) in &self.eviction_hard {
             all.push(threshold(signal, amount, None));
@@ -159,6 +161,7 @@ impl EvictionOptions {
             let period = self.eviction_soft_grace_period.as_ref().and_then(|all| all.get(signal));
             all.push(threshold(signal, amount, Some(period.copied().unwrap_or_default())));
         }
+
         all.retain(|one| ![Amount::Units(0), Amount::Percent(0.0)].contains(&one.amount));
         all.sort_stable_by_key(|one| (one.grace_period.is_some(), one.signal));
         all
@@ -182,6 +185,7 @@ fn parse_signal_list<T>(
         let (name, value) = item
             .split_once(separator)
             .ok_or_else(|| format!("{item:?} does not have the form {form}"))?;
+
         let name = name.trim();
         let Some((_, signal)) = SIGNAL_NAMES.iter().find(|(known, _)| *known == name) else {
             let names = SIGNAL_NAMES.map(|(name, _)| name).join(", ");

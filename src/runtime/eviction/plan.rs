@@ -163,12 +163,14 @@ impl PressureTracker {
     }
 
     pub fn assess(&mut self, observations: &Observations, now: Duration) -> Assessment {
-        let (mut shortage, mut interval) = (None, INTERVAL_MAX);
+        let mut shortage = None;
+        let mut interval = INTERVAL_MAX;
         for tracked in &mut self.thresholds {
             let threshold = tracked.threshold;
             let was_reclaiming = std::mem::take(&mut tracked.is_reclaiming);
             let met_since = tracked.met_since.take().unwrap_or(now);
             let Some(&observed) = observations.get(&threshold.signal) else { continue };
+
             let mut limit = threshold.amount.resolve(observed.capacity);
             if was_reclaiming {
                 limit = limit.saturating_add(threshold.minimum_reclaim.resolve(observed.capacity));
@@ -180,6 +182,7 @@ impl PressureTracker {
                 }
                 continue;
             }
+
             tracked.met_since = Some(met_since);
             self.last_met.insert(threshold.signal.pressure(), now);
             if now.saturating_sub(met_since) >= threshold.grace_period.unwrap_or_default() {
@@ -187,6 +190,7 @@ impl PressureTracker {
                 shortage.get_or_insert(Shortage { threshold, observed });
             }
         }
+
         let period = self.transition_period;
         self.last_met.retain(|_, at| *at == now || now.saturating_sub(*at) < period);
 
@@ -228,12 +232,14 @@ pub(super) fn select_victim(signal: Signal, pods: &[PodUsage]) -> Option<&PodUsa
 /// Returns upstream's message for a pod that is evicted under node pressure.
 pub(super) fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> String {
     let Shortage { threshold, observed } = shortage;
-    let (signal, resource) = (threshold.signal, threshold.signal.resource());
+    let signal = threshold.signal;
+    let resource = signal.resource();
     let mut message = format!(
         "The node was low on resource: {resource}. Threshold quantity: {}, available: {}. ",
         signal.quantity(threshold.amount.resolve(observed.capacity)),
         signal.quantity(observed.available),
     );
+
     let model = PodModel::new(usage.pod.clone());
     for unit in model.units.iter().filter(|_| signal.counts_bytes()) {
         let requests = amounts(unit.spec.resources.as_ref().and_then(|all| all.requests.as_ref()));
@@ -259,6 +265,7 @@ pub(super) fn rejection_message(
     if conditions.is_empty() || is_critical(pod) {
         return None;
     }
+
     if conditions.iter().all(|condition| *condition == Pressure::Memory) {
         let model = PodModel::new(Arc::new(pod.clone()));
         let taint = core::Taint {
@@ -271,6 +278,7 @@ pub(super) fn rejection_message(
             return None;
         }
     }
+
     let names: Vec<&str> = conditions.iter().map(|one| one.condition_type()).collect();
     Some(format!("The node had condition: [{}]. ", names.join(" ")))
 }

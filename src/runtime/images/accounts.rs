@@ -5,11 +5,10 @@
 use std::sync::Arc;
 
 use super::account_cache::Accounts;
-use crate::reconcile::Object;
-use crate::runtime::engine::{ContainerSpec, EngineError};
+use super::temporary::never_started_container;
+use crate::runtime::Kubelet;
+use crate::runtime::engine::EngineError;
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::{Kubelet, labels};
-use crate::stdx::ids;
 
 /// Returns the accounts of an image that a pod is about to run.
 pub(in crate::runtime) async fn read(
@@ -23,19 +22,10 @@ pub(in crate::runtime) async fn read(
         return Ok(known);
     }
 
-    // With these labels the container is removed with its pod if this process dies.
-    let uid = model.pod.uid();
-    let labels = [(labels::NODE, kubelet.config.name.as_str()), (labels::POD_UID, uid)];
-    let reader = ContainerSpec {
-        name: format!("k8s_image-accounts_{uid}_{}", ids::suffix(10)),
-        image: image_id.to_owned(),
-        labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        command: vec!["/never-started".to_owned()],
-        ..ContainerSpec::default()
-    };
+    let reader = never_started_container(kubelet, model, "image-accounts", image_id);
     let permit = kubelet.turns.container().await;
     let files = permit
-        .run(kubelet.engine.read_image_files(&reader, &["/etc/passwd", "/etc/group"]))
+        .run(kubelet.engine.files().read_image_files(&reader, &["/etc/passwd", "/etc/group"]))
         .await?;
 
     let mut texts = files.iter().map(|file| String::from_utf8_lossy(file).into_owned());

@@ -40,11 +40,13 @@ impl Login {
 
     fn matches(&self, image: &Reference) -> bool {
         let (host, path) = self.host_and_path();
-        let (patterns, labels) = (host.split(['.', ':']), image.registry.split(['.', ':']));
+        let patterns = host.split(['.', ':']);
+        let labels = image.registry.split(['.', ':']);
         let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
             Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
             None => pattern.eq_ignore_ascii_case(label),
         };
+
         patterns.clone().count() == labels.clone().count()
             && patterns.zip(labels).all(label_matches)
             && image.path.starts_with(path)
@@ -79,6 +81,7 @@ pub(super) fn read_node_logins(node_dir: &Path) -> Vec<Login> {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             read => read.and_then(|text| Ok(serde_json::from_str::<Value>(&text)?)),
         };
+
         match config {
             Ok(config) => return parse_logins(&config["auths"], None),
             Err(error) => {
@@ -104,12 +107,14 @@ pub(super) fn parse_credentials(server: &str, entry: &Value) -> Option<Credentia
         password: password.to_owned(),
         server: server.to_owned(),
     };
+
     if let Some(token) = text("identitytoken").or_else(|| text("identity_token")) {
         return Some(credentials(IDENTITY_TOKEN_USER, token));
     }
     let Some(auth) = text("auth") else {
         return Some(credentials(text("username")?, text("password")?));
     };
+
     // The `base64` command wraps long lines, and some tools omit the padding.
     let auth: String = auth.split_whitespace().collect();
     let decoded =

@@ -48,6 +48,7 @@ impl EmbeddedImage<'_> {
         let mut layer = tar::Builder::new(Vec::new());
         append_file(&mut layer, self.path.trim_start_matches('/'), self.program, 0o755);
         let layer = layer.into_inner().unwrap_or_default();
+
         let config = json!({
             "architecture": match std::env::consts::ARCH { "aarch64" => "arm64", _ => "amd64" },
             "os": "linux",
@@ -62,9 +63,11 @@ impl EmbeddedImage<'_> {
             "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "clusterd"}],
         })
         .to_string();
+
         let config_name = format!("{}.json", sha256_hex(config.as_bytes()));
         let manifest =
             json!([{"Config": config_name, "RepoTags": [self.name], "Layers": ["layer.tar"]}]);
+
         let mut archive = tar::Builder::new(Vec::new());
         append_file(&mut archive, &config_name, config.as_bytes(), 0o644);
         append_file(&mut archive, "layer.tar", &layer, 0o644);

@@ -19,11 +19,13 @@ const SETUID_AND_SETGID: u32 = 0o6000;
 pub(super) fn unpack_root_filesystem(archive: impl Read, root: &Path) -> io::Result<()> {
     fs::create_dir(root)?;
     fs::set_permissions(root, fs::Permissions::from_mode(0o755))?;
+
     let mut archive = tar::Archive::new(archive);
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(rustix::process::geteuid().is_root());
     archive.set_mask(SETUID_AND_SETGID);
     archive.set_overwrite(false);
+
     for entry in archive.entries()? {
         let mut entry = entry?;
         let is_special = matches!(
@@ -33,11 +35,13 @@ pub(super) fn unpack_root_filesystem(archive: impl Read, root: &Path) -> io::Res
         let path = entry.path()?.into_owned();
         let is_from_docker =
             entry.size() == 0 && DOCKER_FILES.iter().any(|file| path == Path::new(file));
+
         // `unpack_in` refuses paths that leave `root` through `..`, a symlink or a hard link.
         if !is_special && !is_from_docker {
             entry.unpack_in(root)?;
         }
     }
+
     for directory in DOCKER_DIRECTORIES.map(|directory| root.join(directory)) {
         // Remove the directories that Docker added. Removal fails harmlessly if the image has files in
         // them.

@@ -50,10 +50,12 @@ async fn collect_forever(kubelet: SharedKubelet) -> Result<()> {
     let maximum_age = kubelet.images.options.image_maximum_gc_age;
     let interval = if maximum_age.is_zero() { INTERVAL } else { maximum_age.min(INTERVAL) };
     let job = BackgroundJob::new(JobKind::IMAGE_GC);
+
     loop {
         let has_volumes = volumes::remove_unused_extractions(&kubelet).await;
         let has_images = collect_images(&kubelet).await;
         job.record(&has_volumes.as_ref().and(has_images.as_ref()));
+
         let mut is_idle = true;
         for result in [has_volumes, has_images] {
             is_idle &= !result.inspect_err(log_failure).unwrap_or(true);
@@ -81,6 +83,7 @@ pub(super) async fn collect_images(kubelet: &Kubelet) -> Result<bool> {
     if kubelet.images.records.load(&kubelet.config.data_dir).await?.lock().is_empty() {
         return Ok(false);
     }
+
     let options = &kubelet.images.options;
     let mut unused = find_unused_images(kubelet).await?.into_iter().peekable();
     let maximum_age = options.image_maximum_gc_age;
@@ -89,7 +92,9 @@ pub(super) async fn collect_images(kubelet: &Kubelet) -> Result<bool> {
     while let Some(one) = unused.next_if(is_too_old) {
         remove_recorded_image(kubelet, &one.image).await?;
     }
-    let (high, low) = (options.image_gc_high_threshold, options.image_gc_low_threshold);
+
+    let high = options.image_gc_high_threshold;
+    let low = options.image_gc_low_threshold;
     if high == 100 || disk_use_percent(kubelet).await? < u64::from(high) {
         return Ok(true);
     }
@@ -98,6 +103,7 @@ pub(super) async fn collect_images(kubelet: &Kubelet) -> Result<bool> {
         let Some(one) = unused.next() else { break };
         remove_recorded_image(kubelet, &one.image).await?;
     }
+
     let used = disk_use_percent(kubelet).await?;
     if used >= u64::from(high) {
         report_full_disk(kubelet, used);
@@ -133,11 +139,14 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
         }
         (records.images.keys().cloned().collect::<BTreeSet<_>>(), records.abandoned_intents())
     };
+
     let images = host.engine.images().await?;
     let mut ids_in_use = host.engine.container_image_ids().await?;
     ids_in_use.extend(volumes::image_ids_in_use(host).await?);
-    let (wanted, now) = (image_names_of_pods(host), host.clock.now());
+    let wanted = image_names_of_pods(host);
+    let now = host.clock.now();
     let minimum_age = host.images.options.image_minimum_gc_age;
+
     let mut unused = Vec::new();
     {
         let mut records = file.lock();
@@ -146,11 +155,13 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
         if records.abandoned_intents() == abandoned_before {
             records.resolve_abandoned_intents(&images);
         }
+
         for image in &images {
             let Some(record) = records.images.get_mut(&image.id) else { continue };
             let mut names = image.tags.iter().chain(&image.digests).chain([&image.id]);
             let is_used = ids_in_use.contains(&image.id)
                 || names.any(|name| wanted.contains(&canonical_name(name)));
+
             let last_used =
                 *record.last_used.insert(record.last_used.filter(|_| !is_used).unwrap_or(now));
             let pulled_at = Timestamp::from_second(record.pulled_at_seconds).unwrap_or(now);
@@ -159,6 +170,7 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
             }
         }
     }
+
     // A full disk must not prevent the removal of images.
     file.save().await.inspect_err(log_failure).ok();
     unused.sort_stable_by_key(|(pulled_at, one)| (one.last_used, *pulled_at));
@@ -208,6 +220,7 @@ async fn remove_recorded_image(host: &Host, image: &Image) -> Result<bool> {
     if !remove_image(&*host.engine, image).await? {
         return Ok(false);
     }
+
     tracing::info!(image = %display_name(image), bytes = image.size, "removed unused image");
     let file = host.images.records.load(&host.config.data_dir).await?;
     file.lock().images.remove(&image.id);
@@ -237,6 +250,7 @@ fn report_full_disk(host: &Host, used_percent: u64) {
         uid: Some(host.config.name.clone()),
         ..Default::default()
     };
+
     let message = format!(
         "Docker's disk is {used_percent}% full, and no more images can be removed: the others are in \
          use, are new, or were not pulled by this node"

@@ -18,10 +18,12 @@ use tokio_util::io::ReaderStream;
 
 use super::{embedded, pull, with_tag};
 use crate::runtime::engine::EngineError;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::{Host, SharedHost};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 use crate::stdx::{files, text};
 
@@ -69,24 +71,28 @@ async fn import_forever(host: SharedHost) -> Result<()> {
     // another.
     let node_dir = host.config.data_dir.clone();
     let data_dir = node_dir.parent().filter(|_| node_dir.ends_with("node")).unwrap_or(&node_dir);
-    let state = tokio::fs::read(node_dir.join(STATE_FILE)).await.unwrap_or_default();
+    let state_file = node_dir.join(STATE_FILE);
+    let state = or_log(tokio::fs::read(&state_file).await, &state_file).unwrap_or_default();
     let loaded = serde_json::from_slice(&state).unwrap_or_default();
     let dir = data_dir.join("images");
     let mut importer =
         Importer { host, dir, loaded, finished: BTreeMap::new(), errors: BTreeMap::new() };
     let job = BackgroundJob::new(JobKind::IMAGE_IMPORT);
-    let changes = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
-    // An inotify descriptor is read like a pipe.
-    let changes = changes.and_then(|changes| Receiver::from_owned_fd_unchecked(changes).ok());
-    let mut failures = 0;
+
+    let changes = open_inotify()
+        .inspect_err(|error| tracing::debug!(%error, "inotify is unavailable; polling for images"))
+        .ok();
+
+    let mut retry = Retry::new(RETRY);
     loop {
         let watched =
             changes.as_ref().filter(|changes| add_watches(changes, data_dir, &importer.dir));
-        failures = if importer.import_files().await? { 0 } else { failures + 1 };
+        let retry_delay = retry.delay_if(!importer.import_files().await?);
         match importer.errors.first_key_value() {
             Some((name, error)) => job.failed(format_args!("images/{name}: {error}")),
             None => job.succeeded(),
         }
+
         let changed = async {
             match watched {
                 Some(changes) => wait_for_change(changes).await,
@@ -98,9 +104,14 @@ async fn import_forever(host: SharedHost) -> Result<()> {
         };
         tokio::select! {
             changed = changed => changed?,
-            () = tokio::time::sleep(RETRY.delay(failures.max(1))), if failures > 0 => {}
+            () = tokio::time::sleep(retry_delay.unwrap_or_default()), if retry_delay.is_some() => {}
         }
     }
+}
+
+/// Opens an inotify descriptor, which is read like a pipe.
+fn open_inotify() -> std::io::Result<Receiver> {
+    Receiver::from_owned_fd_unchecked(inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?)
 }
 
 /// Watches `dir` for new files, and the data directory for the creation of `dir`.
@@ -135,7 +146,7 @@ impl Importer {
     async fn list_files(&self) -> Result<BTreeMap<String, FileVersion>> {
         let dir = self.dir.clone();
         run_on_blocking_thread(move || {
-            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+            let entries = or_log(fs::read_dir(&dir), &dir).into_iter().flatten().flatten();
             let files = entries.filter_map(|entry| {
                 let name =
                     entry.file_name().into_string().ok().filter(|name| !name.starts_with('.'))?;
@@ -159,16 +170,19 @@ impl Importer {
         files.retain(|name, _| !self.finished.contains_key(name));
         // The other files are gone, or are tried again now.
         self.errors.retain(|name, _| self.finished.contains_key(name));
+
         let is_new = |(name, version): (&String, &FileVersion)| {
             self.loaded.get(name).is_none_or(|loaded| loaded.version != *version)
         };
         let mut is_complete = true;
         if files.iter().any(is_new) {
             tokio::time::sleep(SETTLE_TIME).await;
-            let (later, count) = (self.list_files().await?, files.len());
+            let later = self.list_files().await?;
+            let count = files.len();
             files.retain(|name, version| later.get(name) == Some(version));
             is_complete = files.len() == count;
         }
+
         let (lists, archives): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(name, _)| extension(name) == LIST_EXTENSION);
         for (name, version) in archives {
@@ -182,6 +196,7 @@ impl Importer {
             }
         }
         drop(importing);
+
         for (name, version) in lists {
             match pull_listed_images(&host, self.dir.join(&name)).await {
                 true => _ = self.finished.insert(name, version),
@@ -202,6 +217,7 @@ impl Importer {
         {
             return Ok(());
         }
+
         let extension = extension(name);
         ensure!(extension != "lz4", "Docker cannot read lz4: unpack the file with `lz4 -d`");
         let file = tokio::fs::File::open(self.dir.join(name)).await?;
@@ -220,13 +236,15 @@ impl Importer {
         if images.is_empty() {
             bail!("the file holds no image: create it with `docker save`");
         }
+
         for image in &images {
             mark_as_users_own(host, image).await?;
         }
         tracing::info!(file = name, images = images.len(), "loaded image archive");
+
         self.loaded.insert(name.to_owned(), LoadedArchive { version, images });
-        let (path, state) =
-            (host.config.data_dir.join(STATE_FILE), serde_json::to_vec(&self.loaded)?);
+        let path = host.config.data_dir.join(STATE_FILE);
+        let state = serde_json::to_vec(&self.loaded)?;
         run_on_blocking_thread(move || Ok(files::replace(&path, &state)?)).await
     }
 }
@@ -254,7 +272,9 @@ async fn pull_listed_images(host: &Host, path: PathBuf) -> bool {
     let file = path.display().to_string();
     let list = run_on_blocking_thread(move || Ok(text::read(&path)?)).await;
     let list = list.inspect_err(|error| tracing::warn!(%file, %error, "failed to read image list"));
-    let (list, mut is_complete) = (list.unwrap_or_default(), true);
+    let list = list.unwrap_or_default();
+
+    let mut is_complete = true;
     for (index, line) in list.lines().enumerate() {
         let reference = line.split('#').next().unwrap_or("").trim();
         if reference.is_empty() {

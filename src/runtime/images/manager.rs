@@ -88,6 +88,7 @@ impl Images {
         let delay = failures.get(&key).map_or(PULL_DELAY, |known| known.delay * 2);
         let since = self.clock.now();
         failures.insert(key, PullFailure { delay: delay.min(PULL_DELAY_MAX), since, error });
+
         if failures.len() > FAILURES_MAX {
             let oldest = failures.iter().min_by_key(|(_, failure)| failure.since);
             if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {

@@ -27,6 +27,7 @@ mod pull;
 mod records;
 mod reference;
 mod registries;
+mod temporary;
 pub(crate) mod volumes;
 
 #[cfg(test)]
@@ -105,7 +106,8 @@ impl<'a> ImageRequest<'a> {
         reference: &'a str,
         secrets: &BTreeMap<String, Arc<core::Secret>>,
     ) -> Self {
-        let (mut logins, mut missing_secrets) = (Vec::new(), Vec::new());
+        let mut logins = Vec::new();
+        let mut missing_secrets = Vec::new();
         for wanted in model.spec().image_pull_secrets.iter().flatten() {
             match secrets.get(&wanted.name) {
                 Some(secret) => logins.extend(credentials::secret_logins(secret)),
@@ -123,11 +125,13 @@ impl<'a> ImageRequest<'a> {
             self.record_event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
             ImageError { waiting: waiting_state("InvalidImageName", message), retry: None }
         })?;
+
         let default = if name.ends_with(":latest") { "Always" } else { "IfNotPresent" };
         let policy = policy.filter(|policy| !policy.is_empty()).unwrap_or(default);
         if policy == "Always" {
             return self.pull(&name, true).await;
         }
+
         let retry = || Some(self.host.clock.now() + PULL_DELAY);
         match self.find_usable_image(&name).await {
             Ok(Some(image)) => {
@@ -169,6 +173,7 @@ impl<'a> ImageRequest<'a> {
             drop(host.images.importing.read().await);
             found = pull::find_local_image(host, name).await?;
         }
+
         let Some(image) = found else { return Ok(None) };
         let records = host.images.records.load(&host.config.data_dir).await?;
         let is_allowed = records.lock().authorize_use(&image, name, &self.logins, host.clock.now());
@@ -176,7 +181,7 @@ impl<'a> ImageRequest<'a> {
     }
 
     async fn pull(&self, name: &str, always: bool) -> Result<Image, ImageError> {
-        let (host, reference) = (self.host, self.reference);
+        let Self { host, reference, .. } = *self;
         let key = (self.model.pod.uid().to_owned(), name.to_owned());
         if let Some((until, error)) = host.images.current_backoff(&key) {
             let message = format!("Back-off pulling image {reference:?}");
@@ -185,13 +190,16 @@ impl<'a> ImageRequest<'a> {
             let waiting = waiting_state("ImagePullBackOff", format!("{message}: {error}"));
             return Err(ImageError { waiting, retry: Some(until) });
         }
+
         self.report_missing_secrets();
         self.record_event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
+
         let requested = host.clock.monotonic();
         let lock = host.images.lock_pull(name).await;
         let started = host.clock.monotonic();
         let result = self.pull_under_lock(name, always).await;
         drop(lock);
+
         match result {
             Ok(image) => {
                 let since = |from: Duration| (host.clock.monotonic() - from).as_millis();

@@ -52,13 +52,16 @@ impl Default for ImageOptions {
 impl ImageOptions {
     /// Validates the image flags and the registries file.
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let (low, high) = (self.image_gc_low_threshold, self.image_gc_high_threshold);
+        let low = self.image_gc_low_threshold;
+        let high = self.image_gc_high_threshold;
         if low >= high {
             return Err(format!(
                 "--image-gc-low-threshold ({low}) must be less than --image-gc-high-threshold ({high})"
             ));
         }
-        let (minimum, maximum) = (self.image_minimum_gc_age, self.image_maximum_gc_age);
+
+        let minimum = self.image_minimum_gc_age;
+        let maximum = self.image_maximum_gc_age;
         if !maximum.is_zero() && maximum <= minimum {
             return Err(format!(
                 "--image-maximum-gc-age ({}) must be greater than --image-minimum-gc-age ({})",
@@ -66,7 +69,10 @@ impl ImageOptions {
                 duration::format(minimum)
             ));
         }
-        Registries::load(self.private_registry.as_deref()).map(drop)
+
+        Registries::load(self.private_registry.as_deref())
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 }
 

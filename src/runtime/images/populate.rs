@@ -19,14 +19,14 @@ use tar::EntryType;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::sync::CancellationToken;
 
+use super::temporary::never_started_container;
 use crate::object::annotations::COPY_FROM_IMAGE;
 use crate::reconcile::Object;
-use crate::runtime::engine::{ContainerSpec, EngineError};
+use crate::runtime::engine::EngineError;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::Volumes;
 use crate::runtime::volumes::system::run_on_blocking_thread;
-use crate::runtime::{Host, Kubelet, labels};
-use crate::stdx::ids;
+use crate::runtime::{Host, Kubelet};
 
 /// A directory that exists in the volume until the copy is complete, so that a broken copy is repeated.
 const INCOMPLETE: &str = ".clusterd-copy-incomplete";
@@ -54,6 +54,7 @@ pub(in crate::runtime) async fn fill_empty_volumes(
         else {
             continue;
         };
+
         let _copying = kubelet.images.lock_pull(&format!("fill {}", root.display())).await;
         let path = root.clone();
         if run_on_blocking_thread(move || Ok(needs_copy(&path)?)).await? {
@@ -79,22 +80,15 @@ async fn fill(
     directory: &str,
     root: PathBuf,
 ) -> Result<()> {
-    let uid = model.pod.uid();
-    // With these labels the container is removed with its pod if this process dies.
-    let labels = [(labels::NODE, host.config.name.as_str()), (labels::POD_UID, uid)];
-    let spec = ContainerSpec {
-        name: format!("k8s_image-volume_{uid}_{}", ids::suffix(10)),
-        image: image_id.to_owned(),
-        labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        command: vec!["/never-started".to_owned()],
-        ..ContainerSpec::default()
-    };
+    let spec = never_started_container(host, model, "image-volume", image_id);
     let id = host.engine.create(&spec).await?;
+
     let copy = async {
         let archive = match host.engine.export_directory(&id, directory).await {
             Err(EngineError::NotFound(_)) => return Ok(()),
             other => other?,
         };
+
         // End the stream when this future is dropped, so that the blocking thread exits.
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
@@ -102,6 +96,7 @@ async fn fill(
         let archive = SyncIoBridge::new(StreamReader::new(archive));
         run_on_blocking_thread(move || Ok(unpack(archive, &root, &cancelled)?)).await
     };
+
     let copied: Result<()> = copy.await;
     host.engine.remove(&id).await?;
     copied
@@ -114,6 +109,7 @@ fn unpack(archive: impl Read, root: &Path, cancelled: &CancellationToken) -> io:
     for entry in tar::Archive::new(archive).entries()? {
         unpack_entry(&root, &mut entry?)?;
     }
+
     if cancelled.is_cancelled() {
         return Err(io::ErrorKind::Interrupted.into());
     }
@@ -123,7 +119,8 @@ fn unpack(archive: impl Read, root: &Path, cancelled: &CancellationToken) -> io:
 
 fn unpack_entry(root: &OwnedFd, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
     let header = entry.header().clone();
-    let (uid, gid) = (header.uid()? as u32, header.gid()? as u32);
+    let uid = header.uid()? as u32;
+    let gid = header.gid()? as u32;
     let is_root = rustix::process::geteuid().is_root();
     let set_attributes = |file: &File| -> io::Result<()> {
         if is_root {
@@ -132,6 +129,7 @@ fn unpack_entry(root: &OwnedFd, entry: &mut tar::Entry<'_, impl Read>) -> io::Re
         let kept = if header.entry_type().is_dir() { 0o3777 } else { 0o777 };
         file.set_permissions(Permissions::from_mode(header.mode()? & kept))
     };
+
     let path = below_top(&entry.path()?)?;
     let Some(name) = path.file_name() else {
         return match header.entry_type() {
@@ -139,6 +137,7 @@ fn unpack_entry(root: &OwnedFd, entry: &mut tar::Entry<'_, impl Read>) -> io::Re
             _ => Ok(()),
         };
     };
+
     let parent = open_parent(root, &path)?;
     if header.entry_type().is_dir() {
         create_directory(&parent, name)?;
@@ -146,6 +145,7 @@ fn unpack_entry(root: &OwnedFd, entry: &mut tar::Entry<'_, impl Read>) -> io::Re
         let created = rustix::fs::openat(&parent, name, flags, Mode::empty())?;
         return set_attributes(&File::from(created));
     }
+
     // An earlier, incomplete copy may have left the file.
     rustix::fs::unlinkat(&parent, name, AtFlags::empty()).ok();
     let link = entry.link_name()?.map(|link| link.into_owned()).unwrap_or_default();
@@ -161,7 +161,8 @@ fn unpack_entry(root: &OwnedFd, entry: &mut tar::Entry<'_, impl Read>) -> io::Re
         EntryType::Symlink => Ok(rustix::fs::symlinkat(&link, &parent, name)?),
         EntryType::Link => {
             let source = below_top(&link)?;
-            let (from, file) = (open_parent(root, &source)?, source.file_name());
+            let from = open_parent(root, &source)?;
+            let file = source.file_name();
             Ok(rustix::fs::linkat(from, file.unwrap_or_default(), &parent, name, AtFlags::empty())?)
         }
         _ => Ok(()),

@@ -18,19 +18,27 @@ struct PullSource {
     logins: Vec<Option<Login>>,
 }
 
+/// An image, with the source and the credentials that gave it.
+struct Pulled<'a> {
+    image: Image,
+    source: &'a PullSource,
+    login: Option<&'a Login>,
+}
+
 /// Reads the registries file. It is read for each pull, so a change needs no restart.
 async fn read_registries(host: &Host) -> Result<Registries> {
     let path = host.images.options.private_registry.clone();
-    run_on_blocking_thread(move || Registries::load(path.as_deref()).map_err(anyhow::Error::msg))
-        .await
+    run_on_blocking_thread(move || Ok(Registries::load(path.as_deref())?)).await
 }
 
 /// Returns the image if it is on the node.
 pub(super) async fn find_local_image(host: &Host, name: &str) -> Result<Option<Image>> {
-    let (found, reference) = (host.engine.image(name).await?, Reference::parse(name));
+    let found = host.engine.image(name).await?;
+    let reference = Reference::parse(name);
     if found.is_some() || !reference.has_digest() {
         return Ok(found);
     }
+
     // Docker cannot tag an image with a digest reference, so an image pulled by digest has only the
     // mirror's name.
     for mirrored in read_registries(host).await?.mirrored_names(&reference) {
@@ -51,6 +59,7 @@ pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) 
     let sources = pull_sources(host, name, pod_logins).await?;
     let records = host.images.records.load(&host.config.data_dir).await?;
     let images_before = host.engine.images().await?;
+
     let mut logins = sources.iter().flat_map(|source| source.logins.iter().flatten());
     let mut intent = None;
     if logins.any(|login| login.secret_uid.is_some()) {
@@ -58,37 +67,42 @@ pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) 
         intent = Some(records.lock().add_intent(names, &images_before));
         records.save().await?;
     }
+
     let pulled = pull_from_sources(host, name, &sources).await;
-    if let Ok((image, source, login)) = &pulled {
-        let (names, images_before) = ([name, source.name.as_str()], images_before.as_slice());
-        let pull = CompletedPull { image, names, login: *login, images_before };
+    if let Ok(Pulled { image, source, login }) = &pulled {
+        let names = [name, source.name.as_str()];
+        let pull = CompletedPull { image, names, login: *login, images_before: &images_before };
         records.lock().record_pull(&pull, intent.as_ref(), host.clock.now());
         records.save().await?;
     }
+
     drop(intent);
     host.images.collect.notify_one();
-    pulled.map(|(image, ..)| image)
+    pulled.map(|pulled| pulled.image)
 }
 
 /// Pulls an image with the node's registry credentials, without creating a pull record.
 pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
     let sources = pull_sources(host, name, &[]).await?;
-    Ok(pull_from_sources(host, name, &sources).await?.0)
+    Ok(pull_from_sources(host, name, &sources).await?.image)
 }
 
 async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Vec<PullSource>> {
     // Docker would treat an image id as the repository "sha256" on Docker Hub.
     ensure!(!name.starts_with("sha256:"), "an image id cannot be pulled: use a tag or a digest");
+
     let registries = read_registries(host).await?;
     let node_dir = host.config.data_dir.clone();
     let node_logins =
         run_on_blocking_thread(move || Ok(credentials::read_node_logins(&node_dir))).await?;
+
     let image = Reference::parse(name);
     let mut references = registries.mirrored_names(&image);
     let may_fall_back = !host.images.options.disable_default_registry_endpoint;
     if references.is_empty() || (may_fall_back && !references.contains(&image)) {
         references.push(image.clone());
     }
+
     let to_source = |reference: Reference| {
         let mut logins = credentials::matching_logins(pod_logins, &reference);
         // Fall back to an anonymous pull, so that expired node credentials do not break pulls of public
@@ -104,12 +118,12 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
     Ok(references.into_iter().map(to_source).collect())
 }
 
-/// Tries each mirror or registry in turn. Returns the image, and the source and credentials that worked.
+/// Tries each mirror or registry in turn.
 async fn pull_from_sources<'a>(
     host: &Host,
     name: &str,
     sources: &'a [PullSource],
-) -> Result<(Image, &'a PullSource, Option<&'a Login>)> {
+) -> Result<Pulled<'a>> {
     let mut failures = Vec::new();
     for source in sources {
         let login = match pull_from_source(host, source).await {
@@ -119,11 +133,12 @@ async fn pull_from_sources<'a>(
                 continue;
             }
         };
+
         let image = inspect_pulled_image(host, &source.name).await?;
         if source.name != name && !Reference::parse(name).has_digest() {
             host.engine.tag_image(&image.id, name).await?;
         }
-        return Ok((image, source, login));
+        return Ok(Pulled { image, source, login });
     }
     Err(anyhow!(failures.join("; ")))
 }
@@ -151,7 +166,8 @@ async fn pull_from_source<'a>(
 }
 
 fn describe_failure(name: &str, source: &PullSource, error: &EngineError) -> String {
-    let (text, registry) = (error.to_string(), Reference::parse(&source.name).registry);
+    let text = error.to_string();
+    let registry = Reference::parse(&source.name).registry;
     let advice = if text.contains("HTTP response to HTTPS client") {
         format!(" (add {registry:?} to \"insecure-registries\" in /etc/docker/daemon.json)")
     } else if text.contains("unknown authority") {
@@ -159,6 +175,7 @@ fn describe_failure(name: &str, source: &PullSource, error: &EngineError) -> Str
     } else {
         String::new()
     };
+
     match source.name == name {
         true => format!("{text}{advice}"),
         false => format!("mirror {registry}: {text}{advice}"),

@@ -61,6 +61,7 @@ impl RecordFile {
                 path.display()
             )
         })?;
+
         let saved_hash = Mutex::new(Sha256::digest(serde_json::to_vec(&records)?).to_vec());
         Ok(Arc::new(Self { path, records: Mutex::new(records), saved_hash }))
     }
@@ -184,11 +185,13 @@ impl Records {
         let Some(record) = self.images.get_mut(&image.id) else {
             return !self.intents.iter().any(|intent| intent.covers(image));
         };
+
         let mut hashes = logins.iter().flat_map(|login| login_hashes(&self.salt, login));
         let repository = Reference::parse(name).repository();
         let grant = record.other_grants.get(&repository).unwrap_or(&record.grant);
         let is_allowed =
             grant.is_open_to_all_pods || hashes.any(|hash| grant.login_hashes.contains(&hash));
+
         if is_allowed {
             record.last_used = Some(now);
         }
@@ -207,6 +210,7 @@ impl Records {
             earlier_ids: BTreeSet::new(),
             pull: Arc::downgrade(&pull),
         };
+
         let earlier = images_before.iter().filter(|image| intent.covers(image));
         intent.earlier_ids = earlier.map(|image| image.id.clone()).collect();
         self.intents.push(intent);
@@ -222,6 +226,7 @@ impl Records {
         if let Some(intent) = intent.map(Arc::downgrade) {
             self.intents.retain(|other| !other.pull.ptr_eq(&intent));
         }
+
         let id = &pull.image.id;
         let before = pull.images_before.iter().find(|image| image.id == *id);
         let unrecorded = self.intents.iter().find_map(|intent| intent.repository_of(pull.image));
@@ -229,23 +234,27 @@ impl Records {
             // The image is the user's own.
             return;
         }
+
         let new_record = || ImageRecord {
             pulled_at_seconds: now.as_second(),
             repository: unrecorded.unwrap_or_default(),
             ..ImageRecord::default()
         };
         let record = self.images.entry(id.clone()).or_insert_with(new_record);
+
         let earlier_tags: Vec<String> =
             before.iter().flat_map(|image| &image.tags).map(|tag| canonical_name(tag)).collect();
         let names = pull.names.map(canonical_name).into_iter();
         record.names.extend(names.filter(|name| !earlier_tags.contains(name)));
         record.last_used = Some(now);
+
         let grant = record.grant_for_pull(Reference::parse(pull.names[0]).repository());
         let Some(login) = pull.login.filter(|login| login.secret_uid.is_some()) else {
             grant.is_open_to_all_pods = true;
             grant.login_hashes.clear();
             return;
         };
+
         for hash in login_hashes(&self.salt, login) {
             if !grant.is_open_to_all_pods && !grant.login_hashes.contains(&hash) {
                 grant.login_hashes.push(hash);

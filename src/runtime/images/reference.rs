@@ -68,6 +68,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
              invalid reference format"
         ))
     };
+
     let (rest, digest) = match image.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
         None => (image, None),
@@ -81,6 +82,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
         Some((first, path)) if is_registry_host(first) => (Some(first), path),
         _ => (None, name),
     };
+
     let good_domain = domain.is_none_or(|domain| {
         domain.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte))
     });
@@ -98,6 +100,7 @@ pub fn with_tag(image: &str) -> Result<String, String> {
     if !good_domain || !good_tag || !good_digest || !path.split('/').all(is_path_component) {
         return invalid();
     }
+
     Ok(match (tag, digest) {
         (None, None) => format!("{image}:latest"),
         _ => image.to_owned(),

@@ -3,8 +3,8 @@
 //! Docker takes no mirror per pull, so an image is pulled under the name that it has on the mirror.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::path::Path;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 
 use regex::Regex;
 use serde_json::Value;
@@ -18,6 +18,63 @@ use crate::stdx::text;
 const DEFAULT_PATH: &str = "/etc/clusterd/registries.yaml";
 /// The wildcard key in `registries.yaml`, which matches every registry without its own entry.
 const ANY_REGISTRY: &str = "*";
+
+/// The registries file cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("--private-registry {}: {problem}", file.display())]
+pub(super) struct LoadError {
+    file: PathBuf,
+    problem: Problem,
+}
+
+/// What is wrong with the file. A `place` is a path of keys. No message quotes a value, which may be secret.
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error(transparent)]
+    Read(io::Error),
+    /// The YAML parser's message.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("{place} must consist of `key: value` lines")]
+    NotAMap { place: String },
+    #[error("{place} has the unknown key {key:?}: use {}", known.join(", "))]
+    UnknownKey { place: String, key: String, known: &'static [&'static str] },
+    #[error("{0:?} is not a registry: use HOST, HOST:PORT or \"*\"")]
+    NotARegistry(String),
+    #[error("{place}.endpoint[{index}]: {cause}")]
+    Endpoint { place: String, index: usize, cause: EndpointError },
+    #[error("{place}: use a string")]
+    Replacement { place: String },
+    #[error("{place}: {cause}")]
+    Pattern { place: String, cause: regex::Error },
+    #[error(
+        "{place}.tls: Docker takes no TLS settings per pull. Copy ca_file, cert_file and \
+         key_file to ca.crt, client.cert and client.key in /etc/docker/certs.d/{host}/. For \
+         insecure_skip_verify, add {host:?} to \"insecure-registries\" in \
+         /etc/docker/daemon.json and reload Docker. Then remove `tls` from this file"
+    )]
+    Tls { place: String, host: String },
+    #[error("{place} is not a string: put it in quotes")]
+    NotAString { place: String },
+    #[error(
+        "{place} needs username and password, or auth (USER:PASSWORD in base64), or identity_token"
+    )]
+    IncompleteLogin { place: String },
+}
+
+#[derive(Debug, thiserror::Error)]
+enum EndpointError {
+    #[error("invalid URL: {0}")]
+    Url(#[from] url::ParseError),
+    #[error("put the user name and password under `configs`, not in the URL")]
+    HasLogin,
+    #[error("use a URL such as https://mirror.example.com:5000")]
+    NotHttp,
+    #[error(
+        "Docker cannot use a registry API below {0}: for a prefix of repository names, write /v2{0}"
+    )]
+    ApiPath(String),
+}
 
 /// The mirrors and credentials of registries, by registry host.
 #[derive(Default)]
@@ -40,20 +97,20 @@ struct Endpoint {
 
 impl Registries {
     /// Reads `registries.yaml`. A missing file is an error unless the default path is used.
-    pub(super) fn load(path: Option<&Path>) -> Result<Self, String> {
+    pub(super) fn load(path: Option<&Path>) -> Result<Self, LoadError> {
         let file = path.unwrap_or(Path::new(DEFAULT_PATH));
         let parsed = match text::read(file) {
             Err(error) if error.kind() == ErrorKind::NotFound && path.is_none() => {
                 return Ok(Self::default());
             }
-            read => read.map_err(|error| error.to_string()).and_then(|text| Self::parse(&text)),
+            read => read.map_err(Problem::Read).and_then(|text| Self::parse(&text)),
         };
-        parsed.map_err(|error| format!("--private-registry {}: {error}", file.display()))
+        parsed.map_err(|problem| LoadError { file: file.to_owned(), problem })
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, Problem> {
         let mut registries = Self::default();
-        for document in decode::yaml_documents(text.as_bytes())? {
+        for document in decode::yaml_documents(text.as_bytes()).map_err(Problem::Syntax)? {
             check_keys(&document, "the file", &["mirrors", "configs"])?;
             for (host, mirror) in entries(&document["mirrors"], "mirrors")? {
                 let mirror = parse_mirror(mirror, &format!("mirrors.{host:?}"))?;
@@ -72,11 +129,13 @@ impl Registries {
     pub(super) fn mirrored_names(&self, image: &Reference) -> Vec<Reference> {
         let mirror = self.mirrors.get(&image.registry).or_else(|| self.mirrors.get(ANY_REGISTRY));
         let Some(mirror) = mirror else { return Vec::new() };
+
         let rewrite = mirror.rewrites.iter().find(|(pattern, _)| pattern.is_match(&image.path));
         let path = match rewrite {
             Some((pattern, replacement)) => pattern.replace_all(&image.path, replacement.as_str()),
             None => image.path.as_str().into(),
         };
+
         let name_on = |endpoint: &Endpoint| Reference {
             registry: endpoint.registry.clone(),
             path: format!("{}{path}", endpoint.path_prefix),
@@ -93,59 +152,56 @@ impl Registries {
     }
 }
 
-fn entries<'a>(map: &'a Value, place: &str) -> Result<Vec<(&'a String, &'a Value)>, String> {
+fn entries<'a>(map: &'a Value, place: &str) -> Result<Vec<(&'a String, &'a Value)>, Problem> {
     match map {
         Value::Null => Ok(Vec::new()),
         Value::Object(map) => Ok(map.iter().collect()),
-        _ => Err(format!("{place} must consist of `key: value` lines")),
+        _ => Err(Problem::NotAMap { place: place.to_owned() }),
     }
 }
 
-fn check_keys(map: &Value, place: &str, known: &[&str]) -> Result<(), String> {
+fn check_keys(map: &Value, place: &str, known: &'static [&'static str]) -> Result<(), Problem> {
     match entries(map, place)?.into_iter().find(|(key, _)| !known.contains(&key.as_str())) {
         Some((key, _)) => {
             // Without a space after the colon, the key includes a value, which may be secret.
             let key = key.split([':', '=', ' ']).next().unwrap_or_default();
-            Err(format!("{place} has the unknown key {key:?}: use {}", known.join(", ")))
+            Err(Problem::UnknownKey { place: place.to_owned(), key: key.to_owned(), known })
         }
         None => Ok(()),
     }
 }
 
-fn parse_host(key: &str) -> Result<String, String> {
+fn parse_host(key: &str) -> Result<String, Problem> {
     if key == ANY_REGISTRY {
         return Ok(key.to_owned());
     }
     match parse_endpoint(key) {
         Ok(endpoint) if endpoint.path_prefix.is_empty() => Ok(endpoint.registry),
-        _ => Err(format!("{key:?} is not a registry: use HOST, HOST:PORT or \"*\"")),
+        _ => Err(Problem::NotARegistry(key.to_owned())),
     }
 }
 
-fn parse_endpoint(text: &str) -> Result<Endpoint, String> {
+fn parse_endpoint(text: &str) -> Result<Endpoint, EndpointError> {
     let url = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
-    let url = url::Url::parse(&url).map_err(|error| format!("invalid URL: {error}"))?;
+    let url = url::Url::parse(&url)?;
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("put the user name and password under `configs`, not in the URL".to_owned());
+        return Err(EndpointError::HasLogin);
     }
     let (Some(host), "http" | "https") = (url.host_str(), url.scheme()) else {
-        return Err("use a URL such as https://mirror.example.com:5000".to_owned());
+        return Err(EndpointError::NotHttp);
     };
+
     // A default port is kept if it was written, and added where Docker would not recognize a host without it.
     let port = url.port_or_known_default().map(|port| format!("{host}:{port}"));
     let with_port = port.filter(|name| {
         text.contains(name.as_str()) || url.port().is_some() || !is_registry_host(host)
     });
+
     let path_prefix = match url.path().trim_end_matches('/') {
         "" | "/v2" => String::new(),
         path => match path.strip_prefix("/v2/") {
             Some(prefix) => format!("{prefix}/"),
-            None => {
-                return Err(format!(
-                    "Docker cannot use a registry API below {path}: for a prefix of repository names, \
-                     write /v2{path}"
-                ));
-            }
+            None => return Err(EndpointError::ApiPath(path.to_owned())),
         },
     };
     Ok(Endpoint {
@@ -154,8 +210,9 @@ fn parse_endpoint(text: &str) -> Result<Endpoint, String> {
     })
 }
 
-fn parse_mirror(mirror: &Value, place: &str) -> Result<Mirror, String> {
+fn parse_mirror(mirror: &Value, place: &str) -> Result<Mirror, Problem> {
     check_keys(mirror, place, &["endpoint", "rewrite"])?;
+
     let urls = match &mirror["endpoint"] {
         Value::Null => &[],
         Value::Array(urls) => urls.as_slice(),
@@ -163,46 +220,46 @@ fn parse_mirror(mirror: &Value, place: &str) -> Result<Mirror, String> {
     };
     let endpoints = urls.iter().enumerate().map(|(index, url)| {
         let endpoint = parse_endpoint(url.as_str().unwrap_or(""));
-        endpoint.map_err(|error| format!("{place}.endpoint[{index}]: {error}"))
+        endpoint.map_err(|cause| Problem::Endpoint { place: place.to_owned(), index, cause })
     });
+
     let rewrites = entries(&mirror["rewrite"], &format!("{place}.rewrite"))?;
     let rewrites = rewrites.into_iter().map(|(pattern, replacement)| {
-        let invalid = |cause: String| format!("{place}.rewrite.{pattern:?}: {cause}");
-        let replacement = replacement.as_str().ok_or_else(|| invalid("use a string".to_owned()))?;
-        let pattern = Regex::new(pattern).map_err(|error| invalid(error.to_string()))?;
+        let place = format!("{place}.rewrite.{pattern:?}");
+        let Some(replacement) = replacement.as_str() else {
+            return Err(Problem::Replacement { place });
+        };
+        let pattern = Regex::new(pattern).map_err(|cause| Problem::Pattern { place, cause })?;
         Ok((pattern, replacement.to_owned()))
     });
     Ok(Mirror {
-        endpoints: endpoints.collect::<Result<_, String>>()?,
-        rewrites: rewrites.collect::<Result<_, String>>()?,
+        endpoints: endpoints.collect::<Result<_, _>>()?,
+        rewrites: rewrites.collect::<Result<_, _>>()?,
     })
 }
 
-/// Parses one registry's `auth` and `tls`. Errors quote no value, because values are secret.
-fn parse_config(config: &Value, host: &str, place: &str) -> Result<Option<Credentials>, String> {
+/// Parses one registry's `auth` and `tls`.
+fn parse_config(config: &Value, host: &str, place: &str) -> Result<Option<Credentials>, Problem> {
     check_keys(config, place, &["auth", "tls"])?;
+
     let is_set = |value: &Value| !(value.is_null() || *value == false || *value == "");
     let tls = entries(&config["tls"], &format!("{place}.tls"))?;
     if tls.iter().any(|(_, value)| is_set(value)) {
         let host = if host == ANY_REGISTRY { "HOST" } else { host };
-        return Err(format!(
-            "{place}.tls: Docker takes no TLS settings per pull. Copy ca_file, cert_file and \
-             key_file to ca.crt, client.cert and client.key in /etc/docker/certs.d/{host}/. For \
-             insecure_skip_verify, add {host:?} to \"insecure-registries\" in \
-             /etc/docker/daemon.json and reload Docker. Then remove `tls` from this file"
-        ));
+        return Err(Problem::Tls { place: place.to_owned(), host: host.to_owned() });
     }
-    let (auth, place) = (&config["auth"], format!("{place}.auth"));
+
+    let auth = &config["auth"];
+    let place = format!("{place}.auth");
     check_keys(auth, &place, &["username", "password", "auth", "identity_token"])?;
     let mut fields = entries(auth, &place)?;
     fields.retain(|(_, value)| is_set(value));
     if let Some((key, _)) = fields.iter().find(|(_, value)| !value.is_string()) {
-        return Err(format!("{place}.{key} is not a string: put it in quotes"));
+        return Err(Problem::NotAString { place: format!("{place}.{key}") });
     }
+
     match parse_credentials(host, auth) {
-        None if !fields.is_empty() => Err(format!(
-            "{place} needs username and password, or auth (USER:PASSWORD in base64), or identity_token"
-        )),
+        None if !fields.is_empty() => Err(Problem::IncompleteLogin { place }),
         credentials => Ok(credentials),
     }
 }
@@ -250,7 +307,7 @@ mod tests {
             ("configs: {a.org: {auth: {username: u, password: 4711}}}", "put it in quotes"),
             ("configs: {a.org: {auth: {password: '4711'}}}", "needs username and password"),
         ] {
-            let error = Registries::parse(text).err().unwrap();
+            let error = Registries::parse(text).err().unwrap().to_string();
             assert!(error.contains(expected) && !error.contains("4711"), "{text}: {error}");
         }
     }

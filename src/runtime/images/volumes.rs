@@ -19,13 +19,14 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::sync::CancellationToken;
 
 use super::manager::PULL_DELAY;
+use super::temporary::never_started_container;
 use super::{ImageError, ImageRequest, extract, waiting_state};
 use crate::reconcile::{EventType, Object};
-use crate::runtime::engine::ContainerSpec;
+use crate::runtime::Host;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::runtime::volumes::{self, IMAGE_VOLUMES, Volumes};
-use crate::runtime::{Host, labels};
 use crate::stdx::ids;
 
 /// The directory of extracted image volumes, in the kubelet's directory.
@@ -47,8 +48,9 @@ pub(crate) async fn ensure(
         let is_mounted =
             || unit.spec.volume_mounts.iter().flatten().any(|one| one.name == volume.name);
         let Some(source) = volume.image.as_ref().filter(|_| is_mounted()) else { continue };
+
         let link = host.config.pod_dir(model.pod.uid()).join(IMAGE_VOLUMES).join(&volume.name);
-        if !tokio::fs::try_exists(&link).await.unwrap_or(false) {
+        if or_log(tokio::fs::try_exists(&link).await, &link) != Some(true) {
             let reference = source.reference.as_deref().unwrap_or("");
             let request = ImageRequest::new(host, model, None, reference, secrets);
             let image = request.ensure(source.pull_policy.as_deref()).await?;
@@ -70,11 +72,13 @@ pub(crate) async fn ensure(
 async fn link_extraction(host: &Host, model: &PodModel, image_id: &str, link: &Path) -> Result<()> {
     let _extracting = host.images.lock_pull(&format!("extract {image_id}")).await;
     let guard = Arc::new(host.images.volume_store.clone().read_owned().await);
+
     let name = utf8_percent_encode(image_id, NON_ALPHANUMERIC).to_string();
     let extraction = host.config.data_dir.join(STORE).join(&name);
     if !tokio::fs::try_exists(&extraction).await? {
         extract_image(host, model, image_id, &extraction, guard.clone()).await?;
     }
+
     if let Some(parent) = link.parent() {
         tokio::fs::create_dir_all(parent).await?;
     }
@@ -94,20 +98,12 @@ async fn extract_image(
     extraction: &Path,
     guard: StoreGuard,
 ) -> Result<()> {
-    let (uid, suffix) = (model.pod.uid(), ids::suffix(10));
-    // Label the temporary container, so that it is removed with its pod if this process dies.
-    let labels = [(labels::NODE, host.config.name.as_str()), (labels::POD_UID, uid)];
-    let spec = ContainerSpec {
-        name: format!("k8s_image-volume_{uid}_{suffix}"),
-        image: image_id.to_owned(),
-        labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        // Docker requires a command, even for a container that is never started.
-        command: vec!["/never-started".to_owned()],
-        ..ContainerSpec::default()
-    };
+    let spec = never_started_container(host, model, "image-volume", image_id);
     let id = host.engine.create(&spec).await?;
-    let partial = extraction.with_file_name(format!("partial-{suffix}"));
+
+    let partial = extraction.with_file_name(format!("partial-{}", ids::suffix(10)));
     let unpacked = unpack_container(host, &id, partial.clone(), guard).await;
+
     // Check that the container still exists: if it is removed during the export, Docker silently omits
     // files.
     let inspected = host.engine.inspect(&id).await;
@@ -124,6 +120,7 @@ async fn unpack_container(host: &Host, id: &str, root: PathBuf, guard: StoreGuar
     let _cancel_on_drop = cancelled.clone().drop_guard();
     let archive = host.engine.export(id).await?.take_until(cancelled.cancelled_owned()).boxed();
     let archive = SyncIoBridge::new(StreamReader::new(archive));
+
     let store = host.config.data_dir.join(STORE);
     run_on_blocking_thread(move || {
         let _guard = guard;
@@ -153,7 +150,7 @@ fn linked_image_ids(node_dir: &Path) -> Result<BTreeSet<String>> {
     let mut ids = BTreeSet::new();
     for pod_dir in list_directory(&node_dir.join("pods"))? {
         let links = list_directory(&pod_dir.join(IMAGE_VOLUMES))?;
-        let targets = links.iter().filter_map(|link| fs::read_link(link).ok());
+        let targets = links.iter().filter_map(|link| or_log(fs::read_link(link), link));
         ids.extend(targets.map(|target| image_id_of_extraction(&target)));
     }
     Ok(ids)
@@ -176,6 +173,7 @@ pub(super) async fn remove_unused_extractions(host: &Host) -> Result<bool> {
         if extractions.is_empty() {
             return Ok(false);
         }
+
         let in_use = linked_image_ids(&node_dir)?;
         for path in
             extractions.iter().filter(|path| !in_use.contains(&image_id_of_extraction(path)))

@@ -31,6 +31,7 @@ impl CreatedContainersAndImages {
             node.is_empty() || one.labels.get(labels::NODE).is_some_and(|of| of == node)
         };
         let (containers, others): (Vec<_>, Vec<_>) = all.into_iter().partition(of_node);
+
         let mut images = Vec::new();
         // Keep the images if another node on this host may need them.
         if others.is_empty() {
@@ -63,6 +64,7 @@ impl CreatedContainersAndImages {
             engine.stop(&container.id, GRACE).await?;
             engine.remove(&container.id).await?;
         }
+
         for image in &self.images {
             match engine.remove_image(image).await {
                 // The image is used by a container that does not belong to this node.

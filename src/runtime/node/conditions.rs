@@ -7,45 +7,53 @@ use crate::object::time;
 use crate::runtime::Kubelet;
 use crate::runtime::eviction::Pressure;
 
-/// Upstream's reason, message and event reason for one status of a pressure condition.
-struct Wording(&'static str, &'static str, &'static str);
+/// Upstream's texts for one status of a pressure condition.
+struct Wording {
+    reason: &'static str,
+    message: &'static str,
+    event_reason: &'static str,
+}
 
 /// Each node pressure condition, with its reasons and messages for the statuses "True" and "False".
 const PRESSURES: [(Pressure, Wording, Wording); 3] = [
     (
         Pressure::Memory,
-        Wording(
-            "KubeletHasInsufficientMemory",
-            "kubelet has insufficient memory available",
-            "NodeHasInsufficientMemory",
-        ),
-        Wording(
-            "KubeletHasSufficientMemory",
-            "kubelet has sufficient memory available",
-            "NodeHasSufficientMemory",
-        ),
+        Wording {
+            reason: "KubeletHasInsufficientMemory",
+            message: "kubelet has insufficient memory available",
+            event_reason: "NodeHasInsufficientMemory",
+        },
+        Wording {
+            reason: "KubeletHasSufficientMemory",
+            message: "kubelet has sufficient memory available",
+            event_reason: "NodeHasSufficientMemory",
+        },
     ),
     (
         Pressure::Disk,
-        Wording("KubeletHasDiskPressure", "kubelet has disk pressure", "NodeHasDiskPressure"),
-        Wording(
-            "KubeletHasNoDiskPressure",
-            "kubelet has no disk pressure",
-            "NodeHasNoDiskPressure",
-        ),
+        Wording {
+            reason: "KubeletHasDiskPressure",
+            message: "kubelet has disk pressure",
+            event_reason: "NodeHasDiskPressure",
+        },
+        Wording {
+            reason: "KubeletHasNoDiskPressure",
+            message: "kubelet has no disk pressure",
+            event_reason: "NodeHasNoDiskPressure",
+        },
     ),
     (
         Pressure::Pid,
-        Wording(
-            "KubeletHasInsufficientPID",
-            "kubelet has insufficient PID available",
-            "NodeHasInsufficientPID",
-        ),
-        Wording(
-            "KubeletHasSufficientPID",
-            "kubelet has sufficient PID available",
-            "NodeHasSufficientPID",
-        ),
+        Wording {
+            reason: "KubeletHasInsufficientPID",
+            message: "kubelet has insufficient PID available",
+            event_reason: "NodeHasInsufficientPID",
+        },
+        Wording {
+            reason: "KubeletHasSufficientPID",
+            message: "kubelet has sufficient PID available",
+            event_reason: "NodeHasSufficientPID",
+        },
     ),
 ];
 
@@ -57,14 +65,16 @@ pub(super) fn node_conditions(
 ) -> Vec<Value> {
     let now = kubelet.clock.now();
     let known = node["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+
     let mut conditions = Vec::new();
     for (pressure, present, absent) in &PRESSURES {
         let is_present = kubelet.eviction.has_condition(*pressure);
-        let (value, Wording(reason, message, _)) =
+        let (value, Wording { reason, message, .. }) =
             if is_present { ("True", present) } else { ("False", absent) };
         let name = pressure.condition_type();
         conditions.push(build_node_condition(known, name, value, reason, message, now));
     }
+
     let (value, reason, message) = match health {
         _ if kubelet.shutdown.is_shutting_down() => {
             ("False", "KubeletNotReady", "node is shutting down")
@@ -82,15 +92,17 @@ pub(super) fn transition_events(old: &Value, new: &Value) -> Vec<&'static str> {
         let mut list = status["conditions"].as_array().into_iter().flatten();
         list.find(|one| one["type"] == name).map(|one| one["status"].clone()).unwrap_or_default()
     };
+
     let mut reasons = Vec::new();
     for (pressure, present, absent) in &PRESSURES {
         let name = pressure.condition_type();
         match (value(old, name) == "True", value(new, name) == "True") {
-            (false, true) => reasons.push(present.2),
-            (true, false) => reasons.push(absent.2),
+            (false, true) => reasons.push(present.event_reason),
+            (true, false) => reasons.push(absent.event_reason),
             _ => {}
         }
     }
+
     if value(old, "Ready") != value(new, "Ready") {
         reasons.push(if value(new, "Ready") == "True" { "NodeReady" } else { "NodeNotReady" });
     }

@@ -10,6 +10,7 @@ use std::{fs, io};
 use crate::model::container_logs::{ContainerChange, ContainerLog, ContainerLogs};
 use crate::runtime::engine::{Container, EngineEvent, EventKind, State};
 use crate::runtime::labels;
+use crate::runtime::optional_io::or_log;
 
 /// Maximum length of a symlink's file name, excluding `.log` (Linux allows 255 bytes in total).
 const STEM_BYTES_MAX: usize = 251;
@@ -37,6 +38,7 @@ impl LogLinks {
         if let Err(error) = directories.iter().try_for_each(fs::create_dir_all) {
             return self.warn_on_error(Err(error));
         }
+
         let present: BTreeSet<&str> = containers.iter().map(|one| one.id.as_str()).collect();
         for id in self.linked_container_ids().iter().filter(|id| !present.contains(id.as_str())) {
             self.warn_on_error(self.remove(id));
@@ -59,7 +61,8 @@ impl LogLinks {
 
     /// Describes this node's log symlinks for `clusterd check`; `None` if there are none.
     pub(crate) fn describe(&self) -> Option<String> {
-        let (count, root) = (self.linked_container_ids().len(), self.root.display());
+        let count = self.linked_container_ids().len();
+        let root = self.root.display();
         (count > 0).then(|| {
             format!("log links of {count} containers in {root}/pods and {root}/containers")
         })
@@ -85,7 +88,8 @@ impl LogLinks {
     }
 
     fn linked_container_ids(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.records).into_iter().flatten().flatten();
+        let entries =
+            or_log(fs::read_dir(&self.records), &self.records).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
@@ -97,10 +101,13 @@ impl LogLinks {
     ) -> io::Result<()> {
         let log = container_log(docker, id, labels);
         let Some(paths) = log.as_ref().and_then(log_paths) else { return Ok(()) };
-        let (record, text) = (self.records.join(id), paths.join("\n"));
+
+        let record = self.records.join(id);
+        let text = paths.join("\n");
         if !fs::read_to_string(&record).is_ok_and(|old| old == text) {
             fs::write(record, text)?;
         }
+
         let [in_pods, in_containers] = paths.map(|path| self.root.join(path));
         ensure_symlink(&docker_log_path(docker, id), &in_pods)?;
         ensure_symlink(&in_pods, &in_containers)
@@ -112,6 +119,7 @@ impl LogLinks {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             text => text?,
         };
+
         for line in text.lines() {
             let path = self.root.join(line);
             if path.is_symlink() {

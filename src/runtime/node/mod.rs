@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use self::resources::{ResourceList, resource_list};
 use super::engine::{EngineFeatures, Image};
+use super::optional_io::or_log;
 use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::object::quantity::Quantity;
@@ -29,6 +30,7 @@ use crate::object::{Gvr, Map, Status, meta, time};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::Policy;
 
@@ -76,6 +78,7 @@ fn min_oom_score_adj() -> i64 {
     if capabilities.is_some_and(|all| all & SYS_RESOURCE != 0) {
         return -1000;
     }
+
     tracing::info!(
         "CAP_SYS_RESOURCE is missing; container OOM scores cannot be lower than clusterd's"
     );
@@ -83,7 +86,8 @@ fn min_oom_score_adj() -> i64 {
 }
 
 pub(super) fn read_meminfo_field(field: &str) -> Option<i64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let path = "/proc/meminfo";
+    let text = or_log(std::fs::read_to_string(path), path)?;
     let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(line.trim().trim_end_matches("kB").trim().parse::<i64>().ok()? << 10)
 }
@@ -95,6 +99,7 @@ pub fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
         "aarch64" => "arm64",
         other => other,
     };
+
     let mut labels = config.labels.clone();
     for (key, value) in [
         (label::HOSTNAME, config.name.as_str()),
@@ -114,16 +119,22 @@ pub(super) fn start_heartbeats(
     health: watch::Receiver<std::result::Result<(), String>>,
 ) {
     let (sender, uid) = watch::channel(String::new());
-    let (own, pod_cidr) = (kubelet.clone(), Arc::new(LastPodCidr::watch(kubelet)));
+    let own = kubelet.clone();
+    let pod_cidr = Arc::new(LastPodCidr::watch(kubelet));
     kubelet.tasks.spawn_loop("node status", RETRY, move || {
-        let (kubelet, health) = (own.clone(), health.clone());
-        let updater =
-            StatusUpdater { kubelet, health, uid: sender.clone(), pod_cidr: pod_cidr.clone() };
+        let updater = StatusUpdater {
+            kubelet: own.clone(),
+            health: health.clone(),
+            uid: sender.clone(),
+            pod_cidr: pod_cidr.clone(),
+        };
         retry_heartbeat("status", move || updater.clone().run())
     });
+
     let own = kubelet.clone();
     kubelet.tasks.spawn_loop("node lease", RETRY, move || {
-        let (kubelet, uid) = (own.clone(), uid.clone());
+        let kubelet = own.clone();
+        let uid = uid.clone();
         retry_heartbeat("lease", move || renew_lease(kubelet.host.clone(), uid.clone()))
     });
 }
@@ -133,17 +144,21 @@ async fn retry_heartbeat<F>(heartbeat: &'static str, run: impl Fn() -> F) -> any
 where
     F: Future<Output = Result<()>>,
 {
-    let mut failures = 0_u32;
+    let mut retry = Retry::new(BACKOFF);
     loop {
         let started = tokio::time::Instant::now();
         let Err(error) = run().await else { return Ok(()) };
-        failures = if started.elapsed() > BACKOFF_RESET { 1 } else { failures.saturating_add(1) };
-        if is_transient(&error) && failures <= QUIET_FAILURES_MAX {
+
+        if started.elapsed() > BACKOFF_RESET {
+            retry.reset();
+        }
+        if is_transient(&error) && retry.failures() < QUIET_FAILURES_MAX {
             tracing::debug!(heartbeat, %error, "node heartbeat failed; retrying");
         } else {
             tracing::warn!(heartbeat, %error, "node heartbeat failed; retrying");
         }
-        tokio::time::sleep(BACKOFF.delay(failures)).await;
+
+        retry.sleep().await;
     }
 }
 
@@ -199,7 +214,9 @@ impl StatusUpdater {
     async fn run(mut self) -> Result<()> {
         let mut node = self.register().await?;
         self.uid.send_replace(meta::uid(&node).to_owned());
-        let (mut written, mut is_cached) = (None::<Duration>, false);
+
+        let mut written = None::<Duration>;
+        let mut is_cached = false;
         loop {
             let status = self.build_node_status(&node).await;
             let now = self.kubelet.clock.monotonic();
@@ -213,16 +230,20 @@ impl StatusUpdater {
                 node = self.write_node_status(&node, status).await?;
                 written = Some(now);
             }
+
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
                 () = self.kubelet.node_status_update_requested() => {}
             }
+
             // Others change the Node too: the node controller sets its conditions to Unknown after missed
             // heartbeats.
-            (node, is_cached) = match self.cached_node(&node) {
-                Some(cached) => (cached, true),
-                None => (self.read_node().await?, false),
+            let cached = self.cached_node(&node);
+            is_cached = cached.is_some();
+            node = match cached {
+                Some(cached) => cached,
+                None => self.read_node().await?,
             };
         }
     }
@@ -249,6 +270,7 @@ impl StatusUpdater {
             Err(status) if status.is_not_found() => {}
             other => return other,
         }
+
         let mut spec = json!({});
         if !kubelet.config.taints.is_empty() {
             spec["taints"] = json!(kubelet.config.taints);
@@ -261,6 +283,7 @@ impl StatusUpdater {
             "spec": spec,
         });
         body["status"] = self.build_node_status(&body).await;
+
         let created = self.create(body).await?;
         self.kubelet.record_node_event(EventType::Normal, "Starting", "Starting kubelet.");
         Ok(created)
@@ -268,7 +291,8 @@ impl StatusUpdater {
 
     /// Creates the Node with its previous pod CIDR, unless that is now assigned to another node.
     async fn create(&self, body: Value) -> Result<Value> {
-        let (client, collection) = (&self.kubelet.client, Target::all(&nodes_gvr(), ""));
+        let client = &self.kubelet.client;
+        let collection = Target::all(&nodes_gvr(), "");
         let pod_cidr = self.pod_cidr.receiver.borrow().clone();
         if !pod_cidr.is_empty() {
             let mut with_cidr = body.clone();
@@ -281,6 +305,7 @@ impl StatusUpdater {
                 other => return other,
             }
         }
+
         client.create(&collection, body, &write_options()).await
     }
 
@@ -290,6 +315,7 @@ impl StatusUpdater {
         let body = json!({"status": status});
         let client = &self.kubelet.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
+
         for reason in changes {
             let message = format!("Node {} status is now: {reason}", self.kubelet.config.name);
             self.kubelet.record_node_event(EventType::Normal, reason, &message);
@@ -313,10 +339,12 @@ impl StatusUpdater {
             "nodeInfo": node_info(kubelet),
             "conditions": conditions::node_conditions(kubelet, node, &health),
         });
+
         let extended_resources = extended_resources_patch(node, &status["capacity"]);
         if let Some(allocatable) = status["allocatable"].as_object_mut() {
             allocatable.extend(extended_resources);
         }
+
         let features = kubelet.engine_features.lock().clone();
         if !features.runtimes.is_empty() {
             status["runtimeHandlers"] = runtime_handler_list(features);
@@ -348,6 +376,7 @@ fn status_changed(old: &Value, new: &Value) -> bool {
         let bare = |one: &Value| json!([one["type"], one["status"], one["reason"], one["message"]]);
         list.map(bare).collect()
     };
+
     let fields = new.as_object().into_iter().flatten();
     fields.into_iter().any(|(field, value)| match field.as_str() {
         "conditions" => {
@@ -363,7 +392,7 @@ fn status_changed(old: &Value, new: &Value) -> bool {
 }
 
 fn read_trimmed_file(path: &str) -> String {
-    std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+    or_log(std::fs::read_to_string(path), path).unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the random id that the kernel chose at boot.
@@ -418,12 +447,14 @@ async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
     let leases = Gvr::new("coordination.k8s.io", "v1", "leases");
     let name = &host.config.name;
     let target = Target::object(&leases, "kube-node-lease", name);
+
     loop {
         let renewed = json!({"spec": {
             "holderIdentity": name,
             "leaseDurationSeconds": LEASE_SECONDS,
             "renewTime": time::micros(host.clock.now()),
         }});
+
         let client = &host.client;
         match client.patch(&target, PatchKind::Merge, renewed.clone(), &write_options()).await {
             Err(status) if status.is_not_found() => {
@@ -443,6 +474,7 @@ async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
             }
             other => drop(other?),
         }
+
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }

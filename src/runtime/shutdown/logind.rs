@@ -10,6 +10,7 @@ use zbus::{Connection, MessageStream, OwnedFd};
 use super::systemd::{self, BusObject};
 use crate::runtime::{Kubelet, SharedKubelet};
 use crate::stdx::duration;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 
 /// The file that raises logind's `InhibitDelayMaxSec` until the next boot. Its name sorts after the
@@ -35,21 +36,23 @@ pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
     if kubelet.options.shutdown.shutdown_grace_period.is_zero() || !systemd::is_booted() {
         return;
     }
+
     let shared = kubelet.clone();
     kubelet.tasks.spawn_loop("node shutdown", RESTART, move || {
         let kubelet = shared.clone();
         async move {
-            for failures in 1.. {
-                match inhibit_shutdowns(&kubelet).await {
-                    Err(error) if failures == WARNING_FAILURES => tracing::warn!(
+            let mut retry = Retry::new(systemd::RECONNECT);
+            loop {
+                let result = inhibit_shutdowns(&kubelet).await;
+                match result {
+                    Err(error) if retry.failures() + 1 == WARNING_FAILURES => tracing::warn!(
                         "graceful node shutdown needs dbus and systemd-logind; install them or set \
                          --shutdown-grace-period 0: {error:#}"
                     ),
                     result => tracing::debug!(?result, "lost the connection to logind"),
                 }
-                tokio::time::sleep(systemd::RECONNECT.delay(failures)).await;
+                retry.sleep().await;
             }
-            Ok(())
         }
     });
 }
@@ -60,6 +63,7 @@ async fn inhibit_shutdowns(kubelet: &Kubelet) -> Result<()> {
     let bus = systemd::connect().await?;
     let mut signals = LOGIND.signals(&bus, "PrepareForShutdown").await?;
     let period = negotiate_period(&bus, kubelet.options.shutdown.shutdown_grace_period).await?;
+
     loop {
         let mut lock = None;
         if !is_preparing_for_shutdown(&bus).await? {
@@ -70,9 +74,11 @@ async fn inhibit_shutdowns(kubelet: &Kubelet) -> Result<()> {
             let period = duration::format(period);
             tracing::info!(%period, "graceful node shutdown is enabled");
         }
+
         wait_for_shutdown_state(&bus, &mut signals, true).await?;
         super::stop_pods(kubelet, period).await;
         drop(lock);
+
         // logind resets `PreparingForShutdown` only if the shutdown fails or is cancelled.
         wait_for_shutdown_state(&bus, &mut signals, false).await?;
     }
@@ -104,10 +110,12 @@ async fn negotiate_period(bus: &Connection, wanted: Duration) -> Result<Duration
     if delay >= wanted + DELAY_MARGIN {
         return Ok(wanted);
     }
+
     let cause = match raise_maximum_delay(bus, wanted + DELAY_MARGIN).await {
         Ok(()) => "another logind.conf.d file overrides it".to_owned(),
         Err(error) => format!("{error:#}"),
     };
+
     for _ in 0..RELOAD_CHECKS {
         delay = maximum_delay(bus).await?;
         if delay >= wanted {
@@ -115,6 +123,7 @@ async fn negotiate_period(bus: &Connection, wanted: Duration) -> Result<Duration
         }
         tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
     }
+
     tracing::warn!(
         "pods get only {} to stop at a shutdown, because logind's InhibitDelayMaxSec could not be \
          raised: {cause}",
@@ -133,6 +142,7 @@ async fn raise_maximum_delay(bus: &Connection, delay: Duration) -> Result<()> {
         tokio::fs::write(LOGIND_DROP_IN, text).await
     };
     write.await.with_context(|| format!("cannot write {LOGIND_DROP_IN}"))?;
+
     // logind reloads its configuration on SIGHUP.
     let arguments = ("systemd-logind.service", "main", libc::SIGHUP);
     systemd::MANAGER.call(bus, "KillUnit", &arguments).await.map(drop)

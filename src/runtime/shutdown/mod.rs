@@ -34,17 +34,22 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn stop_pods(kubelet: &Kubelet, total: Duration) {
     kubelet.shutdown.begin();
     kubelet.request_node_status_update();
+
     let started = tokio::time::Instant::now();
     let (critical, regular): (Vec<_>, Vec<_>) =
         kubelet.workers.active_pods().into_iter().partition(|pod| is_critical(pod));
     let pods = critical.len() + regular.len();
     tracing::info!(pods, "the host is shutting down; stopping pods");
+
     let has_other_node =
         kubelet.cluster_nodes.list("").iter().any(|node| accepts_pods(kubelet, node));
     let period = kubelet.options.shutdown.regular_period(total);
     stop_pod_group(kubelet, &regular, period, has_other_node).await;
+
+    // Critical pods also get the time that the others have not used.
     let period = total.saturating_sub(started.elapsed().min(period));
     stop_pod_group(kubelet, &critical, period, has_other_node).await;
+
     let mut changes = kubelet.pods.changes();
     let wait_for_statuses = async {
         while kubelet.pods.list("").iter().any(|pod| reports_running(pod)) {
@@ -54,6 +59,7 @@ pub(super) async fn stop_pods(kubelet: &Kubelet, total: Duration) {
         }
     };
     tokio::time::timeout(STATUS_TIMEOUT, wait_for_statuses).await.ok();
+
     tracing::info!(elapsed = ?started.elapsed(), "pods stopped; resuming host shutdown");
 }
 
@@ -73,12 +79,14 @@ async fn stop_pod_group(
     has_other_node: bool,
 ) {
     let grace = i64::try_from(period.as_secs()).unwrap_or(i64::MAX).max(1);
+
     let mut stops = Vec::new();
     for pod in pods {
         stops.push(async move {
             if restarts_after_boot(&PodModel::new(pod.clone()), has_other_node) {
                 return kubelet.workers.suspend_pod(pod.uid(), grace).await;
             }
+
             let termination = Termination {
                 reason: "Terminated".to_owned(),
                 message: "Pod was terminated in response to imminent node shutdown.".to_owned(),
@@ -88,6 +96,7 @@ async fn stop_pod_group(
             kubelet.workers.terminate_pod(pod.uid(), termination).await;
         });
     }
+
     let stopped = futures::future::join_all(stops);
     if tokio::time::timeout(period + KILL_TIMEOUT, stopped).await.is_err() {
         tracing::warn!("some pods have not stopped within the shutdown grace period");

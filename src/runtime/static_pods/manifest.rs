@@ -37,7 +37,46 @@ const IGNORED_ENDINGS: [&str; 11] = [
 ];
 
 /// The text of each manifest, or why it cannot be read, by path.
-pub(super) type ManifestFiles = BTreeMap<String, Result<String, String>>;
+pub(super) type ManifestFiles = BTreeMap<String, Result<String, Unreadable>>;
+
+/// An I/O error's text, which can be compared with that of the previous poll.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Unreadable(String);
+
+impl From<io::Error> for Unreadable {
+    fn from(error: io::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// Why a manifest yields no pods.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ManifestError {
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+    #[error("the file is empty")]
+    Empty,
+    #[error(
+        "found apiVersion {version:?} and kind {kind:?}, but only a v1 Pod can be a static pod"
+    )]
+    NotAPod { version: String, kind: String },
+    #[error("no schema for Pod")]
+    NoSchema,
+    #[error("metadata.name is required")]
+    NoName,
+    /// The message with which the API server would reject the document.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("static pods may not reference {0}")]
+    ApiReference(&'static str),
+}
+
+impl ManifestError {
+    fn invalid(message: impl ToString) -> Self {
+        Self::Invalid(message.to_string())
+    }
+}
 
 /// Reads a manifest file or all manifests in a directory. A missing path has no manifests.
 pub(super) fn read_manifests(path: &Path) -> io::Result<ManifestFiles> {
@@ -60,7 +99,8 @@ pub(super) fn read_manifests(path: &Path) -> io::Result<ManifestFiles> {
             }
         }
     }
-    let read = |path: &Path| read_manifest(path).map_err(|error| error.to_string());
+
+    let read = |path: &Path| read_manifest(path).map_err(Unreadable::from);
     Ok(paths.iter().map(|path| (path.display().to_string(), read(path))).collect())
 }
 
@@ -78,33 +118,35 @@ pub(super) fn parse_manifest(
     text: &str,
     node: &str,
     prepare: PreparePod,
-) -> Result<Vec<core::Pod>, String> {
-    let documents = decode::yaml_documents(text.as_bytes())?;
+) -> Result<Vec<core::Pod>, ManifestError> {
+    let documents = decode::yaml_documents(text.as_bytes()).map_err(ManifestError::invalid)?;
     if documents.is_empty() {
         // An editor or a shell redirection may have truncated the file before writing it.
-        return Err("the file is empty".to_owned());
+        return Err(ManifestError::Empty);
     }
     documents.into_iter().map(|document| build_pod(document, node, prepare)).collect()
 }
 
-fn build_pod(document: Value, node: &str, prepare: PreparePod) -> Result<core::Pod, String> {
-    let (version, kind) =
-        (meta::text(&document, &["apiVersion"]), meta::text(&document, &["kind"]));
-    if (version, kind) != ("v1", "Pod") {
-        return Err(format!(
-            "found apiVersion {version:?} and kind {kind:?}, but only a v1 Pod can be a static pod"
-        ));
+fn build_pod(document: Value, node: &str, prepare: PreparePod) -> Result<core::Pod, ManifestError> {
+    let version = meta::text(&document, &["apiVersion"]);
+    let kind = meta::text(&document, &["kind"]);
+    if version != "v1" || kind != "Pod" {
+        return Err(ManifestError::NotAPod { version: version.to_owned(), kind: kind.to_owned() });
     }
+
     // Hash the manifest before defaulting, so that new defaults in a later release do not restart the
     // pod.
     let mut sorted = document.clone();
     sorted.sort_all_objects();
     let hash = sha256_hex(&[node, "\n", &sorted.to_string()])[..32].to_owned();
-    let root = schema::builtin().root(&Gvk::new("", "v1", "Pod")).ok_or("no schema for Pod")?;
-    let mut pod = decode::value(document, root, Validation::Strict)?.value;
+
+    let root = schema::builtin().root(&Gvk::new("", "v1", "Pod")).ok_or(ManifestError::NoSchema)?;
+    let mut pod =
+        decode::value(document, root, Validation::Strict).map_err(ManifestError::invalid)?.value;
     if meta::name(&pod).is_empty() {
-        return Err("metadata.name is required".to_owned());
+        return Err(ManifestError::NoName);
     }
+
     let mut annotations = meta::annotations(&pod).cloned().unwrap_or_default();
     annotations.remove(MIRROR_ANNOTATION);
     annotations.insert(SOURCE_ANNOTATION.to_owned(), "file".into());
@@ -118,15 +160,18 @@ fn build_pod(document: Value, node: &str, prepare: PreparePod) -> Result<core::P
         "labels": meta::labels(&pod).cloned().unwrap_or_default(),
         "annotations": annotations,
     });
+
     meta::set(&mut pod, &["spec", "nodeName"], node);
     // As upstream, keep the mirror pod from being evicted by taints.
     let tolerations = pod["spec"]["tolerations"].as_array().into_iter().flatten().cloned();
     let tolerations: Value =
         tolerations.chain([json!({"operator": "Exists", "effect": "NoExecute"})]).collect();
     pod["spec"]["tolerations"] = tolerations;
-    let pod = core::Pod::from_value(prepare(pod)?).map_err(|error| error.to_string())?;
+
+    let pod = prepare(pod).map_err(ManifestError::invalid)?;
+    let pod = core::Pod::from_value(pod).map_err(ManifestError::invalid)?;
     match find_api_reference(&PodModel::new(Arc::new(pod.clone()))) {
-        Some(kind) => Err(format!("static pods may not reference {kind}")),
+        Some(kind) => Err(ManifestError::ApiReference(kind)),
         None => Ok(pod),
     }
 }
@@ -140,10 +185,12 @@ fn find_api_reference(model: &PodModel) -> Option<&'static str> {
         let mut sources = volume.projected.iter().flat_map(|all| all.sources.iter().flatten());
         sources.any(|source| source.service_account_token.is_some())
     });
+
     let has_account = spec.service_account_name.as_ref().is_some_and(|name| !name.is_empty());
     let has_pull_secrets = spec.image_pull_secrets.iter().flatten().next().is_some();
     let has_claim =
         has_volume(|one| one.persistent_volume_claim.is_some() || one.ephemeral.is_some());
+
     [
         (has_account || has_token, "serviceaccounts"),
         (has_pull_secrets || !referenced_objects(model).is_empty(), "secrets or configmaps"),
@@ -182,7 +229,7 @@ mod tests {
             (format!("{WEB}  serviceAccountName: a\n"), "may not reference serviceaccounts"),
             (format!("{WEB}  volumes: [{{name: v, secret: {{secretName: s}}}}]\n"), "secrets"),
         ] {
-            let error = parse_manifest(&text, "n1", Ok).unwrap_err();
+            let error = parse_manifest(&text, "n1", Ok).unwrap_err().to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

@@ -15,6 +15,7 @@ use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::runtime::worker::status;
 use crate::runtime::{Host, SharedKubelet};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
 /// The number of failed mirror pod syncs after which the errors are logged as warnings, once.
@@ -36,8 +37,10 @@ fn plan_writes(
     let create =
         |(key, pod): (&ObjectKey, &Arc<core::Pod>)| (key.clone(), MirrorWrite::Create(pod.clone()));
     let mut writes: BTreeMap<_, _> = static_pods.iter().map(create).collect();
+
     for found in api_pods.iter().filter(|pod| !static_pods.is_empty() || is_mirror(pod)) {
-        let (key, hash) = (found.key(), found.annotation(MIRROR_ANNOTATION));
+        let key = found.key();
+        let hash = found.annotation(MIRROR_ANNOTATION);
         let write = match static_pods.get(&key) {
             None if hash.is_none() => continue,
             // The pod is already deleted and waits only for its finalizers.
@@ -56,6 +59,7 @@ fn plan_writes(
             }
             _ => Some(MirrorWrite::Delete { uid: found.uid().to_owned() }),
         };
+
         writes.remove(&key);
         writes.extend(write.map(|write| (key, write)));
     }
@@ -70,8 +74,11 @@ pub(super) async fn sync_mirror_pods(
     // The kubelet's pod cache merges static and API pods, so it signals changes to either and syncs after
     // both.
     kubelet.pods.synced().await;
-    let (mut changes, mut failures) = (kubelet.pods.changes(), 0_u32);
+
+    let mut changes = kubelet.pods.changes();
+    let mut retry = Retry::new(RETRY);
     let mut done = BTreeMap::new();
+
     loop {
         let mut writes = plan_writes(&kubelet.static_pods.list(), &api_pods.list(""));
         let mut failed = Vec::new();
@@ -83,30 +90,34 @@ pub(super) async fn sync_mirror_pods(
             if is_repeated {
                 continue;
             }
+
             if let Err(error) = execute_write(&kubelet, key, write).await {
-                match failures == WARNING_FAILURES {
+                match retry.failures() == WARNING_FAILURES {
                     true => tracing::warn!(pod = %key, %error, "failed to write mirror pod"),
                     false => tracing::debug!(pod = %key, %error, "failed to write mirror pod"),
                 }
                 failed.push(key.clone());
             }
         }
+
         writes.retain(|key, _| !failed.contains(key));
         done = writes;
+
         if failed.is_empty() {
-            failures = 0;
+            retry.reset();
             changes.changed().await?;
             continue;
         }
-        failures = failures.saturating_add(1);
+
         let mut static_changes = kubelet.static_pods.subscribe();
-        tokio::time::timeout(RETRY.delay(failures), static_changes.changed()).await.ok();
+        tokio::time::timeout(retry.next_delay(), static_changes.changed()).await.ok();
     }
 }
 
 async fn execute_write(host: &Host, key: &ObjectKey, write: &MirrorWrite) -> Result<()> {
     let options = WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() };
     let target = Target::object(&core::Pod::gvr(), &key.namespace, &key.name);
+
     match write {
         MirrorWrite::Create(pod) => {
             let node = Target::object(&core::Node::gvr(), "", &host.config.name);
@@ -123,8 +134,11 @@ async fn execute_write(host: &Host, key: &ObjectKey, write: &MirrorWrite) -> Res
             host.client.delete(&target, &options).await.map(drop)
         }
         MirrorWrite::PatchStatus { patch, .. } => {
-            let (target, patch) = (target.sub("status"), patch.clone());
-            host.client.patch(&target, PatchKind::Strategic, patch, &options).await.map(drop)
+            let target = target.sub("status");
+            host.client
+                .patch(&target, PatchKind::Strategic, patch.clone(), &options)
+                .await
+                .map(drop)
         }
     }
 }

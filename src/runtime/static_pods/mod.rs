@@ -40,11 +40,18 @@ pub(crate) struct ManifestSource {
 /// Starts merging API pods and static pods into the kubelet's pod cache, which is synced once both are
 /// loaded.
 pub(super) fn merge_pod_sources(kubelet: &Kubelet, api_pods: &Informer<core::Pod>) {
-    let (api_pods, merged) = (api_pods.clone(), kubelet.pods.clone());
-    let (static_pods, network) = (kubelet.static_pods.subscribe(), kubelet.network.clone());
+    let api_pods = api_pods.clone();
+    let merged = kubelet.pods.clone();
+    let static_pods = kubelet.static_pods.subscribe();
+    let network = kubelet.network.clone();
+
     kubelet.tasks.spawn_loop("pod sources", RESTART, move || {
-        let (api_pods, merged, network) = (api_pods.clone(), merged.clone(), network.clone());
-        let (mut api_changes, mut static_pods) = (api_pods.changes(), static_pods.clone());
+        let api_pods = api_pods.clone();
+        let merged = merged.clone();
+        let network = network.clone();
+        let mut api_changes = api_pods.changes();
+        let mut static_pods = static_pods.clone();
+
         async move {
             loop {
                 let mut progress = *api_changes.borrow_and_update();
@@ -56,9 +63,11 @@ pub(super) fn merge_pod_sources(kubelet: &Kubelet, api_pods: &Informer<core::Pod
                     entries.extend(set.pods.values().cloned().map(CacheEntry::changed));
                     progress.synced &= set.is_loaded;
                 }
+
                 let pods = entries.iter().map(|entry| entry.object.clone()).collect();
                 network.set_pods(pods, progress.synced);
                 merged.replace_entries(entries, progress);
+
                 tokio::select! {
                     changed = api_changes.changed() => changed?,
                     changed = static_pods.changed() => changed?,
@@ -75,11 +84,15 @@ pub(super) fn start(
     source: Option<ManifestSource>,
 ) {
     let Some(source) = source else { return kubelet.static_pods.mark_loaded() };
-    let (shared, pods) = (kubelet.clone(), api_pods.clone());
+
+    let shared = kubelet.clone();
+    let pods = api_pods.clone();
     kubelet.tasks.spawn_loop("static pods", RESTART, move || {
         source::ManifestWatcher::new(shared.clone(), pods.clone(), source.clone()).run()
     });
-    let (shared, pods) = (kubelet.clone(), api_pods.clone());
+
+    let shared = kubelet.clone();
+    let pods = api_pods.clone();
     kubelet.tasks.spawn_loop("mirror pods", RESTART, move || {
         mirror::sync_mirror_pods(shared.clone(), pods.clone())
     });

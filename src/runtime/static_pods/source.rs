@@ -13,11 +13,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::ManifestSource;
 use super::annotations::MIRROR_ANNOTATION;
-use super::manifest::{self, ManifestFiles};
+use super::manifest::{self, ManifestError, ManifestFiles, Unreadable};
 use crate::model::predicates::is_terminal;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Informer, Object, ObjectKey};
 use crate::runtime::SharedKubelet;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::files;
@@ -71,22 +72,25 @@ impl ManifestWatcher {
     }
 
     pub async fn run(mut self) -> anyhow::Result<()> {
-        let stored = tokio::fs::read(self.valid_manifests_path()).await.unwrap_or_default();
+        let path = self.valid_manifests_path();
+        let stored = or_log(tokio::fs::read(&path).await, &path).unwrap_or_default();
         self.valid = serde_json::from_slice(&stored).unwrap_or_default();
-        let (node, prepare) = (&self.kubelet.config.name, self.source.prepare);
-        let parse = |text: &String| manifest::parse_manifest(text, node, prepare).ok();
+
         let mut stored_pods: Vec<core::Pod> =
-            self.valid.values().filter_map(parse).flatten().collect();
+            self.valid.values().filter_map(|text| self.parse(text).ok()).flatten().collect();
+
         loop {
             let is_unused = self.valid.is_empty() && !self.source.path.exists();
             if !is_unused {
                 self.load_manifests().await?;
             }
             self.wait_for_replaced_pods(std::mem::take(&mut stored_pods));
+
             if !self.wanted.is_empty() && !self.kubelet.static_pods.is_loaded() {
                 tokio::time::timeout(MIRROR_WAIT, self.api_pods.synced()).await.ok();
             }
             self.publish_pods();
+
             tokio::time::sleep(if is_unused { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
@@ -95,7 +99,8 @@ impl ManifestWatcher {
     /// new versions do not run beside them.
     fn wait_for_replaced_pods(&mut self, stored_pods: Vec<core::Pod>) {
         for pod in stored_pods {
-            let (key, directory) = (pod.key(), self.kubelet.config.pod_dir(pod.uid()));
+            let key = pod.key();
+            let directory = self.kubelet.config.pod_dir(pod.uid());
             if self.wanted.get(&key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
                 let grace = PodModel::new(Arc::new(pod)).grace_seconds().unsigned_abs();
                 let deadline = (self.kubelet.clock.monotonic() + REMOVAL_TIMEOUT)
@@ -103,6 +108,10 @@ impl ManifestWatcher {
                 self.stopping.insert(key, StoppingPod { directory, deadline });
             }
         }
+    }
+
+    fn parse(&self, text: &str) -> Result<Vec<core::Pod>, ManifestError> {
+        manifest::parse_manifest(text, &self.kubelet.config.name, self.source.prepare)
     }
 
     fn valid_manifests_path(&self) -> PathBuf {
@@ -116,22 +125,26 @@ impl ManifestWatcher {
         let files = read.unwrap_or_else(|error| {
             let known = self.valid.iter().map(|(path, text)| (path.clone(), Ok(text.clone())));
             known
-                .chain([(self.source.path.display().to_string(), Err(error.to_string()))])
+                .chain([(self.source.path.display().to_string(), Err(Unreadable::from(error)))])
                 .collect()
         });
         if self.files.as_ref() == Some(&files) {
             return Ok(());
         }
+
         let before = self.valid.clone();
         let problems = self.parse_manifests(&files);
         self.files = Some(files);
+
         for problem in problems.difference(&self.reported) {
             tracing::warn!("{problem}");
             self.kubelet.record_node_event(EventType::Warning, "InvalidStaticPod", problem);
         }
         self.reported = problems;
+
         if self.valid != before {
-            let (path, bytes) = (self.valid_manifests_path(), serde_json::to_vec(&self.valid)?);
+            let path = self.valid_manifests_path();
+            let bytes = serde_json::to_vec(&self.valid)?;
             let store = move || Ok(files::replace(&path, &bytes)?);
             if let Err(error) = run_on_blocking_thread(store).await {
                 tracing::warn!("failed to store the valid static pod manifests: {error:#}");
@@ -142,25 +155,27 @@ impl ManifestWatcher {
 
     /// Parses the manifests into the desired static pods, and returns the errors found.
     fn parse_manifests(&mut self, files: &ManifestFiles) -> BTreeSet<String> {
-        let (node, prepare) = (&self.kubelet.config.name, self.source.prepare);
-        let parse = |text: &String| manifest::parse_manifest(text, node, prepare);
-        let (mut problems, mut defined_in) = (BTreeSet::new(), BTreeMap::new());
+        let mut problems = BTreeSet::new();
+        let mut defined_in = BTreeMap::new();
         self.valid.retain(|path, _| files.contains_key(path));
         self.wanted.clear();
+
         for (path, text) in files {
-            let pods = match text.clone().and_then(|text| Ok((parse(&text)?, text))) {
+            let text = text.clone().map_err(ManifestError::from);
+            let pods = match text.and_then(|text| Ok((self.parse(&text)?, text))) {
                 Ok((pods, text)) => {
                     self.valid.insert(path.clone(), text);
                     pods
                 }
                 Err(error) => {
-                    let kept = self.valid.get(path).and_then(|text| parse(text).ok());
+                    let kept = self.valid.get(path).and_then(|text| self.parse(text).ok());
                     let effect =
                         if kept.is_some() { "keeps its last valid version" } else { "is ignored" };
                     problems.insert(format!("static pod manifest {path} {effect}: {error}"));
                     kept.unwrap_or_default()
                 }
             };
+
             for pod in pods {
                 let key = pod.key();
                 match defined_in.get(&key) {
@@ -183,7 +198,8 @@ impl ManifestWatcher {
     /// is gone. Two versions of a pod must not run together, because they may use the same ports and
     /// files.
     fn publish_pods(&mut self) {
-        let (kubelet, now) = (&self.kubelet, self.kubelet.clock.monotonic());
+        let kubelet = &self.kubelet;
+        let now = kubelet.clock.monotonic();
         let running = kubelet.static_pods.list();
         for (key, pod) in &running {
             if self.wanted.get(key).is_none_or(|wanted| wanted.uid() != pod.uid()) {
@@ -195,6 +211,7 @@ impl ManifestWatcher {
                 kubelet.static_pods.remove(key);
             }
         }
+
         // A pod has stopped once its directory is gone, because the pod worker removes that last.
         self.stopping.retain(|_, pod| now < pod.deadline && pod.directory.exists());
         for (key, pod) in &self.wanted {
@@ -203,6 +220,7 @@ impl ManifestWatcher {
                 kubelet.static_pods.insert(self.with_initial_state(pod.clone()));
             }
         }
+
         kubelet.static_pods.mark_loaded();
     }
 

@@ -90,6 +90,7 @@ pub(super) fn render(
     ] {
         families.push(ScrapeTimeFamily::new(name, help).with_sample(&[], value as f64));
     }
+
     let mut out = String::new();
     for family in families {
         family.write_with_timestamp(&mut out, sample.at.as_millisecond());
@@ -108,18 +109,21 @@ fn container_families(
     let mut disks = DISK_METRICS.map(|(name, counted, _)| counter_family("fs", name, counted));
     let mut last_seen = ScrapeTimeFamily::new("container_last_seen", "Unix time of this sample");
     let devices = machine::block_devices();
+
     for one in &sample.containers {
         let details = cgroups.get(&one.id).map(DetailCgroups::read).unwrap_or_default();
         let [container, namespace, pod] = container_labels(one);
         let id = format!("/{}", one.id);
         let labels =
             [container, namespace, pod, ("id", &id), ("image", &one.image), ("name", &one.id)];
+
         for (family, (_, _, value)) in families.iter_mut().zip(CONTAINER_METRICS) {
             if let Some(value) = value(one, &details) {
                 family.add_sample(&labels, value);
             }
         }
         last_seen.add_sample(&labels, sample.at.as_second() as f64);
+
         for (number, io) in &details.io {
             let Some(device) = devices.iter().find(|it| it.number == *number) else { continue };
             let path = format!("/dev/{}", device.name);
@@ -128,6 +132,7 @@ fn container_families(
             }
         }
     }
+
     families.extend(disks.into_iter().chain([last_seen]));
     families
 }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use crate::runtime::engine::Usage;
+use crate::runtime::optional_io::or_log;
 
 /// The cgroup mount point.
 pub(super) const ROOT: &str = "/sys/fs/cgroup";
@@ -32,7 +33,8 @@ pub enum Cgroups {
 impl Cgroups {
     /// Returns the cgroups of a process.
     pub fn of(pid: i64) -> Option<Self> {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+        let path = format!("/proc/{pid}/cgroup");
+        let text = or_log(std::fs::read_to_string(&path), &path)?;
         Self::parse(&text, Path::new(ROOT))
     }
 
@@ -41,6 +43,7 @@ impl Cgroups {
         let at = |dir: &str, path: &str| {
             (path.len() > 1 && !path.contains("..")).then(|| root.join(dir).join(&path[1..]))
         };
+
         let mut v1 = HashMap::new();
         let mut unified = None;
         for line in text.lines() {
@@ -54,6 +57,7 @@ impl Cgroups {
                 names => v1.extend(names.split(',').map(|name| (name, path))),
             }
         }
+
         let of = |name: &str| at(name, v1.get(name)?);
         match (of("cpuacct"), of("memory"), of("pids")) {
             (Some(cpu), Some(memory), Some(pids)) => Some(Self::V1 { cpu, memory, pids }),
@@ -84,6 +88,7 @@ impl Cgroups {
                 )
             }
         };
+
         let details = read_key_values(&memory.join("memory.stat"))?;
         let detail = |name: &str| details.get(&*format!("{prefix}{name}")).copied().unwrap_or(0);
         let anonymous = if prefix.is_empty() { "anon" } else { "rss" };
@@ -112,12 +117,12 @@ impl Cgroups {
 }
 
 pub(super) fn read_number(path: &Path) -> Option<u64> {
-    std::fs::read_to_string(path).ok()?.trim().parse().ok()
+    or_log(std::fs::read_to_string(path), path)?.trim().parse().ok()
 }
 
 /// Parses a file of "name value" lines.
 pub(super) fn read_key_values(path: &Path) -> Option<HashMap<String, u64>> {
-    let text = std::fs::read_to_string(path).ok()?;
+    let text = or_log(std::fs::read_to_string(path), path)?;
     let line = |line: &str| {
         let (name, value) = line.split_once(' ')?;
         Some((name.to_owned(), value.parse().ok()?))

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use super::cgroup::{self, Cgroups, read_key_values, read_number};
+use crate::runtime::optional_io::or_log;
 
 const MICROS_PER_SECOND: f64 = 1e6;
 const NANOS_PER_SECOND: f64 = 1e9;
@@ -52,6 +53,7 @@ impl DetailCgroups {
             Cgroups::V2(all) => return Self::V2(all.clone()),
             Cgroups::V1 { memory, .. } => memory.clone(),
         };
+
         let text = read_or_empty(Path::new(&format!("/proc/{pid}/cgroup")));
         let find = |controller: &str| {
             text.lines().find_map(|line| {
@@ -87,7 +89,7 @@ impl DetailCgroups {
 }
 
 fn read_or_empty(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+    or_log(std::fs::read_to_string(path), path).unwrap_or_default()
 }
 
 fn read_key(path: &Path, key: &str) -> Option<u64> {
@@ -129,6 +131,7 @@ fn read_v1_io(dir: &Path) -> BTreeMap<String, DeviceIo> {
         for line in read_or_empty(&dir.join(format!("blkio.throttle.{file}"))).lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [device, direction, count] = words[..] else { continue };
+
             let io = devices.entry(device.to_owned()).or_default();
             let counter = match (direction, is_bytes) {
                 ("Read", false) => &mut io.reads,
@@ -140,6 +143,7 @@ fn read_v1_io(dir: &Path) -> BTreeMap<String, DeviceIo> {
             *counter = count.parse().unwrap_or(0);
         }
     }
+
     devices.retain(|_, io| *io != DeviceIo::default());
     devices
 }

@@ -83,7 +83,7 @@ async fn measure_pods(kubelet: &Kubelet, due: Vec<DuePod>) {
 
 async fn measure_container(host: &Host, id: &str) -> Result<ContainerUsage, EngineError> {
     let total = host.engine.disk_usage(id).await?;
-    let logs = host.engine.log_disk_usage(id).await?;
+    let logs = host.engine.files().log_disk_usage(id).await?;
     Ok(ContainerUsage { writable_layer: total.saturating_sub(logs), logs })
 }
 
@@ -101,7 +101,9 @@ async fn measure_empty_dirs(host: &Host, pod: &core::Pod) -> Vec<EmptyDirUsage> 
         let name = volume.name.clone();
         let path = root.join(&name);
         match system::run_on_blocking_thread(move || tree::disk_usage(&path)).await {
-            Ok((bytes, inodes)) => measured.push(EmptyDirUsage { name, bytes, inodes }),
+            Ok(tree::DiskUsage { bytes, inodes }) => {
+                measured.push(EmptyDirUsage { name, bytes, inodes })
+            }
             Err(error) => tracing::debug!(volume = name, "failed to measure disk usage: {error:#}"),
         }
     }

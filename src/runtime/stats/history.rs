@@ -122,6 +122,7 @@ pub(super) fn compute_cpu_rates(base: &Sample, sample: Sample) -> SampleWithCpuR
     let window = sample.moment.saturating_sub(base.moment);
     let before: HashMap<&str, u64> =
         base.containers.iter().map(|one| (one.id.as_str(), one.usage.cpu_nanos)).collect();
+
     let containers = sample.containers.iter().map(|one| {
         let rate = match before.get(one.id.as_str()) {
             Some(before) => to_nanocores(one.usage.cpu_nanos.saturating_sub(*before), window),
@@ -132,6 +133,7 @@ pub(super) fn compute_cpu_rates(base: &Sample, sample: Sample) -> SampleWithCpuR
         };
         (one.id.clone(), rate)
     });
+
     SampleWithCpuRates {
         window,
         machine: to_nanocores(

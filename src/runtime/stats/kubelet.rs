@@ -11,6 +11,7 @@ use crate::stdx::metrics::{ScrapeTimeFamily, process};
 pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
     let help = "Cumulative number of probes of a container by result.";
     let mut family = ScrapeTimeFamily::new("prober_probe_total", help);
+
     let pods = host.pods.list("");
     let counts = host.stats.probes.0.lock();
     for pod in pods {
@@ -26,6 +27,7 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
             family.add_sample(&labels, *count as f64);
         }
     }
+
     let mut out = String::new();
     family.write(&mut out);
     out
@@ -34,7 +36,8 @@ pub(in crate::runtime) fn probe_metrics(host: &Host) -> String {
 /// Renders `/metrics` for one Prometheus job, or for all with "". Returns `None` for an unknown job.
 pub(in crate::runtime) async fn job_metrics(kubelet: &SharedKubelet, job: &str) -> Option<String> {
     let is_selected = |name: &str| job.is_empty() || job == name;
-    let (mut out, mut is_known) = (String::new(), is_selected(KUBELET_JOB));
+    let mut out = String::new();
+    let mut is_known = is_selected(KUBELET_JOB);
     if is_known {
         out = volumes::render_volume_metrics(kubelet).await
             + &metrics::running_pod_metrics(kubelet)
@@ -57,18 +60,22 @@ pub(in crate::runtime) fn process_metrics(host: &Host) -> String {
     let mut single = |name: &str, help: &str, labels: &[(&'static str, &str)], value: f64| {
         ScrapeTimeFamily::new(name, help).with_sample(labels, value).write(&mut out);
     };
+
     let help = "The node's name. The value is always 1.";
     single("kubelet_node_name", help, &[("node", &host.config.name)], 1.0);
     let help = "The Kubernetes version. The value is always 1.";
     single("kubernetes_build_info", help, &[("git_version", &host.config.version)], 1.0);
+
     let pods = host.pods.list("");
     let statuses = pods.iter().filter_map(|pod| pod.status.as_ref());
     let running = statuses
         .flat_map(|status| status.container_statuses.iter().chain(&status.init_container_statuses))
         .flatten()
         .filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()));
-    let (help, labels) = ("Number of running containers.", [("container_state", "running")]);
+    let help = "Number of running containers.";
+    let labels = [("container_state", "running")];
     single("kubelet_running_containers", help, &labels, running.count() as f64);
+
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
     single("clusterd_tasks", "Number of live async tasks in the process.", &[], tasks as f64);
     out

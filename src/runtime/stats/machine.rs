@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::runtime::Host;
 use crate::runtime::engine::Usage;
+use crate::runtime::optional_io::or_log;
 
 pub use super::interface::Interface;
 
@@ -38,7 +39,7 @@ pub struct Disk {
 }
 
 pub(super) fn read_file_or_empty(path: &str) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+    or_log(std::fs::read_to_string(path), path).unwrap_or_default()
 }
 
 /// CPU time and memory of the whole machine.
@@ -48,17 +49,20 @@ pub fn usage(host: &Host) -> Usage {
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|text| text.parse().ok()).collect();
     // Busy CPU time is the sum of the user, nice, system, irq, softirq and steal columns of `/proc/stat`.
     let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum();
+
     let memory = read_file_or_empty("/proc/meminfo");
     let of = |name: &str| -> u64 {
         let line = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let number = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse().ok());
         number.unwrap_or(0_u64) << KIB
     };
+
     let faults = read_file_or_empty("/proc/vmstat");
     let faults = |name: &str| -> u64 {
         let line = faults.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|text| text.parse().ok()).unwrap_or(0)
     };
+
     let total = u64::try_from(host.machine.memory).unwrap_or(0);
     Usage {
         cpu_nanos: busy * NANOS_PER_TICK,
@@ -97,7 +101,9 @@ pub fn boot_seconds() -> i64 {
 pub(super) fn block_devices() -> Vec<BlockDevice> {
     let parse = |line: &str| {
         let mut words = line.split_whitespace();
-        let (major, minor, name) = (words.next()?, words.next()?, words.next()?.to_owned());
+        let major = words.next()?;
+        let minor = words.next()?;
+        let name = words.next()?.to_owned();
         let counters = words.map_while(|word| word.parse().ok()).collect();
         Some(BlockDevice { number: format!("{major}:{minor}"), name, counters })
     };
@@ -127,7 +133,7 @@ fn parse_interfaces(text: &str) -> Vec<Interface> {
 
 /// Returns the usage of the filesystem that contains `path`.
 pub fn disk(path: &Path) -> Option<Disk> {
-    let stat = rustix::fs::statvfs(path).ok()?;
+    let stat = or_log(rustix::fs::statvfs(path).map_err(Into::into), path)?;
     Some(Disk {
         capacity: stat.f_blocks * stat.f_frsize,
         available: stat.f_bavail * stat.f_frsize,

@@ -25,17 +25,21 @@ pub(super) fn pod_labels(one: &ContainerStats) -> [(&'static str, &str); 2] {
 /// `/metrics/resource`, which metrics-server scrapes.
 pub async fn resource(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
-    let (mut out, at) = (String::new(), sample.at.as_millisecond());
+    let at = sample.at.as_millisecond();
+    let mut out = String::new();
     write_container_metrics(&mut out, &sample);
     write_pod_metrics(&mut out, &sample);
+
     let help = "[STABLE] Cumulative cpu time consumed by the node in core-seconds";
     ScrapeTimeFamily::new("node_cpu_usage_seconds_total", help)
         .with_sample(&[], sample.machine.cpu_nanos as f64 / NANOS_PER_SECOND)
         .write_with_timestamp(&mut out, at);
+
     let help = "[STABLE] Current working set of the node in bytes";
     ScrapeTimeFamily::new("node_memory_working_set_bytes", help)
         .with_sample(&[], sample.machine.working_set as f64)
         .write_with_timestamp(&mut out, at);
+
     let help = "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise";
     ScrapeTimeFamily::new("resource_scrape_error", help).with_sample(&[], 0.0).write(&mut out);
     out
@@ -48,12 +52,14 @@ fn write_container_metrics(out: &mut String, sample: &Sample) {
     let mut memory = ScrapeTimeFamily::new("container_memory_working_set_bytes", help);
     let help = "[STABLE] Start time of the container since unix epoch in seconds";
     let mut started = ScrapeTimeFamily::new("container_start_time_seconds", help);
+
     for one in &sample.containers {
         let labels = container_labels(one);
         cpu.add_sample(&labels, one.usage.cpu_nanos as f64 / NANOS_PER_SECOND);
         memory.add_sample(&labels, one.usage.working_set as f64);
         started.add_sample(&labels, one.started.as_nanosecond() as f64 / NANOS_PER_SECOND);
     }
+
     cpu.write_with_timestamp(out, sample.at.as_millisecond());
     memory.write_with_timestamp(out, sample.at.as_millisecond());
     // Write container start times without a sample timestamp, because they do not change between scrapes.
@@ -65,11 +71,14 @@ fn write_pod_metrics(out: &mut String, sample: &Sample) {
     let mut cpu = ScrapeTimeFamily::new("pod_cpu_usage_seconds_total", help);
     let help = "[STABLE] Current working set of the pod in bytes";
     let mut memory = ScrapeTimeFamily::new("pod_memory_working_set_bytes", help);
+
     for all in group_by_pod(&sample.containers).values() {
-        let (labels, usage) = (pod_labels(all[0]), total_usage(all));
+        let labels = pod_labels(all[0]);
+        let usage = total_usage(all);
         cpu.add_sample(&labels, usage.cpu_nanos as f64 / NANOS_PER_SECOND);
         memory.add_sample(&labels, usage.working_set as f64);
     }
+
     cpu.write_with_timestamp(out, sample.at.as_millisecond());
     memory.write_with_timestamp(out, sample.at.as_millisecond());
 }
@@ -77,7 +86,8 @@ fn write_pod_metrics(out: &mut String, sample: &Sample) {
 /// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(host: &SharedHost) -> String {
     let sample = host.stats.sample(host).await;
-    let (cgroups, machine) = (host.stats.detail_cgroups(), host.machine.clone());
+    let cgroups = host.stats.detail_cgroups();
+    let machine = host.machine.clone();
     render_on_blocking_thread(move || super::cadvisor::render(&sample, &cgroups, &machine)).await
 }
 
@@ -102,6 +112,7 @@ pub fn running_pod_metrics(host: &Host) -> String {
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         phase == Some("Running")
     });
+
     let mut out = String::new();
     ScrapeTimeFamily::new(
         "kubelet_running_pods",

@@ -136,7 +136,9 @@ fn pod_stats_json(
             "memory": memory_stats_json(&one.usage, one.memory_limit, now)})
     };
     let containers: Vec<Value> = all.iter().map(container).collect();
-    let (total, rates) = (total_usage(all), all.iter().map(|one| rate(one)).sum());
+    let total = total_usage(all);
+    let rates = all.iter().map(|one| rate(one)).sum();
+
     // Indexing cannot panic: a pod is listed only if it has at least one sampled container.
     let of = &all[0].pod;
     let started = of.status.as_ref().and_then(|status| status.start_time.as_ref());
@@ -148,6 +150,7 @@ fn pod_stats_json(
         "cpu": cpu_stats_json(&total, rates, now),
         "memory": memory_stats_json(&total, None, now),
     });
+
     if !brief {
         pod["process_stats"] = json!({ "process_count": total.pids });
         // A hostNetwork pod has no network stats of its own.
@@ -177,6 +180,7 @@ fn node_stats_json(
     if brief {
         return node;
     }
+
     if let Some(network) = network_stats_json(&machine::own_interfaces(), now) {
         node["network"] = network;
     }

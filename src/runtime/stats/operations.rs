@@ -132,8 +132,10 @@ pub(super) fn write(out: &mut String) {
     write_metric(out, &name("errors_total"), help, METRICS.errors.clone());
     let help = "Time of a request to the container engine.";
     write_metric(out, &name("duration_seconds"), help, METRICS.durations.clone());
+
     let help = "Time from seeing a pod to its phase Running.";
     write_metric(out, "kubelet_pod_start_duration_seconds", help, METRICS.pod_starts.clone());
+
     let help = "Number of pods that were evicted because of node pressure.";
     let mut evictions = ScrapeTimeFamily::untyped("kubelet_evictions", help);
     for (signal, count) in METRICS.evictions.lock().iter() {

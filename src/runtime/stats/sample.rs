@@ -63,11 +63,13 @@ impl Sampler {
             let mut process = self.processes.lock();
             process.retain(|id, _| running.iter().any(|one| one.id == *id));
         }
+
         let measurements =
             futures::stream::iter(running).map(|one| self.measure_container(host, one));
         let containers =
             measurements.buffered(CONCURRENT_MEASUREMENTS_MAX).filter_map(std::future::ready);
         let containers = containers.collect().await;
+
         Sample {
             at: host.clock.now(),
             moment: host.clock.monotonic(),
@@ -88,6 +90,7 @@ impl Sampler {
             Some(usage) => usage,
             None => host.engine.usage(&one.id).await.ok()?,
         };
+
         let limits = one.unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref());
         let limit = limits.and_then(|limits| limits.get("memory"));
         let limit = limit.and_then(|text| crate::object::quantity::Quantity::parse(&text.0).ok());
@@ -107,6 +110,7 @@ impl Sampler {
         if let Some(process) = self.processes.lock().get(id) {
             return Some(process.clone());
         }
+
         let State::Running { pid, .. } = host.engine.inspect(id).await.ok()?.state else {
             return None;
         };
@@ -125,12 +129,14 @@ impl Sampler {
         if let Some(rated) = history.last.as_ref().filter(is_fresh) {
             return rated.clone();
         }
+
         history.discard_old_baselines(now);
         if history.baselines.is_empty() {
             let baseline = self.sample(host).await;
             tokio::time::sleep(WINDOW_MIN).await;
             history.baselines.push_back(baseline);
         }
+
         let sample = self.sample(host).await;
         history.add(sample)
     }

@@ -43,10 +43,13 @@ pub(super) async fn collect_volume_stats(kubelet: &SharedKubelet) -> Vec<VolumeS
     let records = kubelet.volumes.records.filter(|record| record.state.path.is_some());
     let ids: BTreeSet<String> = records.iter().map(MountRecord::id).collect();
     kubelet.volumes.usage.0.lock().retain(|id, entry| entry.running || ids.contains(id));
+
     let started: Vec<_> =
         records.iter().filter_map(|record| start_measurement_if_due(kubelet, record)).collect();
     tokio::time::timeout(WAIT, futures::future::join_all(started)).await.ok();
-    let (pods, cache) = (kubelet.pods.list(""), kubelet.volumes.usage.0.lock());
+
+    let pods = kubelet.pods.list("");
+    let cache = kubelet.volumes.usage.0.lock();
     let measured = |record: MountRecord| {
         let (usage, at) = cache.get(&record.id())?.usage?;
         let namespace = pods.iter().find(|pod| pod.uid() == record.pod)?.namespace().to_owned();
@@ -68,8 +71,11 @@ fn start_measurement_if_due(
     }
     entry.running = true;
     drop(cache);
+
     let (done, ended) = oneshot::channel();
-    let (tasks, kubelet, record) = (&kubelet.tasks, kubelet.clone(), record.clone());
+    let tasks = &kubelet.tasks;
+    let kubelet = kubelet.clone();
+    let record = record.clone();
     let stop = tasks.stop_token();
     tasks.spawn_once("volume usage", async move {
         let started = kubelet.clock.monotonic();
@@ -78,10 +84,11 @@ fn start_measurement_if_due(
             return;
         };
         let usage = usage.unwrap_or_else(|error| {
-            let (pod_uid, volume) = (&record.pod, &record.name);
+            let MountRecord { pod: pod_uid, name: volume, .. } = &record;
             tracing::debug!(%pod_uid, %volume, "failed to measure volume usage: {error:#}");
             None
         });
+
         let usage = usage.map(|usage| (usage, kubelet.clock.now()));
         let now = kubelet.clock.monotonic();
         let age_max = usage.map_or(AGE_MAX, |_| cache_duration(now.saturating_sub(started)));
@@ -103,9 +110,10 @@ async fn measure_volume_usage(kubelet: &Kubelet, record: &MountRecord) -> Result
             csi::Volume::new(kubelet, record, source).await?.stats().await
         }
         VolumeBackend::LocalPath { enforce_size: false, .. } => {
-            let (_permit, capacity) = (WALKS.acquire().await?, u64::try_from(record.capacity)?);
+            let _permit = WALKS.acquire().await?;
+            let capacity = u64::try_from(record.capacity)?;
             system::run_on_blocking_thread(move || {
-                let (used, inodes) = tree::disk_usage(&path)?;
+                let tree::DiskUsage { bytes: used, inodes } = tree::disk_usage(&path)?;
                 Ok(machine::disk(&path).map(|disk| Disk {
                     capacity,
                     available: capacity.saturating_sub(used).min(disk.available),
@@ -132,6 +140,7 @@ pub(super) fn add_to_summary(pod: &mut Value, all: &[VolumeStats]) {
         }
         entry
     };
+
     let own = all.iter().filter(|one| pod["podRef"]["uid"] == one.record.pod);
     let own: Vec<Value> = own.map(entry).collect();
     if !own.is_empty() {
@@ -156,6 +165,7 @@ pub(in crate::runtime) async fn render_volume_metrics(kubelet: &SharedKubelet) -
     let series = |one: VolumeStats| Some(((one.namespace, one.record.claim?), one.usage));
     let claims: BTreeMap<_, _> =
         collect_volume_stats(kubelet).await.into_iter().filter_map(series).collect();
+
     let mut text = String::new();
     for (name, help, value) in GAUGES.iter().filter(|_| !claims.is_empty()) {
         let help = format!("[ALPHA] {help} the volume");
@@ -166,6 +176,7 @@ pub(in crate::runtime) async fn render_volume_metrics(kubelet: &SharedKubelet) -
         }
         family.write(&mut text);
     }
+
     kubelet.volumes.data_guard.write_metrics(&mut text);
     text
 }

@@ -11,6 +11,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use super::content::Files;
+use crate::runtime::optional_io::or_log;
 use crate::stdx::ids;
 
 /// The symlink to the current payload directory.
@@ -53,16 +54,19 @@ pub fn write(dir: &Path, files: &Files, owner: &Owner) -> io::Result<()> {
     if let Some(path) = files.keys().find(|path| !is_valid_path(path)) {
         return Err(io::Error::other(format!("invalid path {path:?}")));
     }
+
     if !dir.is_dir() {
         fs::create_dir_all(dir)?;
         set_owner_and_mode(dir, 0o777, owner, false)?;
     }
-    let old = fs::read_link(dir.join(DATA)).ok();
+
+    let old = or_log(fs::read_link(dir.join(DATA)), dir);
     if let Some(old) = &old
         && contains_exact_files(&dir.join(old), files, owner)?
     {
         return Ok(());
     }
+
     let name = format!("{PAYLOAD_PREFIX}{}", ids::suffix(10));
     let payload = dir.join(&name);
     fs::create_dir(&payload)?;
@@ -70,10 +74,13 @@ pub fn write(dir: &Path, files: &Files, owner: &Owner) -> io::Result<()> {
     for (path, file) in files {
         write_file(&payload, path, file, owner)?;
     }
+
+    // The rename is the one step at which readers switch to the new files.
     let new = dir.join(DATA_NEW);
     fs::remove_file(&new).or_else(ignore_missing)?;
     symlink(&name, &new)?;
     fs::rename(&new, dir.join(DATA))?;
+
     sync_visible_symlinks(dir, files)?;
     if let Some(old) = old.filter(|old| is_payload_dir(old)) {
         fs::remove_dir_all(dir.join(old)).or_else(ignore_missing)?;
@@ -102,10 +109,12 @@ fn write_file(payload: &Path, path: &str, file: &File, owner: &Owner) -> io::Res
         missing_dirs.push(dir.to_owned());
         parent = dir.parent();
     }
+
     for dir in missing_dirs.iter().rev() {
         fs::create_dir(dir)?;
         set_owner_and_mode(dir, 0o755, owner, false)?;
     }
+
     let mut options = fs::OpenOptions::new();
     let mut out = options.write(true).create_new(true).mode(0o600).open(&target)?;
     out.write_all(&file.bytes)?;
@@ -123,6 +132,7 @@ fn set_owner_and_mode(
     if user.is_some() || group.is_some() {
         chown(path, user, group)?;
     }
+
     // The setgid bit makes new files inherit the group.
     let mode = if group.is_some() && path.is_dir() { mode | 0o2070 } else { mode };
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
@@ -142,7 +152,7 @@ fn contains_exact_files(dir: &Path, files: &Files, owner: &Owner) -> io::Result<
 }
 
 fn count_files(dir: &Path) -> io::Result<usize> {
-    let Ok(entries) = fs::read_dir(dir) else { return Ok(0) };
+    let Some(entries) = or_log(fs::read_dir(dir), dir) else { return Ok(0) };
     let mut files = 0;
     for entry in entries {
         let path = entry?.path();
@@ -161,6 +171,7 @@ fn sync_visible_symlinks(dir: &Path, files: &Files) -> io::Result<()> {
             symlink(Path::new(DATA).join(name), &link)?;
         }
     }
+
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();

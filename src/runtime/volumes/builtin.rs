@@ -36,6 +36,7 @@ pub(super) async fn set_up_local_volume(
     let path = tokio::fs::canonicalize(&source.path).await;
     let path = path.with_context(|| format!("path {:?} does not exist", source.path))?;
     let kind = tokio::fs::metadata(&path).await?.file_type();
+
     if record.block {
         ensure!(kind.is_block_device(), "path {path:?} is not a block device");
         return Ok(path);
@@ -44,9 +45,11 @@ pub(super) async fn set_up_local_volume(
         return set_up_host_directory(record, path, target).await;
     }
     ensure!(kind.is_block_device(), "path {path:?} is neither a directory nor a block device");
+
     if system::is_mounted(&target).await? {
         return Ok(target);
     }
+
     let wanted = source.fs_type.as_deref().filter(|kind| !kind.is_empty());
     if is_unformatted_device(&path).await? {
         ensure!(!record.read_only, "cannot mount the unformatted device {path:?} read-only");
@@ -54,6 +57,7 @@ pub(super) async fn set_up_local_volume(
         ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
         run(host_command(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
     }
+
     // Read-only access is applied to the container's mount instead, because the kernel refuses to mount
     // one device both read-only and read-write.
     system::mount(wanted.unwrap_or("auto"), &path, &target, &record.options).await?;
@@ -66,6 +70,7 @@ pub(super) async fn is_unformatted_device(device: &Path) -> Result<bool> {
     // blkid exits with 2 for an unreadable device, too.
     let read = async { tokio::fs::File::open(device).await?.read_u64().await };
     read.await.with_context(|| format!("cannot read {device:?}"))?;
+
     let output = run(host_command("blkid").arg("-p").arg(device), &[0, 2]).await?;
     Ok(output.status.code() == Some(2) && output.stderr.is_empty())
 }
@@ -89,12 +94,13 @@ pub(super) async fn mount_nfs(
 /// Builds the NFS source `server:/path`. It must not look like a command-line option, because `mount`
 /// passes it to `mount.nfs` without `--`.
 fn nfs_mount_source(source: &core::NFSVolumeSource) -> Result<String> {
-    let (server, path) = (&source.server, &source.path);
+    let core::NFSVolumeSource { server, path, .. } = source;
     let allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]%".contains(c);
     ensure!(
         !server.is_empty() && !server.starts_with('-') && server.chars().all(allowed),
         "nfs.server {server:?} must be a host name or an IP address"
     );
+
     Ok(match server.parse::<std::net::Ipv6Addr>() {
         Ok(_) => format!("[{server}]:{path}"),
         Err(_) => format!("{server}:{path}"),

@@ -9,19 +9,39 @@ use super::atomic::File;
 use crate::reconcile::Object;
 use crate::runtime::pod::env::{self, Snapshot};
 use crate::runtime::pod::model::{ContainerKind, PodModel};
-use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
 /// The mode of a token file that is owned by the pod's user or `fsGroup`.
 const TOKEN_MODE: u32 = 0o600;
 /// The limit of one volume, which is built in memory. A ConfigMap or a Secret has at most 1 MiB.
-const VOLUME_BYTES_MAX: usize = 16 * MIB;
+pub(super) const VOLUME_BYTES_MAX: usize = 16 * MIB;
 /// What a file or a key costs besides its name and its content.
 const ENTRY_BYTES: usize = 64;
 
 /// Files by their path relative to the volume.
 pub type Files = BTreeMap<String, File>;
+
+/// Why a volume's files cannot be computed, in upstream's wording.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ContentError {
+    #[error("volume {0:?} has no source that this node supports")]
+    UnsupportedSource(String),
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
+    #[error("{kind} {name:?} not found")]
+    ObjectNotFound { kind: &'static str, name: String },
+    #[error("references non-existent {kind} key: {key} ({object})")]
+    KeyNotFound { kind: &'static str, key: String, object: String },
+    #[error("container {0} not found")]
+    ContainerNotFound(String),
+    /// The downward API has no value for a field.
+    #[error(transparent)]
+    Field(Box<dyn std::error::Error + Send + Sync>),
+    #[error("failed to fetch token")]
+    NoToken,
+}
 
 /// Returns the files of a volume. Errors use upstream's messages.
 pub fn files(
@@ -31,6 +51,7 @@ pub fn files(
     tokens: &Tokens,
 ) -> Result<Files, String> {
     files_within(VOLUME_BYTES_MAX, model, volume, snapshot, tokens)
+        .map_err(|error| error.to_string())
 }
 
 /// Like [`files`], with another limit on their size.
@@ -40,9 +61,10 @@ pub(super) fn files_within(
     volume: &core::Volume,
     snapshot: &Snapshot,
     tokens: &Tokens,
-) -> Result<Files, String> {
+) -> Result<Files, ContentError> {
     let charge = Charge::standalone(Resource::Bytes("files"), bytes_max);
     let mut files = ChargedFiles { files: Files::new(), charge };
+
     if let Some(source) = &volume.config_map {
         let projection = KeyProjection {
             name: &source.name,
@@ -69,8 +91,9 @@ pub(super) fn files_within(
             part.add_source_files(model, snapshot, tokens, &mut files)?;
         }
     } else {
-        return Err(format!("volume {:?} has no source that this node supports", volume.name));
+        return Err(ContentError::UnsupportedSource(volume.name.clone()));
     }
+
     Ok(files.files)
 }
 
@@ -81,12 +104,8 @@ struct ChargedFiles {
 }
 
 impl ChargedFiles {
-    fn charge(&mut self, bytes: usize) -> Result<(), String> {
-        self.charge.add(bytes).map_err(|exceeded| exceeded.to_string())
-    }
-
-    fn insert(&mut self, path: &str, bytes: &[u8], mode: u32, user: bool) -> Result<(), String> {
-        self.charge(ENTRY_BYTES + path.len() + bytes.len())?;
+    fn insert(&mut self, path: &str, bytes: &[u8], mode: u32, user: bool) -> Result<(), Exceeded> {
+        self.charge.add(ENTRY_BYTES + path.len() + bytes.len())?;
         self.files.insert(path.to_owned(), File { bytes: bytes.to_vec(), mode, user });
         Ok(())
     }
@@ -110,7 +129,7 @@ impl KeyProjection<'_> {
         model: &PodModel,
         snapshot: &Snapshot,
         files: &mut ChargedFiles,
-    ) -> Result<(), String> {
+    ) -> Result<(), ContentError> {
         let data = snapshot.config_maps.get(self.name).map(|map| {
             let text = map.data.iter().flatten();
             let text = text.map(|(key, value)| (key.as_str(), value.as_bytes()));
@@ -126,7 +145,7 @@ impl KeyProjection<'_> {
         model: &PodModel,
         snapshot: &Snapshot,
         files: &mut ChargedFiles,
-    ) -> Result<(), String> {
+    ) -> Result<(), ContentError> {
         let data = snapshot.secrets.get(self.name).map(|secret| {
             let data = secret.data.iter().flatten();
             data.map(|(key, value)| (key.as_str(), value.0.as_slice())).collect()
@@ -136,19 +155,19 @@ impl KeyProjection<'_> {
 
     fn add_files(
         &self,
-        kind: &str,
+        kind: &'static str,
         model: &PodModel,
         data: Option<BTreeMap<&str, &[u8]>>,
         files: &mut ChargedFiles,
-    ) -> Result<(), String> {
+    ) -> Result<(), ContentError> {
         let optional = self.optional == Some(true);
         let Some(data) = data else {
             if optional {
                 return Ok(());
             }
-            return Err(format!("{kind} {:?} not found", self.name));
+            return Err(ContentError::ObjectNotFound { kind, name: self.name.to_owned() });
         };
-        files.charge(data.len() * ENTRY_BYTES)?;
+        files.charge.add(data.len() * ENTRY_BYTES)?;
 
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
             for (key, bytes) in data {
@@ -156,13 +175,14 @@ impl KeyProjection<'_> {
             }
             return Ok(());
         };
+
         for item in items {
             let Some(bytes) = data.get(item.key.as_str()) else {
                 if optional {
                     continue;
                 }
                 let object = format!("{}/{}", model.pod.namespace(), self.name);
-                return Err(format!("references non-existent {kind} key: {} ({object})", item.key));
+                return Err(ContentError::KeyNotFound { kind, key: item.key.clone(), object });
             };
             let mode = file_mode_or_default(item.mode, self.mode);
             files.insert(&item.path, bytes, mode, false)?;
@@ -177,17 +197,22 @@ fn add_downward_api_files(
     default: Option<i32>,
     snapshot: &Snapshot,
     files: &mut ChargedFiles,
-) -> Result<(), String> {
+) -> Result<(), ContentError> {
     for item in items {
         let text = match (&item.field_ref, &item.resource_field_ref) {
-            (Some(field), _) => env::pod_field(model, &field.field_path, snapshot)?,
+            (Some(field), _) => env::pod_field(model, &field.field_path, snapshot)
+                .map_err(|error| ContentError::Field(error.into()))?,
             (None, Some(field)) => {
                 let name = field.container_name.as_deref().unwrap_or("");
-                let unit = model.unit(name).ok_or_else(|| format!("container {name} not found"))?;
-                env::resource_field(model, unit, field, &snapshot.node)?
+                let unit = model
+                    .unit(name)
+                    .ok_or_else(|| ContentError::ContainerNotFound(name.to_owned()))?;
+                env::resource_field(model, unit, field, &snapshot.node)
+                    .map_err(|error| ContentError::Field(error.into()))?
             }
             (None, None) => continue,
         };
+
         let mode = file_mode_or_default(item.mode, default);
         files.insert(&item.path, text.as_bytes(), mode, false)?;
     }
@@ -208,7 +233,7 @@ impl ProjectedSource<'_> {
         snapshot: &Snapshot,
         tokens: &Tokens,
         files: &mut ChargedFiles,
-    ) -> Result<(), String> {
+    ) -> Result<(), ContentError> {
         if let Some(source) = &self.source.config_map {
             let projection = KeyProjection {
                 name: &source.name,
@@ -231,11 +256,13 @@ impl ProjectedSource<'_> {
             let items = source.items.as_deref().unwrap_or_default();
             add_downward_api_files(model, items, self.mode, snapshot, files)?;
         }
+
         if let Some(source) = &self.source.service_account_token {
             let key = (self.volume.to_owned(), source.path.clone());
             let Some(token) = tokens.get(&key) else {
-                return Err("failed to fetch token".to_owned());
+                return Err(ContentError::NoToken);
             };
+
             let grouped = model.spec().security_context.as_ref().and_then(|own| own.fs_group);
             let private = token_user(model).is_some() || grouped.is_some();
             let mode = if private { TOKEN_MODE } else { file_mode_or_default(None, self.mode) };

@@ -23,6 +23,7 @@ use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage}
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::State;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Host, Kubelet, labels};
 use crate::stdx::files;
@@ -275,7 +276,7 @@ async fn read_first_revision(host: &Host) -> u64 {
 /// Returns the revision in the file, or stores `current`. That is lower only if the node has joined another
 /// cluster.
 fn keep_lowest_revision(path: &Path, current: u64) -> std::io::Result<u64> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = or_log(std::fs::read_to_string(path), path).unwrap_or_default();
     if let Some(stored) = text.trim().parse::<u64>().ok().filter(|stored| *stored <= current) {
         return Ok(stored);
     }

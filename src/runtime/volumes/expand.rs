@@ -53,6 +53,7 @@ pub(super) async fn expand_if_pending(
     if !is_node_expansion_pending(cached) && claim_capacity_bytes(cached) <= record.capacity {
         return Ok(());
     }
+
     let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
     let claim: Claim = get_api_object(kubelet, cached.namespace(), cached.name()).await?;
     if is_node_expansion_pending(&claim) {
@@ -65,6 +66,7 @@ pub(super) async fn expand_if_pending(
             expand_volume(kubelet, &record, record.capacity).await?;
         }
     }
+
     kubelet.volumes.records.put(&kubelet.config, &record).await
 }
 
@@ -94,20 +96,25 @@ async fn expand_and_mark_resized(
     let volume: core::PersistentVolume = get_api_object(kubelet, "", &record.name).await?;
     let size = volume.spec.and_then(|spec| spec.capacity).context("the PV has no capacity")?;
     let bytes = storage_bytes(Some(&size));
+
     if resize_status(&claim).is_some_and(|step| step != IN_PROGRESS) {
         let status = json!({"allocatedResourceStatuses": {"storage": IN_PROGRESS}});
         claim = patch_claim_status(kubelet, &claim, status).await?;
     }
+
     if let Err(error) = expand_volume(kubelet, record, bytes).await {
         report_failure(kubelet, &claim, &error).await?;
         return Err(error);
     }
+
     let done = [PENDING, ERROR, "Resizing", "ControllerResizeError"];
     let left = claim_conditions(&claim).iter().filter(|one| !done.contains(&one.type_.as_str()));
     let status = json!({"capacity": size, "conditions": left.collect::<Vec<_>>(),
         "allocatedResourceStatuses": {"storage": null}});
     patch_claim_status(kubelet, &claim, status).await?;
-    let (name, node) = (&record.name, &kubelet.config.name);
+
+    let name = &record.name;
+    let node = &kubelet.config.name;
     let message = format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}");
     kubelet.pod_event(model, EventType::Normal, "FileSystemResizeSuccessful", message);
     Ok(bytes)
@@ -120,6 +127,7 @@ async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Re
     if !infeasible && claim_conditions(claim).iter().any(|one| one.type_ == ERROR) {
         return Ok(());
     }
+
     let others =
         claim_conditions(claim).iter().filter(|one| one.type_ != ERROR).map(|one| json!(one));
     let own = json!({"type": ERROR, "status": "True",
@@ -129,6 +137,7 @@ async fn report_failure(host: &Host, claim: &Claim, error: &anyhow::Error) -> Re
     if infeasible {
         status["allocatedResourceStatuses"] = json!({"storage": "NodeResizeInfeasible"});
     }
+
     patch_claim_status(host, claim, status).await.map(drop)
 }
 

@@ -27,35 +27,53 @@ use crate::stdx::ids;
 /// Maximum number of nested directories that are open at once during removal.
 const OPEN_DIRS_MAX: usize = 64;
 
+/// Why a hostPath, an emptyDir or a subPath cannot be set up, in upstream's wording where there is one.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HostError {
+    #[error("hostPath type check failed: {path} is not {wanted}")]
+    WrongType { path: String, wanted: &'static str },
+    #[error("unknown storage medium {0:?}")]
+    UnknownMedium(String),
+    #[error("subPath {0:?} must be a relative path without '..'")]
+    InvalidSubPath(String),
+    #[error("failed to prepare subPath {path:?} : {cause}")]
+    OpenSubPath { path: String, cause: Errno },
+    #[error(transparent)]
+    Io(#[from] Error),
+}
+
 /// Checks or creates a hostPath according to its `type`, and returns the path.
 pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String> {
+    set_up_host_path(source).map_err(|error| error.to_string())
+}
+
+pub(super) fn set_up_host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, HostError> {
     let path = PathBuf::from(&source.path);
     let wanted = source.type_.as_deref().unwrap_or("");
-    let found = fs::metadata(&path);
-    let make = |done: std::io::Result<()>| done.map_err(|error| error.to_string());
-    match (wanted, &found) {
+    let wrong_type =
+        || HostError::WrongType { path: source.path.clone(), wanted: describe_type(wanted) };
+
+    match (wanted, fs::metadata(&path)) {
         ("DirectoryOrCreate", Err(_)) => {
-            make(fs::create_dir_all(&path))?;
-            make(fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))?;
+            fs::create_dir_all(&path)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
         }
         ("FileOrCreate", Err(_)) => {
-            make(fs::File::create_new(&path).map(drop))?;
-            make(fs::set_permissions(&path, fs::Permissions::from_mode(0o644)))?;
+            fs::File::create_new(&path)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?;
         }
         _ => {}
     }
+
     let Ok(found) = fs::metadata(&path) else {
         // A hostPath without a `type` is not checked, but Docker would reject a missing path.
         if wanted.is_empty() {
-            make(fs::create_dir_all(&path))?;
+            fs::create_dir_all(&path)?;
             return Ok(path);
         }
-        return Err(format!(
-            "hostPath type check failed: {} is not {}",
-            source.path,
-            describe_type(wanted)
-        ));
+        return Err(wrong_type());
     };
+
     let kind = found.file_type();
     let fits = match wanted {
         "Directory" | "DirectoryOrCreate" => kind.is_dir(),
@@ -65,14 +83,7 @@ pub fn host_path(source: &core::HostPathVolumeSource) -> Result<PathBuf, String>
         "BlockDevice" => kind.is_block_device(),
         _ => true,
     };
-    match fits {
-        true => Ok(path),
-        false => Err(format!(
-            "hostPath type check failed: {} is not {}",
-            source.path,
-            describe_type(wanted)
-        )),
-    }
+    if fits { Ok(path) } else { Err(wrong_type()) }
 }
 
 fn describe_type(wanted: &str) -> &'static str {
@@ -91,79 +102,93 @@ pub fn empty_dir(
     source: &core::EmptyDirVolumeSource,
     group: Option<i64>,
 ) -> Result<(), String> {
-    let text = |error: std::io::Error| error.to_string();
+    set_up_empty_dir(path, source, group).map_err(|error| error.to_string())
+}
+
+pub(super) fn set_up_empty_dir(
+    path: &Path,
+    source: &core::EmptyDirVolumeSource,
+    group: Option<i64>,
+) -> Result<(), HostError> {
     // After a reboot or a failed mount, the directory exists without its tmpfs.
     let in_memory = source.medium.as_deref() == Some("Memory");
-    if path.is_dir() && (!in_memory || is_mount_point(path).map_err(text)?) {
+    if path.is_dir() && (!in_memory || is_mount_point(path)?) {
         return Ok(());
     }
-    fs::create_dir_all(path).map_err(text)?;
+
+    fs::create_dir_all(path)?;
     match source.medium.as_deref().unwrap_or("") {
         "" => {}
         "Memory" => {
             let limit = source.size_limit.as_ref().and_then(|text| Quantity::parse(&text.0).ok());
             let size = limit.map(|limit| limit.units()).filter(|size| *size > 0);
             let options = size.map(|size| format!("size={size}")).unwrap_or_default();
-            let options = CString::new(options).map_err(|error| error.to_string())?;
+            let options = CString::new(options).map_err(Error::other)?;
             let flags = MountFlags::empty();
             rustix::mount::mount("tmpfs", path, "tmpfs", flags, Some(options.as_c_str()))
-                .map_err(|error| error.to_string())?;
+                .map_err(Error::from)?;
         }
-        other => return Err(format!("unknown storage medium {other:?}")),
+        other => return Err(HostError::UnknownMedium(other.to_owned())),
     }
+
     // As upstream, a tmpfs keeps the sticky bit that it is mounted with.
     let mut mode = if in_memory { 0o1777 } else { 0o777 };
     if let Some(group) = group.and_then(|group| u32::try_from(group).ok()) {
-        chown(path, None, Some(group)).map_err(text)?;
+        chown(path, None, Some(group))?;
         mode |= 0o2000;
     }
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(text)
+    Ok(fs::set_permissions(path, fs::Permissions::from_mode(mode))?)
 }
 
 /// Mounts a tmpfs for secret data on an empty directory. A non-empty directory is left alone: either it
 /// is already a tmpfs, or an earlier release wrote the files to disk and running containers would not see
 /// a new mount.
-pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), String> {
+pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), HostError> {
     let has_files = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     // Mounting requires root. The kubelet runs as root, but other users of this library may not.
     if has_files || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
+
     let source = core::EmptyDirVolumeSource { medium: Some("Memory".to_owned()), size_limit: None };
-    empty_dir(path, &source, group).map_err(|error| format!("cannot mount a tmpfs: {error}"))
+    set_up_empty_dir(path, &source, group)
 }
 
 /// Bind-mounts a volume's subPath on `target`. As upstream, missing directories are created.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
     // Resolving a subPath blocks while a network volume's server is down, so let tokio move other tasks
     // to another thread.
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+    let bound = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
         _ => bind_sub_path(volume, sub, target),
-    }
+    };
+    bound.map_err(|error| error.to_string())
 }
 
-fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
+fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), HostError> {
     let relative = Path::new(sub);
     let plain = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     if relative.is_absolute() || !relative.components().all(plain) {
-        return Err(format!("subPath {sub:?} must be a relative path without '..'"));
+        return Err(HostError::InvalidSubPath(sub.to_owned()));
     }
+
     let found = open_beneath(volume, relative)
-        .map_err(|error| format!("failed to prepare subPath {sub:?} : {error}"))?;
-    let text = |error: std::io::Error| error.to_string();
-    let metadata = rustix::fs::fstat(found.as_fd()).map_err(|error| error.to_string())?;
+        .map_err(|cause| HostError::OpenSubPath { path: sub.to_owned(), cause })?;
+    let metadata = rustix::fs::fstat(found.as_fd()).map_err(Error::from)?;
     let is_dir = metadata.st_mode & 0o170_000 == 0o040_000;
-    unmount(target).map_err(text)?;
+
+    unmount(target)?;
     if let Some(parent) = target.parent() {
-        fs::create_dir_all(parent).map_err(text)?;
+        fs::create_dir_all(parent)?;
     }
-    match is_dir {
-        true => fs::create_dir_all(target).map_err(text)?,
-        false => fs::File::create(target).map(drop).map_err(text)?,
+    if is_dir {
+        fs::create_dir_all(target)?;
+    } else {
+        fs::File::create(target)?;
     }
+
     let source = format!("/proc/self/fd/{}", found.as_raw_fd());
-    rustix::mount::mount_bind(source, target).map_err(|error| error.to_string())
+    Ok(rustix::mount::mount_bind(source, target).map_err(Error::from)?)
 }
 
 /// Opens a path that must resolve within `root`. Missing directories are created with `root`'s mode.
@@ -172,8 +197,10 @@ fn open_beneath(root: &Path, relative: &Path) -> rustix::io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     // Pods share the files of an image volume, so nothing is created in it.
     let may_create = !root.parent().is_some_and(|parent| parent.ends_with(super::IMAGE_VOLUMES));
+
     let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&root)?.st_mode & 0o7777);
+
     let mut done = PathBuf::new();
     let mut at = rustix::fs::openat2(&root, ".", flags, Mode::empty(), resolve)?;
     for part in relative.components() {
@@ -220,7 +247,8 @@ pub(crate) fn mount_points() -> std::io::Result<Vec<PathBuf>> {
 
 /// Decodes the octal escapes (such as `\040` for a space) in a `mountinfo` path.
 fn unescape_mountinfo_path(text: &[u8]) -> PathBuf {
-    let (mut path, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut path = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let [first, after @ ..] = rest {
         let digits = after.get(..3).filter(|_| *first == b'\\');
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
@@ -258,6 +286,7 @@ pub fn mounts_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 /// itself is a mount point, it is only emptied.
 pub fn remove(dir: &Path) -> std::io::Result<()> {
     let Some(dir) = canonicalize_if_exists(dir)? else { return Ok(()) };
+
     mounts_below(&dir)?.iter().rev().try_for_each(|point| unmount(point))?;
     if let Some(left) = mounts_below(&dir)?.last() {
         return Err(Error::other(format!(
@@ -266,6 +295,7 @@ pub fn remove(dir: &Path) -> std::io::Result<()> {
             left = left.display()
         )));
     }
+
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let emptied = rustix::fs::open(&dir, flags, Mode::empty()).and_then(remove_contents);
     match emptied {
@@ -276,6 +306,7 @@ pub fn remove(dir: &Path) -> std::io::Result<()> {
             return Err(Error::other(format!("cannot empty {}: {error}", dir.display())));
         }
     }
+
     match fs::remove_dir(&dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         other => other,
@@ -295,8 +326,10 @@ fn remove_contents(dir: OwnedFd) -> rustix::io::Result<()> {
 fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
-    let (mut ancestors, mut at) = (Vec::<(Dir, CString)>::new(), Dir::read_from(top)?);
+    let mut ancestors = Vec::<(Dir, CString)>::new();
+    let mut at = Dir::read_from(top)?;
     let mut moved = false;
+
     loop {
         let Some(entry) = at.read() else {
             let Some((outer, name)) = ancestors.pop() else { return Ok(moved) };
@@ -306,10 +339,12 @@ fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
                 Err(error) => return Err(error),
             }
         };
+
         let name = entry?.file_name().to_owned();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
+
         match rustix::fs::unlinkat(at.fd()?, &name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::ISDIR) if ancestors.len() >= OPEN_DIRS_MAX => {

@@ -74,12 +74,14 @@ impl Volume {
             tokio::fs::remove_file(&self.partial).await.ok();
             formatted?;
         }
+
         // Retry a failed online resize. If it fails again, the claim's status reports it.
         if tokio::fs::try_exists(&self.resizing).await?
             && let Err(error) = self.grow_filesystem(record.capacity).await
         {
             tracing::debug!(volume = %record.name, "failed to resize volume before mounting: {error:#}");
         }
+
         let options = [&["loop".to_owned()], record.options.as_slice()].concat();
         system::mount("ext4", &self.image, &self.mount_point, &options).await?;
         ensure_world_writable_dir(self.mount_point.join("data")).await
@@ -103,8 +105,10 @@ impl Volume {
         if fits && !tokio::fs::try_exists(&self.resizing).await? {
             return Ok(());
         }
+
         tokio::fs::File::create(&self.resizing).await?.sync_all().await?;
         preallocate_file(&self.image, bytes).await?;
+
         // Check for a loop device to tell whether the image is mounted. This also detects mounts in other
         // mount namespaces.
         let list = ["--noheadings", "--output", "NAME", "--associated"];
@@ -120,15 +124,18 @@ impl Volume {
             // resize2fs truncates the file if it leaves a last, tiny block group unused.
             preallocate_file(&self.image, bytes).await?;
         }
+
         Ok(tokio::fs::remove_file(&self.resizing).await?)
     }
 
     async fn delete(self) -> Result<()> {
         self.unmount().await?;
         run_on_blocking_thread(move || {
-            let (dir, shown) = (&self.directory, self.directory.display());
+            let dir = &self.directory;
+            let shown = dir.display();
             ensure!(!super::host::is_mount_point(dir)?, "{shown} is a mount point: unmount it");
             super::clean(dir)?;
+
             let files = [&self.image, &self.partial, &self.resizing];
             files.into_iter().try_for_each(|file| system::remove_file(file))
         })
@@ -163,20 +170,24 @@ fn disk_image_size(capacity: i64) -> u64 {
 
 /// Extends a file with allocated blocks, so that a full host disk causes no I/O errors in it.
 async fn preallocate_file(path: &Path, capacity: i64) -> Result<()> {
-    let (path, bytes) = (path.to_owned(), disk_image_size(capacity));
+    let path = path.to_owned();
+    let bytes = disk_image_size(capacity);
     run_on_blocking_thread(move || {
         let mut options = fs::File::options();
         let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path)?;
-        let (have, disk) = (file.metadata()?.len(), rustix::fs::fstatvfs(&file)?);
+        let have = file.metadata()?.len();
+        let disk = rustix::fs::fstatvfs(&file)?;
         if bytes <= have {
             return Ok(());
         }
+
         ensure!(
             bytes - have <= disk.f_bavail * disk.f_frsize,
             "not enough free disk space for {}: {} MiB are needed",
             path.display(),
             (bytes - have) >> 20
         );
+
         match rustix::fs::fallocate(&file, FallocateFlags::empty(), have, bytes - have) {
             Err(rustix::io::Errno::OPNOTSUPP) => file.set_len(bytes)?,
             done => done.with_context(|| format!("cannot allocate {}", path.display()))?,
@@ -190,17 +201,20 @@ async fn preallocate_file(path: &Path, capacity: i64) -> Result<()> {
 /// result back to that annotation.
 pub(super) async fn delete_requested_volumes(kubelet: &Kubelet) -> Result<()> {
     let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
+
     let mut result = Ok(());
     for (key, old) in node.metadata.annotations.iter().flatten() {
         let Some(handle) = key.strip_prefix(DELETE_PREFIX).filter(|_| old != DELETE_DONE) else {
             continue;
         };
+
         let deleted = delete_volume(kubelet, handle).await;
         let new = match &deleted {
             Ok(()) => DELETE_DONE.to_owned(),
             Err(error) => format!("{DELETE_FAILED}{error:#}"),
         };
         result = result.and(deleted);
+
         if new != *old {
             // The JSON patch `test` operation prevents a stale cached Node from re-adding a removed
             // annotation.

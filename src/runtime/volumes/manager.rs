@@ -4,7 +4,7 @@
 //! [`unmount_pod_volumes`]. Operations on the same storage are serialized; a slow volume delays only the
 //! pods that use it.
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -16,7 +16,30 @@ use super::{Volumes, data_guard, is_managed, local_path, mounter};
 use crate::reconcile::Object;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Kubelet, SharedKubelet, csi, orphan_span};
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
+
+/// The wait for a pod's volumes ended before all were mounted.
+#[derive(Debug, thiserror::Error)]
+#[error("stopped waiting for the pod's volumes")]
+pub(crate) struct StoppedWaiting;
+
+/// A volume that was mounted is no longer fit for a container.
+#[derive(Debug, thiserror::Error)]
+#[error("volume {volume:?}: {cause:#}")]
+pub(crate) struct RemountError {
+    volume: String,
+    cause: anyhow::Error,
+}
+
+/// Why some of a pod's volumes are still mounted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnmountError {
+    #[error("{0:#}")]
+    SubPaths(anyhow::Error),
+    #[error("UnmountVolume.TearDown failed for volume {name:?} : {cause:#}")]
+    Volume { name: String, cause: anyhow::Error },
+}
 
 /// Loads the persisted mount records and starts the volume manager's node-wide tasks. Call it before any
 /// pod worker runs.
@@ -52,25 +75,29 @@ fn start_sync_loop(
     kubelet.tasks.spawn_loop(name, RESTART, move || {
         let kubelet = shared.clone();
         async move {
-            let (wake, own) = (kubelet.volumes.changed.clone(), kubelet.config.name.clone());
+            let wake = kubelet.volumes.changed.clone();
+            let own = kubelet.config.name.clone();
             let mut changed = wake.subscribe();
             let _subscription = kubelet.nodes.subscribe(move |notice| {
                 if notice.new.is_some_and(|node| node.name() == own) {
                     wake.send_replace(());
                 }
             });
-            let mut failures = 0;
+
+            let mut retry = Retry::new(RETRY);
             loop {
                 changed.mark_unchanged();
                 let error = sync(&kubelet).await.err();
-                failures = if error.is_some() { failures + 1 } else { 0 };
+                let delay = retry.delay_if(error.is_some());
+
                 // Warn once per outage, and not for a conflict that a retry resolves.
-                if let Some(error) = error.filter(|_| failures == 5) {
+                if let Some(error) = error.filter(|_| retry.failures() == 5) {
                     tracing::warn!(task = name, "volume manager sync keeps failing: {error:#}");
                 }
+
                 tokio::select! {
                     woken = changed.changed() => woken?,
-                    () = tokio::time::sleep(RETRY.delay(failures)), if failures > 0 => {}
+                    () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
                 }
             }
         }
@@ -82,10 +109,11 @@ pub(in crate::runtime) async fn wait_for_pod_mounts(
     kubelet: &SharedKubelet,
     model: &PodModel,
     stop: &CancellationToken,
-) -> Result<Volumes, String> {
+) -> Result<Volumes, StoppedWaiting> {
     if !model.spec().volumes.iter().flatten().any(is_managed) {
         return Ok(Volumes::new());
     }
+
     let mut task = {
         // A cluster restore may bring back a deleted pod, so wait for any unmount of its volumes to
         // finish.
@@ -97,9 +125,10 @@ pub(in crate::runtime) async fn wait_for_pod_mounts(
             .or_insert_with(|| spawn_mount_task(kubelet, model))
             .clone()
     };
+
     let mounted = async { task.mounted.wait_for(Option::is_some).await.ok()?.clone() };
     let mounted = stop.run_until_cancelled(mounted).await.flatten();
-    mounted.ok_or_else(|| "stopped waiting for the pod's volumes".to_owned())
+    mounted.ok_or(StoppedWaiting)
 }
 
 /// Checks that the data of a container's node-local volumes is still there. It may have disappeared since
@@ -108,13 +137,13 @@ pub(in crate::runtime) async fn check_container_volumes(
     kubelet: &Kubelet,
     model: &PodModel,
     unit: &PodContainer,
-) -> Result<(), String> {
+) -> Result<(), RemountError> {
     for volume in model.spec().volumes.iter().flatten() {
         let is_mounted = unit.spec.volume_mounts.iter().flatten().any(|it| it.name == volume.name);
         if is_mounted && is_managed(volume) {
             // Boxed, because every container start would carry the state of a mount.
             let checked = Box::pin(mounter::remount_if_node_local(kubelet, model, volume)).await;
-            checked.map_err(|error| format!("volume {:?}: {error:#}", volume.name))?;
+            checked.map_err(|cause| RemountError { volume: volume.name.clone(), cause })?;
         }
     }
 
@@ -123,7 +152,8 @@ pub(in crate::runtime) async fn check_container_volumes(
 
 fn spawn_mount_task(kubelet: &SharedKubelet, model: &PodModel) -> PodMountTask {
     let (sender, mounted) = watch::channel(None);
-    let (tasks, shutdown) = (kubelet.tasks.child(), kubelet.tasks.stop_token());
+    let tasks = kubelet.tasks.child();
+    let shutdown = kubelet.tasks.stop_token();
     let stop = tasks.stop_token();
     let run = mounter::run(kubelet.clone(), model.clone(), tasks, sender).in_current_span();
     kubelet.tasks.spawn_once(format!("volumes {}", model.pod.name()), async move {
@@ -137,7 +167,7 @@ fn spawn_mount_task(kubelet: &SharedKubelet, model: &PodModel) -> PodMountTask {
 pub(in crate::runtime) async fn unmount_pod_volumes(
     kubelet: &Kubelet,
     uid: &str,
-) -> Result<(), String> {
+) -> Result<(), UnmountError> {
     let manager = &kubelet.volumes;
     let _lock = manager.acquire_named_lock(uid).await;
     unmount_all(kubelet, uid).await.inspect_err(|_| {
@@ -151,7 +181,8 @@ pub(in crate::runtime) async fn unmount_pod_volumes(
 /// CSI driver has registered, and replacement pods wait for these volumes.
 async fn unmount_orphaned_volumes(kubelet: &Kubelet) -> Result<()> {
     let manager = &kubelet.volumes;
-    let (uids, mut result) = (manager.unreleased.lock().clone(), Ok(()));
+    let uids = manager.unreleased.lock().clone();
+    let mut result = Ok(());
     for uid in uids {
         if kubelet.pods.list("").iter().any(|pod| pod.uid() == uid) {
             continue;
@@ -159,13 +190,13 @@ async fn unmount_orphaned_volumes(kubelet: &Kubelet) -> Result<()> {
         let _lock = manager.acquire_named_lock(&uid).await;
         if manager.unreleased.lock().contains(&uid) {
             let unmounted = unmount_all(kubelet, &uid).instrument(orphan_span(&uid)).await;
-            result = result.and(unmounted.map_err(|error| format!("pod {uid}: {error}")));
+            result = result.and(unmounted.map_err(|error| anyhow!("pod {uid}: {error}")));
         }
     }
-    result.map_err(anyhow::Error::msg)
+    result
 }
 
-async fn unmount_all(kubelet: &Kubelet, uid: &str) -> Result<(), String> {
+async fn unmount_all(kubelet: &Kubelet, uid: &str) -> Result<(), UnmountError> {
     let manager = &kubelet.volumes;
     let task = manager.pods.lock().remove(uid);
     if let Some(mut task) = task {
@@ -173,21 +204,23 @@ async fn unmount_all(kubelet: &Kubelet, uid: &str) -> Result<(), String> {
         task.stop.cancel();
         while task.mounted.changed().await.is_ok() {}
     }
+
     manager.data_guard.forget_pod(uid);
     let records = manager.records.records_for_pod(uid);
     if !records.is_empty() {
         let subpaths = kubelet.config.pod_dir(uid).join("volume-subpaths");
         let cleaned =
             super::system::run_on_blocking_thread(move || Ok(super::clean(&subpaths)?)).await;
-        cleaned.map_err(|error| format!("{error:#}"))?;
+        cleaned.map_err(UnmountError::SubPaths)?;
     }
+
     let mut result = Ok(());
     for record in records {
-        if let Err(error) = mounter::unmount(kubelet, &record).await {
-            let name = &record.name;
-            result = Err(format!("UnmountVolume.TearDown failed for volume {name:?} : {error:#}"));
+        if let Err(cause) = mounter::unmount(kubelet, &record).await {
+            result = Err(UnmountError::Volume { name: record.name, cause });
         }
     }
+
     if result.is_ok() {
         manager.unreleased.lock().remove(uid);
     }

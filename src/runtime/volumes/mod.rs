@@ -29,9 +29,11 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1 as core;
 
+use self::content::ContentError;
+use self::host::HostError;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
-use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The limit of the files that are written for one pod. Those of Secrets stay in the host's memory.
 const POD_BYTES_MAX: usize = 64 * MIB;
@@ -59,6 +61,23 @@ pub struct VolumeError {
     pub volume: String,
     /// The cause, in upstream's wording where there is one.
     pub reason: String,
+}
+
+/// The cause of a [`VolumeError`].
+#[derive(Debug, thiserror::Error)]
+enum SetUpError {
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Content(#[from] ContentError),
+    #[error("the pod is too large: {0}")]
+    PodTooLarge(Exceeded),
+    #[error("cannot mount a tmpfs: {0}")]
+    Tmpfs(HostError),
+    #[error(transparent)]
+    FileTable(#[from] plain::InvalidTable),
+    #[error(transparent)]
+    Write(#[from] std::io::Error),
 }
 
 /// Service account tokens, by projected volume name and path.
@@ -90,11 +109,12 @@ pub fn prepare(
 ) -> Result<Volumes, VolumeError> {
     let mut volumes = Volumes::new();
     let mut charge = Charge::standalone(Resource::Bytes("files in all volumes"), POD_BYTES_MAX);
+
     let is_prepared_here = |volume: &&core::Volume| !is_managed(volume) && volume.image.is_none();
     for volume in model.spec().volumes.iter().flatten().filter(is_prepared_here) {
-        let fail = |reason: String| VolumeError { volume: volume.name.clone(), reason };
-        let path =
-            prepare_volume(pod_dir, model, volume, snapshot, tokens, &mut charge).map_err(fail)?;
+        let path = prepare_volume(pod_dir, model, volume, snapshot, tokens, &mut charge).map_err(
+            |error| VolumeError { volume: volume.name.clone(), reason: error.to_string() },
+        )?;
         volumes.insert(volume.name.clone(), path);
     }
     Ok(volumes)
@@ -107,33 +127,37 @@ fn prepare_volume(
     snapshot: &Snapshot,
     tokens: &Tokens,
     charge: &mut Charge,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, SetUpError> {
     if let Some(source) = &volume.host_path {
-        return host::host_path(source);
+        return Ok(host::set_up_host_path(source)?);
     }
+
     let path = volume_dir(pod_dir, volume);
     let group = model.spec().security_context.as_ref().and_then(|context| context.fs_group);
     if let Some(source) = &volume.empty_dir {
-        host::empty_dir(&path, source, group)?;
+        host::set_up_empty_dir(&path, source, group)?;
         return Ok(path);
     }
 
     let ordinary =
         content::files_within(ORDINARY_VOLUME_BYTES_MAX, model, volume, snapshot, tokens);
     let _turn = ordinary.is_err().then(|| LARGE_VOLUME_TURN.lock());
-    let files = ordinary.or_else(|_| content::files(model, volume, snapshot, tokens))?;
+    let files = ordinary.or_else(|_| {
+        content::files_within(content::VOLUME_BYTES_MAX, model, volume, snapshot, tokens)
+    })?;
 
     let bytes = files.values().map(|file| file.bytes.len().max(FILE_BYTES_MIN)).sum();
-    charge.add(bytes).map_err(|exceeded| format!("the pod is too large: {exceeded}"))?;
+    charge.add(bytes).map_err(SetUpError::PodTooLarge)?;
     if volume.secret.is_some() || volume.projected.is_some() {
-        host::keep_in_memory(&path, group)?;
+        host::keep_in_memory(&path, group).map_err(SetUpError::Tmpfs)?;
     }
+
     if let Some(table) = plain::table(model, volume, &path)? {
-        plain::write(&path, &files, &table).map_err(|error| error.to_string())?;
+        plain::write(&path, &files, &table)?;
         return Ok(path);
     }
     let owner = atomic::Owner { user: content::token_user(model), group };
-    atomic::write(&path, &files, &owner).map_err(|error| error.to_string())?;
+    atomic::write(&path, &files, &owner)?;
     Ok(path)
 }
 

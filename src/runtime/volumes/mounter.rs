@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -20,6 +20,7 @@ use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::{Kubelet, SharedKubelet, csi};
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 
 /// How long to wait for a CSI volume to be attached before reporting a failure.
@@ -38,10 +39,10 @@ struct Mounter {
     /// When to call NodePublishVolume again for a CSI driver with `requiresRepublish`, by volume name.
     republish: BTreeMap<String, Instant>,
     started: Instant,
-    /// The number of consecutive failed syncs.
-    failures: u32,
-    /// The number of consecutive failed updates of the volumes' records.
-    record_failures: u32,
+    /// The backoff of failed syncs.
+    sync_retry: Retry,
+    /// The backoff of failed updates of the volumes' records.
+    record_retry: Retry,
 }
 
 /// Runs a pod's mount task until it is stopped, and sends the volumes' host paths once all are mounted.
@@ -51,13 +52,16 @@ pub(super) async fn run(
     tasks: Tasks,
     sender: watch::Sender<Option<Volumes>>,
 ) {
-    let (stop, wake) = (tasks.stop_token(), Arc::new(Notify::new()));
+    let stop = tasks.stop_token();
+    let wake = Arc::new(Notify::new());
     let _stop_watches = stop.clone().drop_guard();
+
     let volumes = model.spec().volumes.iter().flatten().filter(|volume| is_managed(volume));
     let volumes: Vec<core::Volume> = volumes.cloned().collect();
     let mut claims = BTreeMap::new();
     for name in volumes.iter().filter_map(|volume| resolve::claim_name(&model, volume)) {
-        let (field, wake) = (format!("metadata.name={name}"), wake.clone());
+        let field = format!("metadata.name={name}");
+        let wake = wake.clone();
         claims.entry(name).or_insert_with(|| {
             let claim: Informer<core::PersistentVolumeClaim> =
                 Informer::start(&tasks, kubelet.client.clone(), model.pod.namespace(), "", &field);
@@ -65,6 +69,7 @@ pub(super) async fn run(
             (claim, subscription)
         });
     }
+
     let mut drivers = kubelet.volumes.drivers.subscribe();
     let mut mounter = Mounter {
         kubelet,
@@ -74,8 +79,8 @@ pub(super) async fn run(
         mounted: Volumes::new(),
         republish: BTreeMap::new(),
         started: Instant::now(),
-        failures: 0,
-        record_failures: 0,
+        sync_retry: Retry::new(RETRY),
+        record_retry: Retry::new(RETRY),
     };
 
     while !stop.is_cancelled() {
@@ -102,7 +107,8 @@ pub(super) async fn run(
 impl Mounter {
     /// Mounts, republishes and expands each volume as needed; returns the delay until the next sync.
     async fn sync(&mut self, volumes: &[core::Volume]) -> Option<Duration> {
-        let (mut delays, mut failed) = (Vec::new(), false);
+        let mut delays = Vec::new();
+        let mut failed = false;
         for volume in volumes {
             let mounted = self.sync_mount(volume).await;
             let waited = self.started.elapsed();
@@ -118,13 +124,14 @@ impl Mounter {
                     failed = true;
                 }
             }
+
             if let Err(error) = self.sync_volume_size(volume).await {
                 self.record_mount_failure("VolumeResizeFailed", "NodeExpandVolume", volume, &error);
                 failed = true;
             }
         }
-        self.failures = if failed { self.failures + 1 } else { 0 };
-        delays.into_iter().chain(failed.then(|| RETRY.delay(self.failures))).min()
+
+        delays.into_iter().chain(self.sync_retry.delay_if(failed)).min()
     }
 
     /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume.
@@ -158,8 +165,7 @@ impl Mounter {
             }
         }
 
-        self.record_failures = if failed { self.record_failures + 1 } else { 0 };
-        failed.then(|| RETRY.delay(self.record_failures))
+        self.record_retry.delay_if(failed)
     }
 
     fn find_mount_record(&self, volume: &core::Volume) -> Option<MountRecord> {
@@ -167,11 +173,13 @@ impl Mounter {
     }
 
     async fn sync_mount(&mut self, volume: &core::Volume) -> Result<Option<Duration>> {
-        let (kubelet, model) = (&self.kubelet, &self.model);
+        let kubelet = &self.kubelet;
+        let model = &self.model;
         let is_new = !self.mounted.contains_key(&volume.name);
         if is_new {
             self.mounted.insert(volume.name.clone(), mount(kubelet, model, volume).await?);
         }
+
         let Some(record) = self.find_mount_record(volume) else { return Ok(None) };
         let VolumeBackend::Csi(source) = &record.source else { return Ok(None) };
         if csi::registry::csi_driver_spec(kubelet, &source.driver).await?.requires_republish
@@ -179,9 +187,11 @@ impl Mounter {
         {
             return Ok(None);
         }
+
         if let Some(due) = self.republish.get(&volume.name).filter(|due| **due > Instant::now()) {
             return Ok(Some(*due - Instant::now()));
         }
+
         if !is_new {
             let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
             csi::Volume::new(kubelet, &record, source).await?.republish(model).await?;
@@ -226,6 +236,7 @@ async fn desired_mount_record(
     if let Some(known) = known.as_ref().filter(|known| known.state.path.is_some()) {
         return Ok(known.clone());
     }
+
     let mut record = resolve::resolve_mount_record(kubelet, model, volume).await?;
     match known {
         Some(known) if known.id() == record.id() && known.target() == record.target() => {
@@ -234,6 +245,7 @@ async fn desired_mount_record(
         Some(known) => unmount(kubelet, &known).await?,
         None => {}
     }
+
     let others = kubelet.volumes.records.records_for_pod(&record.pod);
     ensure!(
         others.iter().all(|one| one.target() != record.target() || one.id() == record.id()),
@@ -259,9 +271,10 @@ pub(super) async fn remount_if_node_local(
 
 /// Mounts a volume, or finds it mounted; returns the path for containers.
 async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Result<PathBuf> {
-    let (mut record, records) =
-        (desired_mount_record(kubelet, model, volume).await?, &kubelet.volumes.records);
+    let records = &kubelet.volumes.records;
+    let mut record = desired_mount_record(kubelet, model, volume).await?;
     let _lock = kubelet.volumes.acquire_named_lock(&record.id()).await;
+
     let others = records.others_sharing_volume(&record);
     ensure!(
         !record.has_mode("ReadWriteOncePod") || others.iter().all(|one| one.pod == record.pod),
@@ -299,7 +312,7 @@ async fn set_up_storage(
     let target = kubelet.config.data_dir.join(record.target());
     let path = match record.source.clone() {
         VolumeBackend::HostPath(source) => {
-            let check = move || super::host::host_path(&source).map_err(|error| anyhow!(error));
+            let check = move || Ok(super::host::set_up_host_path(&source)?);
             builtin::set_up_host_directory(
                 record,
                 system::run_on_blocking_thread(check).await?,

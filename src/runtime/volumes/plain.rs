@@ -18,12 +18,20 @@ use crate::runtime::pod::model::PodModel;
 /// A file until it is complete. No path of a volume starts with two dots.
 const UNFINISHED: &str = "..unfinished";
 
+/// A pod's annotation is not a [`FileTable`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid annotation {key}: {source}")]
+pub(super) struct InvalidTable {
+    key: String,
+    source: serde_json::Error,
+}
+
 /// Returns the table of a volume in `dir` that is to have plain files.
 pub(super) fn table(
     model: &PodModel,
     volume: &core::Volume,
     dir: &Path,
-) -> Result<Option<FileTable>, String> {
+) -> Result<Option<FileTable>, InvalidTable> {
     let key = format!("{FILES_PREFIX}{}", volume.name);
     let Some(text) = model.pod.annotation(&key) else { return Ok(None) };
 
@@ -31,9 +39,7 @@ pub(super) fn table(
     if dir.join("..data").is_symlink() {
         return Ok(None);
     }
-    serde_json::from_str(text)
-        .map(Some)
-        .map_err(|error| format!("invalid annotation {key}: {error}"))
+    serde_json::from_str(text).map(Some).map_err(|source| InvalidTable { key, source })
 }
 
 /// Adds the files to `dir`, and replaces those that have changed.

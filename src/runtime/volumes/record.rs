@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::system::run_on_blocking_thread;
 use crate::model::local_path::DRIVER;
 use crate::runtime::NodeConfig;
+use crate::runtime::optional_io::or_log;
 
 const FILE: &str = "mounts.json";
 
@@ -90,7 +91,7 @@ impl MountRecord {
     /// The volume's mount point for this pod, in upstream's directory layout and relative to the node's
     /// directory.
     pub fn target(&self) -> PathBuf {
-        let (pod, name) = (&self.pod, &self.name);
+        let Self { pod, name, .. } = self;
         PathBuf::from(match self.source {
             VolumeBackend::Csi(_) if self.block => {
                 format!("plugins/kubernetes.io/csi/volumeDevices/publish/{name}/{pod}")
@@ -113,7 +114,8 @@ pub(crate) struct MountRecords(Mutex<BTreeMap<String, Vec<MountRecord>>>);
 impl MountRecords {
     /// Loads the mount records that the previous kubelet process persisted.
     pub fn load(&self, config: &NodeConfig) {
-        for entry in fs::read_dir(config.data_dir.join("pods")).into_iter().flatten().flatten() {
+        let pods = config.data_dir.join("pods");
+        for entry in or_log(fs::read_dir(&pods), &pods).into_iter().flatten().flatten() {
             let file = entry.path().join(FILE);
             let uid = entry.file_name().to_string_lossy().into_owned();
             match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
@@ -150,9 +152,12 @@ impl MountRecords {
         if records.contains(record) {
             return Ok(());
         }
+
         records.retain(|one| one.volume != record.volume);
         records.push(record.clone());
-        let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
+
+        let dir = config.pod_dir(&record.pod);
+        let copy = records.clone();
         run_on_blocking_thread(move || write_mount_records(&dir, &copy))
             .await
             .context("cannot save the mount's state")?;
@@ -165,10 +170,13 @@ impl MountRecords {
     pub async fn remove(&self, config: &NodeConfig, record: &MountRecord) {
         let mut records = self.records_for_pod(&record.pod);
         records.retain(|one| one.volume != record.volume);
-        let (dir, copy) = (config.pod_dir(&record.pod), records.clone());
+
+        let dir = config.pod_dir(&record.pod);
+        let copy = records.clone();
         if let Err(error) = run_on_blocking_thread(move || write_mount_records(&dir, &copy)).await {
             tracing::warn!(volume = %record.name, "failed to persist volume state: {error:#}");
         }
+
         match records.is_empty() {
             true => self.0.lock().remove(&record.pod),
             false => self.0.lock().insert(record.pod.clone(), records),
@@ -181,12 +189,14 @@ fn write_mount_records(dir: &Path, records: &[MountRecord]) -> Result<()> {
     if records.is_empty() {
         return super::system::remove_file(&path);
     }
+
     fs::create_dir_all(dir)?;
     let new = path.with_extension("new");
     let mut options = fs::File::options();
     let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(&serde_json::to_vec(records)?)?;
     file.sync_all()?;
+
     fs::rename(&new, &path)?;
     Ok(fs::File::open(dir)?.sync_all()?)
 }

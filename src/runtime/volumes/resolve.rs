@@ -55,6 +55,7 @@ pub(super) async fn resolve_mount_record(
             .with_context(|| format!("error processing PVC {}/{claim}", model.pod.namespace()))?,
         None => new_mount_record(model, volume, inline_volume_source(model, volume)?),
     };
+
     let name = &volume.name;
     for unit in &model.units {
         ensure!(
@@ -75,6 +76,7 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
         VolumeBackend::Csi(source) => source.read_only,
         _ => None,
     };
+
     MountRecord {
         pod: model.pod.uid().to_owned(),
         volume: volume.name.clone(),
@@ -116,7 +118,8 @@ async fn mount_record_from_claim(
     volume: &core::Volume,
     name: &str,
 ) -> Result<MountRecord> {
-    let (pod, namespace) = (&model.pod, model.pod.namespace());
+    let pod = &model.pod;
+    let namespace = pod.namespace();
     let claim: core::PersistentVolumeClaim = get_api_object(host, namespace, name)
         .await
         .context("failed to fetch PVC from API server")?;
@@ -126,6 +129,7 @@ async fn mount_record_from_claim(
         "PVC {namespace}/{name} was not created for pod {namespace}/{} (pod is not owner)",
         pod.name()
     );
+
     let status = claim.status.clone().unwrap_or_default();
     let bound = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
     ensure!(status.phase.as_deref() == Some("Bound") && !bound.is_empty(), "PVC is not bound");
@@ -135,6 +139,7 @@ async fn mount_record_from_claim(
     let spec = found.spec.unwrap_or_default();
     let owner = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_deref());
     ensure!(owner == Some(claim.uid()), "PV {bound} is not bound to this claim");
+
     if let Some(required) = spec.node_affinity.as_ref().and_then(|all| all.required.as_ref()) {
         let node = host.nodes.get("", &host.config.name).context("the Node is not registered")?;
         ensure!(
@@ -142,20 +147,24 @@ async fn mount_record_from_claim(
             "NodeAffinity check failed for volume {bound:?} : no matching NodeSelectorTerms"
         );
     }
+
     let mut record = new_mount_record(model, volume, persistent_volume_source(host, &spec)?);
     // A pod that lists the same PVC in two volumes gets one mount, which is writable if either volume is.
     let uses = model.spec().volumes.iter().flatten();
     let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
     record.read_only |= uses.all(claims_read_only);
+
     record.block = spec.volume_mode.as_deref() == Some("Block");
     ensure!(
         !record.block || matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::Csi(_)),
         "PV {bound}: volumeMode Block needs a local volume or a CSI driver"
     );
+
     record.capacity = storage_bytes(status.capacity.as_ref().or(spec.capacity.as_ref()));
     record.options = spec.mount_options.unwrap_or_default();
     record.access_modes = spec.access_modes.unwrap_or_default();
-    (record.name, record.claim) = (bound, Some(name.to_owned()));
+    record.name = bound;
+    record.claim = Some(name.to_owned());
     Ok(record)
 }
 
@@ -170,11 +179,13 @@ fn persistent_volume_source(
             local_path::is_valid_volume_handle(&handle),
             "volumeHandle {handle:?} must be a DNS label"
         );
+
         let node = attribute(local_path::NODE_ATTRIBUTE).unwrap_or_default();
         ensure!(node == host.config.name, "the volume's data is on node {node:?}");
         let enforce_size = attribute(local_path::ENFORCE_SIZE).as_deref() == Some("true");
         return Ok(VolumeBackend::LocalPath { handle, enforce_size });
     }
+
     Ok(match (&spec.csi, &spec.local, &spec.host_path, &spec.nfs) {
         (Some(source), ..) => VolumeBackend::Csi(source.clone()),
         (_, Some(source), ..) => VolumeBackend::Local(source.clone()),

@@ -51,6 +51,11 @@ pub(super) struct PodMountTask {
     pub(super) mounted: watch::Receiver<Option<Volumes>>,
 }
 
+/// A container's `volumeDevices` names a volume that has a file system.
+#[derive(Debug, thiserror::Error)]
+#[error("volume {0:?} is not a block volume")]
+pub(crate) struct NotABlockVolume(String);
+
 pub(crate) fn write_options() -> WriteOptions {
     WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
 }
@@ -87,12 +92,12 @@ impl Manager {
         &self,
         model: &PodModel,
         unit: &PodContainer,
-    ) -> Result<Vec<Device>, String> {
+    ) -> Result<Vec<Device>, NotABlockVolume> {
         let device = |wanted: &core::VolumeDevice| {
             let name = &wanted.name;
             let record = self.records.get(model.pod.uid(), name).filter(|record| record.block);
             let path = record.and_then(|record| record.state.path);
-            let path = path.ok_or_else(|| format!("volume {name:?} is not a block volume"))?;
+            let path = path.ok_or_else(|| NotABlockVolume(name.clone()))?;
             Ok(Device {
                 source: path.display().to_string(),
                 target: wanted.device_path.clone(),

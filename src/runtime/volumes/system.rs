@@ -40,6 +40,7 @@ pub(super) async fn run(command: &mut Command, good: &[i32]) -> Result<Output> {
         }
         output => output.with_context(|| format!("cannot run {name}"))?,
     };
+
     if !output.status.code().is_some_and(|code| good.contains(&code)) {
         let text = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
         let text = String::from_utf8_lossy(text);
@@ -71,6 +72,7 @@ pub(super) async fn mount(
     if is_mounted(target).await? {
         return Ok(());
     }
+
     tokio::fs::create_dir_all(target).await?;
     let mut command = host_command("mount");
     command.kill_on_drop(true).args(["-t", kind]);
@@ -78,6 +80,7 @@ pub(super) async fn mount(
         command.args(["-o", &options.join(",")]);
     }
     command.arg("--").arg(source).arg(target);
+
     let done = tokio::time::timeout(MOUNT_TIMEOUT, run(&mut command, &[0])).await;
     done.with_context(|| format!("mounting {} timed out", source.display()))?.map(drop)
 }

@@ -26,6 +26,7 @@ pub(super) fn walk_post_order(
 ) -> Result<()> {
     let listing = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+
     let mut open = vec![Dir::new(rustix::fs::open(root, listing, Mode::empty())?)?];
     while let Some(dir) = open.last_mut() {
         let Some(entry) = dir.read().transpose()? else {
@@ -33,15 +34,18 @@ pub(super) fn walk_post_order(
             open.pop();
             continue;
         };
+
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
+
         let resolve = ResolveFlags::NO_XDEV;
         let file = match rustix::fs::openat2(dir.fd()?, name, flags, Mode::empty(), resolve) {
             Err(Errno::NOENT | Errno::XDEV) => continue,
             file => file?,
         };
+
         let stat = rustix::fs::fstat(&file)?;
         if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
             ensure!(open.len() < DEPTH_MAX, "directories nest deeper than {DEPTH_MAX} levels");
@@ -53,22 +57,31 @@ pub(super) fn walk_post_order(
     Ok(())
 }
 
-/// Returns the bytes and inodes used by a directory tree.
-pub(crate) fn disk_usage(root: &Path) -> Result<(u64, u64)> {
-    let (mut bytes, mut inodes, mut linked) = (0, 0, HashSet::new());
+/// What a directory tree uses.
+pub(crate) struct DiskUsage {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+pub(crate) fn disk_usage(root: &Path) -> Result<DiskUsage> {
+    let mut bytes = 0;
+    let mut inodes = 0;
+    let mut linked = HashSet::new();
     walk_post_order(root, &mut |_, stat| {
         if linked.contains(&stat.st_ino) {
             return Ok(());
         }
+
         let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
         if is_file && stat.st_nlink > 1 && linked.len() < LINKS_MAX {
             linked.insert(stat.st_ino);
         }
+
         bytes += stat.st_blocks as u64 * 512;
         inodes += 1;
         Ok(())
     })?;
-    Ok((bytes, inodes))
+    Ok(DiskUsage { bytes, inodes })
 }
 
 /// Gives the pod's `fsGroup`, if it has one, access to all files below `root`.
@@ -76,6 +89,7 @@ pub(crate) async fn apply_fs_group(model: &PodModel, root: &Path) -> Result<()> 
     let Some(context) = &model.spec().security_context else { return Ok(()) };
     let Some(group) = context.fs_group else { return Ok(()) };
     let trust_root = context.fs_group_change_policy.as_deref() == Some("OnRootMismatch");
+
     let root = root.to_owned();
     let change =
         move || set_group_ownership(&root, u32::try_from(i32::try_from(group)?)?, trust_root);
@@ -92,6 +106,7 @@ fn set_group_ownership(root: &Path, group: u32, trust_root: bool) -> Result<()> 
     if trust_root && is_set(&rustix::fs::stat(root)?) {
         return Ok(());
     }
+
     let change = |file: BorrowedFd<'_>, stat: &Stat| {
         rustix::fs::chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
         if mask(stat) == 0 {
@@ -100,6 +115,7 @@ fn set_group_ownership(root: &Path, group: u32, trust_root: bool) -> Result<()> 
         let mode = Mode::from_raw_mode(stat.st_mode & 0o7777 | mask(stat));
         rustix::fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode)
     };
+
     let mut last_error = None;
     walk_post_order(root, &mut |file, stat| {
         if !is_set(stat) {
@@ -107,6 +123,7 @@ fn set_group_ownership(root: &Path, group: u32, trust_root: bool) -> Result<()> 
         }
         Ok(())
     })?;
+
     // As upstream, the pod starts even if `fsGroup` could not be applied. For example, NFS with
     // root_squash rejects every ownership change.
     if let Some(error) = last_error {
@@ -155,7 +172,7 @@ mod tests {
         fs::write(path("a"), (0..1 << 16).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
         fs::hard_link(path("a"), path("b")).unwrap();
         fs::File::create(path("sparse")).unwrap().set_len(1 << 30).unwrap();
-        let (bytes, inodes) = disk_usage(dir.path()).unwrap();
+        let DiskUsage { bytes, inodes } = disk_usage(dir.path()).unwrap();
         assert_eq!((bytes >> 16, inodes), (1, 3));
     }
 }

@@ -234,7 +234,7 @@ impl StartContainerOperation {
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
         let checked = volumes::manager::check_container_volumes(kubelet, model, unit).await;
-        checked.map_err(|error| self.create_error(&error))?;
+        checked.map_err(|error| self.create_error(&error.to_string()))?;
         // Boxed, because few pods use it and every start would carry its state.
         Box::pin(images::populate::fill_empty_volumes(kubelet, model, unit, &image.id, &volumes))
             .await
@@ -258,14 +258,14 @@ impl StartContainerOperation {
         })?;
 
         let plugins = devices::prepare_container(kubelet, model, unit).await;
-        let mut plugins = plugins.map_err(|error| self.create_error(&error))?;
+        let mut plugins = plugins.map_err(|error| self.create_error(&error.to_string()))?;
         // The pod's own variables and mounts take precedence over those of device plugins.
         plugins.env.append(&mut spec.env);
         spec.env = plugins.env;
         plugins.mounts.retain(|mount| spec.mounts.iter().all(|own| own.target != mount.target));
         spec.mounts.append(&mut plugins.mounts);
         let devices = kubelet.volumes.container_volume_devices(model, unit);
-        plugins.devices.extend(devices.map_err(|error| self.create_error(&error))?);
+        plugins.devices.extend(devices.map_err(|error| self.create_error(&error.to_string()))?);
 
         let mut options = self.placement.container_options(kubelet, model, plugins.devices);
         let is_supported = self.placement.supports_recursive_read_only(kubelet);
@@ -527,9 +527,12 @@ async fn teardown(
         kubelet.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
     }
     kubelet.cgroups.remove_pod(uid).await;
-    volumes::manager::unmount_pod_volumes(kubelet, uid).await.inspect_err(|error| {
-        kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
-    })?;
+    volumes::manager::unmount_pod_volumes(kubelet, uid)
+        .await
+        .map_err(|error| error.to_string())
+        .inspect_err(|error| {
+            kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
+        })?;
     let pod_dir = kubelet.config.pod_dir(uid);
     let clean = move || {
         // Termination message files are retained as long as their containers.

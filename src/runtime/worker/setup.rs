@@ -92,7 +92,9 @@ pub(super) async fn set_up_pod(
 ) -> Result<ReadySandbox, String> {
     let pod_dir = kubelet.config.pod_dir(model.pod.uid());
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
-    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
+    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop)
+        .await
+        .map_err(|error| error.to_string())?;
     let mounts = async {
         let prepared = match wait_for_sources(kubelet, model, stop).await {
             Ok(()) => prepare_volumes(kubelet, model, &[]).await,

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use super::{EngineError, Result};
+use crate::runtime::optional_io::or_log;
 
 const PROC: &str = "/proc";
 const SYSTEMD_PID: &str = "1";
@@ -58,6 +59,7 @@ impl SocketActivation {
             }
             Some(_) => {}
         }
+
         let holders = scan_holders(socket).await;
         let is_stopped = holders == SocketHolders::OnlySystemd;
         *self.holders.lock() = Some(holders);
@@ -81,7 +83,9 @@ fn find_holders(proc: &Path, socket: &Path) -> SocketHolders {
     else {
         return SocketHolders::WithoutSystemd;
     };
-    let pid = fs::read_to_string(socket.with_file_name("docker.pid")).ok();
+
+    let pid_file = socket.with_file_name("docker.pid");
+    let pid = or_log(fs::read_to_string(&pid_file), &pid_file);
     match pid.and_then(|pid| find_descriptor(proc, pid.trim(), &target)) {
         Some(descriptor) => SocketHolders::SystemdAndDaemon { descriptor, target },
         None => SocketHolders::OnlySystemd,

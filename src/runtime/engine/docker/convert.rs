@@ -101,6 +101,7 @@ pub(super) fn to_engine_container(found: models::ContainerInspectResponse) -> Re
     let Some(state) = found.state else {
         return Err(EngineError::Failed(format!("container {id} has no state")));
     };
+
     Ok(Container {
         id,
         labels: labels.into_iter().collect(),
@@ -114,6 +115,7 @@ fn container_state(state: models::ContainerState, created_at: Timestamp) -> Stat
     let started_at = parse_timestamp(state.started_at.as_deref());
     let finished_at = parse_timestamp(state.finished_at.as_deref());
     let error = state.error.unwrap_or_default();
+
     if state.running == Some(true) {
         let started_at = started_at.unwrap_or(created_at);
         return State::Running { pid: state.pid.unwrap_or(0), started_at };
@@ -121,6 +123,7 @@ fn container_state(state: models::ContainerState, created_at: Timestamp) -> Stat
     if started_at.is_none() && finished_at.is_none() && error.is_empty() {
         return State::Created;
     }
+
     State::Exited {
         code: i32::try_from(state.exit_code.unwrap_or(0)).unwrap_or(i32::MAX),
         started_at,
@@ -203,6 +206,7 @@ pub(super) fn usage_from_stats(stats: models::ContainerStatsResponse) -> Usage {
     let detail = |names: [&str; 2]| names.iter().find_map(|name| details.get(*name)).copied();
     let used = memory.usage.unwrap_or(0);
     let inactive = detail(["total_inactive_file", "inactive_file"]).unwrap_or(0);
+
     Usage {
         cpu_nanos: stats
             .cpu_stats
@@ -310,6 +314,7 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         soft: Some(limit),
         hard: Some(limit),
     });
+
     models::HostConfig {
         devices: Some(options.devices.iter().map(to_device_mapping).collect()),
         cgroup_parent: non_empty_string(&options.cgroup_parent),
@@ -365,6 +370,7 @@ pub(super) fn container_create_body(
     // Docker converts the stop timeout from seconds to nanoseconds, which must not overflow.
     let seconds =
         |timeout: std::time::Duration| i32::try_from(timeout.as_secs()).unwrap_or(i32::MAX);
+
     models::ContainerCreateBody {
         stop_timeout: options.stop_timeout.map(|timeout| i64::from(seconds(timeout))),
         hostname: non_empty_string(&spec.hostname),

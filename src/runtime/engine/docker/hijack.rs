@@ -40,6 +40,7 @@ pub async fn session(
     let stream = UnixStream::connect(socket).await.map_err(unreachable_error)?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
+
     let request = Request::post(path)
         .header(header::HOST, "localhost")
         .header(header::CONTENT_TYPE, "application/json")
@@ -47,6 +48,7 @@ pub async fn session(
         .header(header::UPGRADE, "tcp")
         .body(Full::new(body))
         .map_err(unreachable_error)?;
+
     // Move the HTTP request sender into this future, so that the connection closes afterwards.
     let response = async move {
         let response = sender.send_request(request).await.map_err(unreachable_error)?;
@@ -57,6 +59,7 @@ pub async fn session(
         let body = response.into_body().collect().await.map_err(unreachable_error)?.to_bytes();
         Err(status_error(code, &body))
     };
+
     // The HTTP connection must be polled to send the request; it completes once upgraded.
     let (upgraded, connection) = {
         let connection = connection.with_upgrades();
@@ -65,6 +68,7 @@ pub async fn session(
     if let Err(error) = connection {
         tracing::debug!(%error, "hijacked Docker connection failed");
     }
+
     let (reader, writer) = tokio::io::split(TokioIo::new(upgraded?));
     let output = if tty { raw_output(reader) } else { demultiplex(reader) };
     Ok(Session { id, output, input: Box::pin(writer) })
@@ -140,6 +144,7 @@ impl FrameDecoder {
             self.remaining = usize::try_from(length).unwrap_or(usize::MAX);
             buffer.advance(FRAME_HEADER_BYTES);
         }
+
         if buffer.is_empty() {
             return None;
         }

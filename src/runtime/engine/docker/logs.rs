@@ -40,12 +40,14 @@ pub(super) async fn stream(client: &Docker, id: &str, query: &LogQuery) -> Resul
         .timestamps(true)
         .tail(&tail)
         .build();
+
     let mut stdout = LineAssembler {
         keep_timestamps: query.timestamps,
         followed_since: may_repeat.then(|| format!("{:.9} ", Timestamp::now()).into_bytes()),
         ..LineAssembler::default()
     };
     let mut stderr = stdout.clone();
+
     let entries = client.logs(id, Some(options)).map_err(convert::to_engine_error);
     let output = entries.try_filter_map(move |entry| {
         std::future::ready(Ok(match entry {
@@ -68,6 +70,7 @@ async fn count_tail_entries(client: &Docker, id: &str, lines: u64) -> Result<u64
         let entries = client.logs(id, Some(options.tail(&window.to_string()).build()));
         let line_ends = entries.map_ok(line_end_flags).map_err(convert::to_engine_error);
         let line_ends: Vec<bool> = line_ends.try_concat().await?;
+
         if let Some(entries) = entries_of_last_lines(&line_ends, lines) {
             return Ok(entries);
         }
@@ -106,7 +109,9 @@ fn remove_inner_timestamps(line: Bytes) -> Bytes {
     let Some(timestamp) = leading_timestamp(&line).filter(|_| line.len() > ENTRY_BYTES_MAX) else {
         return line;
     };
-    let (mut joined, mut rest) = (timestamp.to_vec(), &line[TIMESTAMP_BYTES..]);
+
+    let mut joined = timestamp.to_vec();
+    let mut rest = &line[TIMESTAMP_BYTES..];
     while let Some(at) = rest.windows(TIMESTAMP_BYTES).position(|window| window == timestamp) {
         joined.extend_from_slice(&rest[..at]);
         rest = &rest[at + TIMESTAMP_BYTES..];
@@ -131,6 +136,7 @@ impl LineAssembler {
     fn push(&mut self, entry: Bytes) -> Option<Bytes> {
         let Some(timestamp) = leading_timestamp(&entry) else { return Some(entry) };
         let starts_line = !std::mem::replace(&mut self.is_inside_line, !entry.ends_with(b"\n"));
+
         if starts_line && let Some(since) = &self.followed_since {
             let newest = self.newest_timestamp.as_slice();
             // After the system clock is set back, new log lines have old timestamps and must not be
@@ -142,6 +148,7 @@ impl LineAssembler {
                 timestamp.clone_into(&mut self.newest_timestamp);
             }
         }
+
         let start = if starts_line && self.keep_timestamps { 0 } else { TIMESTAMP_BYTES };
         (!self.is_repeated_line).then(|| entry.slice(start..))
     }

@@ -25,11 +25,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
     ArchiveStream, Container, ContainerOptions, ContainerSpec, Credentials, Device, Engine,
-    EngineError, EngineEvent, EngineFeatures, EngineInfo, ExecSpec, Image, LogQuery, Output,
-    OutputStream, Resources, Result, Session, Usage,
+    EngineError, EngineEvent, EngineFeatures, EngineFiles, EngineInfo, ExecSpec, Image, LogQuery,
+    Output, OutputStream, Resources, Result, Session, Usage,
 };
+use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::operations::EngineRequest;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use activation::SocketActivation;
 
 /// Timeout of ordinary requests.
@@ -73,11 +75,13 @@ impl DockerEngine {
         if let Some(client) = self.client.lock().clone() {
             return Ok(client);
         }
+
         let seconds = REQUEST_TIMEOUT.as_secs();
         let client = Docker::connect_with_unix(&self.path, seconds, API_DEFAULT_VERSION)
             .map_err(convert::to_engine_error)?;
         let client = client.negotiate_version().await.map_err(convert::to_engine_error)?;
         self.activation.detect(&self.path).await;
+
         let prefix = format!("/v{}", client.client_version());
         let client = client.with_request_modifier(move |request| {
             convert::url_safe_auth(convert::with_api_version(request, &prefix))
@@ -101,8 +105,9 @@ impl DockerEngine {
     /// Sends a signal to an exec's process group, if it is still running.
     async fn signal_exec_process_group(&self, exec: &str, signal: Signal) -> Result<()> {
         let client = self.client().await?;
+
         // Retry: an exec can write output, and its client can disconnect, before Docker reports its pid.
-        let mut attempt = 1;
+        let mut retry = Retry::new(EXIT_BACKOFF);
         let pid = loop {
             let found = client.inspect_exec(exec).await.map_err(convert::to_engine_error)?;
             if found.running != Some(true) {
@@ -111,9 +116,9 @@ impl DockerEngine {
             if let Some(pid) = found.pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
                 break pid;
             }
-            tokio::time::sleep(EXIT_BACKOFF.delay(attempt)).await;
-            attempt += 1;
+            retry.sleep().await;
         };
+
         // Docker has no API to signal an exec. Each exec leads a process group, and Docker reports host
         // pids.
         kill_process_group(pid, signal).map_err(|error| {
@@ -132,10 +137,28 @@ async fn log_files_size(path: &str) -> u64 {
     let mut total = 0;
     for rotation in 0..convert::LOG_FILES_MAX {
         let path = if rotation == 0 { path.to_owned() } else { format!("{path}.{rotation}") };
-        let Ok(metadata) = tokio::fs::metadata(path).await else { break };
+        let Some(metadata) = or_log(tokio::fs::metadata(&path).await, &path) else { break };
         total += metadata.len();
     }
     total
+}
+
+#[async_trait]
+impl EngineFiles for DockerEngine {
+    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
+        let options = None::<query::InspectContainerOptions>;
+        let found = self.client().await?.inspect_container(id, options).await;
+        let path = found.map_err(convert::to_engine_error)?.log_path;
+        Ok(log_files_size(&path.unwrap_or_default()).await)
+    }
+
+    async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
+        let client = self.client().await?;
+        let id = self.create(reader).await?;
+        let files = image_files::read_all(&client, &id, paths).await;
+        self.remove(&id).await?;
+        files
+    }
 }
 
 #[async_trait]
@@ -154,11 +177,9 @@ impl Engine for DockerEngine {
         Ok(writable_layer + log_files_size(&found.log_path.unwrap_or_default()).await)
     }
 
-    async fn log_disk_usage(&self, id: &str) -> Result<u64> {
-        let options = None::<query::InspectContainerOptions>;
-        let found = self.client().await?.inspect_container(id, options).await;
-        let path = found.map_err(convert::to_engine_error)?.log_path;
-        Ok(log_files_size(&path.unwrap_or_default()).await)
+    #[expect(private_interfaces, reason = "as in the trait")]
+    fn files(&self) -> &dyn EngineFiles {
+        self
     }
 
     async fn info(&self) -> Result<EngineInfo> {
@@ -175,10 +196,12 @@ impl Engine for DockerEngine {
             .all(true)
             .filters(&label_filter(label, value))
             .build();
+
         let request = EngineRequest::start("list_containers");
         let found = request
             .finish(client.list_containers(Some(options)).await)
             .map_err(convert::to_engine_error)?;
+
         let inspect = |summary: bollard::models::ContainerSummary| async move {
             match self.inspect(summary.id.as_deref().unwrap_or("")).await {
                 Err(EngineError::NotFound(_)) => Ok(None),
@@ -222,10 +245,12 @@ impl Engine for DockerEngine {
         let body = convert::container_create_body(spec, options);
         let options = query::CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let client = self.client().await?;
+
         let request = EngineRequest::start("create_container");
         let created = request
             .finish(client.create_container(Some(options), body).await)
             .map_err(convert::to_engine_error)?;
+
         for warning in created.warnings {
             tracing::debug!(container = %spec.name, %warning, "created container with warning");
         }
@@ -234,7 +259,8 @@ impl Engine for DockerEngine {
 
     async fn start(&self, id: &str) -> Result<()> {
         let options = None::<query::StartContainerOptions>;
-        let (client, request) = (self.client().await?, EngineRequest::start("start_container"));
+        let client = self.client().await?;
+        let request = EngineRequest::start("start_container");
         request.finish(client.start_container(id, options).await).map_err(convert::to_engine_error)
     }
 
@@ -242,6 +268,7 @@ impl Engine for DockerEngine {
         let client = self.client_with_timeout(grace + STOP_MARGIN).await?;
         let seconds = i32::try_from(grace.as_secs()).unwrap_or(i32::MAX);
         let options = query::StopContainerOptionsBuilder::default().t(seconds).build();
+
         let request = EngineRequest::start("stop_container");
         let result = match client.stop_container(id, Some(options)).await {
             // 304: the container has already stopped.
@@ -281,12 +308,14 @@ impl Engine for DockerEngine {
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let kinds = ["start", "die", "destroy"];
         filters.insert("event".to_owned(), kinds.map(str::to_owned).to_vec());
+
         // bollard subscribes only when the stream is first polled, so ask Docker to replay the events
         // since now.
         let now = jiff::Timestamp::now();
         let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
         let options =
             query::EventsOptionsBuilder::default().since(&since).filters(&filters).build();
+
         let stream = client.events(Some(options));
         let convert = |event: std::result::Result<_, _>| match event {
             Ok(event) => convert::to_engine_event(event).map(Ok),
@@ -311,6 +340,7 @@ impl Engine for DockerEngine {
             ..CreateExecOptions::default()
         };
         let created = client.create_exec(id, config).await.map_err(convert::to_engine_error)?;
+
         let path = format!("/exec/{}/start", created.id);
         let body = serde_json::json!({"Detach": false, "Tty": spec.tty}).to_string();
         self.hijack(&path, body, spec.tty, created.id).await
@@ -318,9 +348,10 @@ impl Engine for DockerEngine {
 
     async fn exec_exit(&self, exec: &str) -> Result<i32> {
         let client = self.client().await?;
+
         // Poll, because Docker has no API to wait for an exec. Its output ends just before Docker knows
         // the exit code, or much earlier if the process closes stdout itself.
-        let mut attempt = 1;
+        let mut retry = Retry::new(EXIT_BACKOFF);
         loop {
             let found = client.inspect_exec(exec).await.map_err(convert::to_engine_error)?;
             if found.running != Some(true)
@@ -328,8 +359,7 @@ impl Engine for DockerEngine {
             {
                 return Ok(i32::try_from(code).unwrap_or(i32::MAX));
             }
-            tokio::time::sleep(EXIT_BACKOFF.delay(attempt)).await;
-            attempt += 1;
+            retry.sleep().await;
         }
     }
 
@@ -410,8 +440,9 @@ impl Engine for DockerEngine {
     async fn load_stream(&self, archive: ArchiveStream) -> Result<Vec<String>> {
         let client = self.client_with_timeout(IMAGE_TIMEOUT).await?;
         let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
-        let (mut progress, mut names) =
-            (client.import_image_stream(options, archive, None), Vec::new());
+        let mut progress = client.import_image_stream(options, archive, None);
+
+        let mut names = Vec::new();
         while let Some(step) = progress.next().await {
             let text = step.map_err(convert::to_engine_error)?.stream.unwrap_or_default();
             let loaded = text.lines().filter(|line| line.starts_with("Loaded image"));
@@ -445,20 +476,13 @@ impl Engine for DockerEngine {
         let options = query::DownloadFromContainerOptionsBuilder::default().path(&path).build();
         let archive = self.client().await?.download_from_container(id, Some(options));
         let mut archive = archive.map_err(convert::to_engine_error).boxed();
+
         // The first item tells whether the directory exists.
         let first = archive.next().await.transpose()?;
         Ok(futures::stream::iter(first.map(Ok))
             .chain(archive)
             .map_err(std::io::Error::other)
             .boxed())
-    }
-
-    async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>> {
-        let client = self.client().await?;
-        let id = self.create(reader).await?;
-        let files = image_files::read_all(&client, &id, paths).await;
-        self.remove(&id).await?;
-        files
     }
 
     async fn load(&self, archive: Bytes) -> Result<()> {

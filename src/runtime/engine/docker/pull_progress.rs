@@ -19,6 +19,7 @@ pub(super) async fn wait_for_pull(
 ) -> Result<()> {
     let mut layers = HashMap::new();
     let mut deadline = Instant::now() + PROGRESS_DEADLINE;
+
     loop {
         let Ok(message) = timeout_at(deadline, messages.next()).await else {
             let seconds = PROGRESS_DEADLINE.as_secs();
@@ -26,6 +27,7 @@ pub(super) async fn wait_for_pull(
         };
         let Some(message) = message else { return Ok(()) };
         let message = message.map_err(convert::to_engine_error)?;
+
         let progress = (message.status, message.progress_detail.and_then(|detail| detail.current));
         // With the containerd image store, Docker repeats the last message of a stalled layer.
         if layers.insert(message.id, progress.clone()) != Some(progress) {

@@ -8,6 +8,7 @@ use std::{fs, io};
 use super::copy::{self, CopyPaths, LogCopy};
 use crate::model::container_logs::{ContainerChange, ContainerLog};
 use crate::runtime::node::log_links;
+use crate::runtime::optional_io::or_log;
 use crate::stdx::clock::{Clock, SharedClock};
 
 /// How much of one container's log a round copies. Docker's longest line has about 100 KB.
@@ -197,7 +198,8 @@ impl CopyDirectory {
 }
 
 fn entries(directory: &Path) -> Vec<PathBuf> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    let entries = or_log(fs::read_dir(directory), directory).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
 }
 
 fn remove_file(path: PathBuf) {

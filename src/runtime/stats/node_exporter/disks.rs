@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::fs::{StatVfs, StatVfsMountFlags};
 
+use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::machine;
 use crate::stdx::metrics::ScrapeTimeFamily;
 
@@ -54,6 +55,7 @@ const DEVICE_METRICS: [(usize, f64, &str, &str); 9] = [
 
 pub(super) fn write(out: &mut String) {
     write_filesystems(out);
+
     let mut devices = machine::block_devices();
     devices.retain(|device| is_whole_disk(&device.name));
     for (position, factor, name, help) in DEVICE_METRICS {
@@ -69,13 +71,15 @@ pub(super) fn write(out: &mut String) {
 
 fn write_filesystems(out: &mut String) {
     let Some(_lock) = STATVFS_LOCK.try_lock_for(STATVFS_WAIT) else { return };
-    let table = std::fs::read("/proc/self/mounts").unwrap_or_default();
+    let table_file = "/proc/self/mounts";
+    let table = or_log(std::fs::read(table_file), table_file).unwrap_or_default();
     let mut mounts = Vec::new();
     for (path, (device, kind)) in parse_local_mounts(&String::from_utf8_lossy(&table)) {
-        if let Ok(stat) = rustix::fs::statvfs(path.as_str()) {
+        if let Some(stat) = or_log(rustix::fs::statvfs(path.as_str()).map_err(Into::into), &path) {
             mounts.push((path, device, kind, stat));
         }
     }
+
     for (name, help, value) in FILESYSTEM_METRICS {
         let mut family = ScrapeTimeFamily::new(format!("node_filesystem_{name}"), help);
         for (path, device, kind, stat) in &mounts {
@@ -96,6 +100,7 @@ fn parse_local_mounts(table: &str) -> BTreeMap<String, (String, String)> {
         let [device, path, kind, ..] = words[..] else { continue };
         mounts.insert(unescape(path), (unescape(device), kind.to_owned()));
     }
+
     mounts.retain(|path, (device, kind)| {
         let has_device = device.starts_with("/dev/") && !IMAGE_TYPES.contains(&kind.as_str());
         (has_device || TYPES_WITHOUT_DEVICE.contains(&kind.as_str()))

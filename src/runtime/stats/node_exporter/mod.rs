@@ -59,6 +59,7 @@ fn write_cpu(stat: &str, out: &mut String) {
         }
     }
     family.write(out);
+
     for (key, name, help) in STAT_VALUES {
         if let Some(value) = value_of_key(stat, key) {
             write_value(out, name, help, value);
@@ -121,6 +122,7 @@ fn write_kernel_values(out: &mut String) {
             write_value(out, name, help, value);
         }
     }
+
     let vmstat = read_file_or_empty("/proc/vmstat");
     for key in VMSTAT_KEYS {
         if let Some(value) = value_of_key(&vmstat, key) {
@@ -132,6 +134,7 @@ fn write_kernel_values(out: &mut String) {
             .write(out);
         }
     }
+
     write_value(out, "node_boot_time_seconds", "Unix time of the boot.", boot_seconds() as f64);
     let now = jiff::Timestamp::now().as_millisecond() as f64 / 1e3;
     write_value(out, "node_time_seconds", "The machine's Unix time.", now);
@@ -150,6 +153,7 @@ fn write_identity(out: &mut String) {
     ScrapeTimeFamily::new("node_uname_info", "The output of uname. The value is always 1.")
         .with_sample(&labels, 1.0)
         .write(out);
+
     // Dashboards list the nodes by this series.
     ScrapeTimeFamily::new("node_exporter_build_info", "clusterd's version. The value is always 1.")
         .with_sample(&[("version", &git_version())], 1.0)

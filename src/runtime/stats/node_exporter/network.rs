@@ -34,6 +34,7 @@ pub(super) fn write(out: &mut String) {
 fn write_interfaces(out: &mut String) {
     let mut interfaces = machine::own_interfaces();
     interfaces.retain(|interface| !interface.leads_to_container());
+
     for (index, (name, counted)) in INTERFACE_COUNTERS.into_iter().enumerate() {
         let new_family = |direction: &str, participle: &str| {
             let help = format!("Number of {counted} while {participle}.");
@@ -49,6 +50,7 @@ fn write_interfaces(out: &mut String) {
         received.write(out);
         sent.write(out);
     }
+
     let mut up = ScrapeTimeFamily::new("node_network_up", "Whether the operational state is up.");
     for interface in &interfaces {
         let state = read_file_or_empty(&format!("/sys/class/net/{}/operstate", interface.name));
