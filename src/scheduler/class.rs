@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use super::cluster::table::{NodeRow, NodeTable};
-use super::framework::{FilterFailure, Normalization, Plugin, SCORE_MAX};
+use super::cluster::table::NodeRow;
 use super::pod::PodInfo;
+use super::verdict::{FilterFailure, Normalization, SCORE_MAX};
 
 /// Maximum number of cached equivalence classes; the least recently used is evicted. Each takes about 40
 /// bytes per node.
@@ -23,21 +23,28 @@ pub struct PluginFailure {
 }
 
 /// The cached filter result of a node that passed all filters.
-const FITS: u16 = 0;
+pub(super) const FITS: u16 = 0;
+
+/// The raw scores of a plugin whose scores are normalized over the feasible nodes.
+#[derive(Debug)]
+pub(super) struct RawScores {
+    pub(super) weight: i64,
+    pub(super) normalization: Normalization,
+    pub(super) by_row: Vec<i64>,
+}
 
 /// The cached plugin results for one class of equivalent pods.
 #[derive(Debug, Default)]
 pub struct EquivalenceClass {
     key: Vec<u8>,
     /// Per node index: the node's generation when it was last evaluated, or 0.
-    generations: Vec<u64>,
+    pub(super) generations: Vec<u64>,
     /// Per node index: the cached filter result, which is [`FITS`] or the index into `failures` plus one.
-    verdicts: Vec<u16>,
+    pub(super) verdicts: Vec<u16>,
     /// Per node index: the weighted sum of the scores that need no normalization.
-    base: Vec<i64>,
-    /// For each plugin with a normalized score: its weight, its normalization and the raw score of each
-    /// node.
-    relative: Vec<(i64, Normalization, Vec<i64>)>,
+    pub(super) base: Vec<i64>,
+    /// The scores that need normalization, in the order of their plugins.
+    pub(super) relative: Vec<RawScores>,
     /// The distinct filter failures.
     failures: Vec<PluginFailure>,
     last_used: u64,
@@ -58,7 +65,7 @@ impl EquivalenceClass {
     /// Whether a plugin scores against the node, as it does for a `PreferNoSchedule` taint.
     pub(crate) fn is_avoided(&self, row: usize) -> bool {
         let mut relative = self.relative.iter();
-        relative.any(|(_, scale, scores)| *scale == Normalization::Less && scores[row] > 0)
+        relative.any(|raw| raw.normalization == Normalization::Less && raw.by_row[row] > 0)
     }
 
     /// The index in [`EquivalenceClass::failures`] of the node's filter failure, if it has one.
@@ -71,77 +78,13 @@ impl EquivalenceClass {
         &self.failures
     }
 
-    /// Reruns the node-local filter and score plugins on the nodes that changed since the last call.
-    pub fn refresh(&mut self, pod: &PodInfo, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
-        self.resize(table, plugins);
-        table.rows().for_each(|row| self.refresh_node(pod, table, row, plugins));
-    }
-
-    /// Makes room for the results of all nodes.
-    pub(crate) fn resize(&mut self, table: &NodeTable, plugins: &[Box<dyn Plugin>]) {
-        let end = table.rows_end();
-        self.generations.resize(end, 0);
-        self.verdicts.resize(end, FITS);
-        self.base.resize(end, 0);
-        if self.relative.is_empty() {
-            let relative = plugins
-                .iter()
-                .filter(|plugin| plugin.weight() > 0 && plugin.scale() != Normalization::Absolute);
-            self.relative =
-                relative.map(|plugin| (plugin.weight(), plugin.scale(), Vec::new())).collect();
-        }
-        self.relative.iter_mut().for_each(|(_, _, scores)| scores.resize(end, 0));
-    }
-
-    /// Like [`Self::refresh`], for one node. [`Self::resize`] must have been called in this cycle.
-    pub(crate) fn refresh_node(
-        &mut self,
-        pod: &PodInfo,
-        table: &NodeTable,
-        row: usize,
-        plugins: &[Box<dyn Plugin>],
-    ) {
-        let generation = table.row(row).generation();
-        if self.generations[row] != generation {
-            self.generations[row] = generation;
-            self.run_plugins_on_node(pod, table, row, plugins);
-        }
-    }
-
-    fn run_plugins_on_node(
-        &mut self,
-        pod: &PodInfo,
-        table: &NodeTable,
-        row: usize,
-        plugins: &[Box<dyn Plugin>],
-    ) {
-        let node = table.row(row);
-        for plugin in plugins {
-            if let Err(refusal) = plugin.filter(pod, &node) {
-                self.verdicts[row] =
-                    self.intern_failure(PluginFailure { plugin: plugin.name(), refusal });
-                return;
-            }
-        }
-        self.verdicts[row] = FITS;
-        self.base[row] = 0;
-        let mut relative = self.relative.iter_mut();
-        for plugin in plugins.iter().filter(|plugin| plugin.weight() > 0) {
-            let score = plugin.score(pod, &node);
-            if plugin.scale() == Normalization::Absolute {
-                self.base[row] += plugin.weight() * score;
-            } else if let Some((_, _, scores)) = relative.next() {
-                scores[row] = score;
-            }
-        }
-    }
-
-    fn intern_failure(&mut self, failure: PluginFailure) -> u16 {
+    pub(super) fn intern_failure(&mut self, failure: PluginFailure) -> u16 {
         let known = self.failures.iter().position(|other| *other == failure);
         let index = known.unwrap_or_else(|| {
             self.failures.push(failure);
             self.failures.len() - 1
         });
+
         // There are only a few distinct filter failures, so their index fits in a `u16`; saturate if it
         // ever does not.
         u16::try_from(index + 1).unwrap_or(u16::MAX)
@@ -150,18 +93,22 @@ impl EquivalenceClass {
     /// Returns the total score from node-local plugins for each node index in `rows`.
     pub fn scores(&self, rows: &[usize]) -> Vec<i64> {
         let mut totals: Vec<i64> = rows.iter().map(|row| self.base[*row]).collect();
-        for (weight, scale, scores) in &self.relative {
-            let max = rows.iter().map(|row| scores[*row]).max().unwrap_or(0);
+
+        for RawScores { weight, normalization, by_row } in &self.relative {
+            let max = rows.iter().map(|row| by_row[*row]).max().unwrap_or(0);
             if max == 0 {
                 // This plugin gives all nodes the same score, so it cannot affect the ranking.
                 continue;
             }
+
             for (total, row) in totals.iter_mut().zip(rows) {
-                let share = SCORE_MAX * scores[*row] / max;
-                let score = if *scale == Normalization::Less { SCORE_MAX - share } else { share };
+                let share = SCORE_MAX * by_row[*row] / max;
+                let score =
+                    if *normalization == Normalization::Less { SCORE_MAX - share } else { share };
                 *total += weight * score;
             }
         }
+
         totals
     }
 }
@@ -191,6 +138,7 @@ impl EquivalenceCache {
             let key = oldest.key.clone();
             self.classes.remove(&key);
         }
+
         self.uses += 1;
         class.last_used = self.uses;
         self.classes.insert(class.key.clone(), class);
@@ -200,22 +148,3 @@ impl EquivalenceCache {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::{EquivalenceCache as Classes, EquivalenceClass as Class, PluginFailure as Refused};
-
-impl EquivalenceClass {
-    #[doc(hidden)]
-    pub fn refusal(&self, row: usize) -> Option<usize> {
-        self.failure_index(row)
-    }
-
-    #[doc(hidden)]
-    pub fn refusals(&self) -> &[PluginFailure] {
-        self.failures()
-    }
-}
-
-impl EquivalenceCache {
-    #[doc(hidden)]
-    pub fn give_back(&mut self, class: EquivalenceClass) {
-        self.return_to_cache(class)
-    }
-}

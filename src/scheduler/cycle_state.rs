@@ -64,7 +64,8 @@ impl<'a> CycleState<'a> {
 
     /// Runs the filters that remain for a node that passed the cached ones.
     pub(crate) fn run_uncached_filters(&mut self, row: usize) -> Result<(), PluginFailure> {
-        let (nominated, table) = (&self.cluster.nominated, &self.cluster.table);
+        let nominated = &self.cluster.nominated;
+        let table = &self.cluster.table;
         if nominated.is_empty() || nominated.on(table.row(row).name()).is_empty() {
             return self.run_stateful_filters(row);
         }
@@ -85,12 +86,14 @@ impl<'a> CycleState<'a> {
     pub fn fits(&mut self, row: usize) -> Result<(), PluginFailure> {
         let name = self.cluster.table.row(row).name();
         let nominated = self.cluster.nominated.with_priority_at_least(self.pod, name);
+
         if !nominated.is_empty() {
             nominated.iter().for_each(|other| self.add(row, other));
             let result = self.run_filters(row);
             nominated.iter().for_each(|other| self.remove(row, other));
             result?;
         }
+
         self.run_filters(row)
     }
 }
@@ -98,15 +101,3 @@ impl<'a> CycleState<'a> {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::CycleState as Trial;
-
-impl<'a> CycleState<'a> {
-    #[doc(hidden)]
-    pub fn across(&self, row: usize) -> Result<(), PluginFailure> {
-        self.run_stateful_filters(row)
-    }
-
-    #[doc(hidden)]
-    pub fn lift(&mut self, row: usize, other: &PodInfo) {
-        self.remove(row, other)
-    }
-}

@@ -44,7 +44,8 @@ fn is_responsible_for(pod: &CachedPod) -> bool {
 
 /// Whether a node update changed a field that plugins read. Heartbeats do not.
 fn affects_scheduling(old: &Node, new: &Node) -> bool {
-    let (was, is) = (old.status.as_ref(), new.status.as_ref());
+    let was = old.status.as_ref();
+    let is = new.status.as_ref();
     old.spec != new.spec
         || old.metadata.labels != new.metadata.labels
         || was.map(|was| &was.allocatable) != is.map(|is| &is.allocatable)
@@ -73,6 +74,7 @@ impl Scheduler {
         self.register_handler::<PodDisruptionBudget>(&mut handlers, |this, event| {
             this.update_cache(event, budget_changed);
         });
+
         self.add_storage_handlers(&mut handlers);
         self.register_handler::<Node>(&mut handlers, Self::node_changed);
         self.register_handler::<CachedPod>(&mut handlers, Self::pod_changed);
@@ -84,7 +86,8 @@ impl Scheduler {
         handlers: &mut EventHandlers,
         handler: fn(&Self, InformerEvent<'_, T>),
     ) {
-        let (informer, this) = (self.context.informers.of::<T>(), self.clone());
+        let informer = self.context.informers.of::<T>();
+        let this = self.clone();
         handlers._subscriptions.push(informer.subscribe(move |event| handler(&this, event)));
         handlers.informers.push(Arc::new(informer));
     }
@@ -99,18 +102,21 @@ impl Scheduler {
 
     fn node_changed(&self, event: InformerEvent<'_, Node>) {
         let now = self.context.clock.monotonic();
-        let (old, new) = (event.old.map(|node| &**node), event.new.map(|node| &**node));
+        let old = event.old.map(|node| &**node);
+        let new = event.new.map(|node| &**node);
         if let (Some(old), Some(new)) = (old, new)
             && !affects_scheduling(old, new)
         {
             return;
         }
+
         let mut state = self.state.lock();
         match (event.old, event.new) {
             (_, Some(node)) => state.cluster.set_node(node.clone()),
             (Some(old), None) => state.cluster.table.remove_node(old.name()),
             (None, None) => return,
         }
+
         state.on_cluster_event(&ClusterEvent::Node { old, new }, &self.plugins, now);
         drop(state);
         self.wake.notify_one();
@@ -122,12 +128,14 @@ impl Scheduler {
             event.old.into_iter().for_each(|pod| gangs.remove(pod));
             event.new.into_iter().for_each(|pod| gangs.add(pod));
         }
+
         // After a relist, a recreated pod appears as an update with a different uid.
         if let (Some(old), Some(new)) = (event.old, event.new)
             && old.uid() != new.uid()
         {
             self.remove_pod(old.uid());
         }
+
         let Some(newest) = event.newest() else { return };
         if event.new.is_none() || newest.is_terminal() {
             self.remove_pod(newest.uid());
@@ -144,14 +152,17 @@ impl Scheduler {
     /// Removes a pod that was deleted, has finished, or is no longer this scheduler's responsibility.
     fn remove_pod(&self, uid: &str) {
         let mut state = self.state.lock();
+
         // Deleting a nominated pod also frees resources.
         let was_nominated = state.cluster.nominated.node_of(uid).is_some();
         let nominated = state.queue.get(uid).filter(|_| was_nominated).cloned();
+
         state.queue.remove(uid);
         state.cluster.doomed.remove(uid);
         state.cluster.nominated.remove(uid);
         let removed = state.cluster.remove_pod(uid);
         self.volumes.wake_waiting_pod(uid);
+
         if let Some(removed) = removed.or(nominated) {
             state.cluster.groups.forget_emptied_by(&removed);
             self.requeue_after(&mut state, &ClusterEvent::Pod { old: Some(&removed), new: None });
@@ -166,6 +177,7 @@ impl Scheduler {
         if object.is_deleting() {
             state.cluster.doomed.remove(uid);
         }
+
         // An assumed pod is already in the scheduler cache, but unschedulable pods are requeued for it
         // only once it is bound.
         let old = state.cluster.table.assigned_pod(uid).filter(|old| !old.is_assumed());
@@ -192,12 +204,14 @@ impl Scheduler {
             state.queue.update(info);
             return;
         }
+
         let old = state.queue.get(&info.uid).cloned();
         match (old.as_ref().map_or("", |old| old.nominated_node()), info.nominated_node()) {
             (old, new) if old == new => {}
             (_, "") => state.cluster.nominated.remove(&info.uid),
             (_, node) => state.cluster.nominated.set(info.clone(), node),
         }
+
         // A pod status update, such as the scheduler's own PodScheduled condition, does not trigger
         // another scheduling attempt.
         if old.is_none_or(|old| old.pod.spec != info.pod.spec || old.labels() != info.labels()) {
@@ -256,7 +270,9 @@ fn owner_changed<T: Object>(
     {
         return;
     }
-    let (namespace, name) = (newest.namespace(), newest.name());
+
+    let namespace = newest.namespace();
+    let name = newest.name();
     cluster.workloads.set_owner(T::KIND, namespace, name, event.new.map(selector));
 }
 

@@ -76,9 +76,11 @@ impl Scheduler {
         if members.unbound.len() < size {
             return Some(Vec::new());
         }
+
         if members.unbound.iter().any(|uid| state.cluster.table.pod(uid).is_some()) {
             return None;
         }
+
         let is_gated = |pod: &PodInfo| self.plugins.iter().any(|it| it.pre_enqueue(pod).is_some());
         let queued = members.unbound.iter().filter_map(|uid| state.queue.get(uid));
         let ready: Vec<_> = queued.filter(|pod| !is_gated(pod)).cloned().collect();
@@ -98,36 +100,49 @@ impl Scheduler {
         if members.is_empty() {
             return None;
         }
+
         let placed = self.assume_all(&mut state.cluster, &members, tie_break);
         members.iter().for_each(|pod| self.volumes.unreserve(pod));
         let decided = self.context.clock.monotonic();
         attempt.record_decision(decided);
         let why = match placed {
-            Ok(nodes) => {
-                let bind = |(pod, node): (Arc<PodInfo>, String)| {
-                    state.queue.mark_in_flight(&pod.uid);
-                    let (PostCycleAction::Write(work) | PostCycleAction::Wait(work)) =
-                        self.clone().start_binding(pod, node, attempt, tracing::Span::none());
-                    work
-                };
-                let bindings: Vec<_> = members.into_iter().zip(nodes).map(bind).collect();
-                let all = futures::stream::iter(bindings).buffer_unordered(WRITES_MAX);
-                return Some(PostCycleAction::Wait(Box::pin(all.collect::<()>())));
-            }
+            Ok(nodes) => return Some(self.start_gang_binding(state, members, nodes, attempt)),
             Err(why) => why,
         };
+
         attempt.record_unschedulable(0, decided);
         let events = self.requeue_event_kinds(&why);
         for pod in &members {
             let by = why.refused_by.clone();
             state.queue.mark_unschedulable(&pod.uid, by, events.clone(), attempt.started);
         }
+
         let this = self.clone();
         Some(PostCycleAction::Write(Box::pin(async move {
             for pod in members.into_iter().take(REPORTED_PODS_MAX) {
                 this.handle_unschedulable(pod, why.clone(), Vec::new()).await;
             }
         })))
+    }
+
+    /// Returns the work that binds each of the assumed `members` to its node.
+    fn start_gang_binding(
+        self: &Arc<Self>,
+        state: &mut ClusterAndQueue,
+        members: Vec<Arc<PodInfo>>,
+        nodes: Vec<String>,
+        attempt: Attempt,
+    ) -> PostCycleAction {
+        let mut bindings = Vec::with_capacity(members.len());
+        for (pod, node) in members.into_iter().zip(nodes) {
+            state.queue.mark_in_flight(&pod.uid);
+            let (PostCycleAction::Write(work) | PostCycleAction::Wait(work)) =
+                self.clone().start_binding(pod, node, attempt, tracing::Span::none());
+            bindings.push(work);
+        }
+
+        let all = futures::stream::iter(bindings).buffer_unordered(WRITES_MAX);
+        PostCycleAction::Wait(Box::pin(all.collect::<()>()))
     }
 
     /// Assumes all pods and returns their nodes, or leaves the cluster as it was. Preempts nothing.
@@ -150,8 +165,10 @@ impl Scheduler {
                     for assumed in &pods[..nodes.len()] {
                         cluster.remove_pod(&assumed.uid);
                     }
+
                     let cause = why.message.split(" preemption: ").next().unwrap_or_default();
-                    let (fitting, all) = (nodes.len(), pods.len());
+                    let fitting = nodes.len();
+                    let all = pods.len();
                     return Err(Unschedulable {
                         message: format!("only {fitting} of the gang's {all} pods fit: {cause}"),
                         refused_by: why.refused_by,
@@ -161,6 +178,7 @@ impl Scheduler {
                 }
             }
         }
+
         Ok(nodes)
     }
 }

@@ -90,18 +90,23 @@ pub(crate) fn write(out: &mut String) {
     let metrics = &*METRICS;
     let help = "Number of attempts to schedule pods, by result.";
     write_metric(out, "scheduler_schedule_attempts_total", help, metrics.attempts.clone());
+
     let name = "scheduler_scheduling_attempt_duration_seconds";
     let help = "Time of a scheduling attempt, including the binding.";
     write_metric(out, name, help, metrics.attempt_durations.clone());
+
     let name = "scheduler_scheduling_algorithm_duration_seconds";
     let help = "Time to filter and score the nodes for a pod.";
     write_metric(out, name, help, metrics.algorithm_durations.clone());
+
     let name = "scheduler_pod_scheduling_sli_duration_seconds";
     let help = "Time from a pod's first scheduling attempt to its binding.";
     write_metric(out, name, help, metrics.pod_durations.clone());
+
     let name = "scheduler_preemption_attempts_total";
     let help = "Number of scheduling attempts that preempted pods.";
     write_metric(out, name, help, metrics.preemption_attempts.clone());
+
     let help = "Number of victims of a preemption.";
     write_metric(out, "scheduler_preemption_victims", help, metrics.preemption_victims.clone());
 

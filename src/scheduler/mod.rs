@@ -26,10 +26,13 @@
 //! - While victims terminate, their resources stay reserved for the nominated pod
 //!   ([`cluster::nominated`]).
 
+mod affinity;
 pub mod class;
 pub mod cluster;
+mod compat;
 pub mod cycle;
 pub mod cycle_state;
+mod diagnosis;
 mod event_handlers;
 pub mod framework;
 mod gangs;
@@ -40,8 +43,11 @@ pub mod preemption;
 pub mod queue;
 pub(crate) mod rebalance;
 pub mod run;
+mod sparse;
 #[cfg(test)]
 mod testing;
+mod verdict;
+mod volume_binding;
 mod volumes;
 mod writes;
 

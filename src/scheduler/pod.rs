@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Toleration};
+use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
 
-use super::cluster::terms::Affinity;
+use super::affinity::Affinity;
 use crate::model::predicates::{self, Amounts, HostPort};
 
 /// The CPU request, in millicores, that scoring assumes for a container without one (upstream's
@@ -113,6 +113,7 @@ impl PodInfo {
         let selector = spec.and_then(|spec| spec.node_selector.as_ref());
         let port = |port: &HostPort| (port.ip.clone(), port.protocol.clone(), port.port);
         let ports: Vec<_> = self.host_ports.iter().map(port).collect();
+
         let fields = (
             (self.node(), self.tolerations(), selector, affinity),
             (ports, &self.requests, self.weighed),
@@ -126,28 +127,25 @@ impl PodInfo {
 /// sum over its containers and its largest init container. Pod-level requests override this.
 fn non_zero_requests(pod: &Pod) -> (i64, i64) {
     let Some(spec) = &pod.spec else { return (0, 0) };
-    let of = |container: &k8s_openapi::api::core::v1::Container| {
-        let requests = container.resources.as_ref().and_then(|all| all.requests.as_ref());
-        let request = |name: &str, default| {
-            let given = requests.and_then(|all| all.get(name));
-            given.map_or(default, |have| predicates::amount(name, have))
-        };
-        (request("cpu", SCORE_CPU_MILLIS), request("memory", SCORE_MEMORY_BYTES))
-    };
-    let sum = |(cpu, memory): (i64, i64), (more, bytes)| (cpu + more, memory + bytes);
-    let total = spec.containers.iter().map(of).fold((0, 0), sum);
-    let inits = spec.init_containers.iter().flatten().map(of);
-    let (cpu, memory) =
-        inits.fold(total, |(cpu, memory), (more, bytes)| (cpu.max(more), memory.max(bytes)));
+
+    let mut cpu = 0;
+    let mut memory = 0;
+    for container in &spec.containers {
+        cpu += request_or(container, "cpu", SCORE_CPU_MILLIS);
+        memory += request_or(container, "memory", SCORE_MEMORY_BYTES);
+    }
+    for container in spec.init_containers.iter().flatten() {
+        cpu = cpu.max(request_or(container, "cpu", SCORE_CPU_MILLIS));
+        memory = memory.max(request_or(container, "memory", SCORE_MEMORY_BYTES));
+    }
+
     let pod_level =
         predicates::amounts(spec.resources.as_ref().and_then(|all| all.requests.as_ref()));
     (*pod_level.get("cpu").unwrap_or(&cpu), *pod_level.get("memory").unwrap_or(&memory))
 }
 
-// Former names, kept for compatibility.
-impl PodInfo {
-    #[doc(hidden)]
-    pub fn weighs_as(&self, other: &Self) -> bool {
-        self.has_same_footprint(other)
-    }
+fn request_or(container: &Container, resource: &str, default: i64) -> i64 {
+    let requests = container.resources.as_ref().and_then(|all| all.requests.as_ref());
+    let given = requests.and_then(|all| all.get(resource));
+    given.map_or(default, |quantity| predicates::amount(resource, quantity))
 }

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use foldhash::{HashMap, HashSet};
 
-use super::cluster::shrink_if_sparse;
 use super::framework::EventKind;
 use super::pod::PodInfo;
+use super::sparse::shrink_if_sparse;
 use crate::stdx::backoff::Backoff;
 
 /// The backoff between scheduling attempts of one pod.
@@ -87,6 +87,7 @@ impl Queue {
             }
             return;
         }
+
         self.arrivals += 1;
         let state = QueuedPodState::Gated;
         let queued = QueuedPod {
@@ -137,6 +138,7 @@ impl Queue {
         let next = self.active.first_key_value().or_else(|| self.early.first_key_value());
         let uid = next?.1.clone();
         self.set_pod_state(&uid, QueuedPodState::InFlight);
+
         let queued = self.pods.get_mut(&uid)?;
         let first_attempt = *queued.first_attempt.get_or_insert(now);
         Some((queued.info.clone(), AttemptHistory { failures: queued.failures, first_attempt }))
@@ -279,6 +281,7 @@ impl Queue {
             }
             QueuedPodState::InFlight | QueuedPodState::Gated => {}
         }
+
         match next {
             QueuedPodState::Ready(rank) => {
                 self.active.insert(rank, uid.to_owned());
@@ -301,40 +304,6 @@ impl Queue {
 impl QueuedPod {
     fn priority_sort_key(&self) -> Rank {
         (Reverse(self.info.priority), self.arrival)
-    }
-}
-
-// Former names, kept for compatibility.
-impl Queue {
-    #[doc(hidden)]
-    pub fn happened(
-        &mut self,
-        kinds: &[EventKind],
-        now: Duration,
-        helps: impl Fn(&PodInfo, &[&'static str]) -> bool,
-    ) {
-        self.on_cluster_event(kinds, now, helps)
-    }
-
-    #[doc(hidden)]
-    pub fn renew(&mut self, info: Arc<PodInfo>) {
-        self.update(info)
-    }
-
-    #[doc(hidden)]
-    pub fn refused(
-        &mut self,
-        uid: &str,
-        by: Vec<&'static str>,
-        wakes: Vec<EventKind>,
-        now: Duration,
-    ) {
-        self.mark_unschedulable(uid, by, wakes, now)
-    }
-
-    #[doc(hidden)]
-    pub fn failed(&mut self, uid: &str, now: Duration) {
-        self.mark_binding_failed(uid, now)
     }
 }
 

@@ -4,7 +4,7 @@
 //! Scheduling cycles are serial, because each depends on the previous one. Writes wait for the disk, so
 //! up to [`WRITES_MAX`] run concurrently and the store commits them in batches.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -24,7 +24,6 @@ use super::metrics::{self, Attempt};
 use super::plugins;
 use super::pod::PodInfo;
 use super::queue::Queue;
-use super::rebalance::SchedulerSlot;
 use super::volumes::VolumePluginState;
 use super::writes::StatusWrites;
 use crate::client::SharedClient;
@@ -72,6 +71,9 @@ pub(super) struct Scheduler {
     pub(super) status_writes: StatusWrites,
 }
 
+/// The running scheduler, once its caches have synced. A restart replaces it.
+pub(super) type SchedulerSlot = Arc<Mutex<Weak<Scheduler>>>;
+
 /// The asynchronous work that follows a scheduling cycle.
 pub(super) enum PostCycleAction {
     /// API writes, which count towards [`WRITES_MAX`].
@@ -89,7 +91,7 @@ pub fn start(context: Context, tasks: &Tasks) {
 pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks) {
     let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
     tasks.spawn("scheduler", RESTART, move |stop| {
-        let volumes = VolumePluginState::new(&context.informers);
+        let volumes = VolumePluginState::new(&context.informers, WRITES_MAX);
         let scheduler = Arc::new(Scheduler {
             context: context.clone(),
             plugins: plugins::all().into_iter().chain(volumes.plugins()).collect(),
@@ -100,6 +102,7 @@ pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks
             status_writes: StatusWrites::default(),
         });
         metrics::set_running(&scheduler);
+
         let slot = slot.clone();
         async move {
             scheduler.run(slot, stop).await;
@@ -114,10 +117,12 @@ impl Scheduler {
         // Scheduling before the caches have synced would overcommit nodes.
         handlers.wait_for_cache_sync().await;
         *slot.lock() = Arc::downgrade(&self);
+
         let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut waits = FuturesUnordered::new();
         let mut tie_break = 0_u64;
         let mut slice_start = Instant::now();
+
         loop {
             if writes.len() < WRITES_MAX
                 && let Some(work) = self.clone().schedule_one(tie_break)
@@ -133,6 +138,7 @@ impl Scheduler {
                     PostCycleAction::Wait(wait) => waits.push(wait),
                 }
             }
+
             let timer = self.time_to_wait(writes.len() < WRITES_MAX);
             tokio::select! {
                 biased;
@@ -143,6 +149,7 @@ impl Scheduler {
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(timer) => {}
             }
+
             if slice_start.elapsed() >= TIME_SLICE {
                 tokio::task::yield_now().await;
                 slice_start = Instant::now();
@@ -163,15 +170,18 @@ impl Scheduler {
         let mut state = self.state.lock();
         let (pod, history) = state.queue.pop_with_history(now)?;
         let attempt = Attempt { started: now, history };
+
         if let Some(members) = self.gang_members(&state, &pod) {
             return self.schedule_gang(&mut state, &pod, members, attempt, tie_break);
         }
+
         // The tracing span is at debug level, so it is off by default: scheduling cycles run tens of
         // thousands of times a second.
         let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
         let decision = span.in_scope(|| self.decide(&pod, &mut state.cluster, tie_break));
         let decided = self.context.clock.monotonic();
         attempt.record_decision(decided);
+
         match decision {
             Decision::Bind(node) => {
                 tracing::debug!(parent: &span, node, "selected a node");
@@ -187,6 +197,7 @@ impl Scheduler {
                 state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, now);
                 let displaced = state.nominate(&pod, &why, now);
                 drop(state);
+
                 let report = async move { self.handle_unschedulable(pod, why, displaced).await };
                 Some(PostCycleAction::Write(Box::pin(report.instrument(span))))
             }
@@ -218,6 +229,7 @@ impl Scheduler {
             };
             return PostCycleAction::Write(Box::pin(bind.instrument(span)));
         };
+
         let bind = async move {
             let is_bound = self.bind_with_volumes(pod, &reserved).await;
             attempt.record_binding(is_bound, self.context.clock.monotonic());
@@ -231,6 +243,7 @@ impl Scheduler {
             self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
         let mut wakes: Vec<EventKind> =
             rejecting.flat_map(|plugin| plugin.wakes_on()).copied().collect();
+
         if why.refused_by.is_empty() {
             wakes.push(EventKind::Node);
         }
@@ -273,6 +286,7 @@ impl ClusterAndQueue {
                 let lower = nominated.on(node).iter().filter(|other| other.priority < pod.priority);
                 let lower: Vec<_> = lower.cloned().collect();
                 lower.iter().for_each(|other| nominated.remove(&other.uid));
+
                 nominated.set(pod.clone(), node);
                 self.cluster.doomed.extend(why.victims.iter().map(|victim| victim.uid.clone()));
                 lower.iter().for_each(|other| self.queue.wake(&other.uid, now));

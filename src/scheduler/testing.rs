@@ -77,7 +77,7 @@ pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let informers = Informers::new(client.clone(), tasks);
     Scheduler {
         status_writes: Default::default(),
-        volumes: super::volumes::VolumePluginState::new(&informers),
+        volumes: super::volumes::VolumePluginState::new(&informers, super::run::WRITES_MAX),
         recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
         context: Context { informers, client, clock },
         plugins: plugins::all(),

@@ -73,6 +73,7 @@ impl Scheduler {
             "metadata": {"name": name, "namespace": namespace, "uid": pod.uid},
             "target": {"kind": "Node", "name": node},
         });
+
         let target = pod_api_target(&pod).sub("binding");
         match self.context.client.create(&target, body, &WriteOptions::default()).await {
             Ok(_) => {
@@ -103,11 +104,13 @@ impl Scheduler {
         // The informer may have reported the pod as bound in the meantime; then it stays in the cache.
         let is_assumed = state.cluster.table.is_assumed(&pod.uid);
         let removed = if is_assumed { state.cluster.remove_pod(&pod.uid) } else { None };
+
         if is_deleted {
             state.queue.remove(&pod.uid);
         } else {
             state.queue.mark_binding_failed(&pod.uid, now);
         }
+
         // No informer event will announce the freed resources, so notify the queue here.
         if removed.is_some() {
             let event = ClusterEvent::Pod { old: removed.as_deref(), new: None };
@@ -129,11 +132,13 @@ impl Scheduler {
         let message = truncate_message(&why.message);
         self.recorder.event(&regarding, EventType::Warning, "FailedScheduling", message);
         self.write_unschedulable_status(&pod, &why).await;
+
         let Nomination::Node(node) = &why.nominate else { return };
         for other in displaced {
             let status = json!({"nominatedNodeName": null});
             self.log_patch_error(&other, self.patch_status(&other, status).await);
         }
+
         let deletions = why.victims.iter().map(|victim| self.preempt(victim, &pod, node));
         if join_all(deletions).await.contains(&false) {
             let now = self.context.clock.monotonic();
@@ -150,6 +155,7 @@ impl Scheduler {
                 && condition.reason.as_deref() == Some("Unschedulable")
                 && condition.message.as_deref() == Some(why.message.as_str())
         };
+
         let nominated = match &why.nominate {
             Nomination::Keep => None,
             Nomination::Node(node) => Some(node.as_str()),
@@ -159,6 +165,7 @@ impl Scheduler {
         if nominated.is_none() && conditions.into_iter().flatten().any(is_current) {
             return;
         }
+
         let mut status = json!({"conditions": [self.build_pod_condition(
             pod, "PodScheduled", "False", "Unschedulable", &why.message,
         )]});
@@ -194,7 +201,8 @@ impl Scheduler {
         let _permit = self.status_writes.admit(pod).await;
 
         let body = json!({"metadata": {"uid": pod.uid}, "status": status});
-        let (target, options) = (pod_api_target(pod).sub("status"), WriteOptions::default());
+        let target = pod_api_target(pod).sub("status");
+        let options = WriteOptions::default();
         self.context.client.patch(&target, PatchKind::Strategic, body, &options).await
     }
 
@@ -217,11 +225,13 @@ impl Scheduler {
         let condition =
             self.build_pod_condition(victim, "DisruptionTarget", "True", reason, &message);
         let marked = self.patch_status(victim, json!({"conditions": [condition]})).await;
+
         let options = DeleteOptions { uid: Some(victim.uid.clone()), ..DeleteOptions::default() };
         let deleted = match marked {
             Ok(_) => self.context.client.delete(&pod_api_target(victim), &options).await,
             Err(status) => Err(status),
         };
+
         match deleted {
             Ok(_) => {
                 let message = format!("Preempted by pod {} on node {node}", preemptor.uid);

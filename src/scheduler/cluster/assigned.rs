@@ -14,10 +14,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::shrink_if_sparse;
-use super::terms::Affinity;
 use crate::reconcile::{CachedPod, Object};
+use crate::scheduler::affinity::Affinity;
 use crate::scheduler::pod::PodInfo;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// A bound or assumed pod.
 #[derive(Clone, Debug)]
@@ -119,6 +119,7 @@ impl TemplateKey {
         for volume in &object.claims {
             text.extend([";", volume.claim_name.as_str()]);
         }
+
         Self {
             shared: Arc::as_ptr(object.shared()).addr(),
             terminating: object.is_deleting(),
@@ -158,6 +159,7 @@ fn template_of(object: &CachedPod) -> PodInfo {
         labels: object.metadata.labels.clone(),
         ..ObjectMeta::default()
     };
+
     let volumes = object.claims.iter().map(|volume| Volume {
         persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
             claim_name: volume.claim_name.clone(),
@@ -166,6 +168,7 @@ fn template_of(object: &CachedPod) -> PodInfo {
         ..Volume::default()
     });
     let spec = PodSpec { volumes: Some(volumes.collect()), ..PodSpec::default() };
+
     PodInfo {
         pod: Arc::new(Pod { metadata, spec: Some(spec), status: None }),
         key: (object.namespace().to_owned(), String::new()),

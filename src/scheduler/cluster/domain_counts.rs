@@ -44,10 +44,12 @@ impl SumCache {
         let domains = topology.domains(key);
         self.0.retain(|sums| sums.topology_version == topology.version());
         let known = self.0.iter().position(|sums| sums.key == key);
+
         if rows.len() <= UNCACHED_ROWS_MAX.max(domains / DOMAINS_PER_ROW_MAX) {
             self.0.retain(|sums| sums.key != key);
             return None;
         }
+
         let index = known.unwrap_or_else(|| {
             self.0.push(CachedSums {
                 key,
@@ -58,6 +60,7 @@ impl SumCache {
             });
             self.0.len() - 1
         });
+
         let sums = &mut self.0[index];
         for (row, amount) in std::mem::take(&mut sums.pending) {
             if let Some(domain) = topology.domain(key, row) {
@@ -87,6 +90,7 @@ impl DomainCounts {
             self.own.push((key, vec![0; topology.domains(key)]));
             self.own.len() - 1
         });
+
         self.own[index].1[domain] += amount;
         self.total += amount;
     }

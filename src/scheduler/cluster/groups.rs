@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::domain_counts::{DomainCounts, SumCache};
 use super::podset::{NamespaceLabels, PodSet, SetIndex};
-use super::shrink_if_sparse;
 use super::topology::Topology;
 use crate::scheduler::pod::PodInfo;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// Maximum number of label selector lists with cached pod counts. The least recently used is evicted and
 /// recounted when needed.
@@ -68,6 +68,7 @@ impl Groups {
         if self.ids.len() >= GROUPS_MAX {
             self.evict_oldest();
         }
+
         self.uses += 1;
         let mut group = PodSelectorGroup {
             sets: sets.into(),
@@ -81,6 +82,7 @@ impl Groups {
                 group.adjust_pod_count(row, pod, 1);
             }
         }
+
         let id = self.free.pop().unwrap_or_else(|| {
             self.groups.push(None);
             self.groups.len() - 1
@@ -157,12 +159,11 @@ impl Groups {
 
     /// Evicts the pod counts that depend on a namespace selector. Called when namespace labels change.
     pub fn forget_selected_namespaces(&mut self) {
-        let by_label =
-            |group: &PodSelectorGroup| group.sets.iter().any(|set| !set.namespace_selector.nothing);
-        let stale = |(id, group): (usize, &Option<PodSelectorGroup>)| {
-            group.as_ref().is_some_and(by_label).then_some(id)
-        };
-        let stale: Vec<usize> = self.groups.iter().enumerate().filter_map(stale).collect();
+        let stale: Vec<usize> = (0..self.groups.len())
+            .filter(|&id| {
+                self.groups[id].as_ref().is_some_and(PodSelectorGroup::has_namespace_selector)
+            })
+            .collect();
         stale.into_iter().for_each(|id| self.remove_group(id));
     }
 
@@ -185,6 +186,10 @@ impl Groups {
 }
 
 impl PodSelectorGroup {
+    fn has_namespace_selector(&self) -> bool {
+        self.sets.iter().any(|set| !set.namespace_selector.nothing)
+    }
+
     fn adjust_pod_count(&mut self, row: usize, pod: &PodInfo, sign: i64) {
         let counts = self.rows.entry(row).or_default();
         counts.all += sign;
@@ -193,6 +198,7 @@ impl PodSelectorGroup {
             self.rows.remove(&row);
             shrink_if_sparse(&mut self.rows);
         }
+
         self.all_sums.record(row, sign);
         if !pod.terminating {
             self.staying_sums.record(row, sign);
@@ -203,18 +209,6 @@ impl PodSelectorGroup {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::PodCounts as Held;
-
-impl Groups {
-    #[doc(hidden)]
-    pub fn begin<'a>(
-        &mut self,
-        sets: Vec<PodSet>,
-        pods: impl Iterator<Item = (usize, &'a PodInfo)>,
-        namespaces: &NamespaceLabels,
-    ) -> usize {
-        self.insert(sets, pods, namespaces)
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -16,7 +16,6 @@ pub mod topology;
 pub mod workloads;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -31,13 +30,6 @@ use podset::{NamespaceLabels, PodSet};
 use table::NodeTable;
 use terms::Terms;
 use workloads::{Budget, Workloads};
-
-/// Frees the spare capacity of a map that has lost most of its entries. Call it after each removal.
-pub(super) fn shrink_if_sparse<K: Eq + Hash, V, S: BuildHasher>(map: &mut HashMap<K, V, S>) {
-    if map.capacity() > 4 * map.len().max(16) {
-        map.shrink_to(2 * map.len());
-    }
-}
 
 /// The scheduler's view of the cluster.
 #[derive(Debug, Default)]
@@ -85,6 +77,7 @@ impl Cluster {
             self.table.replace_pod(pod);
             return;
         }
+
         self.remove_pod(pod.uid());
         let row = self.table.insert_pod(pod, node);
         self.groups.count(row, &info, 1, &self.namespaces);
@@ -109,6 +102,7 @@ impl Cluster {
         if self.namespaces.get(name) == labels.as_ref() {
             return;
         }
+
         match labels {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels),
             None => self.namespaces.remove(name),
@@ -131,13 +125,5 @@ impl Cluster {
     /// Whether a pod is being deleted because it was preempted.
     pub fn is_preemption_victim(&self, pod: &PodInfo) -> bool {
         self.doomed.contains(&pod.uid) || (pod.terminating && pod.was_preempted())
-    }
-}
-
-// Former names, kept for compatibility.
-impl Cluster {
-    #[doc(hidden)]
-    pub fn makes_room(&self, pod: &PodInfo) -> bool {
-        self.is_preemption_victim(pod)
     }
 }

@@ -70,10 +70,3 @@ impl Nominator {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::Nominator as Nominated;
-
-impl Nominator {
-    #[doc(hidden)]
-    pub fn before(&self, pod: &PodInfo, node: &str) -> Vec<Arc<PodInfo>> {
-        self.with_priority_at_least(pod, node)
-    }
-}

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use foldhash::{HashMap, HashSet};
 
 use super::podset::{NamespaceLabels, PodSet, required_labels};
-use super::shrink_if_sparse;
 use crate::scheduler::pod::PodInfo;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// The address of a [`PodInfo`]. Its entry keeps it allocated.
 type EntryId = usize;
@@ -52,6 +52,7 @@ impl PodIndex {
             }
             *self.priorities.entry(info.priority).or_default() += 1;
         }
+
         let new_entry = || Entry { info: info.clone(), rows: HashMap::default() };
         *self.entries.entry(id).or_insert_with(new_entry).rows.entry(row as u32).or_default() += 1;
     }
@@ -68,6 +69,8 @@ impl PodIndex {
             shrink_if_sparse(&mut entry.rows);
             return;
         }
+
+        // That was the entry's last pod.
         self.entries.remove(&id);
         for (key, value) in info.labels().into_iter().flatten() {
             let hash = self.label_hash(&info.key.0, key, value);
@@ -77,14 +80,17 @@ impl PodIndex {
                 self.by_label.remove(&hash);
             }
         }
+
         if let Some(ids) = self.by_namespace.get_mut(&info.key.0) {
             ids.remove(&id);
             if ids.is_empty() {
                 self.by_namespace.remove(&info.key.0);
             }
         }
+
         shrink_if_sparse(&mut self.entries);
         shrink_if_sparse(&mut self.by_label);
+
         match self.priorities.get_mut(&info.priority) {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.priorities.remove(&info.priority),
@@ -106,8 +112,10 @@ impl PodIndex {
             .map(|set| self.candidates(set, namespaces))
             .min_by_key(|all| all.iter().map(|ids| ids.len()).sum::<usize>());
         let narrowest = narrowest.unwrap_or_else(|| self.by_namespace.values().collect());
+
         // A namespace may be selected both by name and by label.
         let candidates: HashSet<EntryId> = narrowest.into_iter().flatten().copied().collect();
+
         let mut pods = Vec::new();
         for entry in candidates.iter().filter_map(|id| self.entries.get(id)) {
             if sets.iter().all(|set| set.matches(&entry.info, namespaces)) {
@@ -132,6 +140,7 @@ impl PodIndex {
                 names.filter(|name| set.namespace_selector.matches_labels(namespaces.get(*name))),
             );
         }
+
         let in_namespace = |namespace: &String| {
             required_labels(&set.labels)
                 .map(|(key, value)| self.by_label.get(&self.label_hash(namespace, key, value)))

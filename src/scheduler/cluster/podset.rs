@@ -5,24 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-
 use crate::object::selector::{Operator, Requirement, Selector};
+pub use crate::scheduler::affinity::{PodSet, selector_of};
 use crate::scheduler::pod::PodInfo;
 
 /// The labels of each namespace, by its name.
 pub type NamespaceLabels = HashMap<String, BTreeMap<String, String>>;
-
-/// Selects pods by namespace and labels.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct PodSet {
-    /// The names of the selected namespaces.
-    pub namespaces: BTreeSet<String>,
-    /// Selects additional namespaces by their labels.
-    pub namespace_selector: Selector,
-    /// The selector for the pod's labels.
-    pub labels: Selector,
-}
 
 impl PodSet {
     /// Selects matching pods in one namespace.
@@ -40,25 +28,6 @@ impl PodSet {
             || self.namespace_selector.matches_labels(namespaces.get(namespace));
         inside && self.labels.matches_labels(pod.labels())
     }
-}
-
-/// Converts a `LabelSelector`. `None` matches nothing; an empty selector matches everything.
-pub fn selector_of(selector: Option<&LabelSelector>) -> Selector {
-    let Some(selector) = selector else { return Selector::nothing() };
-    let mut result = Selector::from_pairs(selector.match_labels.iter().flatten());
-    for requirement in selector.match_expressions.iter().flatten() {
-        let operator = match requirement.operator.as_str() {
-            "In" => Operator::In,
-            "NotIn" => Operator::NotIn,
-            "Exists" => Operator::Exists,
-            "DoesNotExist" => Operator::DoesNotExist,
-            // API validation rejects any other label selector operator.
-            _ => return Selector::nothing(),
-        };
-        let values = requirement.values.iter().flatten().cloned().collect();
-        result.requirements.push(Requirement { key: requirement.key.clone(), operator, values });
-    }
-    result
 }
 
 /// Iterates over the labels that every matching pod must have.
@@ -130,6 +99,7 @@ impl SetIndex {
             self.any_namespace.bucket_for_selector(&set.labels).push(id);
             return;
         }
+
         for namespace in &set.namespaces {
             self.namespaces
                 .entry(namespace.clone())
@@ -145,6 +115,7 @@ impl SetIndex {
             self.any_namespace.remove(id, &set.labels);
             return;
         }
+
         for namespace in &set.namespaces {
             let Some(index) = self.namespaces.get_mut(namespace) else { continue };
             index.remove(id, &set.labels);
@@ -163,18 +134,5 @@ impl SetIndex {
             index.collect_candidate_ids(pod, &mut found);
         }
         found
-    }
-}
-
-// Former names, kept for compatibility.
-impl PodSet {
-    #[doc(hidden)]
-    pub fn holds(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
-        self.matches(pod, namespaces)
-    }
-
-    #[doc(hidden)]
-    pub fn within(namespace: &str, labels: Selector) -> Self {
-        Self::in_namespace(namespace, labels)
     }
 }

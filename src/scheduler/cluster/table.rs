@@ -8,15 +8,15 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{ContainerImage, Node};
 
 use super::assigned::{AssignedPod, ByUid, Templates};
 use super::pod_index::PodIndex;
 use super::podset::{NamespaceLabels, PodSet};
-use super::shrink_if_sparse;
 use super::topology::Topology;
 use crate::model::predicates::{self, Amounts, HostPort};
 use crate::scheduler::pod::PodInfo;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// The resources whose per-node amounts are stored in arrays, for fast fit checks.
 const COLUMNS: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
@@ -74,6 +74,10 @@ pub struct NodeTable {
     pod_index: PodIndex,
     images: HashMap<String, Image>,
     topology: Topology,
+}
+
+fn node_images(node: Option<&Node>) -> Option<&Vec<ContainerImage>> {
+    node?.status.as_ref()?.images.as_ref()
 }
 
 /// A view of one node in the table.
@@ -194,6 +198,7 @@ impl NodeTable {
         if let Some(row) = self.names.get(name) {
             return *row;
         }
+
         let row = self.free_rows.pop().unwrap_or_else(|| {
             let numbers = self.allocatable.iter_mut().chain(&mut self.requested);
             let numbers = numbers.chain(&mut self.non_zero_requested);
@@ -203,6 +208,7 @@ impl NodeTable {
             self.details.push(NodeDetails::default());
             self.details.len() - 1
         });
+
         self.details[row].name = name.to_owned();
         self.names.insert(name.to_owned(), row);
         row
@@ -217,17 +223,20 @@ impl NodeTable {
     pub fn set_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
         let row = self.node_row_index(&name);
+
         let status = node.status.as_ref();
         let mut allocatable = predicates::amounts(status.and_then(|all| all.allocatable.as_ref()));
         for (column, resource) in COLUMNS.iter().enumerate() {
             self.allocatable[column][row] = allocatable.remove(*resource).unwrap_or(0);
         }
         self.pods_max[row] = allocatable.remove("pods").unwrap_or(0);
+
         self.present_count += usize::from(!self.present[row]);
         self.present[row] = true;
         let before = self.details[row].node.replace(node.clone());
         self.set_images(row, before.as_deref(), Some(&node));
         self.details[row].scalars = allocatable;
+
         let labels = node.metadata.labels.as_ref();
         self.topology.set(row, |key| labels?.get(key).map(String::as_str));
         self.bump_generation(row);
@@ -238,6 +247,7 @@ impl NodeTable {
         let Some(row) = self.names.get(name).copied() else { return };
         let before = self.details[row].node.take();
         self.set_images(row, before.as_deref(), None);
+
         self.present_count -= usize::from(self.present[row]);
         self.present[row] = false;
         self.topology.set(row, |_| None);
@@ -246,15 +256,12 @@ impl NodeTable {
     }
 
     fn set_images(&mut self, row: usize, old: Option<&Node>, new: Option<&Node>) {
-        fn node_images(
-            node: Option<&Node>,
-        ) -> Option<&Vec<k8s_openapi::api::core::v1::ContainerImage>> {
-            node?.status.as_ref()?.images.as_ref()
-        }
-        let (old, new) = (node_images(old), node_images(new));
+        let old = node_images(old);
+        let new = node_images(new);
         if old == new {
             return;
         }
+
         for name in old.into_iter().flatten().flat_map(|image| image.names.iter().flatten()) {
             if let Some(image) = self.images.get_mut(name) {
                 image.rows.remove(&row);
@@ -263,6 +270,7 @@ impl NodeTable {
                 }
             }
         }
+
         for image in new.into_iter().flatten() {
             for name in image.names.iter().flatten() {
                 let known = self.images.entry(name.clone()).or_default();
@@ -290,6 +298,7 @@ impl NodeTable {
         let row = self.node_row_index(node);
         self.adjust_requested(row, &pod.info, 1);
         self.pod_index.add(row, &pod.info);
+
         let pods = &mut self.details[row].pods;
         let position = Position { row: row as u32, slot: pods.len() as u32 };
         self.positions.insert(ByUid(pod.clone()), position);
@@ -302,9 +311,11 @@ impl NodeTable {
     pub fn remove_pod(&mut self, uid: &str) -> Option<(usize, Arc<PodInfo>)> {
         let Position { row, slot } = self.positions.remove(uid)?;
         shrink_if_sparse(&mut self.positions);
+
         let row = row as usize;
         let pods = &mut self.details[row].pods;
         let pod = pods.swap_remove(slot as usize);
+        // The node's last pod has taken the place of the removed one.
         if let Some(moved) = pods.get(slot as usize)
             && let Some(position) = self.positions.get_mut(moved.uid())
         {
@@ -313,6 +324,7 @@ impl NodeTable {
         if pods.capacity() > 4 * pods.len().max(1) {
             pods.shrink_to(2 * pods.len());
         }
+
         self.templates.release(&pod);
         let info = pod.info;
         self.adjust_requested(row, &info, -1);
@@ -395,10 +407,12 @@ impl NodeTable {
         self.non_zero_requested[0][row] += sign * info.weighed.0;
         self.non_zero_requested[1][row] += sign * info.weighed.1;
         self.pods[row] += sign;
+
         let volumes = info.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let claims =
             volumes.filter(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());
         self.details[row].claims += sign * claims.count() as i64;
+
         let ports = &mut self.details[row].ports;
         for port in &info.host_ports {
             if sign > 0 {
@@ -419,11 +433,12 @@ impl NodeTable {
         if let Some(found) = self.topology.find(key) {
             return found;
         }
-        let details = &self.details;
-        let label = |details: &'_ NodeDetails| -> Option<String> {
-            details.node.as_ref()?.metadata.labels.as_ref()?.get(key).cloned()
-        };
-        let labels: Vec<Option<String>> = details.iter().map(label).collect();
+
+        let labels: Vec<Option<String>> = self
+            .details
+            .iter()
+            .map(|details| details.node.as_ref()?.metadata.labels.as_ref()?.get(key).cloned())
+            .collect();
         let values = labels.iter().enumerate().map(|(row, label)| (row, label.as_deref()));
         self.topology.insert(key, values)
     }
@@ -436,41 +451,6 @@ impl NodeTable {
     /// Starts a scheduling cycle, which may invalidate topology key indexes.
     pub fn begin_decision(&mut self) {
         self.topology.trim();
-    }
-}
-
-// Former names, kept for compatibility.
-impl<'a> NodeRow<'a> {
-    #[doc(hidden)]
-    pub fn weighed(&self) -> (i64, i64) {
-        self.non_zero_requested()
-    }
-
-    #[doc(hidden)]
-    pub fn changed(&self) -> u64 {
-        self.generation()
-    }
-}
-
-impl NodeTable {
-    #[doc(hidden)]
-    pub fn counted(&self, uid: &str) -> Option<&Arc<PodInfo>> {
-        self.pod(uid)
-    }
-
-    #[doc(hidden)]
-    pub fn place_of(&self, uid: &str) -> Option<&str> {
-        self.node_of(uid)
-    }
-
-    #[doc(hidden)]
-    pub fn renew_pod(&mut self, info: Arc<PodInfo>) {
-        self.update_pod(info)
-    }
-
-    #[doc(hidden)]
-    pub fn weigh(&mut self, row: usize, info: &PodInfo, sign: i64) {
-        self.adjust_requested(row, info, sign)
     }
 }
 

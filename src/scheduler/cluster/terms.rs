@@ -7,88 +7,14 @@
 use std::collections::HashMap;
 
 use super::domain_counts::{DomainCounts, SumCache};
-use super::podset::{NamespaceLabels, PodSet, SetIndex, selector_of};
-use super::shrink_if_sparse;
+use super::podset::{NamespaceLabels, SetIndex};
 use super::table::NodeTable;
+pub use crate::scheduler::affinity::{Affinity, Term};
 use crate::scheduler::pod::PodInfo;
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
-use std::collections::BTreeSet;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// The score weight of an existing pod's required affinity term (upstream's `hardPodAffinityWeight`).
 const REQUIRED_AFFINITY_WEIGHT: i64 = 1;
-
-/// A parsed `PodAffinityTerm`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Term {
-    /// The pods that the term selects.
-    pub pods: PodSet,
-    /// The `topologyKey`: the node label whose values define the topology domains.
-    pub topology_key: String,
-}
-
-/// `spec.affinity.podAffinity` and `podAntiAffinity`, parsed.
-#[derive(Clone, Debug, Default)]
-pub struct Affinity {
-    /// Required affinity: each term needs a matching pod in the node's domain.
-    pub required: Vec<Term>,
-    /// Required anti-affinity: no term may have a matching pod in the node's domain.
-    pub forbidden: Vec<Term>,
-    /// Preferred terms with their weights, which are negative for anti-affinity.
-    pub preferred: Vec<(i64, Term)>,
-}
-
-impl Affinity {
-    /// Parses a pod's terms. Returns `None` if it has none.
-    pub fn of(pod: &Pod) -> Option<Self> {
-        Self::in_namespace(pod, pod.metadata.namespace.as_deref().unwrap_or(""))
-    }
-
-    /// Like [`Self::of`], for a pod without metadata.
-    pub(super) fn in_namespace(pod: &Pod, namespace: &str) -> Option<Self> {
-        let affinity = pod.spec.as_ref()?.affinity.as_ref()?;
-        let (attract, repel) =
-            (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
-        let terms = |all: Option<&Vec<PodAffinityTerm>>| -> Vec<Term> {
-            all.into_iter().flatten().map(|one| parse_affinity_term(namespace, one)).collect()
-        };
-        let weighted = |all: Option<&Vec<WeightedPodAffinityTerm>>, sign: i64| {
-            let all: Vec<_> = all.into_iter().flatten().collect();
-            let with_weight = move |one: &&WeightedPodAffinityTerm| {
-                (
-                    sign * i64::from(one.weight),
-                    parse_affinity_term(namespace, &one.pod_affinity_term),
-                )
-            };
-            all.iter().map(with_weight).collect::<Vec<_>>()
-        };
-        let required = attract
-            .and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
-        let forbidden =
-            repel.and_then(|all| all.required_during_scheduling_ignored_during_execution.as_ref());
-        let preferred_affinity = attract
-            .and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let preferred_anti_affinity =
-            repel.and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_ref());
-        let mut preferred = weighted(preferred_affinity, 1);
-        preferred.extend(weighted(preferred_anti_affinity, -1));
-        let all = Self { required: terms(required), forbidden: terms(forbidden), preferred };
-        let none = all.required.is_empty() && all.forbidden.is_empty() && all.preferred.is_empty();
-        (!none).then_some(all)
-    }
-}
-
-fn parse_affinity_term(namespace: &str, term: &PodAffinityTerm) -> Term {
-    let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
-    if namespaces.is_empty() && term.namespace_selector.is_none() {
-        namespaces.insert(namespace.to_owned());
-    }
-    let pods = PodSet {
-        namespaces,
-        namespace_selector: selector_of(term.namespace_selector.as_ref()),
-        labels: selector_of(term.label_selector.as_ref()),
-    };
-    Term { pods, topology_key: term.topology_key.clone() }
-}
 
 /// The effect of an existing pod's term on an incoming pod that it selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -150,6 +76,7 @@ impl Terms {
             None => self.insert(key.clone()),
         };
         let Some(entry) = &mut self.entries[id] else { return };
+
         let sum = entry.rows.entry(row).or_insert(0);
         *sum += sign * weight;
         if *sum == 0 {
@@ -157,6 +84,7 @@ impl Terms {
             shrink_if_sparse(&mut entry.rows);
         }
         entry.sums.record(row, sign * weight);
+
         entry.pod_count = entry.pod_count.saturating_add_signed(sign as isize);
         if entry.pod_count == 0 {
             self.index.remove(id, &term.pods);
@@ -173,6 +101,7 @@ impl Terms {
             self.entries.push(None);
             self.entries.len() - 1
         });
+
         self.index.insert(id, &term.pods);
         self.entries[id] = Some(IndexedAffinityTerm {
             term,
@@ -196,6 +125,7 @@ impl Terms {
         if self.ids.is_empty() {
             return Vec::new();
         }
+
         let candidates = self.index.candidates(pod).into_iter();
         let entry = candidates.filter_map(|id| self.entries[id].as_ref());
         entry
@@ -229,15 +159,3 @@ impl Terms {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::IndexedAffinityTerm as HeldTerm;
-
-impl Terms {
-    #[doc(hidden)]
-    pub fn about(
-        &self,
-        pod: &PodInfo,
-        effect: Effect,
-        namespaces: &NamespaceLabels,
-    ) -> Vec<&IndexedAffinityTerm> {
-        self.terms_selecting_pod(pod, effect, namespaces)
-    }
-}

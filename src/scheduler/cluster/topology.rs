@@ -28,12 +28,14 @@ impl TopologyKeyDomains {
         if self.domains.len() <= row {
             self.domains.resize(row + 1, NO_DOMAIN);
         }
+
         let before = self.domains[row];
         let now = value.map_or(NO_DOMAIN, |value| self.intern_domain(value));
         if now != NO_DOMAIN {
             self.nodes[now as usize] += 1;
         }
         self.domains[row] = now;
+
         if before != NO_DOMAIN {
             self.nodes[before as usize] -= 1;
             if self.nodes[before as usize] == 0 {
@@ -47,6 +49,7 @@ impl TopologyKeyDomains {
         if let Some(id) = self.ids.get(value) {
             return *id;
         }
+
         let id = self.free.pop().unwrap_or_else(|| {
             self.nodes.push(0);
             self.nodes.len() as u32 - 1
@@ -124,18 +127,6 @@ impl Topology {
         if self.columns.len() >= TOPOLOGY_KEYS_MAX {
             *self = Self { version: self.version + 1, ..Self::default() };
         }
-    }
-}
-
-// Former names, kept for compatibility.
-impl Topology {
-    #[doc(hidden)]
-    pub fn begin<'a>(
-        &mut self,
-        key: &str,
-        values: impl Iterator<Item = (usize, Option<&'a str>)>,
-    ) -> usize {
-        self.insert(key, values)
     }
 }
 

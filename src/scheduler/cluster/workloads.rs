@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use super::podset::{NamespaceLabels, PodSet, SetIndex, required_labels, selector_of};
-use super::shrink_if_sparse;
 use crate::object::selector::Selector;
 use crate::reconcile::Object;
 use crate::scheduler::pod::PodInfo;
+use crate::scheduler::sparse::shrink_if_sparse;
 
 /// Kind, namespace and name of an owner.
 type OwnerKey = (String, String, String);
@@ -43,6 +43,7 @@ impl Workloads {
             self.free.push(id);
             shrink_if_sparse(&mut self.service_ids);
         }
+
         let Some(labels) = selector.filter(|labels| !labels.is_empty()) else { return };
         let id = self.free.pop().unwrap_or_else(|| {
             self.services.push(None);
@@ -84,6 +85,7 @@ impl Workloads {
             labels.extend(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())));
         }
         let mut selector = Selector::from_pairs(&labels);
+
         let Some(owner) = pod.pod.controller() else { return selector };
         let version = match owner.kind.as_str() {
             "ReplicationController" => "v1",
@@ -138,13 +140,5 @@ impl Budget {
             && !self.pods.labels.is_everything()
             && self.pods.matches(pod, &NamespaceLabels::new())
             && !self.disrupted.contains(name)
-    }
-}
-
-// Former names, kept for compatibility.
-impl Budget {
-    #[doc(hidden)]
-    pub fn guards(&self, pod: &PodInfo) -> bool {
-        self.applies_to_pod(pod)
     }
 }

@@ -3,14 +3,15 @@
 //! The cycle is deterministic. The caller passes the tie-break, so that equal nodes share the load and
 //! tests are repeatable.
 
+mod refresh;
 mod sample;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::class::{EquivalenceClass, PluginFailure};
+use super::class::EquivalenceClass;
 use super::cluster::Cluster;
 use super::cycle_state::CycleState;
+pub use super::diagnosis::Diagnosis;
 use super::framework::Plugin;
 use super::pod::PodInfo;
 use super::preemption::{self, Preemption};
@@ -48,71 +49,6 @@ pub enum Nomination {
     Nowhere,
 }
 
-/// The filter failure of each rejected node.
-#[derive(Debug, Default)]
-pub struct Diagnosis {
-    failures: Vec<PluginFailure>,
-    /// For each rejected node: its node index, and the index of its filter failure in `failures`.
-    rows: Vec<(usize, usize)>,
-}
-
-impl Diagnosis {
-    /// Records the filter failure of a node.
-    pub fn push(&mut self, row: usize, failure: PluginFailure) {
-        let known = self.failures.iter().position(|other| *other == failure);
-        let index = known.unwrap_or_else(|| {
-            self.failures.push(failure);
-            self.failures.len() - 1
-        });
-        self.rows.push((row, index));
-    }
-
-    /// The number of rejected nodes.
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Whether no node was rejected.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    /// The indexes of the nodes on which preemption might help.
-    pub fn resolvable(&self) -> Vec<usize> {
-        let resolvable = |(_, index): &&(usize, usize)| !self.failures[*index].refusal.unresolvable;
-        self.rows.iter().filter(resolvable).map(|(row, _)| *row).collect()
-    }
-
-    /// Formats upstream's `FitError` message: the number of nodes per reason, sorted. `rest` is the
-    /// reason given for nodes without a recorded failure.
-    pub fn explain(&self, nodes: usize, rest: &str) -> String {
-        let mut counts = vec![0_usize; self.failures.len()];
-        self.rows.iter().for_each(|(_, index)| counts[*index] += 1);
-        let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-        for (failure, count) in self.failures.iter().zip(counts) {
-            for reason in failure.refusal.texts() {
-                *reasons.entry(reason).or_insert(0) += count;
-            }
-        }
-        if nodes > self.len() && !rest.is_empty() {
-            *reasons.entry(rest).or_insert(0) += nodes - self.len();
-        }
-        let texts = reasons.iter().filter(|(_, count)| **count > 0);
-        let mut texts: Vec<String> =
-            texts.map(|(reason, count)| format!("{count} {reason}")).collect();
-        texts.sort();
-        format!("0/{nodes} nodes are available: {}.", texts.join(", "))
-    }
-
-    fn rejecting_plugins(&self) -> Vec<&'static str> {
-        let failures: BTreeSet<usize> = self.rows.iter().map(|(_, index)| *index).collect();
-        let mut names: Vec<_> = failures.iter().map(|index| self.failures[*index].plugin).collect();
-        names.sort_unstable();
-        names.dedup();
-        names
-    }
-}
-
 /// Finds a node for `pod`.
 pub fn schedule(
     pod: &Arc<PodInfo>,
@@ -128,6 +64,7 @@ pub fn schedule(
             victims: Vec::new(),
         });
     }
+
     cluster.table.begin_decision();
     let mut class = cluster.classes.take(pod);
     let decision = run_scheduling_cycle(pod, cluster, plugins, &mut class, tie_break);
@@ -147,7 +84,9 @@ fn run_scheduling_cycle(
         Some(_) => class.resize(&cluster.table, plugins),
         None => class.refresh(pod, &cluster.table, plugins),
     }
+
     let mut state = CycleState::new(pod, cluster, plugins, class);
+
     // Try the nominated node first, and use it without scoring if it is feasible.
     let nominated = state.cluster.nominated.node_of(&pod.uid);
     if let Some(row) = nominated.and_then(|node| state.cluster.table.find(node))
@@ -155,20 +94,24 @@ fn run_scheduling_cycle(
     {
         return Decision::Bind(state.cluster.table.row(row).name().to_owned());
     }
+
     if let Some(rows) = search_order {
         let feasible = sample::find_feasible_sample(&mut state, class, plugins, rows);
         if !feasible.is_empty() {
             drop(state);
             return Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break));
         }
+
         // The message and preemption need the failure of every node.
         class.refresh(pod, &state.cluster.table, plugins);
     }
-    let mut diagnosis = Diagnosis { failures: class.failures().to_vec(), rows: Vec::new() };
+
+    let mut diagnosis = Diagnosis::with_failures(class.failures().to_vec());
     let feasible = find_feasible_nodes(&mut state, class, &mut diagnosis);
     if feasible.is_empty() {
         return Decision::Unschedulable(build_unschedulable_result(state, &diagnosis, tie_break));
     }
+
     drop(state);
     Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break))
 }
@@ -183,7 +126,7 @@ fn find_feasible_nodes(
     let mut feasible = Vec::with_capacity(rows.len());
     for row in rows {
         if let Some(index) = class.failure_index(row) {
-            diagnosis.rows.push((row, index));
+            diagnosis.push_known(row, index);
             continue;
         }
         match state.run_uncached_filters(row) {
@@ -201,6 +144,7 @@ fn build_unschedulable_result(
 ) -> Unschedulable {
     let nodes = state.cluster.table.len();
     let mut message = diagnosis.explain(nodes, "");
+
     let (nominate, victims) = match preemption::preempt(&mut state, diagnosis, tie_break) {
         Preemption::Possible { node, victims } => (Nomination::Node(node), victims),
         Preemption::Useless(why) => {
@@ -212,6 +156,7 @@ fn build_unschedulable_result(
             (Nomination::Keep, Vec::new())
         }
     };
+
     Unschedulable { message, refused_by: diagnosis.rejecting_plugins(), nominate, victims }
 }
 
@@ -233,6 +178,7 @@ fn select_node(
             }
         }
     }
+
     let top = totals.iter().copied().max().unwrap_or(0);
     let ties = totals.iter().filter(|total| **total == top).count().max(1);
     let winner = (tie_break % ties as u64) as usize;

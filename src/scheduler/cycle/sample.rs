@@ -25,10 +25,12 @@ pub(super) fn search_order(
     if table.len() <= SAMPLE_SIZE {
         return None;
     }
+
     if let Some(names) = required_node_names(pod).filter(|names| names.len() <= SAMPLE_SIZE) {
         let rows: Vec<usize> = names.into_iter().filter_map(|name| table.find(name)).collect();
         return Some(Box::new(rows.into_iter()));
     }
+
     if has_preferences(pod, cluster) {
         return None;
     }
@@ -52,10 +54,13 @@ fn scattered_rows(end: usize, tie_break: u64) -> impl Iterator<Item = usize> {
     fn gcd(a: u64, b: u64) -> u64 {
         if b == 0 { a } else { gcd(b, a % b) }
     }
+
     let modulus = end as u64;
     let stride = (modulus * 618_034 / 1_000_000..).find(|it| gcd(*it, modulus) == 1).unwrap_or(1);
     let position = tie_break % modulus * (SAMPLE_SIZE as u64 + 1) % modulus;
-    let (first, stride) = ((position * stride % modulus) as usize, stride as usize);
+    let first = (position * stride % modulus) as usize;
+    let stride = stride as usize;
+
     let next = move |row: &usize| Some(row + stride - if row + stride >= end { end } else { 0 });
     std::iter::successors(Some(first), next).take(end)
 }
@@ -68,11 +73,13 @@ pub(super) fn find_feasible_sample(
     plugins: &[Box<dyn Plugin>],
     rows: impl Iterator<Item = usize>,
 ) -> Vec<usize> {
-    let (mut feasible, mut wanted) = (Vec::with_capacity(SAMPLE_SIZE), SAMPLE_SIZE);
+    let mut feasible = Vec::with_capacity(SAMPLE_SIZE);
+    let mut wanted = SAMPLE_SIZE;
     for row in rows {
         if !state.cluster.table.is_present(row) {
             continue;
         }
+
         class.refresh_node(state.pod, &state.cluster.table, row, plugins);
         if class.fits(row) && state.run_uncached_filters(row).is_ok() {
             feasible.push(row);

@@ -20,10 +20,12 @@ impl Plugin for BalancedAllocation {
 
     fn score(&self, pod: &PodInfo, node: &NodeRow<'_>) -> i64 {
         let request = |name: &str| pod.requests.get(name).copied().unwrap_or(0);
-        let (cpu, memory) = (request("cpu"), request("memory"));
+        let cpu = request("cpu");
+        let memory = request("memory");
         if cpu == 0 && memory == 0 {
             return 0;
         }
+
         let allocatable = [node.allocatable("cpu"), node.allocatable("memory")];
         let used = [node.requested("cpu"), node.requested("memory")];
         let with = balance_score([used[0] + cpu, used[1] + memory], allocatable);

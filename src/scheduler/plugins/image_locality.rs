@@ -43,6 +43,7 @@ impl Plugin for ImageLocality {
         let volumes = spec.volumes.iter().flatten().filter_map(|one| one.image.as_ref());
         let names = names.chain(volumes.filter_map(|image| image.reference.as_deref()));
         let known = names.filter_map(|name| cluster.table.image(&normalized_image_name(name)));
+
         let nodes = cluster.table.len() as f64;
         let scaled_size =
             |size: i64, with_image: usize| (size as f64 * (with_image as f64 / nodes)) as i64;
@@ -51,6 +52,7 @@ impl Plugin for ImageLocality {
         if known.is_empty() {
             return None;
         }
+
         let max = CONTAINER_BYTES_MAX * containers.count() as i64;
         let score = |row: &usize| {
             let present = known.iter().filter(|(_, with_image)| with_image.contains(row));

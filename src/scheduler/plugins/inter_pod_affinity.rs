@@ -41,6 +41,7 @@ impl AffinityState {
         if !self.required.iter().all(labelled) {
             return false;
         }
+
         if self
             .required
             .iter()
@@ -48,6 +49,7 @@ impl AffinityState {
         {
             return true;
         }
+
         // If no existing pod matches, a pod that matches its own affinity terms may be scheduled
         // anywhere, so that a workload's first replica can start.
         self.affinity_counts.total() == 0
@@ -61,6 +63,7 @@ impl PreFilterState for AffinityState {
         if !self.satisfies_affinity(cluster, row) {
             return Err(FilterFailure::unresolvable("node(s) didn't match pod affinity rules"));
         }
+
         if self
             .forbidden
             .iter()
@@ -68,6 +71,7 @@ impl PreFilterState for AffinityState {
         {
             return Err(FilterFailure::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
+
         if self.existing_anti_affinity.in_all_node_domains(topology, row) > 0 {
             let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
             return Err(FilterFailure::resolvable(reason));
@@ -82,11 +86,13 @@ impl PreFilterState for AffinityState {
                 self.affinity_counts.add(topology, *key, row, sign);
             }
         }
+
         for (term, key) in self.affinity.forbidden.iter().zip(&self.forbidden) {
             if term.pods.matches(other, &cluster.namespaces) {
                 self.anti_affinity_counts.add(topology, *key, row, sign);
             }
         }
+
         let theirs = other.affinity.iter().flat_map(|affinity| &affinity.forbidden);
         for term in theirs.filter(|term| term.pods.matches(&self.pod, &cluster.namespaces)) {
             if let Some(key) = topology.find(&term.topology_key) {
@@ -122,19 +128,18 @@ impl Plugin for InterPodAffinity {
         if no_required_terms && existing_anti_affinity.total() == 0 {
             return None;
         }
-        let (required, forbidden) = (
-            topology_key_ids(&affinity.required, cluster),
-            topology_key_ids(&affinity.forbidden, cluster),
-        );
+
+        let required = topology_key_ids(&affinity.required, cluster);
+        let forbidden = topology_key_ids(&affinity.forbidden, cluster);
+
         // Nominated pods may be added during the cycle, so their topology keys need indexes too.
         for other in cluster.nominated.pods() {
-            other
-                .affinity
-                .iter()
-                .for_each(|theirs| drop(topology_key_ids(&theirs.forbidden, cluster)));
+            if let Some(theirs) = &other.affinity {
+                topology_key_ids(&theirs.forbidden, cluster);
+            }
         }
-        let (mut affinity_counts, mut anti_affinity_counts) =
-            (DomainCounts::default(), DomainCounts::default());
+
+        let mut affinity_counts = DomainCounts::default();
         if !affinity.required.is_empty() {
             let sets = affinity.required.iter().map(|term| term.pods.clone()).collect();
             let group = cluster.group(sets);
@@ -148,6 +153,8 @@ impl Plugin for InterPodAffinity {
                 );
             }
         }
+
+        let mut anti_affinity_counts = DomainCounts::default();
         for (term, key) in affinity.forbidden.iter().zip(&forbidden) {
             let group = cluster.group(vec![term.pods.clone()]);
             cluster.groups.add_to(
@@ -158,17 +165,16 @@ impl Plugin for InterPodAffinity {
                 cluster.table.topology(),
             );
         }
-        let pod = pod.clone();
-        let state = AffinityState {
-            pod,
+
+        Some(Box::new(AffinityState {
+            pod: pod.clone(),
             affinity,
             required,
             forbidden,
             affinity_counts,
             anti_affinity_counts,
             existing_anti_affinity,
-        };
-        Some(Box::new(state))
+        }))
     }
 
     fn weight(&self) -> i64 {
@@ -192,10 +198,12 @@ impl Plugin for InterPodAffinity {
         if sums.is_empty() {
             return None;
         }
+
         let topology = cluster.table.topology();
         let mut scores: Vec<i64> =
             rows.iter().map(|row| sums.in_all_node_domains(topology, *row)).collect();
-        let (min, max) = (*scores.iter().min()?, *scores.iter().max()?);
+        let min = *scores.iter().min()?;
+        let max = *scores.iter().max()?;
         for score in &mut scores {
             // Most nodes are at one of the extremes, and need no division.
             *score = match *score {
@@ -226,6 +234,7 @@ fn pod_event_may_help(
     cluster: &Cluster,
 ) -> bool {
     let own = pod.affinity.as_deref();
+
     let attracts = |other: Option<&PodInfo>| {
         let required = own.map(|own| own.required.as_slice()).unwrap_or_default();
         other.is_some_and(|other| matches_all_terms(required, other, cluster))
@@ -238,6 +247,7 @@ fn pod_event_may_help(
             ours.any(|term| selects(term, other)) || theirs.any(|term| selects(term, pod))
         })
     };
+
     (attracts(new) && !attracts(old)) || (repels(old) && !repels(new))
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::NodeSelectorTerm;
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
 
 use crate::model::predicates::{node_affinity_matches, term_matches};
 use crate::scheduler::cluster::Cluster;
@@ -20,25 +20,19 @@ pub struct NodeAffinity;
 pub(crate) fn required_node_names(pod: &PodInfo) -> Option<BTreeSet<&str>> {
     let affinity = pod.pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
-    let named = |term: &'_ NodeSelectorTerm| {
-        let fields = term.match_fields.iter().flatten();
-        fields
-            .clone()
-            .any(|requirement| requirement.key == "metadata.name" && requirement.operator == "In")
-    };
     let terms = &required.node_selector_terms;
-    if terms.is_empty() || !terms.iter().all(named) {
+    if terms.is_empty() || terms.iter().any(|term| name_requirements(term).next().is_none()) {
         return None;
     }
-    let fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
-    let names = fields
-        .filter(|requirement| requirement.key == "metadata.name" && requirement.operator == "In");
-    Some(
-        names
-            .flat_map(|requirement| requirement.values.iter().flatten())
-            .map(String::as_str)
-            .collect(),
-    )
+
+    let requirements = terms.iter().flat_map(name_requirements);
+    let names = requirements.flat_map(|requirement| requirement.values.iter().flatten());
+    Some(names.map(String::as_str).collect())
+}
+
+fn name_requirements(term: &NodeSelectorTerm) -> impl Iterator<Item = &NodeSelectorRequirement> {
+    let fields = term.match_fields.iter().flatten();
+    fields.filter(|requirement| requirement.key == "metadata.name" && requirement.operator == "In")
 }
 
 impl Plugin for NodeAffinity {

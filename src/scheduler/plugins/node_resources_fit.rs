@@ -4,7 +4,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::model::predicates::amounts;
+use crate::model::predicates::{Amounts, amounts};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{
@@ -14,9 +14,18 @@ use crate::scheduler::pod::PodInfo;
 
 pub struct Fit;
 
+fn allocatable(node: &Node) -> Amounts {
+    amounts(node.status.as_ref().and_then(|status| status.allocatable.as_ref()))
+}
+
+/// The free fraction of a resource, scaled to [`SCORE_MAX`].
+fn free_share(used: i64, all: i64) -> i64 {
+    if all == 0 || used > all { 0 } else { (all - used) * SCORE_MAX / all }
+}
+
 /// Whether the pod would fit on the node if the node were empty.
 fn fits_empty_node(pod: &PodInfo, node: &Node) -> bool {
-    let have = amounts(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
+    let have = allocatable(node);
     let enough = |(resource, requested): (&String, &i64)| {
         *requested == 0 || have.get(resource).is_some_and(|have| have >= requested)
     };
@@ -25,8 +34,8 @@ fn fits_empty_node(pod: &PodInfo, node: &Node) -> bool {
 
 /// Whether the node's allocatable amount of a requested resource has increased.
 fn allocatable_increased(pod: &PodInfo, old: &Node, new: &Node) -> bool {
-    let of = |node: &Node| amounts(node.status.as_ref().and_then(|all| all.allocatable.as_ref()));
-    let (old, new) = (of(old), of(new));
+    let old = allocatable(old);
+    let new = allocatable(new);
     let more = |resource: &str| new.get(resource) > old.get(resource);
     more("pods")
         || pod.requests.iter().any(|(resource, requested)| *requested > 0 && more(resource))
@@ -44,6 +53,7 @@ impl Plugin for Fit {
         };
         let insufficient = || pod.requests.iter().filter(is_insufficient);
         let mut names = insufficient().map(|(resource, _)| resource.as_str());
+
         // Preemption fails this filter several times for each node, so the usual reasons do not allocate.
         let reasons = match (is_full, names.next(), names.next()) {
             (false, None, _) => return Ok(()),
@@ -55,6 +65,7 @@ impl Plugin for Fit {
                 Reasons::Many(pods.into_iter().chain(resources).collect())
             }
         };
+
         let unresolvable =
             insufficient().any(|(name, requested)| *requested > node.allocatable(name));
         Err(FilterFailure { reasons, unresolvable })
@@ -66,13 +77,14 @@ impl Plugin for Fit {
 
     /// `LeastAllocated`: the mean of the free fractions of CPU and memory.
     fn score(&self, pod: &PodInfo, node: &NodeRow<'_>) -> i64 {
-        let free = |used: i64, all: i64| {
-            if all == 0 || used > all { 0 } else { (all - used) * SCORE_MAX / all }
-        };
-        let (cpu, memory) = node.non_zero_requested();
-        let all = (node.allocatable("cpu"), node.allocatable("memory"));
-        let kinds = i64::from(all.0 > 0) + i64::from(all.1 > 0);
-        let sum = free(cpu + pod.weighed.0, all.0) + free(memory + pod.weighed.1, all.1);
+        let (used_cpu, used_memory) = node.non_zero_requested();
+        let (own_cpu, own_memory) = pod.weighed;
+        let cpu = node.allocatable("cpu");
+        let memory = node.allocatable("memory");
+
+        let kinds = i64::from(cpu > 0) + i64::from(memory > 0);
+        let sum =
+            free_share(used_cpu + own_cpu, cpu) + free_share(used_memory + own_memory, memory);
         sum / kinds.max(1)
     }
 

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{Node, Taint};
 
 use crate::model::predicates::tolerates;
+use crate::object::well_known::taint;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
 use crate::scheduler::framework::{ClusterEvent, FilterFailure, Plugin, node_became_feasible};
@@ -14,8 +15,9 @@ fn schedulable_or_tolerated(pod: &PodInfo, node: &Node) -> bool {
     if !node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false) {
         return true;
     }
+
     let taint = Taint {
-        key: "node.kubernetes.io/unschedulable".to_owned(),
+        key: taint::UNSCHEDULABLE.to_owned(),
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Node, TopologySpreadConstraint};
 use super::taint_toleration::tolerates_node_taints;
 use crate::model::predicates::node_affinity_matches;
 use crate::object::selector::Selector;
+use crate::object::well_known::label;
 use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::{PodSet, selector_of};
@@ -19,9 +20,8 @@ use crate::scheduler::framework::{
 };
 use crate::scheduler::pod::PodInfo;
 
-const HOST: &str = "kubernetes.io/hostname";
 /// Topology key and `maxSkew` of the default constraints.
-const DEFAULTS: [(&str, i64); 2] = [(HOST, 3), ("topology.kubernetes.io/zone", 5)];
+const DEFAULTS: [(&str, i64); 2] = [(label::HOSTNAME, 3), (label::ZONE, 5)];
 
 pub struct PodTopologySpread;
 
@@ -46,6 +46,7 @@ fn constraint_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> 
     let value = |key: &String| Some((key.clone(), pod.labels()?.get(key)?.clone()));
     let keys = constraint.match_label_keys.iter().flatten();
     let same: BTreeMap<String, String> = keys.filter_map(value).collect();
+
     for requirement in Selector::from_pairs(&same).requirements {
         // The API server has usually merged `matchLabelKeys` into the selector already.
         if !selector.requirements.contains(&requirement) {
@@ -83,7 +84,7 @@ impl Constraint {
         let pods = PodSet::in_namespace(&pod.key.0, labels);
         Self {
             key: into.table.topology_key(key),
-            by_host: key == HOST,
+            by_host: key == label::HOSTNAME,
             max_skew,
             min_domains: 1,
             group: (!pods.labels.is_everything()).then(|| into.group(vec![pods.clone()])),
@@ -98,7 +99,8 @@ impl Constraint {
         pod: &PodInfo,
         cluster: &mut Cluster,
     ) -> Self {
-        let (key, skew) = (constraint.topology_key.as_str(), i64::from(constraint.max_skew));
+        let key = constraint.topology_key.as_str();
+        let skew = i64::from(constraint.max_skew);
         let base = Self::new(key, skew, constraint_selector(constraint, pod), pod, cluster);
         Self {
             min_domains: constraint.min_domains.unwrap_or(1).max(1) as usize,
@@ -115,6 +117,7 @@ impl Constraint {
             let soft = own.iter().filter(|one| one.when_unsatisfiable == "ScheduleAnyway");
             return soft.map(|one| Self::from_spec(one, pod, cluster)).collect();
         }
+
         let labels = cluster.workloads.selector_for(pod);
         if labels.is_everything() {
             return Vec::new();
@@ -166,6 +169,7 @@ impl Constraint {
                 pods.into_iter().zip(nodes).map(|(pods, nodes)| (*nodes > 0).then_some(pods));
             return (vec![true; cluster.table.rows_end()], pods.collect());
         }
+
         let topology = cluster.table.topology();
         let mut counted = vec![false; cluster.table.rows_end()];
         let mut pods = vec![None; topology.domains(self.key)];
@@ -177,6 +181,7 @@ impl Constraint {
                 pods[domain] = Some(0);
             }
         }
+
         let matching = self.group.into_iter().flat_map(|id| cluster.groups.rows(id));
         for (row, matching) in matching.filter(|(row, _)| counted[*row]) {
             if let Some(domain) = topology.domain(self.key, row) {
@@ -200,6 +205,7 @@ impl Constraint {
         {
             return cluster.groups.staying_by_domain(id, self.key, topology);
         }
+
         let mut counts = vec![0; topology.domains(self.key)];
         for (row, matching) in self.group.into_iter().flat_map(|id| cluster.groups.rows(id)) {
             if let Some(domain) = topology.domain(self.key, row)
@@ -290,6 +296,7 @@ impl Plugin for PodTopologySpread {
         if all.is_empty() {
             return None;
         }
+
         let counts: Vec<_> =
             all.iter().map(|one| one.count_on_eligible_nodes(pod, cluster, class, &all)).collect();
         let domains = all.into_iter().zip(counts).map(|(constraint, (rows, pods))| {
@@ -316,17 +323,22 @@ impl Plugin for PodTopologySpread {
         if constraints.is_empty() {
             return None;
         }
+
         // With explicit spread constraints, nodes that lack a topology label are ignored in scoring; with
         // the default constraints they are scored.
         let required: &[Constraint] =
             if pod_spread_constraints(pod).is_empty() { &[] } else { &constraints };
-        let is_eligible = |row: &usize| has_all_keys(cluster.table.topology(), required, *row);
-        let scored: Vec<bool> = rows.iter().map(is_eligible).collect();
+        let topology = cluster.table.topology();
+        let scored: Vec<bool> =
+            rows.iter().map(|row| has_all_keys(topology, required, *row)).collect();
+
         let mut sums = vec![0.0; rows.len()];
         for constraint in &constraints {
             let by_domain = (!constraint.by_host)
                 .then(|| constraint.count_by_domain(pod, cluster, class, required));
             let topology = cluster.table.topology();
+
+            // As in upstream, a pod weighs more the more domains there are.
             let ranked = rows.iter().zip(&scored).filter(|(_, scored)| **scored);
             let domains = match &by_domain {
                 Some(counts) => count_distinct_domains(
@@ -336,6 +348,7 @@ impl Plugin for PodTopologySpread {
                 None => ranked.count(),
             };
             let weight = ((domains + 2) as f64).ln();
+
             for (sum, row) in sums.iter_mut().zip(rows) {
                 let Some(domain) = topology.domain(constraint.key, *row) else { continue };
                 let pods = match &by_domain {
@@ -345,6 +358,7 @@ impl Plugin for PodTopologySpread {
                 *sum += pods as f64 * weight + (constraint.max_skew - 1) as f64;
             }
         }
+
         Some(normalize_scores(&sums, &scored))
     }
 
@@ -382,7 +396,9 @@ fn count_distinct_domains(domains: impl Iterator<Item = Option<usize>>, all: usi
 fn normalize_scores(sums: &[f64], scored: &[bool]) -> Vec<i64> {
     let sums: Vec<i64> = sums.iter().map(|sum| sum.round() as i64).collect();
     let known = sums.iter().zip(scored).filter_map(|(sum, scored)| scored.then_some(*sum));
-    let (min, max) = (known.clone().min().unwrap_or(0), known.max().unwrap_or(0));
+    let min = known.clone().min().unwrap_or(0);
+    let max = known.max().unwrap_or(0);
+
     let score = |(sum, scored): (&i64, &bool)| match (scored, max) {
         (false, _) => 0,
         (true, 0) => SCORE_MAX,
@@ -399,6 +415,7 @@ fn node_event_may_help(pod: &PodInfo, old: Option<&Node>, new: Option<&Node>) ->
     let has_all_keys =
         |node| hard_constraints(pod).all(|one| value(node, &one.topology_key).is_some());
     let taints = |node: Option<&Node>| node?.spec.as_ref()?.taints.clone();
+
     match (has_all_keys(old), has_all_keys(new)) {
         (false, false) => false,
         (true, true) => {

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use super::class::PluginFailure;
 use super::cluster::assigned::AssignedPod;
 use super::cluster::workloads::Budget;
-use super::cycle::Diagnosis;
 use super::cycle_state::CycleState;
+use super::diagnosis::Diagnosis;
 use super::framework::FilterFailure;
 use super::pod::PodInfo;
 
@@ -57,16 +57,19 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
     if let Some(reason) = ineligibility_reason(state, &potential) {
         return Preemption::NotAllowed(reason.to_owned());
     }
-    let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
+
     if !state.cluster.table.has_pods_below(state.pod.priority) {
         let mut failed = Diagnosis::default();
         potential.iter().for_each(|row| failed.push(*row, no_victims()));
         return Preemption::Useless(failed.explain(state.cluster.table.len(), NOT_HELPFUL));
     }
+
+    let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
     let budgets: Vec<Budget> = state.cluster.budgets.values().cloned().collect();
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut without_violation = false;
     let mut failed = Diagnosis::default();
+
     // Start at a varying offset, so that the same nodes are not always the candidates.
     let offset = (tie_break % potential.len().max(1) as u64) as usize;
     for row in potential.iter().cycle().skip(offset).take(potential.len()) {
@@ -82,6 +85,7 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
             Err(refusal) => failed.push(*row, refusal),
         }
     }
+
     match candidates.into_iter().min_by_key(Candidate::preemption_cost) {
         Some(best) => {
             let node = state.cluster.table.row(best.row).name().to_owned();
@@ -96,11 +100,13 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
 /// its nominated node waits for them. `potential` has the indexes of the nodes where preemption might
 /// help.
 fn ineligibility_reason(state: &CycleState<'_>, potential: &[usize]) -> Option<&'static str> {
-    let (pod, cluster) = (state.pod, &state.cluster);
+    let pod = state.pod;
+    let cluster = &state.cluster;
     let policy = pod.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
     if policy == Some("Never") {
         return Some("not eligible due to preemptionPolicy=Never.");
     }
+
     let row = cluster.table.find(cluster.nominated.node_of(&pod.uid)?)?;
     let is_terminating_victim = |other: &AssignedPod| {
         other.info.priority < pod.priority
@@ -155,14 +161,19 @@ fn select_victims(
     if lower.is_empty() {
         return Err(no_victims());
     }
+
+    // If the pod does not fit without any of them, no choice of victims helps.
     lower.iter().for_each(|other| state.remove(row, &other.info));
     if let Err(failed) = state.fits(row) {
         lower.iter().for_each(|other| state.add(row, &other.info));
         return Err(failed);
     }
+
+    // Add back as many as possible, starting with those that a budget protects.
     sort_by_importance(&mut lower);
     let (violating, non_violating) = split_by_budget(lower, budgets);
-    let (mut victims, mut violations) = (Vec::new(), 0);
+    let mut victims = Vec::new();
+    let mut violations = 0;
     let violating = violating.into_iter().map(|other| (other, 1));
     for (other, violation) in violating.chain(non_violating.into_iter().map(|other| (other, 0))) {
         state.add(row, &other.info);
@@ -172,6 +183,7 @@ fn select_victims(
             victims.push(other);
         }
     }
+
     victims.iter().for_each(|other: &AssignedPod| state.add(row, &other.info));
     sort_by_importance(&mut victims);
     Ok(Candidate { row, victims, violations })

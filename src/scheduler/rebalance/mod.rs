@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::cycle::{Decision, schedule};
 use super::pod::PodInfo;
-use super::run::{self, Context, NAME, Scheduler};
+use super::run::{self, Context, NAME, Scheduler, SchedulerSlot};
 use crate::client::SharedClient;
 use crate::object::rollout::REBALANCE;
 use crate::object::status::Result;
@@ -47,9 +47,6 @@ const SOURCES_MAX: usize = 8;
 /// How many tie-breaks of the scheduler a move must hold for.
 const TIE_BREAKS: u64 = 4;
 
-/// The running scheduler, once its caches have synced. A restart replaces it.
-pub(super) type SchedulerSlot = Arc<Mutex<Weak<Scheduler>>>;
-
 static ENABLED: IndexBy<Deployment> =
     IndexBy(|deployment| if is_enabled(deployment) { vec![String::new()] } else { Vec::new() });
 
@@ -65,8 +62,10 @@ pub(crate) fn start_with_scheduler(context: Context, client: SharedClient, tasks
         state: Arc::default(),
     };
     rebalancer.deployments.add_index(&ENABLED);
+
     let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, "rebalancer", "");
     let executor = Executor::new(client, informers.clone(), recorder);
+
     run::start_in_slot(context, rebalancer.scheduler.clone(), tasks);
     driver::start(tasks, Arc::new(rebalancer), executor);
 }
@@ -115,7 +114,8 @@ fn enabled_keys(deployments: &Informer<Deployment>) -> Vec<ObjectKey> {
 
 /// The number of replicas, if all are updated and available and the Deployment is not paused.
 fn steady_replicas(deployment: &Deployment) -> Option<usize> {
-    let (spec, status) = (deployment.spec.as_ref()?, deployment.status.as_ref()?);
+    let spec = deployment.spec.as_ref()?;
+    let status = deployment.status.as_ref()?;
     let counts = [status.replicas, status.updated_replicas, status.available_replicas];
     let is_steady = counts.iter().all(|count| *count == spec.replicas)
         && status.observed_generation >= deployment.metadata.generation
@@ -127,7 +127,8 @@ fn steady_replicas(deployment: &Deployment) -> Option<usize> {
 /// Whether a node that is added or updated may take pods that it did not take before.
 fn may_attract_pods(old: Option<&Node>, new: &Node) -> bool {
     old.is_none_or(|old| {
-        let (was, is) = (old.status.as_ref(), new.status.as_ref());
+        let was = old.status.as_ref();
+        let is = new.status.as_ref();
         old.spec != new.spec
             || old.metadata.labels != new.metadata.labels
             || was.map(|was| &was.allocatable) != is.map(|is| &is.allocatable)
@@ -141,12 +142,17 @@ fn ready_since(node: &Node) -> Option<Timestamp> {
     Some(ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
 }
 
+fn is_ready(pod: &CachedPod) -> bool {
+    !pod.is_deleting() && pod.status.ready.as_ref().is_some_and(|it| it.status == "True")
+}
+
 /// The pod as its ReplicaSet would create it again. `None` if it should not move: a claim may be
 /// attachable to only one node, and another scheduler's choice is unknown.
 fn replacement(pod: &CachedPod) -> Option<Arc<PodInfo>> {
     if !pod.claims.is_empty() {
         return None;
     }
+
     let mut pod = pod.decode()?;
     pod.status = None;
     let spec = pod.spec.as_mut()?;
@@ -162,9 +168,11 @@ impl Scheduler {
         let cluster = &mut state.cluster;
         let bound = cluster.table.assigned_pod(&replacement.uid)?.object()?.clone();
         cluster.table.find(&bound.node_name)?;
+
         cluster.remove_pod(&replacement.uid);
         let decision = schedule(replacement, cluster, &self.plugins, tie_break);
         cluster.add_bound_pod(&bound);
+
         match decision {
             Decision::Bind(node) => Some(node),
             Decision::Unschedulable(_) => None,
@@ -222,10 +230,8 @@ impl Rebalancer {
     fn time_until_eligible(&self, nodes: &[String], now: Timestamp) -> Option<Duration> {
         nodes.iter().try_fold(Duration::ZERO, |longest, name| {
             let eligible_at = ready_since(&*self.nodes.get("", name)?)? + NODE_READY_MIN;
-            Some(
-                longest
-                    .max(Duration::try_from(eligible_at.duration_since(now)).unwrap_or_default()),
-            )
+            let remaining = Duration::try_from(eligible_at.duration_since(now)).unwrap_or_default();
+            Some(longest.max(remaining))
         })
     }
 
@@ -236,14 +242,18 @@ impl Rebalancer {
         pod: &CachedPod,
         imbalance: usize,
     ) -> Result<Action> {
-        let (key, name, node) = (deployment.key(), pod.name(), &pod.node_name);
+        let key = deployment.key();
+        let name = pod.name();
+        let node = &pod.node_name;
         match pass.apply(Change::Evict { target: pod.target() }).await {
             Ok(_) => {
                 let message = format!(
                     "Evicted pod {name} from {node}, because another node has fewer replicas"
                 );
                 pass.event(deployment, EventType::Normal, "Rebalancing", message);
-                let (pod_uid, started) = (pod.uid().to_owned(), Instant::now());
+
+                let pod_uid = pod.uid().to_owned();
+                let started = Instant::now();
                 let mut state = self.state.lock();
                 state.moving = Some(Move { deployment: key.clone(), pod_uid, started });
                 let generation = deployment.metadata.generation;
@@ -293,7 +303,10 @@ impl Controller for Rebalancer {
                 keys.add(deployment.key());
             }
         });
-        let (all, state, queue) = (self.deployments.clone(), self.state.clone(), queue.clone());
+
+        let all = self.deployments.clone();
+        let state = self.state.clone();
+        let queue = queue.clone();
         let nodes = self.nodes.subscribe_to_changes(move |event| {
             if event.new.is_some_and(|new| may_attract_pods(event.old.map(|old| &**old), new)) {
                 state.lock().attempts.clear();
@@ -312,26 +325,32 @@ impl Controller for Rebalancer {
             state.moving.take_if(|moving| moving.deployment == *key);
             return Ok(Action::Await);
         };
+
         let Some(replicas) = steady_replicas(&deployment) else { return Ok(Action::Await) };
         let template = deployment.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         if template.is_some_and(|spec| spec.node_name.is_some()) {
             return Ok(Action::Await);
         }
+
         let pods = self.pods_of(&deployment);
-        let is_ready = |pod: &Arc<CachedPod>| {
-            !pod.is_deleting() && pod.status.ready.as_ref().is_some_and(|it| it.status == "True")
-        };
         // The status does not count terminating pods, and may be behind.
-        if pods.len() != replicas || !pods.iter().all(is_ready) || !self.is_idle(key, &pods) {
+        if pods.len() != replicas
+            || !pods.iter().all(|pod| is_ready(pod))
+            || !self.is_idle(key, &pods)
+        {
             return Ok(Action::After(SOON));
         }
+
         let scheduler = self.scheduler.lock().upgrade();
         let Some(scheduler) = scheduler else { return Ok(Action::After(SOON)) };
+
         let mut by_node = PodsByNode::new();
         for pod in &pods {
             by_node.entry(pod.node_name.as_str()).or_default().push(pod);
         }
         let imbalance: usize = by_node.values().map(|pods| pods.len().pow(2)).sum();
+
+        // An eviction that did not lower the imbalance is not repeated.
         let attempt = self.state.lock().attempts.get(key).copied();
         if let Some(Attempt::Evicted { imbalance: before, generation }) = attempt {
             if imbalance >= before && generation == deployment.metadata.generation {
@@ -339,10 +358,12 @@ impl Controller for Rebalancer {
             }
             self.state.lock().attempts.remove(key);
         }
+
         let Some((pod, targets)) = scheduler.find_move(&by_node) else { return Ok(Action::Await) };
         if attempt == Some(Attempt::Blocked) && scheduler.is_guarded_by_budget(pod) {
             return Ok(Action::After(BUDGET_RETRY));
         }
+
         match self.time_until_eligible(&targets, scheduler.context.clock.now()) {
             None => Ok(Action::Await),
             Some(Duration::ZERO) => self.evict(pass, &deployment, pod, imbalance).await,

@@ -34,6 +34,7 @@ pub(super) fn read_write_once_pod(
     if claims.is_empty() {
         return None;
     }
+
     let users = claims.iter().flat_map(|claim| caches.pods_referencing_claim(claim));
     let uses = users.map(|user| i64::from(cluster.table.pod(user.uid()).is_some())).sum();
     Some(Box::new(ReadWriteOncePod { claims, uses }))
@@ -110,15 +111,18 @@ impl VolumeLimits {
 
     /// The volumes that count against a node's attach limit.
     fn volumes_in_use(&self, cluster: &Cluster, row: usize) -> BTreeSet<VolumeId> {
-        let (node, caches) = (cluster.table.row(row), &self.volumes.caches);
+        let node = cluster.table.row(row);
+        let caches = &self.volumes.caches;
         let mut users: HashMap<VolumeId, i64> = HashMap::new();
         for id in node.pods().flat_map(|pod| self.volumes.csi_volumes(pod)) {
             *users.entry(id).or_default() += 1;
         }
+
         let attachments = caches.attachments_on_node(node.name());
         for id in attachments.iter().filter_map(|it| csi_volume_id(&*caches.attached_volume(it)?)) {
             users.entry(id).or_insert(1);
         }
+
         for (id, change) in self.deltas.get(&row).into_iter().flatten() {
             *users.entry(id.clone()).or_default() += change;
         }
@@ -137,9 +141,11 @@ impl PreFilterState for VolumeLimits {
             let Some(limit) = limit.filter(|_| self.own.iter().any(|id| of_driver(&id))) else {
                 continue;
             };
+
             if self.volumes_at_most(cluster, row) <= limit {
                 continue;
             }
+
             let in_use = self.volumes_in_use(cluster, row);
             let new = self.own.difference(&in_use).filter(of_driver).count();
             if new > 0 && new + in_use.iter().filter(of_driver).count() > limit {

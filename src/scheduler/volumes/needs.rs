@@ -14,6 +14,7 @@ use crate::model::storage::{
     parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
 };
 use crate::object::selector::Selector;
+use crate::object::well_known::label;
 use crate::reconcile::Object;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::podset::selector_of;
@@ -24,14 +25,33 @@ const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bin
 /// The zone and region labels of a volume, including the deprecated beta ones, each paired with its GA
 /// equivalent.
 const ZONE_LABELS: [(&str, &str); 4] = [
-    ("topology.kubernetes.io/zone", "topology.kubernetes.io/zone"),
-    ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
-    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
-    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+    (label::ZONE, label::ZONE),
+    (label::REGION, label::REGION),
+    (label::BETA_ZONE, label::ZONE),
+    (label::BETA_REGION, label::REGION),
 ];
 
 /// An unbound claim and the volume chosen for it; none if one is to be provisioned.
-pub(super) type Choice = (Arc<PersistentVolumeClaim>, Option<Arc<PersistentVolume>>);
+pub(in crate::scheduler) type Choice = (Arc<PersistentVolumeClaim>, Option<Arc<PersistentVolume>>);
+
+/// Why a pod's claims make it unschedulable on every node.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::scheduler) enum ClaimError {
+    #[error("persistentvolumeclaim {claim:?} not found")]
+    NotFound { claim: String },
+    #[error(
+        "waiting for ephemeral volume controller to create the persistentvolumeclaim {claim:?}"
+    )]
+    EphemeralNotCreated { claim: String },
+    #[error("persistentvolumeclaim {claim:?} is being deleted")]
+    Deleting { claim: String },
+    #[error("{message}")]
+    NotOwned { message: String },
+    #[error("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {volume:?}")]
+    VolumeLost { claim: String, volume: String },
+    #[error("pod has unbound immediate PersistentVolumeClaims")]
+    UnboundImmediate,
+}
 
 /// The claims of a pod.
 #[derive(Default)]
@@ -61,38 +81,49 @@ pub(super) struct VolumeRequirements {
 }
 
 impl VolumePluginState {
-    /// Looks up a pod's PVCs. An error explains why the pod is unschedulable on every node.
-    pub(super) fn get_pod_claims(&self, pod: &Pod) -> Result<PodClaims, String> {
+    /// Looks up a pod's PVCs.
+    pub(super) fn get_pod_claims(&self, pod: &Pod) -> Result<PodClaims, ClaimError> {
         let mut claims = PodClaims::default();
         for (key, ephemeral) in pod_claim_keys(pod) {
-            let named = format!("persistentvolumeclaim {:?}", key.name);
-            let claim = self.caches.claims.get_by_key(&key).ok_or_else(|| match ephemeral {
-                true => format!("waiting for ephemeral volume controller to create the {named}"),
-                false => format!("{named} not found"),
-            })?;
+            let Some(claim) = self.caches.claims.get_by_key(&key) else {
+                let claim = key.name.clone();
+                return Err(match ephemeral {
+                    true => ClaimError::EphemeralNotCreated { claim },
+                    false => ClaimError::NotFound { claim },
+                });
+            };
             if claim.is_deleting() {
-                return Err(format!("{named} is being deleted"));
+                return Err(ClaimError::Deleting { claim: key.name.clone() });
             }
             if ephemeral {
-                check_ephemeral_claim_owner(&claim, pod)?;
+                check_ephemeral_claim_owner(&claim, pod)
+                    .map_err(|error| ClaimError::NotOwned { message: error.to_string() })?;
             }
-            let (name, volume) = (volume_name(&claim), self.caches.bound_volume(&claim));
+
+            let name = volume_name(&claim);
+            let volume = self.caches.bound_volume(&claim);
             if claim.phase() != "Pending" {
-                let lost = || format!("{named} bound to non-existent persistentvolume {name:?}");
-                claims.bound.push(volume.ok_or_else(lost)?);
+                let Some(volume) = volume else {
+                    return Err(ClaimError::VolumeLost {
+                        claim: key.name.clone(),
+                        volume: name.to_owned(),
+                    });
+                };
+                claims.bound.push(volume);
                 continue;
             }
+
             let class = self.caches.classes.get("", claim.class());
             match class.filter(|it| waits_for_consumer(it) && (name.is_empty() || volume.is_some()))
             {
                 Some(class) => claims.unbound.push((claim, class)),
-                None => return Err("pod has unbound immediate PersistentVolumeClaims".to_owned()),
+                None => return Err(ClaimError::UnboundImmediate),
             }
         }
         Ok(claims)
     }
 
-    pub(super) fn volume_requirements(&self, pod: &Pod) -> Result<VolumeRequirements, String> {
+    pub(super) fn volume_requirements(&self, pod: &Pod) -> Result<VolumeRequirements, ClaimError> {
         let PodClaims { bound, mut unbound } = self.get_pod_claims(pod)?;
         unbound.sort_by_cached_key(|(claim, _)| requested_storage(claim));
         let unbound =
@@ -110,7 +141,10 @@ impl VolumePluginState {
         let selected = claim.annotation(SELECTED_NODE);
         // Ignore a selected-node annotation that names a deleted node, or the PVC would be stuck forever.
         let mut selected = selected.filter(|node| self.caches.nodes.get("", node).is_some());
-        let (reservations, mut taken) = (self.reservations.lock(), HashSet::new());
+
+        // The caches may not show yet what assumed pods have chosen.
+        let reservations = self.reservations.lock();
+        let mut taken = HashSet::new();
         for reservation in reservations.values() {
             for (other, volume) in &reservation.choices {
                 match (other.uid() == claim.uid(), volume) {
@@ -120,6 +154,7 @@ impl VolumePluginState {
                 }
             }
         }
+
         let provisions = reserved.is_none() && class.provisioner != NO_PROVISIONER;
         let mut volumes = Vec::from_iter(reserved);
         let mut with_capacity = None;
@@ -128,6 +163,7 @@ impl VolumePluginState {
             volumes.retain(|volume| !taken.contains(volume.name()));
             with_capacity = self.topologies_with_capacity(&claim, &class);
         }
+
         let selected = selected.map(str::to_owned);
         BindingOptions {
             claim,
@@ -147,7 +183,9 @@ impl VolumePluginState {
         if driver.spec.storage_capacity != Some(true) {
             return None;
         }
-        let (wanted, mut capacities) = (requested_storage(claim), self.capacities.list(""));
+
+        let wanted = requested_storage(claim);
+        let mut capacities = self.capacities.list("");
         capacities.retain(|it| {
             it.storage_class_name == class.name()
                 && parse_storage_quantity(it.maximum_volume_size.as_ref().or(it.capacity.as_ref()))
@@ -169,6 +207,7 @@ pub(super) fn check_volume_reachable(
     {
         return Err("node(s) didn't match PersistentVolume's node affinity");
     }
+
     let elsewhere = ZONE_LABELS.iter().any(|(key, current)| {
         volume.label(key).is_some_and(|zones| {
             !zones.split("__").any(|zone| node.label(key).or(node.label(current)) == Some(zone))
@@ -194,6 +233,7 @@ impl BindingOptions {
         if !allowed || self.selected.as_ref().is_some_and(|selected| selected != node.name()) {
             return Err(NO_VOLUME);
         }
+
         let labels = node.metadata.labels.as_ref();
         if self
             .with_capacity
@@ -210,7 +250,9 @@ impl VolumeRequirements {
     /// Chooses volumes for the unbound claims on a node, or returns why the pod cannot run there.
     pub(super) fn choose_volumes(&self, node: &Node) -> Result<Vec<Choice>, &'static str> {
         self.bound.iter().try_for_each(|volume| check_volume_reachable(node, volume))?;
-        let (mut choices, mut taken) = (Vec::new(), HashSet::new());
+
+        let mut choices = Vec::new();
+        let mut taken = HashSet::new();
         for options in &self.unbound {
             let volume = options
                 .volumes
