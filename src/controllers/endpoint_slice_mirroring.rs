@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Ser
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
 use super::common::handlers;
-use super::common::service_pods::TRIGGER_TIME;
 use crate::object::status::Result;
+use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -24,12 +24,6 @@ use crate::reconcile::{Change, Encoded, EventType, Object, ObjectKey};
 /// Maximum number of mirrored addresses per subset (upstream's `--mirroring-max-endpoints-per-subset`).
 const SUBSET_ENDPOINTS_MAX: usize = 1000;
 const CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Endpoints with this annotation are a leader election lock.
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The index of mirrored slices by "namespace/service".
 static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
@@ -76,26 +70,57 @@ fn endpoint_from_address(address: &EndpointAddress, ready: bool) -> Option<(IpAd
     Some((ip, endpoint))
 }
 
-/// Returns the desired EndpointSlices, still unnamed, the number of invalid addresses skipped, and the
-/// number dropped for exceeding the per-subset limit.
-fn desired_slices(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, usize, usize) {
-    let (mut slices, mut invalid, mut surplus) = (BTreeMap::new(), 0, 0);
+/// The EndpointSlices that mirror an Endpoints object.
+#[derive(Default)]
+struct DesiredSlices {
+    /// They have no names yet.
+    slices: BTreeMap<PortKey, EndpointSlice>,
+    /// The number of addresses that were skipped because they are invalid.
+    invalid: usize,
+    /// The number of addresses that were dropped for exceeding the per-subset limit.
+    surplus: usize,
+}
+
+impl DesiredSlices {
+    fn warn_of_skipped_addresses(&self, endpoints: &Endpoints, pass: &Pass) {
+        let Self { invalid, surplus, .. } = *self;
+        if invalid > 0 {
+            let text =
+                format!("Skipped {invalid} invalid IP addresses when mirroring to EndpointSlices");
+            pass.event(endpoints, EventType::Warning, "InvalidIPAddress", text);
+        }
+
+        if surplus > 0 {
+            let text = format!(
+                "A max of {SUBSET_ENDPOINTS_MAX} addresses can be mirrored to EndpointSlices per \
+                 Endpoints subset. {surplus} addresses were skipped"
+            );
+            pass.event(endpoints, EventType::Warning, "TooManyAddressesToMirror", text);
+        }
+    }
+}
+
+fn desired_slices(endpoints: &Endpoints) -> DesiredSlices {
+    let mut desired = DesiredSlices::default();
     for subset in endpoints.subsets.iter().flatten() {
         let ports = ports_of(subset);
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
+
         let mut copied = 0;
         for (address, ready) in ready.chain(not) {
             if copied >= SUBSET_ENDPOINTS_MAX {
-                surplus += 1;
+                desired.surplus += 1;
                 continue;
             }
             let Some((ip, endpoint)) = endpoint_from_address(address, ready) else {
-                invalid += 1;
+                desired.invalid += 1;
                 continue;
             };
+
             let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
-            let slice = slices
+            let slice = desired
+                .slices
                 .entry(port_key(family, &ports))
                 .or_insert_with(|| empty_slice(endpoints, family, ports.clone()));
             let list = slice.endpoints.get_or_insert_default();
@@ -105,7 +130,7 @@ fn desired_slices(endpoints: &Endpoints) -> (BTreeMap<PortKey, EndpointSlice>, u
             copied += 1;
         }
     }
-    (slices, invalid, surplus)
+    desired
 }
 
 fn empty_slice(endpoints: &Endpoints, family: &str, ports: Vec<EndpointPort>) -> EndpointSlice {
@@ -115,11 +140,15 @@ fn empty_slice(endpoints: &Endpoints, family: &str, ports: Vec<EndpointPort>) ->
         ports: Some(ports),
         ..EndpointSlice::default()
     };
+
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
-    labels.insert(SERVICE_NAME.to_owned(), endpoints.name().to_owned());
-    labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
+    labels.insert(label::SERVICE_NAME.to_owned(), endpoints.name().to_owned());
+    labels.insert(label::ENDPOINT_SLICE_MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
-    annotations.retain(|name, _| name != TRIGGER_TIME && name != LAST_APPLIED);
+    annotations.retain(|name, _| {
+        name != annotation::LAST_CHANGE_TRIGGER_TIME && name != annotation::LAST_APPLIED
+    });
+
     slice.metadata.generate_name = Some(format!("{}-", endpoints.name()));
     slice.metadata.namespace = endpoints.metadata.namespace.clone();
     slice.metadata.labels = Some(labels);
@@ -150,7 +179,8 @@ fn plan(
     mut wanted: BTreeMap<PortKey, EndpointSlice>,
     present: &[Arc<EndpointSlice>],
 ) -> Vec<Change> {
-    let (mut changes, mut unused) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut unused = Vec::new();
     for old in present {
         let ports = old.ports.as_deref().unwrap_or_default();
         match wanted.remove(&port_key(&old.address_type, ports)) {
@@ -159,6 +189,7 @@ fn plan(
             None => unused.push(old),
         }
     }
+
     for new in wanted.into_values() {
         // `addressType` is immutable, so only an EndpointSlice of the same type can be reused.
         let at = unused.iter().position(|old| old.address_type == new.address_type);
@@ -167,6 +198,7 @@ fn plan(
             None => Change::create(&new),
         });
     }
+
     changes.extend(unused.into_iter().map(|old| Change::delete(&**old)));
     changes
 }
@@ -180,8 +212,8 @@ pub struct EndpointSliceMirroring {
 
 /// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
 fn service_of(slice: &Encoded<EndpointSlice>) -> Option<ObjectKey> {
-    let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
-    let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
+    let ours = slice.label(label::ENDPOINT_SLICE_MANAGED_BY) == Some(CONTROLLER);
+    let name = slice.label(label::SERVICE_NAME).filter(|_| ours)?;
     Some(ObjectKey::new(slice.namespace(), name))
 }
 
@@ -197,8 +229,9 @@ impl EndpointSliceMirroring {
         let endpoints = self.endpoints.get_by_key(key).filter(|it| !it.is_deleting())?;
         let service = self.services.get_by_key(key)?;
         let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-        let skipped =
-            endpoints.label(SKIP) == Some("true") || endpoints.annotation(LEADER).is_some();
+        // Endpoints with a leader annotation are a lock, not a list of addresses.
+        let skipped = endpoints.label(label::SKIP_MIRROR) == Some("true")
+            || endpoints.annotation(annotation::LEADER).is_some();
         (selector.is_none() && !skipped).then(|| endpoints.decode())?
     }
 }
@@ -223,6 +256,7 @@ impl Controller for EndpointSliceMirroring {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let endpoints = handlers::enqueue_self(&self.endpoints, queue);
+
         let of_services = queue.clone();
         let services = self.services.subscribe(move |event| {
             let selector = |service: &Arc<Service>| {
@@ -232,12 +266,14 @@ impl Controller for EndpointSliceMirroring {
                 of_services.add(event.newest().map(|it| it.key()).unwrap_or_default());
             }
         });
+
         let queue = queue.clone();
         let slices = self.slices.subscribe(move |event| {
             for key in event.old_and_new().filter_map(|slice| service_of(slice)) {
                 queue.add(key);
             }
         });
+
         vec![endpoints, services, slices]
     }
 
@@ -246,24 +282,12 @@ impl Controller for EndpointSliceMirroring {
         let wanted = match self.endpoints_to_mirror(key) {
             None => BTreeMap::new(),
             Some(endpoints) => {
-                let (wanted, invalid, surplus) = desired_slices(&endpoints);
-                let warn = |reason, text| {
-                    pass.event(&endpoints, EventType::Warning, reason, text);
-                };
-                if invalid > 0 {
-                    let text = "invalid IP addresses when mirroring to EndpointSlices";
-                    warn("InvalidIPAddress", format!("Skipped {invalid} {text}"));
-                }
-                if surplus > 0 {
-                    let text = format!(
-                        "A max of {SUBSET_ENDPOINTS_MAX} addresses can be mirrored to \
-                         EndpointSlices per Endpoints subset. {surplus} addresses were skipped"
-                    );
-                    warn("TooManyAddressesToMirror", text);
-                }
-                wanted
+                let desired = desired_slices(&endpoints);
+                desired.warn_of_skipped_addresses(&endpoints, pass);
+                desired.slices
             }
         };
+
         for change in plan(wanted, &present) {
             match pass.apply(change).await {
                 Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
@@ -292,20 +316,20 @@ mod tests {
              "notReadyAddresses": [{"ip": "10.0.0.2"}], "ports": [{"port": 80}]},
             {"addresses": [{"ip": "10.0.0.3"}], "ports": [{"port": 81}]},
         ]);
-        let (slices, invalid, surplus) = desired_slices(&endpoints(subsets));
+        let DesiredSlices { slices, invalid, surplus } = desired_slices(&endpoints(subsets));
         assert_eq!((slices.len(), invalid, surplus), (3, 1, 0));
         let first = slices.values().next().unwrap();
         let ready =
             first.endpoints.iter().flatten().map(|it| it.conditions.as_ref().unwrap().ready);
         assert_eq!(ready.collect::<Vec<_>>(), [Some(true), Some(false)]);
-        assert_eq!(first.label(SERVICE_NAME), Some("db"));
+        assert_eq!(first.label(label::SERVICE_NAME), Some("db"));
     }
 
     #[test]
     fn a_slice_is_updated_instead_of_recreated() {
         let at = |port: i32, ip: &str| {
             let subset = json!({"addresses": [{"ip": ip}], "ports": [{"port": port}]});
-            desired_slices(&endpoints(json!([subset]))).0
+            desired_slices(&endpoints(json!([subset]))).slices
         };
         let mut existing = at(80, "10.0.0.1").into_values().next().unwrap();
         existing.metadata.name = Some("db-x".to_owned());

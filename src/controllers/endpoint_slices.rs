@@ -14,8 +14,9 @@ use k8s_openapi::api::discovery::v1::{
 
 use super::common::own_updates::OwnUpdates;
 use super::common::pods::{self, is_ready, node_name};
-use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
+use super::common::service_pods::{self, Port};
 use crate::object::status::Result;
+use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -26,10 +27,7 @@ use crate::stdx::sort::StableSort;
 
 /// Maximum number of endpoints in one slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const CONTROLLER: &str = "endpointslice-controller.k8s.io";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const ZONE: &str = "topology.kubernetes.io/zone";
 /// The index of slices by "namespace/service".
 static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
@@ -59,7 +57,9 @@ fn endpoint_for_pod(
         .filter(|address| address.is_ipv6() == (family == "IPv6"))
         .map(|address| address.to_string())
         .collect();
-    let (serving, terminating) = (is_ready(pod), pod.is_deleting());
+
+    let serving = is_ready(pod);
+    let terminating = pod.is_deleting();
     let ready = service_pods::publishes_not_ready(service) || (serving && !terminating);
     (!addresses.is_empty()).then(|| Endpoint {
         addresses,
@@ -129,12 +129,16 @@ fn sorted_slice_ports(slice: &EndpointSlice) -> Vec<Port> {
 
 fn slice_labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.retain(|key, _| key != SERVICE_NAME && key != MANAGED_BY && key != HEADLESS);
+    labels.retain(|key, _| {
+        key != label::SERVICE_NAME
+            && key != label::ENDPOINT_SLICE_MANAGED_BY
+            && key != label::HEADLESS_SERVICE
+    });
     if !service_pods::has_cluster_ip(service) {
-        labels.insert(HEADLESS.to_owned(), String::new());
+        labels.insert(label::HEADLESS_SERVICE.to_owned(), String::new());
     }
-    labels.insert(SERVICE_NAME.to_owned(), service.name().to_owned());
-    labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
+    labels.insert(label::SERVICE_NAME.to_owned(), service.name().to_owned());
+    labels.insert(label::ENDPOINT_SLICE_MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     labels
 }
 
@@ -174,7 +178,10 @@ impl Planner<'_> {
     ) {
         let mut wanted: BTreeMap<_, _> =
             wanted.into_iter().map(|endpoint| (endpoint_identity(&endpoint), endpoint)).collect();
-        let (mut touched, mut untouched) = (Vec::new(), Vec::new());
+
+        // Keep each endpoint in the slice that has it.
+        let mut touched = Vec::new();
+        let mut untouched = Vec::new();
         for old in present {
             let retained: Vec<Endpoint> = endpoints_of(&old)
                 .iter()
@@ -193,6 +200,7 @@ impl Planner<'_> {
                 touched.push(slice);
             }
         }
+
         let mut remaining: Vec<Endpoint> = wanted.into_values().collect();
         touched.sort_stable_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
         for slice in &mut touched {
@@ -201,6 +209,7 @@ impl Planner<'_> {
             slice.endpoints.get_or_insert_default().extend(remaining.drain(..free));
         }
         self.update.append(&mut touched);
+
         while !remaining.is_empty() {
             let fits = |slice: &EndpointSlice| {
                 endpoints_of(slice).len() + remaining.len() <= SLICE_ENDPOINTS_MAX
@@ -214,6 +223,7 @@ impl Planner<'_> {
                 self.update.push(slice);
                 return;
             }
+
             let mut slice = self.new_slice(ports, family);
             slice.endpoints =
                 Some(remaining.drain(..remaining.len().min(SLICE_ENDPOINTS_MAX)).collect());
@@ -239,12 +249,14 @@ impl Planner<'_> {
                 deletes.push(Change::delete(&old));
             }
         }
+
         let deleting = self.service.is_deleting();
         let annotate = |mut slice: EndpointSlice| {
             let annotations = slice.metadata.annotations.get_or_insert_default();
             match &self.trigger {
-                Some(time) => annotations.insert(TRIGGER_TIME.to_owned(), time.clone()),
-                None => annotations.remove(TRIGGER_TIME),
+                Some(time) => annotations
+                    .insert(annotation::LAST_CHANGE_TRIGGER_TIME.to_owned(), time.clone()),
+                None => annotations.remove(annotation::LAST_CHANGE_TRIGGER_TIME),
             };
             slice
         };
@@ -272,6 +284,7 @@ fn plan(
         update: Vec::new(),
         delete: Vec::new(),
     };
+
     let families = service_address_types(service);
     let wrong_family =
         present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
@@ -287,9 +300,11 @@ fn plan(
                 wanted.entry(service_pods::ports(service, pod)).or_default().push(endpoint);
             }
         }
+
         let mut by_ports: BTreeMap<Vec<Port>, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
         let of_family = present.iter().filter(|slice| slice.address_type == family);
-        let (mut retained, before) = (0, planner.create.len());
+        let mut retained = 0;
+        let before = planner.create.len();
         for slice in of_family {
             if slice.controller().is_some_and(|owner| owner.uid == service.uid()) {
                 by_ports.entry(sorted_slice_ports(slice)).or_default().push(slice.clone());
@@ -298,11 +313,13 @@ fn plan(
                 planner.delete.push((**slice).clone());
             }
         }
+
         let deleted = planner.delete.len();
         for (ports, endpoints) in wanted {
             let present = by_ports.remove(&ports).unwrap_or_default();
             planner.distribute_endpoints(present, endpoints, &ports, family);
         }
+
         // The remaining slices have ports that no pod serves. A Service without endpoints keeps one
         // placeholder slice, which has no endpoints and no ports.
         let leftover: Vec<_> = by_ports.into_values().flatten().collect();
@@ -322,6 +339,7 @@ fn plan(
             let slice = planner.new_slice(&[], family);
             planner.create.push(slice);
         }
+
         let obsolete = leftover.iter().enumerate().filter(|(at, _)| Some(*at) != placeholder_index);
         planner.delete.extend(obsolete.map(|(_, slice)| (**slice).clone()));
     }
@@ -359,8 +377,8 @@ impl EndpointSliceController {
 
 /// The key of the Service that an EndpointSlice belongs to, if this controller manages the slice.
 fn service_of(slice: &Encoded<EndpointSlice>) -> Option<ObjectKey> {
-    let ours = slice.label(MANAGED_BY) == Some(CONTROLLER);
-    let name = slice.label(SERVICE_NAME).filter(|_| ours)?;
+    let ours = slice.label(label::ENDPOINT_SLICE_MANAGED_BY) == Some(CONTROLLER);
+    let name = slice.label(label::SERVICE_NAME).filter(|_| ours)?;
     Some(ObjectKey::new(slice.namespace(), name))
 }
 
@@ -385,7 +403,9 @@ impl Controller for EndpointSliceController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
-        let (own, updates) = (queue.clone(), self.updates.clone());
+
+        let own = queue.clone();
+        let updates = self.updates.clone();
         subscriptions.push(self.slices.subscribe_to_changes(move |event| {
             if updates.caused(event) {
                 return;
@@ -394,17 +414,22 @@ impl Controller for EndpointSliceController {
             keys.dedup();
             keys.into_iter().for_each(|key| own.add_batched(key));
         }));
+
         // Adding or deleting a node, or changing its zone, affects the endpoints of its pods.
-        let (services, pods, queue) = (self.services.clone(), self.pods.clone(), queue.clone());
+        let services = self.services.clone();
+        let pods = self.pods.clone();
+        let queue = queue.clone();
         subscriptions.push(self.nodes.subscribe_to_changes(move |event| {
             if let Some(node) = event.newest()
-                && event.old.map(|node| node.label(ZONE)) != event.new.map(|node| node.label(ZONE))
+                && event.old.map(|node| node.label(label::ZONE))
+                    != event.new.map(|node| node.label(label::ZONE))
             {
                 let pods = pods::on_node(&pods, node.name());
                 let keys = pods.iter().flat_map(|pod| service_pods::services_of(&services, pod));
                 keys.for_each(|key| queue.add_batched(key));
             }
         }));
+
         subscriptions
     }
 
@@ -415,12 +440,15 @@ impl Controller for EndpointSliceController {
             service_pods::within_budget_or_warn(pass, service, &[]);
             return Ok(Action::Await);
         };
+
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget_or_warn(pass, service, &pods);
+
         let present = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
-        let zone_of =
-            |name: &str| self.nodes.get("", name).map(|node| node.label(ZONE).map(str::to_owned));
+        let zone_of = |name: &str| {
+            self.nodes.get("", name).map(|node| node.label(label::ZONE).map(str::to_owned))
+        };
         for change in plan(&service, &pods, &present, zone_of) {
             pass.record_objects(self.nodes.len());
             match self.updates.apply(pass, change).await {
@@ -493,7 +521,7 @@ mod tests {
         let service = service();
         let none = apply_slice_changes(Vec::new(), &plan(&service, &[], &[], fixed_zone_lookup));
         assert_eq!(endpoint_counts(&none), [0]);
-        assert_eq!(none[0].label(SERVICE_NAME), Some("web"));
+        assert_eq!(none[0].label(label::SERVICE_NAME), Some("web"));
         assert_eq!(plan(&service, &[], &none, fixed_zone_lookup), []);
         let changes = plan(&service, &[pod(1, true)], &none, fixed_zone_lookup);
         let one = apply_slice_changes(none, &changes);

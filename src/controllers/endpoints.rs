@@ -13,9 +13,10 @@ use k8s_openapi::api::core::v1::{
 
 use super::common::own_updates::OwnUpdates;
 use super::common::pods::{is_ready, node_name};
-use super::common::service_pods::{self, HEADLESS, Port, TRIGGER_TIME};
+use super::common::service_pods::{self, Port};
 use crate::client::{DeleteOptions, Target};
 use crate::object::status::Result;
+use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -46,6 +47,7 @@ fn build_endpoint_subsets(
         if ports.is_empty() && (!portless || service_pods::has_cluster_ip(service)) {
             continue;
         }
+
         let address = EndpointAddress {
             ip,
             hostname: service_pods::hostname(service, pod),
@@ -55,6 +57,7 @@ fn build_endpoint_subsets(
         let ready = publish_not_ready || is_ready(pod);
         by_ports.entry(ports).or_default()[usize::from(!ready)].push(address);
     }
+
     let total = |side: usize| by_ports.values().map(|both| both[side].len()).sum::<usize>();
     let truncated = total(0) + total(1) > ADDRESSES_MAX;
     // When the Endpoints object is truncated, ready addresses are kept in preference to unready ones.
@@ -72,6 +75,7 @@ fn build_endpoint_subsets(
             ports: non_empty(ports.into_iter().map(endpoint_port).collect()),
         }
     });
+
     let has_addresses =
         |it: &EndpointSubset| it.addresses.is_some() || it.not_ready_addresses.is_some();
     (subsets.filter(has_addresses).collect(), truncated)
@@ -109,22 +113,26 @@ fn plan(
 ) -> Option<Endpoints> {
     let (subsets, truncated) = build_endpoint_subsets(service, pods);
     let subsets = non_empty(subsets);
+
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.remove(HEADLESS);
+    labels.remove(label::HEADLESS_SERVICE);
     if !service_pods::has_cluster_ip(service) {
-        labels.insert(HEADLESS.to_owned(), String::new());
+        labels.insert(label::HEADLESS_SERVICE.to_owned(), String::new());
     }
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
+
     let mut wanted = present.cloned().unwrap_or_default();
     let marked_truncated = wanted.annotation(OVER_CAPACITY).is_some();
     let same = wanted.subsets == subsets && wanted.metadata.labels.as_ref() == Some(&labels);
     if present.is_some() && same && marked_truncated == truncated {
         return None;
     }
+
     wanted.metadata.name = service.metadata.name.clone();
     wanted.metadata.namespace = service.metadata.namespace.clone();
     wanted.metadata.labels = Some(labels);
     wanted.subsets = subsets;
+
     let annotations = wanted.metadata.annotations.get_or_insert_default();
     annotations.remove(OVER_CAPACITY);
     if truncated {
@@ -133,7 +141,7 @@ fn plan(
     if let Some(time) =
         service_pods::last_change_trigger_time(service, pods.iter().map(|pod| &**pod))
     {
-        annotations.insert(TRIGGER_TIME.to_owned(), time.to_string());
+        annotations.insert(annotation::LAST_CHANGE_TRIGGER_TIME.to_owned(), time.to_string());
     }
     Some(wanted)
 }
@@ -180,7 +188,8 @@ impl Controller for EndpointsController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
-        let (queue, updates) = (queue.clone(), self.updates.clone());
+        let queue = queue.clone();
+        let updates = self.updates.clone();
         subscriptions.push(self.endpoints.subscribe_to_changes(move |event| {
             if let Some(endpoints) = event.newest().filter(|_| !updates.caused(event)) {
                 queue.add_batched(endpoints.key());
@@ -199,14 +208,17 @@ impl Controller for EndpointsController {
             }
             return Ok(Action::Await);
         };
+
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget(service, &pods);
+
         let present = present.and_then(|it| it.decode());
         let Some(wanted) = plan(&service, &pods, present.as_ref()) else {
             return Ok(Action::Await);
         };
+
         let (change, reason, verb) = match present {
             None => (Change::create(&wanted), "FailedToCreateEndpoint", "create"),
             Some(_) => (Change::update(&wanted), "FailedToUpdateEndpoint", "update"),
@@ -283,6 +295,6 @@ mod tests {
         assert_eq!(subset.addresses.as_ref().unwrap().len(), 900);
         assert_eq!(subset.not_ready_addresses.as_ref().unwrap().len(), 100);
         assert_eq!(wanted.annotation(OVER_CAPACITY), Some("truncated"));
-        assert_eq!(wanted.label(HEADLESS), Some(""));
+        assert_eq!(wanted.label(label::HEADLESS_SERVICE), Some(""));
     }
 }

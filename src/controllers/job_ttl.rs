@@ -31,6 +31,12 @@ impl JobTtl {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
         Self { jobs: informers.of(), clock }
     }
+
+    /// The time until a Job expires; see [`expires_at`].
+    fn time_left(&self, job: &Job) -> Option<Duration> {
+        let left = expires_at(job)?.duration_since(self.clock.now());
+        Some(Duration::try_from(left).unwrap_or_default())
+    }
 }
 
 /// When a Job expires; `None` if it is unfinished, has no TTL or is already being deleted.
@@ -69,24 +75,22 @@ impl Controller for JobTtl {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(job) = self.jobs.get_by_key(key) else { return Ok(Action::Await) };
-        let left = |job: &Job| {
-            let left = expires_at(job)?.duration_since(self.clock.now());
-            Some(Duration::try_from(left).unwrap_or_default())
-        };
-        match left(&job) {
+        match self.time_left(&job) {
             None => return Ok(Action::Await),
             Some(left) if !left.is_zero() => return Ok(Action::After(left)),
             Some(_) => {}
         }
+
         let fresh = match pass.client().get(&job.target()).await {
             Err(status) if status.is_not_found() => return Ok(Action::Await),
             other => Job::from_value(other?).map_err(Status::internal)?,
         };
-        match left(&fresh) {
+        match self.time_left(&fresh) {
             None => return Ok(Action::Await),
             Some(left) if !left.is_zero() => return Ok(Action::After(left)),
             Some(_) => {}
         }
+
         let options = DeleteOptions {
             propagation: Some(Propagation::Foreground),
             uid: Some(fresh.uid().to_owned()),

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::client::Target;
 use crate::object::Status;
 use crate::object::status::Result;
+use crate::object::well_known::label;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
@@ -68,7 +69,7 @@ impl ApiServers {
         let port = json!({"name": "https", "port": self.port, "protocol": "TCP"});
         json!({"apiVersion": "v1", "kind": "Endpoints",
             "metadata": {"name": NAME, "namespace": NAMESPACE,
-                "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
+                "labels": {label::SKIP_MIRROR: "true"}},
             "subsets": [{"addresses": addresses, "ports": [port]}]})
     }
 
@@ -81,7 +82,7 @@ impl ApiServers {
         let family = if self.service_ip.is_ipv4() { "IPv4" } else { "IPv6" };
         json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
             "metadata": {"name": NAME, "namespace": NAMESPACE,
-                "labels": {"kubernetes.io/service-name": NAME}},
+                "labels": {label::SERVICE_NAME: NAME}},
             "addressType": family, "endpoints": endpoints,
             "ports": [{"name": "https", "port": self.port, "protocol": "TCP"}]})
     }
@@ -114,6 +115,7 @@ async fn create_or_update<T: Object>(pass: &Pass, wanted: Value, fields: &[&str]
         }
         Err(status) => return Err(status),
     };
+
     let before = present.clone();
     for field in fields {
         present[*field] = wanted[*field].clone();
@@ -147,9 +149,11 @@ impl Controller for KubernetesService {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (queue, mut addresses) = (queue.clone(), self.servers.addresses.clone());
+        let queue = queue.clone();
+        let mut addresses = self.servers.addresses.clone();
         let stop = self.tasks.stop_token().child_token();
         let cancel = stop.clone();
+
         self.tasks.spawn_once("API server addresses", async move {
             let enqueue_changes = async {
                 while addresses.changed().await.is_ok() {
@@ -161,6 +165,7 @@ impl Controller for KubernetesService {
                 () = stop.cancelled() => {}
             }
         });
+
         vec![Subscription::on_drop(move || cancel.cancel())]
     }
 
@@ -170,17 +175,15 @@ impl Controller for KubernetesService {
                 "metadata": {"name": name}});
             create_or_update::<Namespace>(pass, wanted, &[]).await?;
         }
+
         create_or_update::<Service>(pass, self.servers.service(), &[]).await?;
+
         if self.servers.endpoint_addresses().is_empty() {
             return Ok(Action::Await);
         }
         create_or_update::<Endpoints>(pass, self.servers.endpoints(), &["subsets"]).await?;
-        create_or_update::<EndpointSlice>(
-            pass,
-            self.servers.build_endpoint_slice(),
-            &["endpoints", "ports"],
-        )
-        .await?;
+        let slice = self.servers.build_endpoint_slice();
+        create_or_update::<EndpointSlice>(pass, slice, &["endpoints", "ports"]).await?;
         Ok(Action::Await)
     }
 }

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use crate::client::PatchKind;
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
+use crate::object::well_known::label;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
@@ -37,10 +38,9 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 const FALSE_VALUES: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
 /// The autoscaler is about to remove a node with this taint.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The index of slices by "namespace/service".
 static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> = IndexBy(|slice| {
-    let name = slice.label(SERVICE_NAME);
+    let name = slice.label(label::SERVICE_NAME);
     name.map(|name| ObjectKey::new(slice.namespace(), name).to_string()).into_iter().collect()
 });
 
@@ -65,12 +65,14 @@ fn to_ingress_node(node: &Node) -> Option<IngressNode> {
     let excluded = node.label(EXCLUDED).is_some_and(|value| !FALSE_VALUES.contains(&value));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).into_iter().flatten();
     let leaving = node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED);
+
     let status = node.status.as_ref()?;
     let of = |kind: &str| {
         let all = status.addresses.iter().flatten().filter(|one| one.type_ == kind);
         all.map(|one| &one.address).find(|ip| ip.parse::<std::net::Ipv4Addr>().is_ok())
     };
     let address = of("ExternalIP").or_else(|| of("InternalIP"))?.clone();
+
     let endpoints = status.daemon_endpoints.as_ref();
     let conditions = status.conditions.iter().flatten();
     (!excluded && !leaving).then(|| IngressNode {
@@ -123,7 +125,8 @@ fn ports_taken_by_ingress(
     listeners: &BTreeSet<u16>,
     nodes: &[Arc<Node>],
 ) -> BTreeMap<String, u16> {
-    let (wanted, serving) = (ports(service), ServingNodes::new(nodes));
+    let wanted = ports(service);
+    let serving = ServingNodes::new(nodes);
     let taken = nodes.iter().filter(|node| serving.contains(node)).filter_map(|node| {
         let node_ports = NodePorts::from_node(node)?;
         let mut bound = listeners.iter().map(|port| node_ports.host_port(*port));
@@ -133,42 +136,69 @@ fn ports_taken_by_ingress(
     taken.collect()
 }
 
-/// Returns the Service's ingress addresses, or the reason why it cannot have any.
-fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
-    let spec = input.service.spec.as_ref();
+/// Why a Service cannot have ingress addresses.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("port {port}/{protocol} is reserved by the nodes; use another port")]
+    ReservedPort { protocol: String, port: i32 },
+    #[error("port {port}/{protocol} is taken by the Service {service}")]
+    TakenByService { protocol: String, port: i32, service: ObjectKey },
+    #[error(
+        "port {port}/TCP is taken by the built-in ingress; use an Ingress or another port, or \
+         start the masters with --disable ingress"
+    )]
+    TakenByIngress { port: u16 },
+    #[error("loadBalancerIP {address} is not the address of a node")]
+    NotANodeAddress { address: String },
+}
+
+/// Checks that neither the nodes nor an older Service use the Service's ports.
+fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
     let wanted = ports(input.service);
     let servers = input.hosts.iter().filter_map(|host| host.kubelet).chain([input.api_port]);
     for port in servers {
         if wanted.contains(&("TCP".to_owned(), port)) {
-            return Err(format!("port {port}/TCP is reserved by the nodes; use another port"));
+            return Err(Refusal::ReservedPort { protocol: "TCP".to_owned(), port });
         }
     }
+
     // Reject the Service only if all of its ports are reserved for the nodes; otherwise the proxy skips
     // the reserved ones. For example, a Git server exposes port 22 along with 80 and 443.
     let reserved = RESERVED_PORTS.map(|(protocol, port)| (protocol.to_owned(), i32::from(port)));
     if let Some((protocol, port)) =
         wanted.first().filter(|_| wanted.iter().all(|one| reserved.contains(one)))
     {
-        return Err(format!("port {port}/{protocol} is reserved by the nodes; use another port"));
+        return Err(Refusal::ReservedPort { protocol: protocol.clone(), port: *port });
     }
+
     let age = |service: &Service| (service.metadata.creation_timestamp.clone(), service.key());
     let own = age(input.service);
     let mut older: Vec<_> = input.others.iter().filter(|other| age(other) < own).collect();
     older.sort_stable_by_key(|other| age(other));
     for other in older {
         if let Some((protocol, port)) = ports(other).intersection(&wanted).next() {
-            return Err(format!("port {port}/{protocol} is taken by the Service {}", other.key()));
+            return Err(Refusal::TakenByService {
+                protocol: protocol.clone(),
+                port: *port,
+                service: other.key(),
+            });
         }
     }
+    Ok(())
+}
+
+/// Returns the Service's ingress addresses.
+fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
+    check_ports(input)?;
+
     let is_free = |host: &&IngressNode| !input.ingress_ports.contains_key(&host.name);
     if let Some(port) = input.ingress_ports.values().next()
         && !input.hosts.iter().any(|host| is_free(&host))
     {
-        return Err(format!(
-            "port {port}/TCP is taken by the built-in ingress; use an Ingress or another port, or \
-             start the masters with --disable ingress"
-        ));
+        return Err(Refusal::TakenByIngress { port: *port });
     }
+
+    let spec = input.service.spec.as_ref();
     let local = spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local");
     let any_ready = input.hosts.iter().any(|host| host.ready);
     let hosts = input.hosts.iter().filter(|host| host.ready || !any_ready);
@@ -182,7 +212,7 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, String> {
     let addresses: Vec<String> = hosts.iter().map(|host| host.address.clone()).collect();
     match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
         Some(requested) if input.hosts.iter().all(|host| host.address != requested) => {
-            Err(format!("loadBalancerIP {requested} is not the address of a node"))
+            Err(Refusal::NotANodeAddress { address: requested.to_owned() })
         }
         Some(requested) => {
             Ok(addresses.into_iter().filter(|address| address == requested).collect())
@@ -249,16 +279,19 @@ impl Controller for LoadBalancerController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let all = {
-            let (services, queue) = (self.services.clone(), queue.clone());
+            let services = self.services.clone();
+            let queue = queue.clone();
             move || {
                 managed_services(&services)
                     .iter()
                     .for_each(|service| queue.add_batched(service.key()))
             }
         };
-        let (of_service, of_slice, enqueue_all_for_node) =
-            (queue.clone(), queue.clone(), all.clone());
+        let of_service = queue.clone();
+        let of_slice = queue.clone();
+        let enqueue_all_for_node = all.clone();
         let enqueue_all_for_class = all.clone();
+
         vec![
             self.classes.subscribe(move |_| enqueue_all_for_class()),
             self.services.subscribe(move |event| {
@@ -282,7 +315,7 @@ impl Controller for LoadBalancerController {
             }),
             self.slices.subscribe(move |event| {
                 for slice in event.old_and_new() {
-                    if let Some(name) = slice.label(SERVICE_NAME) {
+                    if let Some(name) = slice.label(label::SERVICE_NAME) {
                         of_slice.add(ObjectKey::new(slice.namespace(), name));
                     }
                 }
@@ -292,11 +325,13 @@ impl Controller for LoadBalancerController {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
-        let (current, wants) = (current_ingress(&service), is_managed(&service));
+        let current = current_ingress(&service);
+        let wants = is_managed(&service);
         let foreign = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
         if foreign || service.is_deleting() || (!wants && current.is_empty()) {
             return Ok(Action::Await);
         }
+
         pass.record_objects(self.nodes.len());
         let addresses =
             if wants { self.plan_ingress_addresses(&service, key) } else { Ok(Vec::new()) };
@@ -308,12 +343,14 @@ impl Controller for LoadBalancerController {
         if addresses == current {
             return Ok(Action::Await);
         }
+
         let ingress: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
         let ingress = if ingress.is_empty() { Value::Null } else { ingress.into() };
         let body = json!({"metadata": {"uid": service.uid()},
             "status": {"loadBalancer": {"ingress": ingress}}});
         let target = service.target().sub("status");
         pass.apply(Change::Patch { target, kind: PatchKind::Merge, body }).await?;
+
         let (reason, message) = match (current.is_empty(), addresses.is_empty()) {
             (_, true) => ("DeletedLoadBalancer", "Deleted load balancer"),
             (true, false) => ("EnsuredLoadBalancer", "Ensured load balancer"),
@@ -329,11 +366,12 @@ impl LoadBalancerController {
         &self,
         service: &Service,
         key: &ObjectKey,
-    ) -> std::result::Result<Vec<String>, String> {
+    ) -> std::result::Result<Vec<String>, Refusal> {
         let nodes = self.nodes.list("");
         let hosts: Vec<IngressNode> =
             nodes.iter().filter_map(|node| to_ingress_node(node)).collect();
         let listeners = self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class));
+
         plan(&PlanInput {
             service,
             others: &managed_services(&self.services),
@@ -398,7 +436,7 @@ mod tests {
         let ingress_ports = ports_taken_by_ingress(service, &[80].into(), &nodes.map(Arc::new));
         let input =
             PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
-        plan(&input).map(|addresses| addresses.join(" "))
+        plan(&input).map(|addresses| addresses.join(" ")).map_err(|refusal| refusal.to_string())
     }
 
     #[test]

@@ -31,6 +31,7 @@ async fn withdraw_addresses(client: &SharedClient) -> Result<()> {
             entry["manager"] == ACCOUNT
                 && entry["fieldsV1"]["f:status"]["f:loadBalancer"]["f:ingress"].is_object()
         });
+
         if is_ours {
             let target = Target::object(&gvr, meta::namespace(&service), meta::name(&service));
             let patch = json!({"metadata": {"resourceVersion": meta::resource_version(&service)},

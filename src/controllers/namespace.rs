@@ -79,12 +79,14 @@ impl RemainingContent {
             return;
         }
         self.objects.insert(gvr.clone(), objects.len());
+
         // A terminating object waits for a finalizer or for its node, which is not an error.
         let finalizing =
             objects.iter().any(|it| meta::is_deleting(it) || !meta::finalizers(it).is_empty());
         for finalizer in objects.iter().flat_map(meta::finalizers) {
             *self.finalizers.entry(finalizer.to_owned()).or_default() += 1;
         }
+
         let estimate = match (grace, finalizing) {
             (0, true) => FINALIZERS_SECONDS,
             (0, false) => {
@@ -109,43 +111,44 @@ impl RemainingContent {
     /// The reason and message of each namespace deletion condition that is True, by condition type.
     fn true_conditions(&self) -> BTreeMap<&'static str, (&'static str, String)> {
         let mut by_type = BTreeMap::new();
-        let count =
-            |(what, number): (String, &usize), word: &str| format!("{what} {word} {number}");
-        let list = |parts: Vec<String>| parts.join(", ");
         if !self.errors.is_empty() {
             let mut errors: Vec<_> = self.errors.iter().map(|it| it.message.clone()).collect();
             errors.sort();
             let message = format!(
                 "Failed to delete all resource types, {} remaining: {}",
                 errors.len(),
-                list(errors)
+                errors.join(", ")
             );
             by_type.insert("NamespaceDeletionContentFailure", ("ContentDeletionFailed", message));
         }
+
         // Only pods have been deleted so far, so the remaining content is unknown.
         if self.only_pods_tried {
             return by_type;
         }
+
         if !self.objects.is_empty() {
             let mut parts: Vec<String> = self
                 .objects
                 .iter()
                 .map(|(gvr, number)| {
-                    let name = format!("{}.{}", gvr.resource, gvr.group);
-                    format!("{} resource instances", count((name, number), "has"))
+                    format!("{}.{} has {number} resource instances", gvr.resource, gvr.group)
                 })
                 .collect();
             parts.sort();
-            let message = format!("Some resources are remaining: {}", list(parts));
+            let message = format!("Some resources are remaining: {}", parts.join(", "));
             by_type.insert("NamespaceContentRemaining", ("SomeResourcesRemain", message));
         }
+
         if !self.finalizers.is_empty() {
-            let parts = self.finalizers.iter().map(|(name, number)| {
-                format!("{} resource instances", count((name.clone(), number), "in"))
-            });
+            let parts: Vec<String> = self
+                .finalizers
+                .iter()
+                .map(|(name, number)| format!("{name} in {number} resource instances"))
+                .collect();
             let message = format!(
                 "Some content in the namespace has finalizers remaining: {}",
-                list(parts.collect())
+                parts.join(", ")
             );
             by_type.insert("NamespaceFinalizersRemaining", ("SomeFinalizersRemain", message));
         }
@@ -167,6 +170,7 @@ impl RemainingContent {
                 message: Some(message),
                 last_transition_time: Some(Time(now)),
             };
+
             match conditions.iter_mut().find(|condition| condition.type_ == *kind) {
                 Some(old) => {
                     if old.status == new.status {
@@ -214,6 +218,7 @@ impl NamespaceController {
 
     async fn delete_content(&self, pass: &Pass, namespace: &Namespace) -> RemainingContent {
         let mut remaining = RemainingContent::default();
+
         // Each batch of stopped pods causes a reconcile, which need not list and delete the others again.
         let pods = self.pods.list(namespace.name());
         if !pods.is_empty() && pods.iter().all(|pod| waits_only_for_its_node(pod)) {
@@ -224,11 +229,13 @@ impl NamespaceController {
             return remaining;
         }
         drop(pods);
+
         let served = (self.kinds)();
         let mut kinds: Vec<&ServedKind> =
             served.iter().filter(|kind| kind.namespaced && kind.deletable).collect();
         let is_pods = |kind: &ServedKind| kind.gvr == Pod::gvr();
         kinds.sort_stable_by_key(|kind| !is_pods(kind));
+
         for kind in kinds {
             let grace = if is_pods(kind) { self.pod_grace_period_seconds(namespace) } else { 0 };
             match delete_all(pass, &kind.gvr, namespace.name()).await {
@@ -256,6 +263,7 @@ async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value
     if list(pass, &target).await?.is_empty() {
         return Ok(Vec::new());
     }
+
     let options =
         DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
     match pass.client().delete_collection(&target, &options, &ListOptions::default()).await {
@@ -266,7 +274,8 @@ async fn delete_all(pass: &Pass, gvr: &Gvr, namespace: &str) -> Result<Vec<Value
 
 /// Decodes only the metadata that [`RemainingContent`] reads, since a namespace may hold many objects.
 fn deletion_metadata(object: &[u8]) -> Result<Value> {
-    let (metadata, mut kept) = (raw_json::member(object, "metadata"), serde_json::json!({}));
+    let metadata = raw_json::member(object, "metadata");
+    let mut kept = serde_json::json!({});
     for field in ["namespace", "deletionTimestamp", "finalizers"] {
         if let Some(text) = raw_json::member(metadata.unwrap_or_default(), field) {
             kept["metadata"][field] = serde_json::from_slice(text).map_err(Status::internal)?;
@@ -285,6 +294,7 @@ async fn list(pass: &Pass, target: &Target) -> Result<Vec<Value>> {
             Err(status) if status.is_not_found() => return Ok(items),
             Err(status) => return Err(status),
         };
+
         for bytes in &page.items {
             items.push(deletion_metadata(bytes)?);
         }
@@ -321,8 +331,10 @@ impl Controller for NamespaceController {
                 own.add(namespace.key());
             }
         });
+
         // A terminating namespace waits for its last pod to be deleted.
-        let (all, queue) = (self.namespaces.clone(), queue.clone());
+        let all = self.namespaces.clone();
+        let queue = queue.clone();
         let pods = self.pods.subscribe_to_changes(move |event| {
             if let (None, Some(pod)) = (event.new, event.old)
                 && all.get("", pod.namespace()).is_some_and(|namespace| namespace.is_deleting())
@@ -330,6 +342,7 @@ impl Controller for NamespaceController {
                 queue.add_batched(ObjectKey::new("", pod.namespace()));
             }
         });
+
         vec![namespaces, pods]
     }
 
@@ -339,10 +352,12 @@ impl Controller for NamespaceController {
         if !namespace.is_deleting() || finalizers.is_none_or(|list| list.is_empty()) {
             return Ok(Action::Await);
         }
+
         let grace = GRACE_SECONDS - self.seconds_since_deletion(&namespace);
         if grace > 0 {
             return Ok(Action::After(duration::from_seconds(grace)));
         }
+
         let remaining = self.delete_content(pass, &namespace).await;
         let mut changed = (*namespace).clone();
         let status = changed.status.get_or_insert_default();
@@ -357,6 +372,7 @@ impl Controller for NamespaceController {
                 }
             }
         }
+
         if let Some(status) = remaining.combined_error() {
             return Err(status);
         }
@@ -365,6 +381,7 @@ impl Controller for NamespaceController {
             let seconds = remaining.estimate.min(self.seconds_since_deletion(&namespace)) / 2 + 1;
             return Ok(Action::After(duration::from_seconds(seconds)));
         }
+
         if let Some(finalizers) = changed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|name| name != FINALIZER);
         }

@@ -68,6 +68,7 @@ impl Allocations {
         if self.is_exhausted {
             return None;
         }
+
         let count = cidr_count(cluster, length);
         for index in (self.next..count).chain(0..self.next) {
             let cidr = cluster.part(length, index)?;
@@ -76,6 +77,7 @@ impl Allocations {
                 return Some(cidr);
             }
         }
+
         self.is_exhausted = true;
         None
     }
@@ -102,7 +104,8 @@ impl NodeIpam {
     }
 
     fn exhaustion_message(&self) -> String {
-        let (cluster, length) = (self.cluster, self.prefix_length);
+        let cluster = self.cluster;
+        let length = self.prefix_length;
         format!(
             "no pod CIDR is free: --cluster-cidr {cluster} has room for {} nodes with \
              --node-cidr-mask-size {length}. Delete unused Nodes, or use a wider --cluster-cidr",
@@ -143,21 +146,20 @@ impl Controller for NodeIpam {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (allocations, queue) = (self.allocations.clone(), queue.clone());
+        let allocations = self.allocations.clone();
+        let queue = queue.clone();
         // A new subscription counts all Nodes again.
         *allocations.lock() = Allocations::default();
+
         vec![self.nodes.subscribe(move |event| {
             let mut allocations = allocations.lock();
-            event
-                .new
-                .into_iter()
-                .flat_map(|it| pod_cidrs(it))
-                .for_each(|it| allocations.occupy(it));
-            event
-                .old
-                .into_iter()
-                .flat_map(|it| pod_cidrs(it))
-                .for_each(|it| allocations.release(it));
+            for cidr in event.new.into_iter().flat_map(|node| pod_cidrs(node)) {
+                allocations.occupy(cidr);
+            }
+            for cidr in event.old.into_iter().flat_map(|node| pod_cidrs(node)) {
+                allocations.release(cidr);
+            }
+
             if let Some(node) = event.new.filter(|node| needs_cidr(node)) {
                 queue.add(node.key());
             }
@@ -168,11 +170,13 @@ impl Controller for NodeIpam {
         let Some(node) = self.nodes.get_by_key(key).filter(|node| needs_cidr(node)) else {
             return Ok(Action::Await);
         };
+
         let Some(cidr) = self.allocations.lock().next_free(self.cluster, self.prefix_length) else {
             let message = self.exhaustion_message();
             pass.event(&*node, EventType::Warning, "CIDRNotAvailable", message.clone());
             return Err(Status::internal(message));
         };
+
         let cidr = cidr.to_string();
         let body = json!({"spec": {"podCIDR": cidr, "podCIDRs": [cidr]}});
         match pass.apply(Change::merge(&*node, body)).await {

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
 use crate::object::status::Result;
+use crate::object::well_known::taint;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
@@ -22,14 +23,13 @@ use crate::stdx::clock::SharedClock;
 
 /// Condition type, condition status, and the taint key that they imply.
 const CONDITIONS: [(&str, &str, &str); 6] = [
-    ("Ready", "False", "node.kubernetes.io/not-ready"),
-    ("Ready", "Unknown", "node.kubernetes.io/unreachable"),
-    ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure"),
-    ("DiskPressure", "True", "node.kubernetes.io/disk-pressure"),
-    ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
-    ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
+    ("Ready", "False", taint::NOT_READY),
+    ("Ready", "Unknown", taint::UNREACHABLE),
+    ("MemoryPressure", "True", taint::MEMORY_PRESSURE),
+    ("DiskPressure", "True", taint::DISK_PRESSURE),
+    ("PIDPressure", "True", taint::PID_PRESSURE),
+    ("NetworkUnavailable", "True", taint::NETWORK_UNAVAILABLE),
 ];
-const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const EFFECT: &str = "NoSchedule";
 
 /// The controller of condition-based `NoSchedule` taints.
@@ -53,13 +53,15 @@ fn desired_taint_keys(node: &Node) -> Vec<&'static str> {
     };
     let of_conditions = CONDITIONS.iter().filter(|(kind, status, _)| has_condition(kind, status));
     let mut keys: Vec<&str> = of_conditions.map(|(_, _, key)| *key).collect();
+
     // A node that has not yet reported a Ready condition gets the `not-ready` taint.
     if !conditions.iter().any(|one| one.type_ == "Ready") {
-        keys.push(CONDITIONS[0].2);
+        keys.push(taint::NOT_READY);
     }
+
     let spec = node.spec.as_ref();
     if spec.and_then(|spec| spec.unschedulable).unwrap_or(false) {
-        keys.push(UNSCHEDULABLE);
+        keys.push(taint::UNSCHEDULABLE);
     }
     keys
 }
@@ -70,13 +72,15 @@ fn plan(node: &Node, now: Timestamp) -> Option<Vec<Taint>> {
     let wanted = desired_taint_keys(node);
     let is_managed = |taint: &Taint| {
         let known = CONDITIONS.iter().any(|(_, _, key)| *key == taint.key);
-        taint.effect == EFFECT && (known || taint.key == UNSCHEDULABLE)
+        taint.effect == EFFECT && (known || taint.key == taint::UNSCHEDULABLE)
     };
     let keep = |taint: &&Taint| !is_managed(taint) || wanted.contains(&taint.key.as_str());
     let mut taints: Vec<Taint> = present.iter().filter(keep).cloned().collect();
+
     for key in wanted {
         if !taints.iter().any(|taint| taint.key == key && taint.effect == EFFECT) {
-            let (key, effect) = (key.to_owned(), EFFECT.to_owned());
+            let key = key.to_owned();
+            let effect = EFFECT.to_owned();
             taints.push(Taint { key, effect, time_added: Some(Time(now)), value: None });
         }
     }
@@ -145,7 +149,7 @@ mod tests {
         assert_eq!(planned_taint_keys(&node("True", json!([foreign]), false)), None);
         assert_eq!(
             planned_taint_keys(&node("Unknown", json!([]), true)).unwrap(),
-            ["node.kubernetes.io/unreachable", UNSCHEDULABLE]
+            ["node.kubernetes.io/unreachable", taint::UNSCHEDULABLE]
         );
     }
 }

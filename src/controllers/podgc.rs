@@ -17,6 +17,7 @@ use serde_json::json;
 use super::common::pods::{self, is_terminal, node_name};
 use crate::client::{DeleteOptions, PatchKind};
 use crate::object::status::Result;
+use crate::object::well_known::taint;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
@@ -31,9 +32,6 @@ const TERMINATED_PODS_MAX: usize = 12_500;
 const PERIOD: Duration = Duration::from_secs(20);
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
-
-/// The taint with which an administrator declares a node shut down.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// The terminated and the terminating pods, all under "".
 static ENDED: IndexBy<CachedPod> =
@@ -51,7 +49,7 @@ fn is_out_of_service(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().any(|it| it.type_ == "Ready" && it.status == "True");
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    !ready && taints.any(|taint| taint.key == OUT_OF_SERVICE)
+    !ready && taints.any(|taint| taint.key == taint::OUT_OF_SERVICE)
 }
 
 /// Selects the pods to delete. `deleted` names the nodes that have been missing for at least
@@ -75,9 +73,12 @@ fn plan(
             finished.push(pod);
         }
     }
+
     if finished.len() <= threshold {
         return removals;
     }
+
+    // Evicted pods go first, then the oldest.
     finished.sort_by_cached_key(|pod| {
         let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
         (pod.status.reason != "Evicted", created, pod.name().to_owned())
@@ -100,7 +101,8 @@ pub struct PodGc {
 
 impl PodGc {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        let (pods, nodes) = (informers.of::<CachedPod>(), informers.of());
+        let pods = informers.of::<CachedPod>();
+        let nodes = informers.of();
         pods::index_by_node(&pods);
         pods.add_index(&ENDED);
         Self { pods, nodes, clock, missing: Mutex::default() }
@@ -115,6 +117,7 @@ impl PodGc {
             let named = pods::nodes_with_pods(&self.pods).into_iter();
             absent.extend(named.filter(|name| self.nodes.get("", name).is_none()));
         });
+
         let due: Vec<String> = {
             let mut missing = self.missing.lock();
             missing.retain(|name, _| absent.contains(name));
@@ -124,6 +127,7 @@ impl PodGc {
             let due = missing.iter().filter(|(_, since)| now.saturating_sub(**since) >= QUARANTINE);
             due.map(|(name, _)| name.clone()).collect()
         };
+
         let mut deleted = BTreeSet::new();
         for name in due {
             let target = crate::client::Target::object(&Node::gvr(), "", &name);
@@ -149,6 +153,7 @@ impl PodGc {
                 other => other?,
             };
         }
+
         let options = DeleteOptions {
             grace_period_seconds: Some(0),
             uid: Some(pod.uid().to_owned()),
@@ -191,11 +196,13 @@ impl Controller for PodGc {
         let mut pods = self.pods.by_index(&ENDED, "");
         pods.retain(|pod| !deleted.contains(node_name(pod)));
         pods.extend(deleted.iter().flat_map(|node| pods::on_node(&self.pods, node)));
+
         let terminating = pods.iter().filter(|pod| pod.is_deleting());
         let nodes: Vec<_> =
             terminating.filter_map(|pod| self.nodes.get("", node_name(pod))).collect();
         let out_of_service = nodes.iter().filter(|node| is_out_of_service(node));
         let out_of_service = out_of_service.map(|node| node.name().to_owned()).collect();
+
         let mut failure = Ok(());
         for removal in plan(&pods, &deleted, &out_of_service, TERMINATED_PODS_MAX) {
             failure = failure.and(self.remove(pass, &removal, self.clock.now()).await);

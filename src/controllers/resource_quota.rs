@@ -37,14 +37,21 @@ const LIST_RETRY: Duration = Duration::from_secs(30);
 
 type Hard = BTreeMap<String, ApiQuantity>;
 
+/// A quota's last complete usage calculation.
+struct Count {
+    uid: String,
+    hard: Hard,
+    /// A monotonic clock reading.
+    at: Duration,
+}
+
 /// The ResourceQuota controller.
 pub struct ResourceQuotaController {
     quotas: Informer<ResourceQuota>,
     kinds: Kinds,
     clock: SharedClock,
-    /// The uid, hard limits and time of each quota's last usage calculation. It is in memory only, so a
-    /// restart causes one extra calculation.
-    counted: Mutex<HashMap<ObjectKey, (String, Hard, Duration)>>,
+    /// In memory only, so a restart causes one extra calculation.
+    counted: Mutex<HashMap<ObjectKey, Count>>,
 }
 
 fn hard_limits(quota: &ResourceQuota) -> Hard {
@@ -66,8 +73,8 @@ impl ResourceQuotaController {
     fn has_recent_usage_count(&self, key: &ObjectKey, quota: &ResourceQuota) -> bool {
         let counted = self.counted.lock();
         let now = self.clock.monotonic();
-        counted.get(key).is_some_and(|(uid, amounts, at)| {
-            uid == quota.uid() && *amounts == hard_limits(quota) && now.saturating_sub(*at) < PERIOD
+        counted.get(key).is_some_and(|Count { uid, hard, at }| {
+            uid == quota.uid() && *hard == hard_limits(quota) && now.saturating_sub(*at) < PERIOD
         })
     }
 
@@ -83,12 +90,15 @@ impl ResourceQuotaController {
         let names = hard_limits(quota);
         let mut used: Amounts = names.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
         let as_value = quota.to_value();
+
         for ServedKind { gvr, namespaced, deletable, .. } in (self.kinds)() {
-            let (group, resource) = (gvr.group.as_str(), gvr.resource.as_str());
+            let group = gvr.group.as_str();
+            let resource = gvr.resource.as_str();
             let named = names.keys().any(|name| consumes_quota_resource(group, resource, name));
             if !(namespaced && deletable && named) {
                 continue;
             }
+
             let target = Target::all(&gvr, quota.namespace());
             let list = match pass.client().list(&target, &ListOptions::default()).await {
                 Ok(list) => list,
@@ -98,6 +108,7 @@ impl ResourceQuotaController {
                         let resource = gvr.group_resource();
                         tracing::warn!(resource, error = %status, "failed to count quota usage");
                     }
+
                     used.retain(|name, _| !consumes_quota_resource(group, resource, name));
                     let known = before
                         .iter()
@@ -107,6 +118,7 @@ impl ResourceQuotaController {
                     continue;
                 }
             };
+
             for bytes in list.items {
                 tokio::task::coop::consume_budget().await;
                 let object: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
@@ -158,10 +170,12 @@ impl Controller for ResourceQuotaController {
             self.counted.lock().remove(key);
             return Ok(Action::Await);
         };
+
         let limits_current = has_current_limits(&quota);
         if limits_current && self.has_recent_usage_count(key, &quota) {
             return Ok(Action::Await);
         }
+
         let before = quota.status.as_ref().and_then(|status| status.used.as_ref());
         let before: Amounts = before
             .into_iter()
@@ -171,17 +185,24 @@ impl Controller for ResourceQuotaController {
             })
             .collect();
         let (used, complete) = self.compute_usage(pass, &quota, &before).await?;
+
         if limits_current && before == used {
             if !complete {
                 return Ok(Action::After(LIST_RETRY));
             }
-            let entry = (quota.uid().to_owned(), hard_limits(&quota), self.clock.monotonic());
-            self.counted.lock().insert(key.clone(), entry);
+            let count = Count {
+                uid: quota.uid().to_owned(),
+                hard: hard_limits(&quota),
+                at: self.clock.monotonic(),
+            };
+            self.counted.lock().insert(key.clone(), count);
             return Ok(Action::Await);
         }
+
         let used = used.into_iter().map(|(name, amount)| (name, ApiQuantity(amount.to_string())));
         let status =
             ResourceQuotaStatus { hard: Some(hard_limits(&quota)), used: Some(used.collect()) };
+
         // The update carries the cached resourceVersion, so it conflicts if the API server has changed
         // `status.used` since then.
         let changed = ResourceQuota { status: Some(status), ..(*quota).clone() };

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 
 use super::common::handlers;
 use crate::object::status::Result;
+use crate::object::well_known::annotation;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -63,16 +64,17 @@ pub fn root_ca(informers: &Informers, certificate: String) -> PerNamespaceObject
         wanted: Box::new(move |namespace, present| {
             let data = std::collections::BTreeMap::from([("ca.crt".into(), certificate.clone())]);
             let described = present.is_some_and(|map| {
-                map.annotation("kubernetes.io/description") == Some(ROOT_CA_DESCRIPTION)
+                map.annotation(annotation::DESCRIPTION) == Some(ROOT_CA_DESCRIPTION)
             });
             if described && present.is_some_and(|map| map.data.as_ref() == Some(&data)) {
                 return None;
             }
+
             let mut map = present.cloned().unwrap_or_default();
             map.metadata.namespace = Some(namespace.to_owned());
             map.metadata.name = Some(ROOT_CA.to_owned());
             let annotations = map.metadata.annotations.get_or_insert_default();
-            annotations.insert("kubernetes.io/description".into(), ROOT_CA_DESCRIPTION.into());
+            annotations.insert(annotation::DESCRIPTION.into(), ROOT_CA_DESCRIPTION.into());
             map.data = Some(data);
             Some(map)
         }),
@@ -95,7 +97,8 @@ impl<T: Object> Controller for PerNamespaceObject<T> {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let namespaces = handlers::enqueue_self(&self.namespaces, queue);
-        let (queue, name) = (queue.clone(), self.object);
+        let queue = queue.clone();
+        let name = self.object;
         let objects = self.objects.subscribe(move |event| {
             if let Some(object) = event.newest().filter(|object| object.name() == name) {
                 queue.add(ObjectKey::new("", object.namespace()));
@@ -109,10 +112,12 @@ impl<T: Object> Controller for PerNamespaceObject<T> {
         if live.is_none() {
             return Ok(Action::Await);
         }
+
         let present = self.objects.get(&key.name, self.object);
         let Some(wanted) = (self.wanted)(&key.name, present.as_deref()) else {
             return Ok(Action::Await);
         };
+
         let change = match present {
             Some(_) => Change::update(&wanted),
             None => Change::create(&wanted),

@@ -59,6 +59,7 @@ impl ServiceCidrController {
         let mut addresses = list.items.iter().filter_map(|item| {
             meta::name(&serde_json::from_slice::<Value>(item).ok()?).parse::<IpAddr>().ok()
         });
+
         let all = self.cidrs.list("");
         Ok(addresses.any(|address| {
             contains(cidr, address)
@@ -98,6 +99,7 @@ fn set_readiness(cidr: &ServiceCIDR, readiness: Readiness, now: Timestamp) -> Op
     if conditions.iter().any(is_current) {
         return None;
     }
+
     conditions.retain(|it| it.type_ != "Ready");
     conditions.push(Condition {
         type_: "Ready".to_owned(),
@@ -129,12 +131,15 @@ impl Controller for ServiceCidrController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (cidrs, cidr_queue) = (self.cidrs.clone(), queue.clone());
+        let cidrs = self.cidrs.clone();
+        let cidr_queue = queue.clone();
         // A new ServiceCIDR may take over the addresses of a deleted one.
         let on_cidr = self.cidrs.subscribe(move |_| {
             cidrs.keys().into_iter().for_each(|key| cidr_queue.add(key));
         });
-        let (cidrs, queue) = (self.cidrs.clone(), queue.clone());
+
+        let cidrs = self.cidrs.clone();
+        let queue = queue.clone();
         let on_service = self.services.subscribe(move |event| {
             let kept = cluster_ips(event.new);
             let released = cluster_ips(event.old).iter().filter(|it| !kept.contains(it));
@@ -144,6 +149,7 @@ impl Controller for ServiceCidrController {
                 waiting.for_each(|cidr| queue.add(cidr.key()));
             }
         });
+
         vec![on_cidr, on_service]
     }
 
@@ -161,6 +167,7 @@ impl Controller for ServiceCidrController {
                 set_finalizer(&cidr, false)
             }
         };
+
         pass.apply_all(change).await?;
         Ok(Action::Await)
     }

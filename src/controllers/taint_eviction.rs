@@ -25,20 +25,37 @@ use crate::stdx::clock::SharedClock;
 
 const EFFECT: &str = "NoExecute";
 
+/// Measures how long a pod has been on a tainted node.
+struct Timer {
+    uid: String,
+    started: Duration,
+}
+
 /// The taint eviction controller.
 pub struct TaintEviction {
     nodes: Informer<Node>,
     pods: Informer<CachedPod>,
     clock: SharedClock,
-    /// The uid of each pod with a running toleration timer, and the timer's start.
-    timers: Mutex<HashMap<ObjectKey, (String, Duration)>>,
+    timers: Mutex<HashMap<ObjectKey, Timer>>,
 }
 
 impl TaintEviction {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        let (nodes, pods) = (informers.of(), informers.of());
+        let nodes = informers.of();
+        let pods = informers.of();
         pods::index_by_node(&pods);
         Self { nodes, pods, clock, timers: Mutex::default() }
+    }
+
+    /// When the pod's timer started. A pod that has none, or that has been recreated, gets one now.
+    fn timer_start(&self, key: &ObjectKey, pod: &CachedPod, now: Duration) -> Duration {
+        let new_timer = || Timer { uid: pod.uid().to_owned(), started: now };
+        let mut timers = self.timers.lock();
+        let timer = timers.entry(key.clone()).or_insert_with(new_timer);
+        if timer.uid != pod.uid() {
+            *timer = new_timer();
+        }
+        timer.started
     }
 
     fn node_taints(&self, pod: &CachedPod) -> Vec<Taint> {
@@ -85,7 +102,8 @@ impl Controller for TaintEviction {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (pods, of_nodes) = (self.pods.clone(), queue.clone());
+        let pods = self.pods.clone();
+        let of_nodes = queue.clone();
         let nodes = self.nodes.subscribe(move |event| {
             let taints = |node: Option<&Arc<Node>>| -> Vec<Taint> {
                 node.map(|node| no_execute_taints(node).cloned().collect()).unwrap_or_default()
@@ -98,7 +116,9 @@ impl Controller for TaintEviction {
                 of_nodes.add(pod.key());
             }
         });
-        let (all, queue) = (self.nodes.clone(), queue.clone());
+
+        let all = self.nodes.clone();
+        let queue = queue.clone();
         let pods = self.pods.subscribe_to_changes(move |event| {
             let Some(pod) = event.newest() else { return };
             let node = all.get("", pods::node_name(pod));
@@ -106,6 +126,7 @@ impl Controller for TaintEviction {
                 queue.add(pod.key());
             }
         });
+
         vec![nodes, pods]
     }
 
@@ -114,6 +135,7 @@ impl Controller for TaintEviction {
             self.timers.lock().remove(key);
             return Ok(Action::Await);
         };
+
         let taints = self.node_taints(&pod);
         let tolerations = pod.shared().spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
         let Some(toleration_time) = toleration_time(&taints, tolerations.unwrap_or_default())
@@ -124,19 +146,14 @@ impl Controller for TaintEviction {
             }
             return Ok(Action::Await);
         };
+
         let now = self.clock.monotonic();
-        let since = {
-            let mut timers = self.timers.lock();
-            let entry = timers.entry(key.clone()).or_insert_with(|| (pod.uid().to_owned(), now));
-            if entry.0 != pod.uid() {
-                *entry = (pod.uid().to_owned(), now);
-            }
-            entry.1
-        };
+        let since = self.timer_start(key, &pod, now);
         let left = (since + toleration_time).saturating_sub(now);
         if !left.is_zero() {
             return Ok(Action::After(left));
         }
+
         let message = format!("Marking for deletion Pod {key}");
         pass.event(&*pod, EventType::Normal, "TaintManagerEviction", message);
         let why = "Taint manager: deleting due to NoExecute taint";
@@ -146,6 +163,7 @@ impl Controller for TaintEviction {
             Err(status) if !status.is_not_found() => return Err(status),
             _ => {}
         }
+
         pass.apply(Change::delete(&*pod)).await?;
         self.timers.lock().remove(key);
         Ok(Action::Await)

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Secret;
 
 use crate::object::status::Result;
 use crate::object::time;
+use crate::object::well_known::secret_type;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
@@ -17,7 +18,7 @@ use crate::stdx::clock::SharedClock;
 
 /// The namespace of bootstrap token Secrets.
 pub(super) const NAMESPACE: &str = "kube-system";
-pub(super) const TYPE: &str = "bootstrap.kubernetes.io/token";
+pub(super) const TYPE: &str = secret_type::BOOTSTRAP_TOKEN;
 
 /// The token cleaner controller.
 pub struct TokenCleaner {
@@ -69,11 +70,13 @@ impl Controller for TokenCleaner {
         let Some(expiration) = expiration(&token).filter(|_| !token.is_deleting()) else {
             return Ok(Action::Await);
         };
+
         let left = expiration.duration_since(self.clock.now());
         if left.is_positive() {
             let left = Duration::from_secs(left.as_secs().unsigned_abs() + 1);
             return Ok(Action::After(left));
         }
+
         pass.apply(Change::delete(&*token)).await?;
         Ok(Action::Await)
     }

@@ -15,6 +15,7 @@ use super::ControllerContext;
 use crate::client::Target;
 use crate::object::secret_token::{SECRET_TYPE, SecretTokenClaims};
 use crate::object::status::{Result, Status};
+use crate::object::well_known::annotation;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{self, Action, Controller};
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
@@ -24,7 +25,6 @@ use crate::stdx::tasks::Tasks;
 /// Upstream runs this controller as the controller manager itself, since service accounts depend on it.
 const USER: &str = "system:kube-controller-manager";
 const NAME: &str = "serviceaccount-token";
-const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
 static BY_ACCOUNT: IndexBy<Secret> =
@@ -53,7 +53,7 @@ struct TokenSecrets {
 }
 
 fn account_name(secret: &Secret) -> &str {
-    secret.annotation(ACCOUNT_NAME).unwrap_or("")
+    secret.annotation(annotation::SERVICE_ACCOUNT_NAME).unwrap_or("")
 }
 
 /// Returns whether a Secret is for this account, and not for an earlier one of the same name.
@@ -251,7 +251,7 @@ mod tests {
     async fn a_secret_is_filled_once_and_ends_with_its_account() {
         let tasks = Tasks::new();
         let server = start_controller(&tasks);
-        put_secret(&server, json!({ACCOUNT_NAME: "robot"})).await;
+        put_secret(&server, json!({annotation::SERVICE_ACCOUNT_NAME: "robot"})).await;
 
         let secret = Secret::from_value(server.all(&Secret::gvr()).remove(0)).unwrap();
         assert_eq!(secret.annotation(ACCOUNT_UID), Some("u1"));
@@ -274,9 +274,10 @@ mod tests {
         let tasks = Tasks::new();
         let server = start_controller(&tasks);
 
-        for annotations in
-            [json!({ACCOUNT_NAME: "nobody"}), json!({ACCOUNT_NAME: "robot", ACCOUNT_UID: "u0"})]
-        {
+        for annotations in [
+            json!({annotation::SERVICE_ACCOUNT_NAME: "nobody"}),
+            json!({annotation::SERVICE_ACCOUNT_NAME: "robot", ACCOUNT_UID: "u0"}),
+        ] {
             put_secret(&server, annotations).await;
             assert!(server.all(&Secret::gvr()).is_empty());
         }
@@ -287,7 +288,7 @@ mod tests {
     async fn an_account_stops_listing_a_deleted_secret() {
         let tasks = Tasks::new();
         let server = start_controller(&tasks);
-        put_secret(&server, json!({ACCOUNT_NAME: "robot"})).await;
+        put_secret(&server, json!({annotation::SERVICE_ACCOUNT_NAME: "robot"})).await;
 
         delete::<Secret>(&server, "token").await;
         assert_eq!(server.all(&ServiceAccount::gvr())[0]["secrets"], json!([{"name": "other"}]));

@@ -122,10 +122,12 @@ impl History {
         let lowest =
             recent(&self.recommendations, now, up.unwrap_or(0)).fold(recommended, i32::min);
         let highest = recent(&self.recommendations, now, down).fold(recommended, i32::max);
+
         if self.recommendations.back().is_some_and(|(_, last)| *last == recommended) {
             self.recommendations.pop_back();
         }
         append(&mut self.recommendations, now, recommended);
+
         if spec.behavior.is_some() { current.clamp(lowest, highest) } else { highest }
     }
 
@@ -137,13 +139,15 @@ impl History {
         desired: i32,
         now: Duration,
     ) -> (i32, Limit) {
-        let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+        let min = spec.min_replicas.unwrap_or(1);
+        let max = spec.max_replicas;
         let [up, down] = rules(spec);
         let highest = match up {
             Some(rules) => current.saturating_add(self.allowed_change(rules, current, 1, now)),
             None => current.saturating_mul(2).max(4),
         };
         let lowest = down.map_or(0, |rules| current - self.allowed_change(rules, current, -1, now));
+
         if desired > highest && highest < max {
             (highest, Limit::ScaleUpRate)
         } else if desired > max {
@@ -177,6 +181,7 @@ impl History {
             };
             per_period - direction * changed
         });
+
         let allowed = match rules.select_policy.as_deref() {
             Some("Disabled") => None,
             Some("Min") => allowed.min(),

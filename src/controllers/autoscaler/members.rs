@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use k8s_openapi::api::autoscaling::v2::MetricSpec;
 
+use super::error::MetricError;
 use super::metrics::{MetricsReader, Reading};
 use crate::client::member_clients::MemberClients;
 use crate::client::{ListOptions, SharedClient, Target};
@@ -20,7 +21,7 @@ const CONCURRENT_MEMBERS_MAX: usize = 8;
 /// A target's pods, and the reading of each of its metrics.
 pub(super) struct Sample {
     pub pods: Vec<Arc<CachedPod>>,
-    pub readings: Vec<Result<Reading, String>>,
+    pub readings: Vec<Result<Reading, MetricError>>,
 }
 
 impl Sample {
@@ -48,6 +49,7 @@ pub(super) async fn add_members(
 ) -> f64 {
     let wanted = workload["spec"]["replicas"].as_i64().unwrap_or(1);
     let placed = HubCopy::of(workload).unwrap_or_default();
+
     let mut reads = Vec::new();
     for (cluster, share) in &placed.members {
         if let (Some(client), Some(share)) = (members.get(cluster), share.as_i64()) {
@@ -57,6 +59,7 @@ pub(super) async fn add_members(
             });
         }
     }
+
     let mut sampled = placed.spec["replicas"].as_i64().unwrap_or(0);
     let mut reads = futures::stream::iter(reads).buffer_unordered(CONCURRENT_MEMBERS_MAX);
     while let Some(read) = reads.next().await {
@@ -65,6 +68,7 @@ pub(super) async fn add_members(
             sample.add(member);
         }
     }
+
     if sampled > 0 { wanted as f64 / sampled as f64 } else { 1.0 }
 }
 
@@ -78,6 +82,7 @@ async fn read_member(
     let options =
         ListOptions { label_selector: hub.pod_selector.to_owned(), ..ListOptions::default() };
     let list = client.list(&Target::all(&CachedPod::gvr(), hub.namespace), &options).await.ok()?;
+
     let mut sample = Sample { pods: Vec::new(), readings: Vec::new() };
     for bytes in &list.items {
         let mut pod: Value = serde_json::from_slice(bytes).ok()?;
@@ -86,10 +91,11 @@ async fn read_member(
         sample.pods.push(Arc::new(CachedPod::from_value(pod).ok()?));
         tokio::task::coop::consume_budget().await;
     }
+
     let reader = MetricsReader { client, ..*hub };
     for metric in metrics {
         let reading = match metric.object.is_some() || metric.external.is_some() {
-            true => Err(String::new()),
+            true => Err(MetricError::HubOnly),
             false => reader.read(metric).await,
         };
         sample.readings.push(match reading {
@@ -139,7 +145,7 @@ mod tests {
             let placed = json!({"members": {"a": 1, "b": 1, "lost": lost}}).to_string();
             let workload = json!({"spec": {"replicas": replicas},
                 "metadata": {"annotations": {HUB_COPY: placed}}});
-            let mut sample = Sample { pods: Vec::new(), readings: vec![Err("none".to_owned())] };
+            let mut sample = Sample { pods: Vec::new(), readings: vec![Err(MetricError::NoPods)] };
             assert_eq!(
                 add_members(&mut sample, &workload, &metrics, &reader, &members).await,
                 weight

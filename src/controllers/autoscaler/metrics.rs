@@ -6,11 +6,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, ObjectMetricSource};
+use k8s_openapi::api::autoscaling::v2::{
+    CrossVersionObjectReference, MetricIdentifier, MetricSpec, ObjectMetricSource,
+};
 
-use super::find_kind;
+use super::error::{FetchError, MetricError, UnknownKind};
 use crate::client::{ListOptions, SharedClient, Target};
-use crate::controllers::Kinds;
+use crate::controllers::{Kinds, ServedKind};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::status::Status;
@@ -45,6 +47,17 @@ pub(super) struct MetricsReader<'a> {
     pub pod_selector: &'a str,
 }
 
+/// Returns the served kind that an object reference names. Its version is ignored, as upstream does.
+pub(super) fn find_kind(
+    kinds: &Kinds,
+    reference: &CrossVersionObjectReference,
+) -> Result<ServedKind, UnknownKind> {
+    let api_version = reference.api_version.as_deref().unwrap_or("");
+    let group = api_version.split_once('/').map_or("", |(group, _)| group);
+    let found = kinds().into_iter().find(|it| it.gvr.group == group && it.kind == reference.kind);
+    found.ok_or_else(|| UnknownKind { kind: reference.kind.clone(), group: group.to_owned() })
+}
+
 /// Whether a request failed because its path is not served, as opposed to a missing object or metric.
 pub(super) fn is_unknown_path(status: &Status) -> bool {
     status.is_not_found() && status.message == Status::no_such_path().message
@@ -59,10 +72,13 @@ fn millis_at(value: &Value, path: &[&str]) -> Option<i64> {
 }
 
 /// Formats a metric's selector, which the API does not validate.
-fn selector_text(metric: &MetricIdentifier) -> Result<String, String> {
+fn selector_text(metric: &MetricIdentifier) -> Result<String, FetchError> {
     let Some(selector) = &metric.selector else { return Ok(String::new()) };
     let selector = serde_json::to_value(selector).unwrap_or_default();
-    Ok(Selector::from_label_selector(&selector)?.to_string())
+    match Selector::from_label_selector(&selector) {
+        Ok(selector) => Ok(selector.to_string()),
+        Err(reason) => Err(FetchError::InvalidSelector { reason }),
+    }
 }
 
 /// Returns the usage in a PodMetrics of one container, or else of all. A missing container gives `None`.
@@ -71,6 +87,7 @@ fn pod_usage(item: &Value, resource: &str, container: Option<&str>) -> Option<Po
     let selected = containers.filter(|one| container.is_none_or(|name| one["name"] == name));
     let usages: Option<Vec<i64>> =
         selected.map(|one| millis_at(one, &["usage", resource])).collect();
+
     let measured_at = time::parse(meta::text(item, &["timestamp"]))?;
     let window = duration::parse(meta::text(item, &["window"])).unwrap_or(Duration::ZERO);
     Some(PodValue {
@@ -80,71 +97,89 @@ fn pod_usage(item: &Value, resource: &str, container: Option<&str>) -> Option<Po
 }
 
 /// Returns the object name and the value of each item of a custom or external metric list.
-fn list_values(api: &str, list: Result<Value, Status>) -> Result<Vec<(String, i64)>, String> {
-    let list = list.map_err(|status| {
-        let reason = match is_unknown_path(&status) {
-            true => "it is not served: enable monitoring, or install a metrics adapter",
-            false => status.message.as_str(),
-        };
-        format!("unable to fetch metrics from {api} metrics API: {reason}")
+fn list_values(
+    api: &'static str,
+    list: Result<Value, Status>,
+) -> Result<Vec<(String, i64)>, FetchError> {
+    let list = list.map_err(|status| match is_unknown_path(&status) {
+        true => FetchError::NotServed { api },
+        false => FetchError::Request { api, source: Box::new(status) },
     })?;
+
     let mut values = Vec::new();
     for item in list["items"].as_array().into_iter().flatten() {
-        let millis = millis_at(item, &["value"])
-            .ok_or_else(|| format!("the {api} metrics API returned an invalid value"))?;
+        let millis = millis_at(item, &["value"]).ok_or(FetchError::InvalidValue { api })?;
         values.push((meta::text(item, &["describedObject", "name"]).to_owned(), millis));
     }
+
     match values.is_empty() {
-        true => Err(format!("no metrics returned from {api} metrics API")),
+        true => Err(FetchError::Empty { api }),
         false => Ok(values),
     }
 }
 
 impl MetricsReader<'_> {
-    /// Reads one metric. An error has upstream's wording.
-    pub(super) async fn read(&self, spec: &MetricSpec) -> Result<Reading, String> {
-        if let Some(source) = &spec.resource {
-            self.read_resource(&source.name, None).await
-        } else if let Some(source) = &spec.container_resource {
-            self.read_resource(&source.name, Some(&source.container)).await
-        } else if let Some(source) = &spec.pods {
-            let name = &source.metric.name;
-            let reading = self.read_pods(&source.metric).await;
-            reading.map_err(|error| format!("unable to get metric {name}: {error}"))
-        } else if let Some(source) = &spec.object {
-            let (name, object) = (&source.metric.name, &source.described_object);
-            self.read_object(source).await.map_err(|error| {
-                let object = format!("{} {}/{}", object.kind, self.namespace, object.name);
-                format!("unable to get metric {name} on {object}: {error}")
-            })
-        } else if let Some(source) = &spec.external {
-            let name = format!("{}/{}", self.namespace, source.metric.name);
-            let reading = self.read_external(&source.metric).await;
-            reading.map_err(|error| format!("unable to get external metric {name}: {error}"))
-        } else {
-            Err(format!("unknown metric source type {:?}", spec.type_))
+    /// Reads one metric.
+    pub(super) async fn read(&self, spec: &MetricSpec) -> Result<Reading, MetricError> {
+        if let Some(resource) = &spec.resource {
+            let reading = self.read_resource(&resource.name, None).await;
+            return reading.map_err(|source| MetricError::FetchResource {
+                resource: resource.name.clone(),
+                source,
+            });
         }
+
+        if let Some(resource) = &spec.container_resource {
+            let reading = self.read_resource(&resource.name, Some(&resource.container)).await;
+            return reading.map_err(|source| MetricError::FetchResource {
+                resource: resource.name.clone(),
+                source,
+            });
+        }
+
+        if let Some(pods) = &spec.pods {
+            let reading = self.read_pods(&pods.metric).await;
+            return reading.map_err(|source| MetricError::FetchPods {
+                metric: pods.metric.name.clone(),
+                source,
+            });
+        }
+
+        if let Some(object) = &spec.object {
+            let described = &object.described_object;
+            return self.read_object(object).await.map_err(|source| MetricError::FetchObject {
+                metric: object.metric.name.clone(),
+                object: format!("{} {}/{}", described.kind, self.namespace, described.name),
+                source,
+            });
+        }
+
+        if let Some(external) = &spec.external {
+            let metric = format!("{}/{}", self.namespace, external.metric.name);
+            let reading = self.read_external(&external.metric).await;
+            return reading.map_err(|source| MetricError::FetchExternal { metric, source });
+        }
+
+        Err(MetricError::UnknownType { type_: spec.type_.clone() })
     }
 
     async fn read_resource(
         &self,
         resource: &str,
         container: Option<&str>,
-    ) -> Result<Reading, String> {
-        let failed =
-            |error: &str| format!("unable to get metrics for resource {resource}: {error}");
+    ) -> Result<Reading, FetchError> {
+        let api = "resource";
         let target = Target::all(&Gvr::new("metrics.k8s.io", "v1beta1", "pods"), self.namespace);
         let options =
             ListOptions { label_selector: self.pod_selector.to_owned(), ..ListOptions::default() };
-        let list = self.client.list(&target, &options).await.map_err(|status| {
-            failed(&format!(
-                "unable to fetch metrics from resource metrics API: {}",
-                status.message
-            ))
-        })?;
+        let list = self.client.list(&target, &options).await;
+
+        let list = list.map_err(|status| FetchError::Request { api, source: Box::new(status) })?;
+
         if list.items.is_empty() {
-            return Err(failed("no metrics returned from resource metrics API"));
+            return Err(FetchError::Empty { api });
         }
+
         let values = list.items.iter().filter_map(|bytes| {
             let item: Value = serde_json::from_slice(bytes).ok()?;
             Some((meta::name(&item).to_owned(), pod_usage(&item, resource, container)?))
@@ -152,27 +187,26 @@ impl MetricsReader<'_> {
         Ok(Reading::PerPod(values.collect()))
     }
 
-    async fn read_pods(&self, metric: &MetricIdentifier) -> Result<Reading, String> {
+    async fn read_pods(&self, metric: &MetricIdentifier) -> Result<Reading, FetchError> {
         let values =
             self.get_custom(["pods", "*", &metric.name], self.pod_selector, metric).await?;
         let value = |(pod, millis)| (pod, PodValue { millis, ..PodValue::default() });
         Ok(Reading::PerPod(values.into_iter().map(value).collect()))
     }
 
-    async fn read_object(&self, source: &ObjectMetricSource) -> Result<Reading, String> {
-        let (metric, object) = (&source.metric, &source.described_object);
+    async fn read_object(&self, source: &ObjectMetricSource) -> Result<Reading, FetchError> {
+        let metric = &source.metric;
+        let object = &source.described_object;
         let resource = find_kind(self.kinds, object)?.gvr.group_resource();
         let path = match resource.as_str() {
             // The name is ignored, so that an autoscaler cannot read another namespace's metrics.
             "namespaces" => ["metrics", metric.name.as_str(), ""],
             resource => [resource, object.name.as_str(), metric.name.as_str()],
         };
+
         match self.get_custom(path, "", metric).await?.as_slice() {
             [(_, millis)] => Ok(Reading::Total(*millis)),
-            many => Err(format!(
-                "the custom metrics API server returned {} results when we asked for exactly one",
-                many.len()
-            )),
+            many => Err(FetchError::Ambiguous { count: many.len() }),
         }
     }
 
@@ -182,7 +216,7 @@ impl MetricsReader<'_> {
         [resource, name, subresource]: [&str; 3],
         object_selector: &str,
         metric: &MetricIdentifier,
-    ) -> Result<Vec<(String, i64)>, String> {
+    ) -> Result<Vec<(String, i64)>, FetchError> {
         let metric_selector = selector_text(metric)?;
         let parameters =
             [("labelSelector", object_selector), ("metricLabelSelector", metric_selector.as_str())];
@@ -190,6 +224,7 @@ impl MetricsReader<'_> {
             let gvr = Gvr::new(CUSTOM_GROUP, version, resource);
             Target::object(&gvr, self.namespace, name).sub(subresource)
         };
+
         let mut list = self.client.get_with_parameters(&target("v1beta2"), &parameters).await;
         if list.as_ref().is_err_and(is_unknown_path) {
             list = self.client.get_with_parameters(&target("v1beta1"), &parameters).await;
@@ -197,9 +232,10 @@ impl MetricsReader<'_> {
         list_values("custom", list)
     }
 
-    async fn read_external(&self, metric: &MetricIdentifier) -> Result<Reading, String> {
+    async fn read_external(&self, metric: &MetricIdentifier) -> Result<Reading, FetchError> {
         let gvr = Gvr::new(EXTERNAL_GROUP, "v1beta1", &metric.name);
-        let (target, selector) = (Target::all(&gvr, self.namespace), selector_text(metric)?);
+        let target = Target::all(&gvr, self.namespace);
+        let selector = selector_text(metric)?;
         let parameters = [("labelSelector", selector.as_str())];
         let list = self.client.get_with_parameters(&target, &parameters).await;
         let values = list_values("external", list)?;

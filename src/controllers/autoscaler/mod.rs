@@ -6,6 +6,7 @@
 //! not scale down before a whole stabilization window has passed.
 
 mod behavior;
+mod error;
 mod members;
 mod metrics;
 mod plan;
@@ -23,7 +24,7 @@ use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalP
 use k8s_openapi::api::core::v1::ReplicationController;
 use parking_lot::Mutex;
 
-use super::{Kinds, ServedKind};
+use super::Kinds;
 use crate::client::Target;
 use crate::client::member_clients::MemberClients;
 use crate::object::federation::workload::HUB_COPY;
@@ -38,7 +39,8 @@ use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use behavior::History;
-use metrics::MetricsReader;
+use error::ScaleError;
+use metrics::{MetricsReader, find_kind};
 use plan::{Report, Rescale};
 use replicas::Workload;
 
@@ -70,14 +72,6 @@ struct AutoscalerState {
     history: History,
 }
 
-/// Returns the served kind that an object reference names. Its version is ignored, as upstream does.
-fn find_kind(kinds: &Kinds, reference: &CrossVersionObjectReference) -> Result<ServedKind, String> {
-    let api_version = reference.api_version.as_deref().unwrap_or("");
-    let group = api_version.split_once('/').map_or("", |(group, _)| group);
-    let found = kinds().into_iter().find(|it| it.gvr.group == group && it.kind == reference.kind);
-    found.ok_or_else(|| format!("no matches for kind {:?} in group {group:?}", reference.kind))
-}
-
 /// Returns `spec.replicas` or `status.replicas` of a Scale.
 fn replicas_in(scale: &Value, section: &str) -> i32 {
     let replicas = meta::at(scale, &[section, "replicas"]).and_then(Value::as_i64);
@@ -87,8 +81,10 @@ fn replicas_in(scale: &Value, section: &str) -> i32 {
 impl AutoscalerController {
     /// Creates the controller. `kinds` provides API discovery, to find the scale subresource of any kind.
     pub(super) fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
-        let (autoscalers, pods) = (informers.of(), informers.of());
-        let (members, informers) = (informers.member_clients(), informers.clone());
+        let autoscalers = informers.of();
+        let pods = informers.of();
+        let members = informers.member_clients();
+        let informers = informers.clone();
         Self { autoscalers, pods, informers, members, kinds, clock, states: Mutex::default() }
     }
 
@@ -105,6 +101,7 @@ impl AutoscalerController {
             selector: None,
             history: History::default(),
         };
+
         let mut states = self.states.lock();
         let state = states.entry(autoscaler.key()).or_insert_with(new);
         if state.uid != autoscaler.uid() || state.target != *target {
@@ -117,22 +114,22 @@ impl AutoscalerController {
         &self,
         pass: &Pass,
         autoscaler: &HorizontalPodAutoscaler,
-    ) -> Result<(Target, Value), String> {
+    ) -> Result<(Target, Value), ScaleError> {
         let reference = &autoscaler.spec.scale_target_ref;
         let kind = find_kind(&self.kinds, reference)?;
         // An autoscaler must not reach beyond its namespace.
         if !kind.namespaced {
-            return Err(format!("{} is not namespaced", kind.gvr.group_resource()));
+            return Err(ScaleError::NotNamespaced { resource: kind.gvr.group_resource() });
         }
+
         let target =
             Target::object(&kind.gvr, autoscaler.namespace(), &reference.name).sub("scale");
         match pass.client().get(&target).await {
             Ok(scale) => Ok((target, scale)),
-            Err(status) if metrics::is_unknown_path(&status) => Err(format!(
-                "{} does not implement the scale subresource",
-                kind.gvr.group_resource()
-            )),
-            Err(status) => Err(status.message),
+            Err(status) if metrics::is_unknown_path(&status) => {
+                Err(ScaleError::NoSubresource { resource: kind.gvr.group_resource() })
+            }
+            Err(status) => Err(ScaleError::Request(status)),
         }
     }
 
@@ -147,6 +144,7 @@ impl AutoscalerController {
         let parsed = Selector::parse(text);
         let usable = parsed.clone().ok().filter(|_| !text.is_empty());
         self.with_state(autoscaler, |state| state.selector = usable);
+
         let selector = match parsed {
             Ok(_) if text.is_empty() => {
                 report.warn("SelectorRequired", "selector is required");
@@ -163,6 +161,7 @@ impl AutoscalerController {
                 return None;
             }
         };
+
         let pods = self.pods.select(autoscaler.namespace(), &selector);
         let controlling = self.autoscalers_controlling(autoscaler.namespace(), &pods);
         if controlling.len() > 1 {
@@ -172,6 +171,7 @@ impl AutoscalerController {
             report.deactivate("AmbiguousSelector", &message);
             return None;
         }
+
         Some((text.to_owned(), pods))
     }
 
@@ -194,6 +194,7 @@ impl AutoscalerController {
             let object = informers.of::<T>().get_by_key(key)?;
             object.annotation(HUB_COPY).map(|_| object.to_value())
         }
+
         let target = &autoscaler.spec.scale_target_ref;
         let find = match (target.api_version.as_deref()?, target.kind.as_str()) {
             ("apps/v1", "Deployment") => find::<Deployment>,
@@ -226,17 +227,20 @@ impl AutoscalerController {
             namespace: autoscaler.namespace(),
             pod_selector: &selector,
         };
+
         let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
         let mut sample = members::Sample { pods, readings: Vec::new() };
         for metric in metrics {
             sample.readings.push(reader.read(metric).await);
         }
+
         let pod_weight = match self.propagated_target(autoscaler) {
             Some(target) => {
                 members::add_members(&mut sample, &target, metrics, &reader, &self.members).await
             }
             None => 1.0,
         };
+
         let members::Sample { pods, readings } = sample;
         let workload = Workload {
             desired_replicas: replicas_in(scale, "spec"),
@@ -247,9 +251,11 @@ impl AutoscalerController {
             now: self.clock.now(),
         };
         let proposal = plan::propose(&autoscaler.spec, &workload, readings, report)?;
+
         let now = self.clock.monotonic();
         self.with_state(autoscaler, |state| {
-            let (spec, current) = (&autoscaler.spec, workload.desired_replicas);
+            let spec = &autoscaler.spec;
+            let current = workload.desired_replicas;
             plan::normalize(spec, current, &proposal, &mut state.history, now, report)
         })
     }
@@ -266,13 +272,16 @@ impl AutoscalerController {
             Ok(found) => found,
             Err(error) => {
                 self.with_state(autoscaler, |state| state.selector = None);
-                report.failed_get_scale(&error);
+                report.failed_get_scale(&error.to_string());
                 return Ok(());
             }
         };
-        let (current, now) = (replicas_in(&scale, "spec"), self.clock.monotonic());
+
+        let current = replicas_in(&scale, "spec");
+        let now = self.clock.monotonic();
         report.found_scale(current);
         self.with_state(autoscaler, |state| state.history.start_with(current, now));
+
         let rescale = if current == 0 {
             report.disable_at_zero();
             None
@@ -282,9 +291,11 @@ impl AutoscalerController {
             self.decide_from_metrics(pass, autoscaler, &scale, report).await
         };
         let Some(rescale) = rescale else { return Ok(()) };
+
         match write_scale(pass, target, current, rescale.replicas).await {
             Ok(()) => {
-                let (change, now) = (rescale.replicas - current, self.clock.monotonic());
+                let change = rescale.replicas - current;
+                let now = self.clock.monotonic();
                 self.with_state(autoscaler, |state| state.history.record_change(change, now));
                 report.rescaled(&rescale);
                 let Rescale { replicas, reason } = &rescale;
@@ -306,12 +317,14 @@ impl AutoscalerController {
         for (kind, reason, message) in events {
             pass.event(autoscaler, kind, reason, message);
         }
+
         // The object may have been edited while the metrics were read.
         let latest = self.autoscalers.get_by_key(&autoscaler.key());
         let Some(latest) = latest.filter(|latest| latest.uid() == autoscaler.uid()) else { return };
         if latest.status.as_ref() == Some(&status) {
             return;
         }
+
         let changed = HorizontalPodAutoscaler { status: Some(status), ..(*latest).clone() };
         if let Err(status) = pass.apply(Change::update_status(&changed)).await
             && !status.is_conflict()
@@ -369,6 +382,7 @@ impl Controller for AutoscalerController {
             self.states.lock().remove(key);
             return Ok(Action::Await);
         };
+
         let mut report = Report::new(autoscaler.status.as_ref(), self.clock.now());
         self.evaluate(pass, &autoscaler, &mut report).await?;
         self.write_report(pass, &autoscaler, report).await;

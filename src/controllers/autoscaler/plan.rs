@@ -10,6 +10,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::behavior::{History, Limit};
+use super::error::MetricError;
 use super::metrics::Reading;
 use super::replicas::{Proposal, Workload};
 use crate::reconcile::EventType;
@@ -61,6 +62,7 @@ impl Report {
             message: Some(message.to_owned()),
             last_transition_time: since.or(Some(Time(self.now))),
         };
+
         let conditions = self.status.conditions.get_or_insert_default();
         match conditions.iter_mut().find(|it| it.type_ == kind) {
             Some(present) => *present = condition,
@@ -130,7 +132,7 @@ pub(super) fn enforce_bounds(spec: &HorizontalPodAutoscalerSpec, current: i32) -
 }
 
 /// Returns the reason and the message for a metric that could not be evaluated.
-fn describe_failure(metric: &MetricSpec, error: String) -> (&'static str, String) {
+fn describe_failure(metric: &MetricSpec, error: &MetricError) -> (&'static str, String) {
     let resource = metric.resource.as_ref().map(|source| (&source.name, &source.target));
     let container = metric.container_resource.as_ref().map(|source| (&source.name, &source.target));
     let message = match resource.or(container) {
@@ -138,8 +140,9 @@ fn describe_failure(metric: &MetricSpec, error: String) -> (&'static str, String
             format!("failed to get {name} usage: {error}")
         }
         Some((name, _)) => format!("failed to get {name} utilization: {error}"),
-        None => error,
+        None => error.to_string(),
     };
+
     let reason = match metric.type_.as_str() {
         "Resource" => "FailedGetResourceMetric",
         "ContainerResource" => "FailedGetContainerResourceMetric",
@@ -157,10 +160,12 @@ fn describe_failure(metric: &MetricSpec, error: String) -> (&'static str, String
 pub(super) fn propose(
     spec: &HorizontalPodAutoscalerSpec,
     workload: &Workload<'_>,
-    readings: Vec<Result<Reading, String>>,
+    readings: Vec<Result<Reading, MetricError>>,
     report: &mut Report,
 ) -> Option<Proposal> {
-    let (mut highest, mut statuses, mut failures) = (None::<Proposal>, Vec::new(), Vec::new());
+    let mut highest: Option<Proposal> = None;
+    let mut statuses = Vec::new();
+    let mut failures = Vec::new();
     for (metric, reading) in spec.metrics.iter().flatten().zip(readings) {
         match reading.and_then(|reading| workload.propose(metric, &reading)) {
             Ok((proposal, status)) => {
@@ -172,14 +177,16 @@ pub(super) fn propose(
             Err(error) => {
                 // Clients pair the statuses with the metrics by position.
                 statuses.push(MetricStatus::default());
-                let (reason, message) = describe_failure(metric, error);
+                let (reason, message) = describe_failure(metric, &error);
                 report.warn(reason, &message);
                 failures.push((reason, message));
             }
         }
     }
+
     let count = statuses.len();
     report.status.current_metrics = (count > 0).then_some(statuses);
+
     let usable =
         highest.filter(|it| failures.is_empty() || it.replicas >= workload.desired_replicas);
     if let Some(Proposal { metric, .. }) = &usable {
@@ -194,6 +201,7 @@ pub(super) fn propose(
             format!("invalid metrics ({invalid} invalid out of {count}), first error is: {error}");
         report.warn("FailedComputeMetricsReplicas", &message);
     }
+
     usable
 }
 
@@ -220,9 +228,11 @@ pub(super) fn normalize(
         ),
     };
     report.set_condition(ABLE_TO_SCALE, true, reason, message);
+
     let (replicas, limit) = history.limit(spec, current, stabilized, now);
     let (reason, message) = limit.describe();
     report.set_condition(SCALING_LIMITED, limit != Limit::DesiredWithinRange, reason, message);
+
     if replicas == current {
         report.status.desired_replicas = current;
         return None;

@@ -12,6 +12,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::Container;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
+use super::error::MetricError;
 use super::metrics::{PodValue, Reading};
 use crate::controllers::common::pods;
 use crate::model::predicates;
@@ -23,7 +24,6 @@ use crate::reconcile::{CachedPod, Object};
 const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
 /// A pod whose readiness last changed within this time of its start has never been ready.
 const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
-const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
 /// The target of an autoscaler at the time of an evaluation.
 pub(super) struct Workload<'a> {
@@ -112,15 +112,23 @@ fn to_replicas(replicas: f64) -> i32 {
 }
 
 /// Returns the request of one container, or else of the pod, in thousandths.
-fn pod_request(pod: &CachedPod, resource: &str, container: Option<&str>) -> Result<i64, String> {
-    let (name, Some(spec)) = (pod.name(), &pod.shared().spec) else { return Ok(0) };
+fn pod_request(
+    pod: &CachedPod,
+    resource: &str,
+    container: Option<&str>,
+) -> Result<i64, MetricError> {
+    let Some(spec) = &pod.shared().spec else { return Ok(0) };
+
     let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     if container.is_none() && pod_level.is_some_and(|requests| !requests.is_empty()) {
         let requests = predicates::pod_quantities(pod.shared(), ResourceField::Requests);
         let request = requests.get(resource).map(Quantity::millis);
-        return request
-            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
+        return request.ok_or_else(|| MetricError::MissingPodRequest {
+            resource: resource.to_owned(),
+            pod: pod.name().to_owned(),
+        });
     }
+
     let is_sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
     let all =
         spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
@@ -128,12 +136,26 @@ fn pod_request(pod: &CachedPod, resource: &str, container: Option<&str>) -> Resu
     for one in all.filter(|one| container.is_none_or(|wanted| one.name == wanted)) {
         let requests = one.resources.as_ref().and_then(|resources| resources.requests.as_ref());
         let request = millis_of(requests.and_then(|requests| requests.get(resource)));
-        let request = request.ok_or_else(|| {
-            format!("missing request for {resource} in container {} of Pod {name}", one.name)
+        let request = request.ok_or_else(|| MetricError::MissingContainerRequest {
+            resource: resource.to_owned(),
+            container: one.name.clone(),
+            pod: pod.name().to_owned(),
         })?;
         total = Some(request.saturating_add(total.unwrap_or(0)));
     }
-    total.ok_or_else(|| format!("container {} not found in Pod {name}", container.unwrap_or("")))
+
+    total.ok_or_else(|| MetricError::ContainerNotFound {
+        container: container.unwrap_or("").to_owned(),
+        pod: pod.name().to_owned(),
+    })
+}
+
+/// The name of a resource metric in conditions and events.
+fn resource_metric(name: &str, target: &MetricTarget, kind: &str) -> String {
+    match target.average_value.is_some() {
+        true => format!("{name} resource"),
+        false => format!("{name} {kind} utilization (percentage of request)"),
+    }
 }
 
 /// Whether a pod's CPU usage may be that of its start, which says nothing about the load.
@@ -141,6 +163,7 @@ fn is_starting(pod: &CachedPod, value: &PodValue, now: Timestamp) -> bool {
     let (Some(started), Some(ready)) = (pod.status.start_time, &pod.status.ready) else {
         return true;
     };
+
     let changed = ready.since.unwrap_or(started);
     let is_unready = ready.status == "False";
     if now.duration_since(started) < CPU_INITIALIZATION_PERIOD {
@@ -156,19 +179,15 @@ impl Workload<'_> {
         &self,
         spec: &MetricSpec,
         reading: &Reading,
-    ) -> Result<(Proposal, MetricStatus), String> {
+    ) -> Result<(Proposal, MetricStatus), MetricError> {
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
-        let resource_metric =
-            |name: &str, target: &MetricTarget, kind: &str| match target.average_value.is_some() {
-                true => format!("{name} resource"),
-                false => format!("{name} {kind} utilization (percentage of request)"),
-            };
         let (replicas, metric) = if let Some(source) = &spec.resource {
             let (replicas, current) = self.per_pod(reading, &source.target, &source.name, None)?;
             status.resource = Some(ResourceMetricStatus { name: source.name.clone(), current });
             (replicas, resource_metric(&source.name, &source.target, "resource"))
         } else if let Some(source) = &spec.container_resource {
-            let (name, container) = (source.name.clone(), source.container.clone());
+            let name = source.name.clone();
+            let container = source.container.clone();
             let (replicas, current) =
                 self.per_pod(reading, &source.target, &name, Some(&container))?;
             status.container_resource =
@@ -181,8 +200,8 @@ impl Workload<'_> {
         } else if let Some(source) = &spec.object {
             let is_average = source.target.type_ == "AverageValue";
             let (replicas, current) = self.total(reading, &source.target, is_average)?;
-            let (metric, described_object) =
-                (source.metric.clone(), source.described_object.clone());
+            let metric = source.metric.clone();
+            let described_object = source.described_object.clone();
             status.object = Some(ObjectMetricStatus { metric, described_object, current });
             (replicas, format!("{} metric {}", source.described_object.kind, source.metric.name))
         } else if let Some(source) = &spec.external {
@@ -191,8 +210,9 @@ impl Workload<'_> {
             status.external = Some(ExternalMetricStatus { metric: source.metric.clone(), current });
             (replicas, format!("external metric {}", source.metric.name))
         } else {
-            return Err(format!("unknown metric source type {:?}", spec.type_));
+            return Err(MetricError::UnknownType { type_: spec.type_.clone() });
         };
+
         Ok((Proposal { replicas, metric }, status))
     }
 
@@ -203,15 +223,16 @@ impl Workload<'_> {
         target: &MetricTarget,
         resource: &str,
         container: Option<&str>,
-    ) -> Result<(i32, MetricValueStatus), String> {
+    ) -> Result<(i32, MetricValueStatus), MetricError> {
         let average = millis_of(target.average_value.as_ref()).map(PerPodTarget::Average);
         let target = average.or(target.average_utilization.map(PerPodTarget::Utilization));
         let (Some(target), Reading::PerPod(values)) = (target, reading) else {
-            return Err("neither an average utilization nor an average value target was set".into());
+            return Err(MetricError::NoPerPodTarget);
         };
         if self.pods.is_empty() {
-            return Err(NO_PODS.to_owned());
+            return Err(MetricError::NoPods);
         }
+
         let is_utilization = matches!(target, PerPodTarget::Utilization(_));
         let groups = self.group_pods(values, resource == "cpu", |pod| match is_utilization {
             true => pod_request(pod, resource, container),
@@ -219,11 +240,12 @@ impl Workload<'_> {
         })?;
         let measured = groups.measured;
         if measured.count == 0 {
-            return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+            return Err(MetricError::NoMeasuredPods);
         }
         if is_utilization && measured.requests == 0 {
-            return Err(format!("the request for {resource} is zero"));
+            return Err(MetricError::ZeroRequest { resource: resource.to_owned() });
         }
+
         let average_value = match resource {
             "memory" => {
                 Some(ApiQuantity(Quantity::from_bytes(measured.average() / 1000).to_string()))
@@ -239,13 +261,14 @@ impl Workload<'_> {
         &self,
         values: &HashMap<String, PodValue>,
         is_cpu: bool,
-        request_of: impl Fn(&CachedPod) -> Result<i64, String>,
-    ) -> Result<PodGroups, String> {
+        request_of: impl Fn(&CachedPod) -> Result<i64, MetricError>,
+    ) -> Result<PodGroups, MetricError> {
         let mut groups = PodGroups::default();
         for pod in self.pods {
             if pod.is_deleting() || pods::phase(pod) == "Failed" {
                 continue;
             }
+
             let (group, usage) = match values.get(pod.name()) {
                 _ if pods::phase(pod) == "Pending" => (&mut groups.unready, 0),
                 None => (&mut groups.missing, 0),
@@ -263,7 +286,8 @@ impl Workload<'_> {
     /// Pods without a usable value are assumed to have the value that makes the change smallest: idle when
     /// scaling up, and busy when scaling down.
     fn replicas_for_pods(&self, groups: &PodGroups, target: PerPodTarget) -> i32 {
-        let (current, measured_ratio) = (self.desired_replicas, groups.measured.ratio_to(target));
+        let current = self.desired_replicas;
+        let measured_ratio = groups.measured.ratio_to(target);
         let mut all = groups.measured;
         if measured_ratio > 1.0 {
             all = all.plus(groups.missing).plus(groups.unready);
@@ -276,12 +300,14 @@ impl Workload<'_> {
             };
             all = all.plus(PodTotals { usage, ..groups.missing });
         }
+
         let ratio = all.ratio_to(target);
         let replicas = to_replicas(ratio * (all.count as f64 * self.pod_weight));
         let is_reversed = match measured_ratio > 1.0 {
             true => ratio < 1.0 || replicas < current,
             false => ratio > 1.0 || replicas > current,
         };
+
         let has_assumptions = all.count > groups.measured.count;
         if self.tolerance.contains(&ratio) || (has_assumptions && is_reversed) {
             return current;
@@ -295,12 +321,14 @@ impl Workload<'_> {
         reading: &Reading,
         target: &MetricTarget,
         is_average: bool,
-    ) -> Result<(i32, MetricValueStatus), String> {
+    ) -> Result<(i32, MetricValueStatus), MetricError> {
         let target = if is_average { &target.average_value } else { &target.value };
         let (Some(target), Reading::Total(total)) = (millis_of(target.as_ref()), reading) else {
-            return Err("neither a value target nor an average value target was set".to_owned());
+            return Err(MetricError::NoTotalTarget);
         };
-        let (ratio, mut current) = (*total as f64 / target as f64, MetricValueStatus::default());
+
+        let ratio = *total as f64 / target as f64;
+        let mut current = MetricValueStatus::default();
         if is_average {
             let observed = f64::from(self.observed_replicas);
             current.average_value = quantity_of((*total as f64 / observed.max(1.0)).ceil() as i64);
@@ -309,13 +337,15 @@ impl Workload<'_> {
             let replicas = if is_on_target { self.desired_replicas } else { to_replicas(ratio) };
             return Ok((replicas, current));
         }
+
         current.value = quantity_of(*total);
         if self.tolerance.contains(&ratio) {
             return Ok((self.desired_replicas, current));
         }
         if self.pods.is_empty() {
-            return Err(format!("unable to calculate ready pods: {NO_PODS}"));
+            return Err(MetricError::NoPodsToCount);
         }
+
         let is_ready = |pod: &&Arc<CachedPod>| pods::phase(pod) == "Running" && pods::is_ready(pod);
         let ready = self.pods.iter().filter(is_ready).count() as f64 * self.pod_weight;
         Ok((to_replicas(ratio * ready), current))

@@ -8,6 +8,7 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use serde_json::json;
 
+use super::error::MetricError;
 use super::metrics::{PodValue, Reading};
 use super::*;
 
@@ -43,7 +44,7 @@ fn external(target: &str, value: &str) -> Value {
 }
 
 /// The values of the first pods, measured a minute after their start.
-fn per_pod(millis: &[i64]) -> Result<Reading, String> {
+fn per_pod(millis: &[i64]) -> Result<Reading, MetricError> {
     let measured_from = STARTED.parse::<Timestamp>().unwrap() + Duration::from_secs(60);
     let value = |(index, millis): (usize, &i64)| {
         (format!("p{index}"), PodValue { millis: *millis, measured_from })
@@ -67,7 +68,7 @@ impl Simulation {
     }
 
     /// Returns what the metrics ask for, before the behavior applies.
-    fn propose(&mut self, readings: Vec<Result<Reading, String>>) -> Option<i32> {
+    fn propose(&mut self, readings: Vec<Result<Reading, MetricError>>) -> Option<i32> {
         self.run(readings, false)
     }
 
@@ -78,7 +79,7 @@ impl Simulation {
         self.replicas
     }
 
-    fn run(&mut self, readings: Vec<Result<Reading, String>>, scales: bool) -> Option<i32> {
+    fn run(&mut self, readings: Vec<Result<Reading, MetricError>>, scales: bool) -> Option<i32> {
         let (current, now) = (self.replicas, STARTED.parse::<Timestamp>().unwrap() + self.elapsed);
         let mut report = Report::new(Some(&self.status), now);
         report.found_scale(current);
@@ -199,7 +200,7 @@ fn utilization_is_relative_to_the_container_or_pod_requests() {
 #[test]
 fn the_highest_metric_wins_and_a_failed_one_prevents_scaling_down() {
     let mut simulation = Simulation::new(4, &[cpu(50), external("value", "10")], &Value::Null);
-    let failed = || Err("no data".to_owned());
+    let failed = || Err(MetricError::NoMeasuredPods);
     assert_eq!(simulation.propose(vec![per_pod(&[10; 4]), Ok(Reading::Total(20_000))]), Some(8));
     assert_eq!(simulation.propose(vec![per_pod(&[100; 4]), failed()]), Some(8));
     assert_eq!(simulation.reasons(), ["SucceededGetScale", "ValidMetricFound"]);

@@ -35,7 +35,7 @@ const NODE: &str = "a.node";
 
 /// The requests for a kubelet's client certificate, by their common name.
 static CLIENTS_BY_COMMON_NAME: IndexBy<CertificateSigningRequest> = IndexBy(|csr| {
-    let request = (csr.spec.signer_name == KUBELET_CLIENT).then(|| parse(csr).ok()).flatten();
+    let request = (csr.spec.signer_name == KUBELET_CLIENT).then(|| parse(csr)).flatten();
     Vec::from_iter(request.map(|request| request.common_name))
 });
 
@@ -60,6 +60,7 @@ impl Approver {
     ) -> Option<String> {
         let name = request.common_name.strip_prefix(NODE_PREFIX)?;
         let key = request.key_id();
+
         if let Some(node) = self.nodes.get("", name) {
             if node.annotation(IDENTITY_KEY) == Some(&key) {
                 return None;
@@ -69,12 +70,13 @@ impl Approver {
                  --node-name, or delete the Node object first if this machine replaces it"
             ));
         }
+
         // Another CSR for this name was approved, and that machine has not registered its Node yet.
         let others = self.requests.by_index(&CLIENTS_BY_COMMON_NAME, &request.common_name);
         let reserved = others.iter().any(|other| {
             other.uid() != own.uid()
                 && has_condition(other, "Approved")
-                && parse(other).is_ok_and(|other| other.key_id() != key)
+                && parse(other).is_some_and(|other| other.key_id() != key)
         });
         reserved.then(|| {
             format!(
@@ -121,6 +123,7 @@ async fn is_authorized(
             },
         },
     });
+
     let reviews = Gvr::new("authorization.k8s.io", "v1", "subjectaccessreviews");
     let target = Target::all(&reviews, "");
     let response = pass.client().create(&target, review, &WriteOptions::default()).await?;
@@ -143,6 +146,7 @@ pub(super) async fn add_approval_condition(
         None => conditions = json!([condition]),
     }
     meta::set(&mut object, &["status", "conditions"], conditions);
+
     pass.apply(Change::Update { target: csr.target().sub("approval"), object }).await?;
     Ok(())
 }
@@ -168,7 +172,8 @@ impl Controller for Approver {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (of_requests, of_nodes) = (queue.clone(), queue.clone());
+        let of_requests = queue.clone();
+        let of_nodes = queue.clone();
         vec![
             self.requests.subscribe(move |event| {
                 event.new.into_iter().for_each(|request| of_requests.add(request.key()));
@@ -186,16 +191,19 @@ impl Controller for Approver {
             self.delete_bootstrap_csrs(&key.name, pass).await?;
             return Ok(Action::Await);
         }
+
         let Some(csr) = self.requests.get_by_key(key) else { return Ok(Action::Await) };
         let decided =
             is_issued(&csr) || has_condition(&csr, "Approved") || has_condition(&csr, "Denied");
         if decided || csr.spec.signer_name != KUBELET_CLIENT {
             return Ok(Action::Await);
         }
-        let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
+
+        let Some(request) = parse(&csr) else { return Ok(Action::Await) };
         if kubelet_client_error(&request, requested_key_usages(&csr)).is_some() {
             return Ok(Action::Await);
         }
+
         let is_renewal = csr.spec.username.as_deref() == Some(&request.common_name);
         if is_renewal && is_authorized(&csr, "selfnodeclient", pass).await? {
             let message =

@@ -48,12 +48,14 @@ fn should_delete(request: &CertificateSigningRequest, now: Timestamp) -> bool {
     let older = |age: SignedDuration, since: Option<Timestamp>| {
         since.is_some_and(|since| now.duration_since(since) > age)
     };
+
     let conditions = request.status.as_ref().and_then(|status| status.conditions.as_deref());
     let conditions = conditions.unwrap_or_default();
     if conditions.is_empty() {
         let created = request.metadata.creation_timestamp.as_ref();
         return older(PENDING_TTL, created.map(|time| time.0));
     }
+
     conditions.iter().any(|one| {
         let since = one.last_update_time.as_ref().map(|time| time.0);
         match one.type_.as_str() {

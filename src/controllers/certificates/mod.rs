@@ -16,9 +16,10 @@ pub use clean::Cleaner;
 pub use sign::{Sign, Signer};
 
 use crate::object::csr::SigningRequest;
+use crate::object::well_known::signer;
 
 /// The `signerName` of kubelet client certificates.
-pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub const KUBELET_CLIENT: &str = signer::KUBELET_CLIENT;
 /// The prefix of the common name in a node's certificate.
 pub const NODE_PREFIX: &str = "system:node:";
 
@@ -33,8 +34,9 @@ fn is_issued(request: &CertificateSigningRequest) -> bool {
     certificate.is_some_and(|pem| !pem.0.is_empty())
 }
 
-fn parse(request: &CertificateSigningRequest) -> Result<SigningRequest, String> {
-    SigningRequest::parse(&request.spec.request.0)
+/// Returns `None` for a malformed request, which the controllers leave alone.
+fn parse(request: &CertificateSigningRequest) -> Option<SigningRequest> {
+    SigningRequest::parse(&request.spec.request.0).ok()
 }
 
 fn requested_key_usages(request: &CertificateSigningRequest) -> &[String] {
@@ -54,6 +56,7 @@ fn kubelet_client_error(request: &SigningRequest, usages: &[String]) -> Option<&
     if request.organizations != ["system:nodes"] {
         return Some("subject organization is not system:nodes");
     }
+
     for (names, error) in [
         (request.dns_names, "DNS subjectAltNames are not allowed"),
         (request.email_addresses, "Email subjectAltNames are not allowed"),
@@ -64,6 +67,7 @@ fn kubelet_client_error(request: &SigningRequest, usages: &[String]) -> Option<&
             return Some(error);
         }
     }
+
     if !request.common_name.starts_with(NODE_PREFIX) {
         return Some("subject common name does not begin with system:node:");
     }

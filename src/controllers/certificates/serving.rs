@@ -33,7 +33,8 @@ struct Approver {
 
 /// Runs the approver of kubelet serving CSRs until shutdown.
 pub(crate) fn start(context: &ControllerContext, reserved: Reserved, tasks: &Tasks) {
-    let (account, informers) = ("certificate-controller", &context.informers);
+    let account = "certificate-controller";
+    let informers = &context.informers;
     let client = (context.client_for)(&format!("{ACCOUNTS}{account}"));
     let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, account, "");
     let approver = Approver { requests: informers.of(), nodes: informers.of(), reserved };
@@ -52,9 +53,10 @@ fn is_pending(csr: &CertificateSigningRequest) -> bool {
 
 impl Approver {
     fn should_approve(&self, csr: &CertificateSigningRequest) -> bool {
-        let Ok(request) = parse(csr) else { return false };
+        let Some(request) = parse(csr) else { return false };
         let Some(name) = request.common_name.strip_prefix(NODE_PREFIX) else { return false };
         let Some(ip) = request.sole_ipv4_alt_name() else { return false };
+
         let nodes = self.nodes.list("");
         let owners = nodes.iter().filter(|node| internal_ip(node) == Some(ip));
         csr.spec.username.as_ref() == Some(&request.common_name)
@@ -85,7 +87,8 @@ impl Controller for Approver {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (of_requests, of_nodes) = (queue.clone(), queue.clone());
+        let of_requests = queue.clone();
+        let of_nodes = queue.clone();
         let requests = self.requests.clone();
         vec![
             self.requests.subscribe(move |event| {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base64::Engine;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::json;
 
@@ -16,6 +17,7 @@ use super::{
 use super::{parse, requested_key_usages};
 use crate::object::csr::SigningRequest;
 use crate::object::status::Result;
+use crate::object::well_known::signer;
 use crate::object::{Value, meta, time};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -50,14 +52,14 @@ impl Signer {
 
 /// Validates a CSR against its signer's rules. Returns `None` for a signer that is not built in.
 fn validate(
-    signer: &str,
+    signer_name: &str,
     request: &SigningRequest,
     usages: &[String],
 ) -> Option<std::result::Result<(), String>> {
-    let error = match signer {
+    let error = match signer_name {
         KUBELET_CLIENT => kubelet_client_error(request, usages).map(str::to_owned),
-        "kubernetes.io/kubelet-serving" => kubelet_serving_error(request, usages),
-        "kubernetes.io/kube-apiserver-client" => client_usages_error(usages),
+        signer::KUBELET_SERVING => kubelet_serving_error(request, usages),
+        signer::API_CLIENT => client_usages_error(usages),
         _ => return None,
     };
     Some(error.map_or(Ok(()), Err))
@@ -87,6 +89,7 @@ fn client_usages_error(usages: &[String]) -> Option<String> {
     if let Some(invalid) = usages.iter().find(|usage| !known.contains(&usage.as_str())) {
         return Some(format!("invalid usage for client certificate: {invalid}"));
     }
+
     let has = usages.iter().any(|usage| usage == "client auth");
     (!has).then(|| "missing required usage for client certificate: client auth".to_owned())
 }
@@ -126,16 +129,17 @@ impl Controller for Signer {
         if !is_approved || is_issued(&csr) {
             return Ok(Action::Await);
         }
-        let Ok(request) = parse(&csr) else { return Ok(Action::Await) };
+
+        let Some(request) = parse(&csr) else { return Ok(Action::Await) };
         let validation = validate(&csr.spec.signer_name, &request, requested_key_usages(&csr));
         let Some(validation) = validation else { return Ok(Action::Await) };
         let lifetime = certificate_lifetime(csr.spec.expiration_seconds);
         let signed =
             validation.and_then(|()| (self.sign)(&request, requested_key_usages(&csr), lifetime));
+
         let mut object = csr.to_value();
         match signed {
             Ok(pem) => {
-                use base64::Engine;
                 let text = base64::engine::general_purpose::STANDARD.encode(pem);
                 meta::set(&mut object, &["status", "certificate"], text);
             }
@@ -150,6 +154,7 @@ impl Controller for Signer {
                 meta::set(&mut object, &["status", "conditions"], conditions);
             }
         }
+
         pass.apply(Change::Update { target: csr.target().sub("status"), object }).await?;
         Ok(Action::Await)
     }

@@ -76,6 +76,7 @@ fn format_selector(selector: Option<&LabelSelector>) -> String {
         )
     });
     let expressions: String = expressions.collect();
+
     format!(
         "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},\
          MatchExpressions:[]LabelSelectorRequirement{{{expressions}}},}}"
@@ -114,7 +115,8 @@ fn partition_disrupted_pods(
     now: Timestamp,
 ) -> (BTreeMap<String, Time>, Vec<Arc<CachedPod>>) {
     let recorded = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
-    let (mut waiting, mut timed_out) = (BTreeMap::new(), Vec::new());
+    let mut waiting = BTreeMap::new();
+    let mut timed_out = Vec::new();
     for pod in pods.iter().filter(|pod| !pod.is_deleting()) {
         let Some(since) = recorded.and_then(|recorded| recorded.get(pod.name())) else { continue };
         if since.0 + DELETION_TIMEOUT < now {
@@ -171,6 +173,7 @@ fn compute_budget_status(
     });
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
+
     let generation = budget.metadata.generation.unwrap_or(0);
     let mut status = PodDisruptionBudgetStatus {
         current_healthy: Some(healthy),
@@ -181,6 +184,7 @@ fn compute_budget_status(
         observed_generation: Some(generation),
         conditions: budget.status.as_ref().and_then(|status| status.conditions.clone()),
     };
+
     let (condition_status, reason) =
         if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     set_condition(&mut status, new_condition(condition_status, reason, "", generation, now));
@@ -191,7 +195,8 @@ impl DisruptionController {
     /// Creates the controller. `kinds` provides API discovery, to find the scale subresource of a pod's
     /// controller.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
-        let (budgets, pods) = (informers.of(), informers.of());
+        let budgets = informers.of();
+        let pods = informers.of();
         Self { budgets, pods, scales: ScaleFinder::new(informers, kinds), clock }
     }
 
@@ -206,6 +211,7 @@ impl DisruptionController {
         if self.budgets.len() < 2 {
             return;
         }
+
         for pod in pods {
             let budgets = budgets_selecting_pod(&self.budgets, pod);
             if budgets.len() > 1 && budgets[0].name() == budget.name() {
@@ -231,6 +237,7 @@ impl DisruptionController {
         if let Some(expected_counts) = counts_without_scale(&spec, pods.len()) {
             return Ok(expected_counts);
         }
+
         let (expected, unmanaged) = match self.scales.expected(pass.client(), pods).await {
             Ok(found) => found,
             Err(status) => {
@@ -240,6 +247,7 @@ impl DisruptionController {
                 return Err(status);
             }
         };
+
         if !unmanaged.is_empty() {
             let text = format!(
                 "Pods selected by this PodDisruptionBudget (selector: {}) were found to be \
@@ -250,6 +258,7 @@ impl DisruptionController {
             );
             pass.event(budget, EventType::Warning, "UnmanagedPods", text);
         }
+
         Ok((expected, desired_healthy_count(&spec, expected)))
     }
 
@@ -262,6 +271,7 @@ impl DisruptionController {
         if budget.status.as_ref() == Some(&status) {
             return Ok(());
         }
+
         let changed = PodDisruptionBudget { status: Some(status), ..budget.clone() };
         match pass.apply(Change::update_status(&changed)).await {
             Err(status) if !status.is_not_found() => Err(status),
@@ -289,11 +299,13 @@ impl Controller for DisruptionController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let budgets = handlers::enqueue_workload(&self.budgets, queue);
-        let (all, queue) = (self.budgets.clone(), queue.clone());
+        let all = self.budgets.clone();
+        let queue = queue.clone();
         let pods = self.pods.subscribe_to_changes(move |event| {
             let budgets = event.old_and_new().flat_map(|pod| budgets_selecting_pod(&all, pod));
             let mut keys: Vec<ObjectKey> = budgets.map(|budget| budget.key()).collect();
             keys.dedup();
+
             // A stale budget would allow the eviction of a pod that has just become necessary.
             let is_healthy = |pod: &Arc<CachedPod>| pods::is_ready(pod) && !pod.is_deleting();
             let is_urgent =
@@ -307,6 +319,7 @@ impl Controller for DisruptionController {
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(budget) = self.budgets.get_by_key(key) else { return Ok(Action::Await) };
+
         let selector = selector(&budget);
         let pods = self.pods.select(&key.namespace, &selector);
         pass.record_objects(pods.len());
@@ -315,6 +328,7 @@ impl Controller for DisruptionController {
             pass.event(&*budget, EventType::Normal, "NoPods", text);
         }
         self.warn_of_multiple_budgets(pass, &budget, &pods);
+
         let now = self.clock.now();
         let expected_counts = match self.expected_counts(pass, &budget, &pods).await {
             Ok(expected_counts) => expected_counts,
@@ -332,18 +346,17 @@ impl Controller for DisruptionController {
                 return Ok(Action::Await);
             }
         };
+
         let (waiting, timed_out) = partition_disrupted_pods(&budget, &pods, now);
         for pod in timed_out {
             let text = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             pass.event(&*pod, EventType::Warning, "NotDeleted", text);
         }
+
         let next = waiting.values().map(|since| since.0 + DELETION_TIMEOUT).min();
-        self.write_budget_status(
-            pass,
-            &budget,
-            compute_budget_status(&budget, &pods, expected_counts, waiting, now),
-        )
-        .await?;
+        let status = compute_budget_status(&budget, &pods, expected_counts, waiting, now);
+        self.write_budget_status(pass, &budget, status).await?;
+
         let wait = next.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
         // Requeue a second late, so that the evicted pod's deletion timeout has certainly expired.
         Ok(wait.map_or(Action::Await, |wait| Action::After(wait + Duration::from_secs(1))))

@@ -32,6 +32,15 @@ pub struct ScaleFinder {
 /// The uid and replicas of a pod's controller.
 type Scale = (String, i32);
 
+/// The scale of a cached workload, unless it is a later one of the name that `owner` refers to.
+fn scale_of<T: Object>(
+    workload: &T,
+    replicas: Option<i32>,
+    owner: &OwnerReference,
+) -> Option<Scale> {
+    (workload.uid() == owner.uid).then(|| (owner.uid.clone(), local_replicas(workload, replicas)))
+}
+
 impl ScaleFinder {
     /// Creates a finder. `kinds` provides API discovery, to map an owner's kind to its resource.
     pub fn new(informers: &Informers, kinds: Kinds) -> Self {
@@ -71,6 +80,7 @@ impl ScaleFinder {
             if scales.contains_key(&owner.uid) {
                 continue;
             }
+
             let found = match self.cached_scale(pod.namespace(), owner) {
                 Some(found) => Some(found),
                 None => self.fetch_scale(client, pod.namespace(), owner).await?,
@@ -81,6 +91,7 @@ impl ScaleFinder {
             };
             scales.insert(uid, scale);
         }
+
         Ok((scales.values().fold(0, |sum, scale| sum.saturating_add(*scale)), unmanaged))
     }
 
@@ -90,27 +101,26 @@ impl ScaleFinder {
             ("", "ReplicationController") => {
                 let found = self.replications.get(namespace, &owner.name)?;
                 let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                (found.uid() == owner.uid)
-                    .then(|| (owner.uid.clone(), local_replicas(&*found, replicas)))
+                scale_of(&*found, replicas, owner)
             }
             ("apps", "StatefulSet") => {
                 let found = self.stateful.get(namespace, &owner.name)?;
                 let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                (found.uid() == owner.uid)
-                    .then(|| (owner.uid.clone(), local_replicas(&*found, replicas)))
+                scale_of(&*found, replicas, owner)
             }
             ("apps", "ReplicaSet") => {
                 let set = self.sets.get(namespace, &owner.name)?;
                 if set.uid() != owner.uid {
                     return None;
                 }
+
                 if let Some(parent) = set.controller().filter(|parent| parent.kind == "Deployment")
                 {
                     let found = self.deployments.get(namespace, &parent.name)?;
                     let replicas = found.spec.as_ref().and_then(|spec| spec.replicas);
-                    return (found.uid() == parent.uid)
-                        .then(|| (parent.uid.clone(), local_replicas(&*found, replicas)));
+                    return scale_of(&*found, replicas, parent);
                 }
+
                 let replicas = set.spec.as_ref().and_then(|spec| spec.replicas);
                 Some((owner.uid.clone(), local_replicas(&*set, replicas)))
             }
@@ -132,6 +142,7 @@ impl ScaleFinder {
             let text = format!("no matches for kind {:?} in group {group:?}", owner.kind);
             return Err(Status::failure(500, "", text));
         };
+
         let target = Target::object(&kind.gvr, namespace, &owner.name).sub("scale");
         match client.get(&target).await {
             Ok(scale) => {
@@ -140,6 +151,7 @@ impl ScaleFinder {
                 Ok((meta::uid(&scale) == owner.uid).then(|| (owner.uid.clone(), replicas)))
             }
             Err(status) if status.is_not_found() => {
+                // A 404 that names no object is about the path.
                 let named = status.details.as_ref().is_some_and(|it| !it.name.is_empty());
                 if named {
                     return Ok(None);

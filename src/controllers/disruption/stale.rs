@@ -75,11 +75,13 @@ impl Controller for StaleDisruptionController {
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let Some(pod) = self.pods.get_by_key(key) else { return Ok(Action::Await) };
         let Some(since) = disruption_time(&pod) else { return Ok(Action::Await) };
+
         let now = self.clock.now();
         let left = Duration::try_from((since + TIMEOUT).duration_since(now)).unwrap_or_default();
         if !left.is_zero() {
             return Ok(Action::After(left));
         }
+
         let condition = json!({"type": "DisruptionTarget", "status": "False", "reason": null,
             "message": null, "lastTransitionTime": time::seconds(now)});
         match pass.apply(pods::set_conditions_patch(&pod, &[condition])).await {

@@ -73,6 +73,25 @@ pub struct Node {
     pub orphans: bool,
 }
 
+impl Node {
+    /// An owner that has not been observed, with the dependent whose reference names it.
+    fn virtual_owner(reference: &OwnerReference, namespace: &str, dependent: &Uid) -> Self {
+        Self {
+            identity: Identity::Virtual {
+                api_version: reference.api_version.as_str().into(),
+                kind: reference.kind.as_str().into(),
+                name: reference.name.as_str().into(),
+                namespace: namespace.into(),
+            },
+            owners: Box::default(),
+            dependents: BTreeSet::from([dependent.clone()]),
+            deleting: false,
+            foreground: false,
+            orphans: false,
+        }
+    }
+}
+
 /// All objects by uid, with edges between owners and dependents.
 #[derive(Debug, Default)]
 pub struct Graph {
@@ -84,7 +103,8 @@ impl Graph {
     /// Returns a copy of a node, without its dependents, of which there may be thousands.
     pub fn get(&self, uid: &str) -> Option<Node> {
         let node = self.nodes.get(uid)?;
-        let (identity, owners) = (node.identity.clone(), node.owners.clone());
+        let identity = node.identity.clone();
+        let owners = node.owners.clone();
         Some(Node { identity, owners, dependents: BTreeSet::new(), ..**node })
     }
 
@@ -107,6 +127,7 @@ impl Graph {
         if self.is_unchanged(gvr, metadata) {
             return Vec::new();
         }
+
         // Reuse the strings of the graph's keys, so that each uid is held once.
         let shared_uid = |uid: &str| match self.nodes.get_key_value(uid) {
             Some((known, _)) => known.clone(),
@@ -122,13 +143,16 @@ impl Graph {
                 blocks: it.block_owner_deletion == Some(true),
             })
             .collect();
+
         let deleting = metadata.deletion_timestamp.is_some();
         let has =
             |finalizer: &str| deleting && metadata.finalizers.iter().any(|it| it == finalizer);
+
         let old = self.nodes.remove(&uid);
         let is_new =
             old.as_ref().is_none_or(|old| matches!(old.identity, Identity::Virtual { .. }));
-        let was = old.as_ref().map(|old| (old.foreground, old.orphans)).unwrap_or_default();
+        let (was_foreground, was_orphaning) =
+            old.as_ref().map(|old| (old.foreground, old.orphans)).unwrap_or_default();
         let (before, dependents) = old.map(|old| (old.owners, old.dependents)).unwrap_or_default();
         let node = Node {
             identity: Identity::Observed {
@@ -142,10 +166,11 @@ impl Graph {
             foreground: has(FOREGROUND),
             orphans: has(ORPHAN),
         };
-        if node.orphans && !was.1 {
+
+        if node.orphans && !was_orphaning {
             to_enqueue.push(uid.clone());
         }
-        if node.foreground && (!was.0 || is_new) {
+        if node.foreground && (!was_foreground || is_new) {
             to_enqueue.extend(node.dependents.iter().cloned());
             to_enqueue.push(uid.clone());
         }
@@ -158,6 +183,7 @@ impl Graph {
             };
             to_enqueue.extend(node.dependents.iter().filter(elsewhere).cloned());
         }
+
         self.nodes.insert(uid.clone(), Box::new(node));
         self.update_owner_edges(&uid, metadata, &before, &owners, &mut to_enqueue);
         to_enqueue
@@ -172,6 +198,7 @@ impl Graph {
                 && edge.blocks == (reference.block_owner_deletion == Some(true))
                 && owner.is_some_and(|owner| owner.dependents.contains(metadata.uid.as_str()))
         };
+
         matches!(&node.identity, Identity::Observed { gvr, .. } if Arc::ptr_eq(gvr, resource))
             && !node.deleting
             && metadata.deletion_timestamp.is_none()
@@ -200,6 +227,7 @@ impl Graph {
                 to_enqueue.push(edge.owner.clone());
             }
         }
+
         for reference in &metadata.owner_references {
             let owner: Uid = reference.uid.as_str().into();
             let is_new = !before.iter().any(|it| it.owner == owner);
@@ -220,19 +248,7 @@ impl Graph {
                     }
                 }
                 None => {
-                    let node = Node {
-                        identity: Identity::Virtual {
-                            api_version: reference.api_version.as_str().into(),
-                            kind: reference.kind.as_str().into(),
-                            name: reference.name.as_str().into(),
-                            namespace: metadata.namespace.as_str().into(),
-                        },
-                        owners: Box::default(),
-                        dependents: BTreeSet::from([uid.clone()]),
-                        deleting: false,
-                        foreground: false,
-                        orphans: false,
-                    };
+                    let node = Node::virtual_owner(reference, &metadata.namespace, uid);
                     self.nodes.insert(owner.clone(), Box::new(node));
                     to_enqueue.push(owner);
                 }
@@ -257,6 +273,7 @@ impl Graph {
         if self.nodes.len() < self.nodes.capacity() / 8 {
             self.nodes.shrink_to(self.nodes.len() * 2);
         }
+
         let mut to_enqueue: Vec<Uid> = node.dependents.into_iter().collect();
         for edge in &node.owners {
             self.remove_owner_edge(&uid, &edge.owner);
@@ -288,6 +305,7 @@ impl Graph {
                 pending.push(uid.clone());
             }
         }
+
         pending.sort_unstable();
         pending
     }

@@ -127,7 +127,8 @@ impl GarbageCollector {
     pub fn new(client: SharedClient, kinds: Kinds, tasks: &Tasks) -> Self {
         let shared = Arc::new(SharedCollectorState::default());
         let monitors = Mutex::new(Monitors::new(shared.clone(), client, tasks.child()));
-        let (served, unresponsive) = (ArcSwap::default(), Mutex::default());
+        let served = ArcSwap::default();
+        let unresponsive = Mutex::default();
         let collector = Self { shared, kinds, served, monitors, unresponsive };
         collector.resync_monitors();
         collector
@@ -146,18 +147,20 @@ impl GarbageCollector {
     /// Reads an object. A 404 means that the object is gone, never that its resource is not served.
     async fn get(&self, pass: &Pass, target: &Target) -> Result<Value> {
         let gvr = &target.gvr;
-        if self
+        let is_built_in = self
             .served
             .load()
             .get(&gvr_without_version(gvr))
-            .is_some_and(|kind| !is_custom_or_aggregated(kind))
-        {
+            .is_some_and(|kind| !is_custom_or_aggregated(kind));
+        if is_built_in {
             return pass.client().get(target).await;
         }
+
         self.unresponsive.lock().retain(|_, since| since.elapsed() < DISCOVERY_PERIOD);
         if self.unresponsive.lock().contains_key(gvr) {
             return Err(no_match_error(format!("{gvr} does not respond")));
         }
+
         let has_no_name = |it: &Status| it.details.as_ref().is_none_or(|it| it.name.is_empty());
         match tokio::time::timeout(EXTENSION_READ_MAX, pass.client().get(target)).await {
             Ok(Err(status)) if status.is_not_found() && has_no_name(&status) => {
@@ -188,6 +191,7 @@ impl GarbageCollector {
             let text = format!("no matches for kind {kind:?} in version {api_version:?}");
             return Err(no_match_error(text));
         };
+
         Ok(match (served.namespaced, namespace) {
             (true, "") => None,
             (true, _) => Some(Target::object(&served.gvr, namespace, name)),
@@ -214,6 +218,7 @@ impl GarbageCollector {
             let uid = text("uid").to_owned();
             let namespace = meta::namespace(object);
             let is_deleted = self.shared.deleted.lock().contains(&uid);
+
             let target = match self.resolve_owner_reference(
                 text("apiVersion"),
                 text("kind"),
@@ -231,6 +236,7 @@ impl GarbageCollector {
                 owners.solid.push(uid);
                 continue;
             };
+
             match self.get(pass, &target).await {
                 Err(status) if status.is_not_found() => owners.dangling.push(uid),
                 Err(status) => return Err(status),
@@ -262,6 +268,7 @@ impl GarbageCollector {
         if node.deleting && !node.foreground {
             return Ok(());
         }
+
         let Some(target) = self.api_target_of_node(&node)? else { return Ok(()) };
         let object = match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => object,
@@ -273,17 +280,20 @@ impl GarbageCollector {
             // The owner exists, so a watch event will replace its virtual node in the dependency graph.
             return Ok(());
         }
+
         if node.foreground {
             return self.finish_foreground_deletion(pass, uid, &target, &object).await;
         }
         if meta::owners(&object).is_empty() {
             return Ok(());
         }
+
         let owners = self.classify_owners(pass, &object).await?;
         if !owners.solid.is_empty() {
             let removed: Vec<String> = owners.dangling.into_iter().chain(owners.waiting).collect();
             return remove_owner_references(pass, &target, &object, &removed).await;
         }
+
         let dependents = self.shared.graph.lock().dependents(uid);
         let waits = !owners.waiting.is_empty() && !dependents.is_empty();
         if waits && dependents.iter().any(|(_, dependent)| dependent.foreground) {
@@ -292,6 +302,7 @@ impl GarbageCollector {
             let object = self.get(pass, &target).await?;
             return delete(pass, &target, &object, Propagation::Foreground).await;
         }
+
         let finalizers = meta::finalizers(&object);
         let propagation = if waits || finalizers.contains(&FOREGROUND) {
             Propagation::Foreground
@@ -332,6 +343,7 @@ impl GarbageCollector {
                 remove_owner_references(pass, &target, &object, &[uid.to_owned()]).await?;
             }
         }
+
         let Some(target) = self.api_target_of_node(node)? else { return Ok(()) };
         match self.get(pass, &target).await {
             Ok(object) if meta::uid(&object) == uid => {
@@ -386,6 +398,7 @@ async fn remove_owner_references(
     if !owners.iter().any(is_removed) {
         return Ok(());
     }
+
     let remaining: Vec<&Value> = owners.iter().filter(|owner| !is_removed(owner)).collect();
     let remaining = if remaining.is_empty() { Value::Null } else { json!(remaining) };
     patch_metadata(pass, target, object, json!({ "ownerReferences": remaining })).await
@@ -444,6 +457,7 @@ impl Controller for GarbageCollector {
         if key.namespace == KINDS_KEY {
             return Ok(Action::After(self.resync_monitors()));
         }
+
         match self.delete_if_garbage(pass, &key.name).await {
             // The owner's kind is not served, at least for now, so retry after the next discovery.
             Err(status) if status.reason == "NoMatch" => {

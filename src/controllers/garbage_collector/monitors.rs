@@ -74,6 +74,7 @@ impl Sink for Monitor {
         let is_late = self.revision() == 0 && self.shared.queue.lock().is_some();
         let known = || self.shared.graph.lock().uids_of_resource(&self.gvr);
         let mut missing = (is_late || self.revision() > 0).then(known).unwrap_or_default();
+
         self.stage(&mut items);
         let objects = std::mem::take(&mut *self.staged.lock());
         for partial in objects {
@@ -81,10 +82,12 @@ impl Sink for Monitor {
             let uids = self.shared.graph.lock().upsert(&self.gvr, &partial);
             self.shared.enqueue(uids);
         }
+
         for uid in missing {
             let uids = self.shared.graph.lock().remove(&uid);
             self.shared.enqueue(uids);
         }
+
         if is_late {
             // An owner of this kind may have been created and deleted before its watch started.
             let pending = self.shared.graph.lock().uids_to_enqueue_at_start();
@@ -142,6 +145,7 @@ impl CacheSync for Monitor {
     fn progress(&self) -> Progress {
         *self.progress.borrow()
     }
+
     async fn synced(&self) {
         let synced = async { self.progress.subscribe().wait_for(|it| it.synced).await.is_ok() };
         let is_synced = match self.deadline {
@@ -153,9 +157,11 @@ impl CacheSync for Monitor {
             tracing::warn!(resource, "starting garbage collection before this resource has synced");
         }
     }
+
     async fn reached(&self, revision: u64) {
         let _ = self.progress.subscribe().wait_for(|it| it.revision >= revision).await;
     }
+
     async fn gone(&self, _key: &ObjectKey, uid: &str) {
         let absent = |_: &Progress| self.shared.graph.lock().get(uid).is_none_or(|it| it.deleting);
         let _ = self.progress.subscribe().wait_for(absent).await;
@@ -211,6 +217,7 @@ impl Monitors {
             }
             wanted.insert(gvr);
         }
+
         let shared = &self.shared;
         self.running.retain(|gvr, running| {
             let since = &mut running.unserved_since;
@@ -219,6 +226,7 @@ impl Monitors {
             {
                 return true;
             }
+
             running.tasks.stop_token().cancel();
             let known = shared.graph.lock().uids_of_resource(gvr);
             for uid in known {
@@ -231,6 +239,7 @@ impl Monitors {
             }
             false
         });
+
         self.running.len() > wanted.len()
     }
 
@@ -252,7 +261,9 @@ impl Monitors {
                     .then(|| Instant::now() + EXTENSION_SYNC_MAX),
             }),
         };
-        let (tasks, version) = (self.tasks.child(), kind.gvr.version.clone());
+
+        let tasks = self.tasks.child();
+        let version = kind.gvr.version.clone();
         let scope = Scope::all(Target::all(&kind.gvr, ""));
         reflector::start(&tasks, self.client.clone(), scope, monitor.clone());
         self.running.insert(gvr, RunningMonitor { monitor, version, tasks, unserved_since: None });

@@ -28,6 +28,7 @@ pub(super) async fn apply(
     let kind = kind.ok_or_else(|| unknown_kind_error(manifest))?;
     let gvr = Gvr::new(&gvk.group, &gvk.version, &kind.gvr.resource);
     let target = Target::object(&gvr, &id.namespace, &id.name);
+
     let live = match context.client.get(&target).await {
         Err(status) if status.is_not_found() => None,
         found => Some(found?),
@@ -35,18 +36,21 @@ pub(super) async fn apply(
     if live.as_ref().is_some_and(meta::is_deleting) {
         return Err(Status::conflict(&gvr, &id.name, "the object is being deleted"));
     }
+
     let mut holders = match &live {
         Some(live) => Holders::read(live, context),
         None => Holders { created: true, ..Holders::default() },
     };
     let source = Source { file: file.clone(), checksum: checksum.clone() };
     let previous = holders.masters.insert(context.master.clone(), source);
+
     let differing = holders.masters.iter().find(|(_, source)| source.checksum != *checksum);
     let differs_from = differing.map(|(master, _)| master.clone());
     // The most recently changed manifest wins, so a restart does not revert another master's change.
     if differs_from.is_some() && previous.is_some_and(|previous| previous.checksum == *checksum) {
         return Ok(Applied { changed: false, differs_from });
     }
+
     let version = live.as_ref().map_or(NO_RESOURCE_VERSION, meta::resource_version);
     let mut object = manifest.object.clone();
     meta::remove(&mut object, &["metadata", "namespace"]);
@@ -55,6 +59,7 @@ pub(super) async fn apply(
     }
     meta::set(&mut object, &["metadata", "resourceVersion"], version);
     meta::set(&mut object, &["metadata", "annotations", ANNOTATION], holders.to_annotation());
+
     let options =
         WriteOptions { field_manager: FIELD_MANAGER.into(), force: true, ..Default::default() };
     match context.client.patch(&target, PatchKind::Apply, object, &options).await {
@@ -74,6 +79,7 @@ fn unknown_kind_error(Manifest { gvk, .. }: &Manifest) -> Status {
              object by the output of `helm template`",
         );
     }
+
     let message = format!(
         "no matches for kind {:?} in version {:?}; ensure CRDs are installed first",
         gvk.kind,

@@ -59,7 +59,8 @@ impl Listing {
     /// Lists `root` without the `disabled` manifests, and adds its directories to `watcher`. Blocks.
     pub(super) fn read(root: &Path, disabled: &[String], watcher: Option<&ChangeWatcher>) -> Self {
         let mut listing = Self::default();
-        let (mut pending, mut entries_left) = (vec![String::new()], ENTRIES_MAX);
+        let mut pending = vec![String::new()];
+        let mut entries_left = ENTRIES_MAX;
         while let Some(prefix) = pending.pop() {
             let directory = root.join(&prefix);
             if let Some(watcher) = watcher {
@@ -70,6 +71,7 @@ impl Listing {
                 Err(error) => drop(listing.errors.insert(prefix, error.to_string())),
             }
         }
+
         let Self { files, skipped, errors } = &mut listing;
         let is_used = |path: &str| {
             !disabled.iter().any(|name| is_selected_by(path, name))
@@ -90,6 +92,7 @@ impl Listing {
         if prefix.matches('/').count() > DEPTH_MAX {
             return Err(io::Error::other(format!("is nested more than {DEPTH_MAX} levels deep")));
         }
+
         let mut subdirectories = Vec::new();
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -101,10 +104,12 @@ impl Listing {
             if name.starts_with('.') {
                 continue;
             }
+
             if let Some(skipped) = path.strip_suffix(SKIP_SUFFIX) {
                 self.skipped.insert(skipped.to_owned());
                 continue;
             }
+
             let is_manifest = EXTENSIONS.iter().any(|it| name.to_lowercase().ends_with(it));
             match fs::metadata(entry.path()) {
                 Ok(metadata) if metadata.is_dir() => subdirectories.push(format!("{path}/")),
@@ -152,8 +157,14 @@ pub(super) struct ChangeWatcher {
 
 impl ChangeWatcher {
     pub(super) fn new() -> Self {
-        let descriptor = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok();
-        let inotify = descriptor.and_then(|it| Receiver::from_owned_fd_unchecked(it).ok());
+        let descriptor = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC);
+        let inotify = descriptor
+            .map_err(io::Error::from)
+            .and_then(Receiver::from_owned_fd_unchecked)
+            .inspect_err(
+                |error| tracing::debug!(%error, "no inotify instance; polling for manifests"),
+            )
+            .ok();
         Self { inotify, has_missed_directory: AtomicBool::new(false) }
     }
 
@@ -166,6 +177,7 @@ impl ChangeWatcher {
             | WatchFlags::MOVED_TO
             | WatchFlags::DELETE_SELF
             | WatchFlags::MOVE_SELF;
+
         let watch = self.inotify.as_ref().map(|it| inotify::add_watch(it, directory, events));
         if !matches!(watch, Some(Ok(_))) {
             self.has_missed_directory.store(true, Ordering::Relaxed);

@@ -10,9 +10,10 @@ use serde_json::json;
 use super::ManifestsContext;
 use crate::client::{PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
-pub(super) const ANNOTATION: &str = "clusterd.io/manifest";
+pub(super) const ANNOTATION: &str = annotation::MANIFEST;
 /// The field manager that all masters share, so that server-side apply removes a field from the object
 /// when it is removed from the manifest.
 pub(super) const FIELD_MANAGER: &str = "clusterd-manifests";

@@ -86,6 +86,7 @@ impl Inventory {
                 })
             }
         };
+
         let files: BTreeMap<_, _> = entries.into_iter().map(|it| (it.id, it.file)).collect();
         Ok(Self { path, saved: files.clone(), files })
     }
@@ -94,11 +95,14 @@ impl Inventory {
         if self.files == self.saved {
             return Ok(());
         }
+
         let entries: Vec<_> =
             self.files.clone().into_iter().map(|(id, file)| StoredEntry { file, id }).collect();
-        let (path, bytes) = (self.path.clone(), serde_json::to_vec(&entries)?);
+        let path = self.path.clone();
+        let bytes = serde_json::to_vec(&entries)?;
         let written = tokio::task::spawn_blocking(move || files::replace(&path, &bytes)).await?;
         written.with_context(|| format!("failed to write {}", self.path.display()))?;
+
         self.saved = self.files.clone();
         Ok(())
     }

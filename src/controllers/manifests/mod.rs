@@ -26,6 +26,7 @@ use crate::client::SharedClient;
 use crate::reconcile::Recorder;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The name of the manifest directory in the data directory.
@@ -72,6 +73,7 @@ pub(crate) async fn unmatched_names(data_dir: &Path, mut names: Vec<String>) -> 
     if names.is_empty() {
         return names;
     }
+
     let directory = data_dir.join(DIRECTORY);
     let filter = move || {
         let listing = Listing::read(&directory, &[], None);
@@ -82,34 +84,42 @@ pub(crate) async fn unmatched_names(data_dir: &Path, mut names: Vec<String>) -> 
 }
 
 async fn run(context: ManifestsContext, job: BackgroundJob) -> anyhow::Result<()> {
-    let (directory, disabled) = (context.data_dir.join(DIRECTORY), context.disabled.clone());
+    let directory = context.data_dir.join(DIRECTORY);
+    let disabled = context.disabled.clone();
     let mut synchronizer = Synchronizer::load(context).await?;
     let watcher = Arc::new(ChangeWatcher::new());
-    let (mut listing, mut changed_at) = (Listing::default(), Instant::now());
-    let (mut due_at, mut failures) = (None, 0);
-    if !synchronizer.is_idle() {
-        due_at = Some(changed_at);
-    }
+
+    let mut listing = Listing::default();
+    let mut changed_at = Instant::now();
+    let mut due_at = (!synchronizer.is_idle()).then_some(changed_at);
+    let mut retry = Retry::new(RETRY);
+
     loop {
-        let (directory, disabled, shared) = (directory.clone(), disabled.clone(), watcher.clone());
+        let directory = directory.clone();
+        let disabled = disabled.clone();
+        let shared = watcher.clone();
         let read = move || Listing::read(&directory, &disabled, Some(&*shared));
         let current = tokio::task::spawn_blocking(read).await?;
+
         if current != listing {
-            (listing, changed_at, failures) = (current, Instant::now(), 0);
+            listing = current;
+            changed_at = Instant::now();
+            retry.reset();
             due_at = Some(changed_at + APPLY_DELAY);
         } else if due_at.is_some_and(|time| time <= Instant::now()) {
             let may_prune = changed_at.elapsed() >= PRUNE_DELAY;
-            let outcome = synchronizer.sync(&listing, may_prune, failures).await?;
+            let outcome = synchronizer.sync(&listing, may_prune, retry.failures()).await?;
             match &outcome.problem {
                 Some(problem) => job.failed(problem),
                 None if outcome.needs_retry => {}
                 None => job.succeeded(),
             }
-            failures = if outcome.needs_retry { failures + 1 } else { 0 };
-            let retry_at = outcome.needs_retry.then(|| Instant::now() + RETRY.delay(failures));
+
+            let retry_at = retry.delay_if(outcome.needs_retry).map(|delay| Instant::now() + delay);
             let prune_at = outcome.awaits_pruning.then_some(changed_at + PRUNE_DELAY);
             due_at = retry_at.into_iter().chain(prune_at).min();
         }
+
         let polls = listing != Listing::default() || !watcher.is_reliable();
         let wake_at = due_at.into_iter().chain(polls.then(|| Instant::now() + POLL_INTERVAL)).min();
         tokio::select! {

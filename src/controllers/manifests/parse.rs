@@ -43,12 +43,28 @@ pub(super) struct LoadedManifests {
     pub(super) unfinished: Vec<String>,
 }
 
+/// Why a file is not a valid manifest.
+#[derive(Debug, thiserror::Error)]
+enum ParseError {
+    #[error("the file is empty")]
+    Empty,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("{reason}")]
+    Yaml { reason: String },
+    #[error("{position}: apiVersion and kind are required")]
+    MissingKind { position: String },
+    #[error("{position}: {kind}: metadata.name is required")]
+    MissingName { position: String, kind: String },
+}
+
 /// Reads and parses the listed files. Blocks.
 pub(super) fn load(root: &Path, listing: &Listing) -> LoadedManifests {
     let mut loaded = LoadedManifests { errors: listing.errors.clone(), ..Default::default() };
     let canonical = |file: &String| fs::canonicalize(root.join(file)).unwrap_or_default();
     let paths: BTreeSet<_> = listing.files.keys().map(canonical).collect();
     let being_written = files_open_for_writing(&paths);
+
     let mut total_bytes = 0;
     for (file, version) in &listing.files {
         total_bytes += version.size.min(FILE_BYTES_MAX);
@@ -57,32 +73,37 @@ pub(super) fn load(root: &Path, listing: &Listing) -> LoadedManifests {
             loaded.errors.insert(file.clone(), text.to_owned());
             continue;
         }
+
         let path = root.join(file);
-        let text = text::read(&path).map_err(|error| error.to_string());
+        let text = text::read(&path);
         let version_now = fs::metadata(&path).ok().map(|it| FileVersion::from_metadata(&it));
         if version_now != Some(*version) || being_written.contains(&canonical(file)) {
             loaded.unfinished.push(file.clone());
             continue;
         }
-        match text.and_then(|text| parse(file, &text)) {
-            Ok(manifests) => loaded.manifests.extend(manifests),
-            Err(error) => drop(loaded.errors.insert(file.clone(), error)),
+
+        match text.map(|text| parse(file, &text)) {
+            Ok(Ok(manifests)) => loaded.manifests.extend(manifests),
+            Ok(Err(invalid)) => drop(loaded.errors.insert(file.clone(), invalid.to_string())),
+            Err(unreadable) => drop(loaded.errors.insert(file.clone(), unreadable.to_string())),
         }
     }
     loaded
 }
 
-fn parse(file: &str, text: &str) -> Result<Vec<Manifest>, String> {
+fn parse(file: &str, text: &str) -> Result<Vec<Manifest>, ParseError> {
     if text.trim().is_empty() {
         // An empty file usually results from a failed download or template command.
-        return Err("the file is empty".to_owned());
+        return Err(ParseError::Empty);
     }
+
     let documents = if file.ends_with(".json") {
         let stream = serde_json::Deserializer::from_str(text).into_iter::<Value>();
-        stream.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?
+        stream.collect::<Result<Vec<_>, _>>()?
     } else {
-        decode::yaml_documents(text.as_bytes())?
+        decode::yaml_documents(text.as_bytes()).map_err(|reason| ParseError::Yaml { reason })?
     };
+
     let lines = Some(document_lines(text)).filter(|lines| lines.len() == documents.len());
     let mut manifests = Vec::new();
     for (index, document) in documents.into_iter().enumerate() {
@@ -97,7 +118,8 @@ fn parse(file: &str, text: &str) -> Result<Vec<Manifest>, String> {
 
 /// Returns the number of the first line of each YAML document that is not empty.
 fn document_lines(text: &str) -> Vec<usize> {
-    let (mut starts, mut is_in_document) = (Vec::new(), false);
+    let mut starts = Vec::new();
+    let mut is_in_document = false;
     for (line, number) in text.lines().zip(1..) {
         let after_separator = line.strip_prefix("---");
         is_in_document &= after_separator.is_none();
@@ -116,9 +138,10 @@ fn add_objects(
     position: String,
     mut object: Value,
     manifests: &mut Vec<Manifest>,
-) -> Result<(), String> {
+) -> Result<(), ParseError> {
     let gvk = meta::gvk(&object).filter(|gvk| !gvk.kind.is_empty() && !gvk.version.is_empty());
-    let gvk = gvk.ok_or_else(|| format!("{position}: apiVersion and kind are required"))?;
+    let Some(gvk) = gvk else { return Err(ParseError::MissingKind { position }) };
+
     if gvk.kind.ends_with("List")
         && let Some(Value::Array(items)) = object.get_mut("items")
     {
@@ -127,13 +150,15 @@ fn add_objects(
         }
         return Ok(());
     }
+
     if meta::name(&object).is_empty() {
-        return Err(format!("{position}: {}: metadata.name is required", gvk.kind));
+        return Err(ParseError::MissingName { position, kind: gvk.kind.clone() });
     }
     for field in SERVER_METADATA {
         meta::remove(&mut object, &["metadata", field]);
     }
     let json = object.to_string();
+
     // YAML 1.1 scalars such as `0644` are resolved by the type of their field. If the object does not fit
     // its schema, the API server says why.
     if let Some(root) = schema::builtin().root(&gvk)
@@ -141,6 +166,7 @@ fn add_objects(
     {
         object = typed.value;
     }
+
     let namespace = Some(meta::namespace(&object)).filter(|it| !it.is_empty()).unwrap_or("default");
     let id = ObjectId {
         group: gvk.group.clone(),
@@ -180,7 +206,7 @@ mod tests {
             ("a.yaml", "apiVersion: v1\nkind: Pod", "line 1: Pod: metadata.name"),
             ("a.json", "{\n\t\"a\": }", "line 2"),
         ] {
-            let found = parse(file, text).unwrap_err();
+            let found = parse(file, text).unwrap_err().to_string();
             assert!(found.contains(error), "{text}: {found}");
         }
         assert!(parse("a.yaml", "# all commented out\n").unwrap().is_empty());

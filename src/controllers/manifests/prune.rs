@@ -34,10 +34,12 @@ pub(super) async fn prune(
         Err(status) if status.is_not_found() => return Ok(Pruned::Absent),
         found => found?,
     };
+
     let mut holders = Holders::read(&live, context);
     if holders.masters.remove(&context.master).is_none() || meta::is_deleting(&live) {
         return Ok(Pruned::Absent);
     }
+
     let reason_to_keep = match holders.masters.keys().next() {
         Some(master) => Some(format!("master {master} has it in its manifests")),
         None => (!holders.created).then(|| "it was not created from a manifest".to_owned()),
@@ -46,6 +48,7 @@ pub(super) async fn prune(
         holders.write(context, &target, &live).await?;
         return Ok(Pruned::Released(reason));
     }
+
     if let Some(dependent) = find_dependent(context, id, kinds).await? {
         return Ok(Pruned::InUse(dependent));
     }
@@ -72,6 +75,7 @@ async fn find_dependent(
         } else {
             continue;
         };
+
         let mut options = ListOptions { limit: PAGE_ITEMS, ..ListOptions::default() };
         loop {
             let page = context.client.list(&target, &options).await?;
@@ -82,6 +86,7 @@ async fn find_dependent(
                     return Ok(Some(format!("{} {}", kind.kind, meta::name(&object))));
                 }
             }
+
             if page.continue_token.is_empty() {
                 break;
             }

@@ -68,6 +68,7 @@ impl Synchronizer {
             }
             Ok(inventory)
         };
+
         let inventory = tokio::task::spawn_blocking(load).await??;
         Ok(Self { context, inventory, applied: BTreeMap::new(), reported: BTreeSet::new() })
     }
@@ -83,9 +84,11 @@ impl Synchronizer {
         may_prune: bool,
         failures: u32,
     ) -> anyhow::Result<Outcome> {
-        let (root, listed) = (self.context.data_dir.join(DIRECTORY), listing.clone());
+        let root = self.context.data_dir.join(DIRECTORY);
+        let listed = listing.clone();
         let LoadedManifests { manifests, errors, unfinished } =
             tokio::task::spawn_blocking(move || parse::load(&root, &listed)).await?;
+
         let mut pass = Pass { failures, ..Pass::default() };
         for (file, error) in &errors {
             let message =
@@ -96,10 +99,12 @@ impl Synchronizer {
             let message = format!("{DIRECTORY}/{file}: waiting for a process to finish writing it");
             self.retry(&mut pass, "ParseManifestFailed", message);
         }
+
         let kinds = (self.context.kinds)();
         let manifests = self.list_in_inventory(manifests, &kinds);
         self.inventory.save_if_changed().await?;
         self.apply_all(&manifests, &kinds, &mut pass).await;
+
         // A file that cannot be read might hold any object.
         if errors.is_empty() && unfinished.is_empty() {
             let removed = self.removed_objects(&manifests, listing, &pass);
@@ -110,6 +115,7 @@ impl Synchronizer {
                 pass.outcome.awaits_pruning = !removed.is_empty();
             }
         }
+
         pass.outcome.problem = pass.problems.first().cloned();
         self.reported = pass.problems;
         Ok(pass.outcome)
@@ -118,7 +124,8 @@ impl Synchronizer {
     /// Records the objects of known kinds in the inventory, and returns all manifests in apply order. If
     /// an object is defined more than once, the last definition wins.
     fn list_in_inventory(&mut self, all: Vec<Manifest>, kinds: &[ServedKind]) -> Vec<Manifest> {
-        let (mut manifests, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut manifests = Vec::new();
+        let mut seen = BTreeSet::new();
         for mut manifest in all.into_iter().rev() {
             let kind = find_kind(kinds, &manifest.id);
             if kind.is_some_and(|kind| !kind.namespaced) {
@@ -132,6 +139,7 @@ impl Synchronizer {
             }
             manifests.push(manifest);
         }
+
         manifests.reverse();
         manifests.sort_stable_by_key(|manifest| manifest.id.rank());
         manifests
@@ -145,6 +153,7 @@ impl Synchronizer {
             if self.applied.get(id) == Some(&version) {
                 continue;
             }
+
             self.applied.remove(id);
             let subject = format!("{DIRECTORY}/{file}: {position}: {id}");
             match apply(&self.context, manifest, find_kind(kinds, id)).await {
@@ -171,6 +180,7 @@ impl Synchronizer {
             }
             tokio::task::yield_now().await;
         }
+
         for (file, count) in changes.into_iter().filter(|(_, count)| *count > 0) {
             let objects = if count == 1 { "object" } else { "objects" };
             let message = format!("{DIRECTORY}/{file}: created or changed {count} {objects}");
@@ -230,6 +240,7 @@ impl Synchronizer {
                     continue;
                 }
             }
+
             self.inventory.files.remove(&id);
         }
     }
@@ -258,6 +269,7 @@ impl Synchronizer {
             EventType::Normal => tracing::info!("{message}"),
             EventType::Warning => tracing::warn!("{message}"),
         }
+
         let node = ObjectReference {
             api_version: Some("v1".to_owned()),
             kind: Some("Node".to_owned()),

@@ -72,8 +72,10 @@ impl NetworkPolicyController {
         if self.policies.is_none() && id == DISABLED_GROUP {
             return SliceMembers::from([(DISABLED_SLICE.to_owned(), Vec::new())]);
         }
+
         let group = self.current_groups().get(id).cloned();
-        let (mut slices, mut members) = (SliceMembers::new(), BTreeSet::new());
+        let mut slices = SliceMembers::new();
+        let mut members = BTreeSet::new();
         match group {
             None => {}
             Some(PeerGroup::Port(port)) => {
@@ -95,6 +97,7 @@ impl NetworkPolicyController {
                 }
             }
         }
+
         for (address, port) in members {
             let range = u32::from(Cidr::new(address, SLICE_PREFIX_LENGTH).base());
             let name = format!("network-policy-{id}-{range:08x}-{port}");
@@ -104,7 +107,8 @@ impl NetworkPolicyController {
     }
 
     fn watch_policies(&self, queue: &Queue<ObjectKey>) -> Option<Subscription> {
-        let (groups, queue) = (self.groups.clone(), queue.clone());
+        let groups = self.groups.clone();
+        let queue = queue.clone();
         // A new subscription counts all policies again.
         *groups.lock() = UsedGroups::new(queue.clone());
 
@@ -135,7 +139,8 @@ impl NetworkPolicyController {
     }
 
     fn watch_pods(&self, queue: &Queue<ObjectKey>) -> Subscription {
-        let (groups, queue) = (self.groups.clone(), queue.clone());
+        let groups = self.groups.clone();
+        let queue = queue.clone();
         self.pods.subscribe_to_changes(move |event| {
             let groups = groups.lock();
             let is_unchanged = |(old, new): (&Arc<CachedPod>, &Arc<CachedPod>)| {
@@ -146,6 +151,7 @@ impl NetworkPolicyController {
             if groups.is_empty() || event.old.zip(event.new).is_some_and(is_unchanged) {
                 return;
             }
+
             for pod in event.old_and_new().filter(|pod| peer_address(pod).is_some()) {
                 for (id, _) in groups.iter().filter(|(_, group)| may_contain(group, pod)) {
                     queue.add_batched(ObjectKey::new("", id.as_str()));
@@ -155,7 +161,8 @@ impl NetworkPolicyController {
     }
 
     fn watch_namespaces(&self, queue: &Queue<ObjectKey>) -> Subscription {
-        let (groups, queue) = (self.groups.clone(), queue.clone());
+        let groups = self.groups.clone();
+        let queue = queue.clone();
         self.namespaces.subscribe(move |event| {
             for (id, group) in groups.lock().iter() {
                 let PeerGroup::Pods(peer) = group else { continue };
@@ -202,12 +209,14 @@ fn build_slice(id: &str, name: &str, members: &[Member]) -> EndpointSlice {
         ..Endpoint::default()
     });
     let port = members.first().map(|(_, port)| i32::from(*port)).filter(|port| *port != 0);
+
     let mut slice = EndpointSlice {
         address_type: "IPv4".to_owned(),
         endpoints: Some(endpoints.collect()),
         ports: port.map(|_| vec![EndpointPort { port, ..EndpointPort::default() }]),
         ..EndpointSlice::default()
     };
+
     let labels = [(MANAGED_BY_LABEL, MANAGER), (GROUP_LABEL, id)];
     slice.metadata.labels = Some(labels.map(|(key, value)| (key.into(), value.into())).into());
     slice.metadata.namespace = Some(SYSTEM_NAMESPACE.to_owned());
@@ -240,6 +249,7 @@ impl Controller for NetworkPolicyController {
                 slice_queue.add_batched(ObjectKey::new("", id));
             }
         });
+
         let mut all = vec![slices, self.watch_pods(queue), self.watch_namespaces(queue)];
         all.extend(self.watch_policies(queue));
         all
@@ -263,9 +273,11 @@ impl Controller for NetworkPolicyController {
         let id = key.name.as_str();
         let desired = self.desired_slices(id);
         pass.record_objects(desired.values().map(Vec::len).sum());
+
         let mut obsolete = self.slices.by_index(&BY_GROUP, id);
         obsolete.retain(|slice| !desired.contains_key(slice.name()));
         let mut changes: Vec<_> = obsolete.iter().map(|slice| Change::delete(&**slice)).collect();
+
         for (name, members) in &desired {
             let mut slice = build_slice(id, name, members);
             match self.slices.get(SYSTEM_NAMESPACE, name) {
@@ -279,6 +291,7 @@ impl Controller for NetworkPolicyController {
                 }
             }
         }
+
         for result in pass.apply_each(changes).await {
             result?;
         }

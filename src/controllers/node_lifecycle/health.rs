@@ -50,6 +50,7 @@ impl Health {
             heartbeat: ready.and_then(|it| it.last_heartbeat_time.as_ref()).map(|time| time.0),
             renewed: renewed.map(|time| time.0),
         };
+
         let grace = if ready.is_some() { GRACE } else { STARTUP_GRACE };
         match self.nodes.get(node.name()) {
             Some((known, observed_at)) if *known == current => {
@@ -79,6 +80,7 @@ pub fn unknown_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeConditi
     if find_node_condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown") {
         return None;
     }
+
     let present = node.status.as_ref().and_then(|status| status.conditions.clone());
     let mut conditions = present.unwrap_or_default();
     for kind in MONITORED_CONDITIONS {

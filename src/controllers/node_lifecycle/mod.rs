@@ -26,6 +26,7 @@ use super::common::pods;
 use crate::client::PatchKind;
 use crate::object::status::Result;
 use crate::object::time;
+use crate::object::well_known::taint::{NOT_READY, UNREACHABLE};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
@@ -42,8 +43,6 @@ const PERIOD: Duration = Duration::from_secs(5);
 const NEW_NODE_AGE: SignedDuration = SignedDuration::from_mins(1);
 /// The namespace of the node Leases.
 const LEASES: &str = "kube-node-lease";
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const EFFECT: &str = "NoExecute";
 
 /// The node heartbeats and eviction rate limiters, kept in memory between reconciles. Losing them only
@@ -56,11 +55,18 @@ struct MonitorState {
     known: BTreeMap<String, String>,
 }
 
+/// An event about a node, which may no longer exist.
+struct NodeEvent {
+    name: String,
+    uid: String,
+    reason: &'static str,
+    message: String,
+}
+
 /// The events, Node status updates and taint changes planned by one reconcile.
 #[derive(Default)]
 struct Plan {
-    /// The events to record, each as node name, node uid, reason and message.
-    events: Vec<(String, String, &'static str, String)>,
+    events: Vec<NodeEvent>,
     /// Nodes that have just become unresponsive, with their new conditions.
     newly_unknown: Vec<(Arc<Node>, Vec<NodeCondition>)>,
     /// All unresponsive nodes, whose pods are marked not ready.
@@ -82,7 +88,8 @@ fn with_eviction_taint(node: &Node, key: Option<&str>, now: Timestamp) -> Option
     if let Some(key) = key
         && !taints.iter().any(ours)
     {
-        let (key, effect) = (key.to_owned(), EFFECT.to_owned());
+        let key = key.to_owned();
+        let effect = EFFECT.to_owned();
         taints.push(Taint { key, effect, time_added: Some(Time(now)), value: None });
     }
     (taints != present).then_some(taints)
@@ -116,6 +123,7 @@ impl MonitorState {
     ) -> Plan {
         let mut plan = Plan::default();
         self.record_added_removed_nodes(nodes, time, &mut plan);
+
         let mut health_by_zone: BTreeMap<ZoneKey, ZoneHealth> = BTreeMap::new();
         let mut up_to_date = Vec::new();
         for node in nodes {
@@ -123,14 +131,16 @@ impl MonitorState {
                 self.health.is_unresponsive(node, lease(node.name()).as_deref(), now);
             let ready =
                 find_node_condition(node, "Ready").is_some_and(|ready| ready.status == "True");
+
             let zone_health = health_by_zone.entry(zone_of(node)).or_default();
             if zones::counts_toward_zone_health(node) {
-                *(if ready && !unresponsive {
-                    &mut zone_health.ready
+                if ready && !unresponsive {
+                    zone_health.ready += 1;
                 } else {
-                    &mut zone_health.down
-                }) += 1;
+                    zone_health.down += 1;
+                }
             }
+
             if unresponsive {
                 plan.unresponsive.push(node.name().to_owned());
                 if let Some(conditions) = unknown_conditions(node, time) {
@@ -141,10 +151,12 @@ impl MonitorState {
             }
             up_to_date.push(node);
         }
+
         let outage = self.zones.update(&health_by_zone, now);
         if outage == ClusterOutage::Over {
             self.health.reset_grace_periods(now);
         }
+
         for node in up_to_date {
             self.plan_eviction_taint(node, outage, time, &mut plan);
         }
@@ -156,12 +168,19 @@ impl MonitorState {
         if known.eq(nodes.iter().map(|node| (node.name(), node.uid()))) {
             return;
         }
+
         let is_first = self.known.is_empty();
         let present: BTreeMap<&str, &Node> = nodes.iter().map(|it| (it.name(), &**it)).collect();
         self.health.retain(|name| present.contains_key(name));
+
         let mut add_event = |name: &str, uid: &str, reason, text: String| {
             let message = format!("Node {name} event: {text}");
-            plan.events.push((name.to_owned(), uid.to_owned(), reason, message));
+            plan.events.push(NodeEvent {
+                name: name.to_owned(),
+                uid: uid.to_owned(),
+                reason,
+                message,
+            });
         };
         self.known.retain(|name, uid| {
             let exists = present.contains_key(name.as_str());
@@ -171,8 +190,10 @@ impl MonitorState {
             }
             exists
         });
+
         for (name, node) in present {
-            let (uid, created) = (node.uid(), node.metadata.creation_timestamp.as_ref());
+            let uid = node.uid();
+            let created = node.metadata.creation_timestamp.as_ref();
             // An earlier leader has reported the nodes that have existed for a while.
             let was_reported =
                 is_first && created.is_some_and(|at| now.duration_since(at.0) > NEW_NODE_AGE);
@@ -196,6 +217,7 @@ impl MonitorState {
             key = None;
         }
         let Some(taints) = with_eviction_taint(node, key, now) else { return };
+
         // Swapping or removing the taint evicts no further pods, so it is not rate limited.
         let is_exempt = key.is_none() || has_eviction_taint(node);
         let zone = zone_of(node);
@@ -219,7 +241,9 @@ pub struct NodeLifecycle {
 
 impl NodeLifecycle {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        let (nodes, leases, pods) = (informers.of(), informers.of(), informers.of());
+        let nodes = informers.of();
+        let leases = informers.of();
+        let pods = informers.of();
         pods::index_by_node(&pods);
         Self { nodes, leases, pods, clock, state: Mutex::default() }
     }
@@ -238,6 +262,7 @@ impl NodeLifecycle {
             let target = node.target().sub("status");
             Change::Patch { target, kind: PatchKind::Merge, body }
         });
+
         let mut failure = Ok(());
         for ((node, _), result) in
             newly_unknown.iter().zip(pass.apply_each(changes.collect()).await)
@@ -266,6 +291,7 @@ impl NodeLifecycle {
             let condition = json!({"type": "Ready", "status": "False", "lastTransitionTime": now});
             pods::set_conditions_patch(pod, &[condition])
         });
+
         let mut failure = Ok(());
         for (pod, result) in ready.iter().zip(pass.apply_each(changes.collect()).await) {
             match result {
@@ -288,6 +314,7 @@ impl NodeLifecycle {
         let changes = plan.iter().map(|(node, taints, _)| {
             Change::merge_exact(&**node, json!({"spec": {"taints": taints}}))
         });
+
         let mut failure = Ok(());
         for ((_, _, charged), result) in plan.iter().zip(pass.apply_each(changes.collect()).await) {
             if let Err(status) = result {
@@ -346,21 +373,27 @@ impl Controller for NodeLifecycle {
 
     async fn reconcile(&self, _key: &ObjectKey, pass: &Pass) -> Result<Action> {
         let lease = |name: &str| self.leases.get(LEASES, name);
-        let (now, time) = (self.clock.monotonic(), self.clock.now());
+        let now = self.clock.monotonic();
+        let time = self.clock.now();
         pass.record_objects(self.nodes.len());
         let mut plan = Plan::default();
         work_on_objects(self.nodes.len(), &mut || {
             plan = self.state.lock().plan(&self.nodes.list(""), lease, now, time);
         });
-        for (name, uid, reason, message) in plan.events {
+
+        for NodeEvent { name, uid, reason, message } in plan.events {
             let mut node = Node::default();
-            (node.metadata.name, node.metadata.uid) = (Some(name), Some(uid));
+            node.metadata.name = Some(name);
+            node.metadata.uid = Some(uid);
             pass.event(&node, EventType::Normal, reason, message);
         }
+
+        // A failure of one step does not hold up the others.
         let newly_unknown = self.mark_unknown(pass, &plan.newly_unknown).await;
         let not_ready = self.mark_pods_not_ready(pass, &plan.unresponsive).await;
         let tainted = self.apply_taint_changes(pass, plan.taints).await;
         newly_unknown.and(not_ready).and(tainted)?;
+
         Ok(plan.requeue_after.map_or(Action::Await, Action::After))
     }
 }

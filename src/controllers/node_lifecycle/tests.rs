@@ -62,7 +62,7 @@ fn a_lease_or_status_change_is_a_heartbeat() {
     );
     assert_eq!(conditions[1].reason.as_deref(), Some("NodeStatusNeverUpdated"));
     let gone = fixture.plan_at(&later[..2], 52);
-    assert_eq!(gone.events[0].3, "Node silent event: Removing Node silent from Controller");
+    assert_eq!(gone.events[0].message, "Node silent event: Removing Node silent from Controller");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 
+use crate::object::well_known::label;
 use crate::reconcile::Object;
 
 /// Nodes per second that are tainted in a zone (upstream's `--node-eviction-rate`).
@@ -35,8 +36,8 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 pub type ZoneKey = (String, String);
 
 pub fn zone_of(node: &Node) -> ZoneKey {
-    let label = |key| node.label(key).unwrap_or("").to_owned();
-    (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
+    let value = |key| node.label(key).unwrap_or("").to_owned();
+    (value(label::REGION), value(label::ZONE))
 }
 
 /// Whether a node counts towards its zone's health.
@@ -113,6 +114,7 @@ impl ZoneRateLimiters {
             bucket.refill(now);
             bucket.rate = zone_health.eviction_rate();
         }
+
         let was = self.all_down;
         let down: usize = health_by_zone.values().map(|zone_health| zone_health.down).sum();
         self.all_down =

@@ -7,6 +7,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Affinity, LimitRange, Node, Pod, PodSpec};
 
 use crate::model::predicates::{self, Amounts};
+use crate::object::well_known::taint;
 use crate::reconcile::Object;
 
 /// A host port is counted as a resource with this prefix, of which each node has one.
@@ -37,6 +38,7 @@ impl Demand {
         let mut spec =
             job.spec.as_ref().and_then(|it| it.template.spec.clone()).unwrap_or_default();
         default_requests(&mut spec, job.namespace(), ranges);
+
         let node_affinity = spec.affinity.take().and_then(|it| it.node_affinity);
         let constraints = PodSpec {
             affinity: Some(Affinity { node_affinity, ..Affinity::default() }),
@@ -46,6 +48,7 @@ impl Demand {
             ..PodSpec::default()
         };
         let constraints = Pod { spec: Some(constraints), ..Pod::default() };
+
         Self {
             requests: requests_of(&Pod { spec: Some(spec), ..Pod::default() }),
             constraints_key: constraints.to_value().to_string(),
@@ -66,9 +69,7 @@ impl Demand {
 
 /// Whether a node is neither cordoned nor known to be down.
 pub(super) fn is_usable(node: &Node) -> bool {
-    let is_down = |key: &str| {
-        matches!(key, "node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable")
-    };
+    let is_down = |key: &str| matches!(key, taint::NOT_READY | taint::UNREACHABLE);
     node.spec.as_ref().is_none_or(|spec| {
         spec.unschedulable != Some(true) && !spec.taints.iter().flatten().any(|it| is_down(&it.key))
     })
@@ -81,6 +82,7 @@ fn default_requests(spec: &mut PodSpec, namespace: &str, ranges: &[Arc<LimitRang
     let items = own.filter_map(|range| range.spec.as_ref()).flat_map(|it| &it.limits);
     let items = items.filter(|item| item.type_ == "Container");
     let defaults: Vec<_> = items.filter_map(|it| it.default_request.as_ref()).flatten().collect();
+
     let mut requested = Vec::new();
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         let resources = container.resources.get_or_insert_default();
@@ -90,6 +92,7 @@ fn default_requests(spec: &mut PodSpec, namespace: &str, ranges: &[Arc<LimitRang
         }
         requested.extend(requests.keys().cloned());
     }
+
     if let Some(resources) = &mut spec.resources {
         let requests = resources.requests.get_or_insert_default();
         for (name, amount) in resources.limits.iter().flatten() {
@@ -126,6 +129,7 @@ impl Demands {
         {
             return demand.clone();
         }
+
         let demand = Demand::of(job, &self.ranges);
         let key = (demand.requests.clone(), demand.constraints_key.clone());
         let demand = self.distinct.entry(key).or_insert_with(|| Arc::new(demand)).clone();

@@ -57,12 +57,15 @@ fn is_queued(job: &Job) -> bool {
 
 /// Defines the Queue kind and admits Jobs, until `tasks` shut down.
 pub(crate) fn start(context: &ControllerContext, tasks: &Tasks) {
-    let (informers, clock) = (&context.informers, &context.clock);
+    let informers = &context.informers;
+    let clock = &context.clock;
     let client = (context.client_for)(&format!("{ACCOUNTS}{ACCOUNT}"));
     let recorder = Recorder::new(client.clone(), clock.clone(), tasks, "queue-controller", "");
     let executor = Executor::new(client, informers.clone(), recorder);
+
     let definitions = Definition::watch(tasks, informers.client(), DEFINITION_NAME);
     driver::start(tasks, Arc::new(DefinitionController::new(definitions)), executor.clone());
+
     let queues = definitions::watch_when_defined(informers.client(), tasks);
     let controller = QueueController::new(informers, queues, clock.clone());
     driver::start(tasks, Arc::new(controller), executor);
@@ -112,12 +115,16 @@ impl QueueController {
         // A propagated Job counts in the queues of the clusters that run it.
         let jobs = jobs.into_iter().filter_map(reconcile::hub_view::running_copy);
         let jobs: Vec<_> = jobs.filter(|job| is_queued(job)).collect();
-        let (now, queues) = (self.clock.now(), self.queues.list(""));
+
+        let now = self.clock.now();
+        let queues = self.queues.list("");
         let needs_pods = !jobs.is_empty() && !queues.is_empty();
         let pods = if needs_pods { self.pods.list("") } else { Vec::new() };
+
         let mut demands = self.demands.lock();
         demands.refresh(self.ranges.list(""), jobs.len());
-        let (all_jobs, nodes) = (self.jobs.clone(), self.nodes.list(""));
+        let all_jobs = self.jobs.clone();
+        let nodes = self.nodes.list("");
         let objects = Objects { queues, jobs, all_jobs, nodes, pods };
         let (mut survey, snapshot) = survey::survey(objects, &mut demands, now);
         survey.time_missing_pods(&mut self.without_pods.lock(), now);
@@ -127,11 +134,13 @@ impl QueueController {
     /// Returns when to plan again.
     async fn apply(&self, report: Report, pass: &Pass) -> Result<Option<Duration>> {
         let (mut changes, mut events): (Vec<_>, Vec<_>) = report.jobs.into_iter().unzip();
+
         let until =
             |at| Duration::try_from(self.clock.now().duration_until(at)).unwrap_or_default();
         let mut delay = report.next_pass.map(until);
         if !report.queues.is_empty() {
-            let (now, mut next) = (self.clock.monotonic(), self.next_status.lock());
+            let now = self.clock.monotonic();
+            let mut next = self.next_status.lock();
             if now >= *next {
                 *next = now + STATUS_PERIOD;
                 changes.extend(report.queues);
@@ -139,6 +148,7 @@ impl QueueController {
                 delay = delay.into_iter().chain([*next - now]).min();
             }
         }
+
         events.resize(changes.len(), None);
         let mut failure = Ok(());
         for (result, event) in pass.apply_each(changes).await.into_iter().zip(events) {
@@ -161,7 +171,8 @@ fn changes_room(old: &CachedPod, new: &CachedPod) -> bool {
 }
 
 fn changes_offer(old: &Node, new: &Node) -> bool {
-    let (was, is) = (old.status.as_ref(), new.status.as_ref());
+    let was = old.status.as_ref();
+    let is = new.status.as_ref();
     old.spec != new.spec
         || old.metadata.labels != new.metadata.labels
         || was.map(|was| &was.allocatable) != is.map(|is| &is.allocatable)
@@ -189,7 +200,8 @@ impl Controller for QueueController {
 
     fn watch(&self, queue: &reconcile::Queue<ObjectKey>) -> Vec<Subscription> {
         let trigger = || {
-            let (queue, pacing) = (queue.clone(), self.pacing.clone());
+            let queue = queue.clone();
+            let pacing = self.pacing.clone();
             move |is_relevant: bool| {
                 if is_relevant {
                     let pause = *pacing.pause.lock();
@@ -197,8 +209,15 @@ impl Controller for QueueController {
                 }
             }
         };
-        let (on_queue, on_job, on_node, on_pod) = (trigger(), trigger(), trigger(), trigger());
-        let (on_range, queues, pacing) = (trigger(), self.queues.clone(), self.pacing.clone());
+
+        let on_queue = trigger();
+        let on_job = trigger();
+        let on_node = trigger();
+        let on_pod = trigger();
+        let on_range = trigger();
+        let queues = self.queues.clone();
+        let pacing = self.pacing.clone();
+
         vec![
             self.queues.subscribe_to_changes(move |_| on_queue(true)),
             self.ranges.subscribe_to_changes(move |_| on_range(true)),
@@ -230,15 +249,19 @@ impl Controller for QueueController {
             *self.demands.lock() = Demands::default();
             return Ok(Action::Await);
         }
+
         // A pod that changes during the pass must cause another.
         self.pacing.watches_pods.store(true, Ordering::SeqCst);
-        let (started, mut report) = (self.clock.monotonic(), Report::default());
+        let started = self.clock.monotonic();
+        let mut report = Report::default();
         work_on_objects(jobs.len() + self.pods.len() + self.nodes.len(), &mut || {
             report = self.decide(std::mem::take(&mut jobs));
         });
+
         let spent = self.clock.monotonic().saturating_sub(started);
         *self.pacing.pause.lock() = (spent * PAUSE_FACTOR).max(PAUSE_MIN);
         self.pacing.watches_pods.store(report.depends_on_pods, Ordering::SeqCst);
+
         Ok(self.apply(report, pass).await?.map_or(Action::Await, Action::After))
     }
 }

@@ -80,6 +80,7 @@ pub(super) fn report(survey: &Survey, plan: &Plan, now: Timestamp) -> Report {
     plan.admit.iter().for_each(|(job, avoided)| verdicts[*job] = Verdict::Admit(avoided));
     plan.waits.iter().for_each(|(job, wait)| verdicts[*job] = Verdict::Wait(*wait));
     plan.preempt.iter().for_each(|(job, other)| verdicts[*job] = Verdict::PreemptFor(*other));
+
     let mut reporter = Reporter {
         survey,
         now,
@@ -94,9 +95,11 @@ pub(super) fn report(survey: &Survey, plan: &Plan, now: Timestamp) -> Report {
         reporter.report.depends_on_pods = true;
         reporter.plan_again_at(now + PAUSE_RETRY);
     }
+
     for (number, verdict) in verdicts.into_iter().enumerate() {
         reporter.report_job(number, verdict);
     }
+
     for (index, (queue, usage)) in survey.queues.iter().zip(&plan.usage).enumerate() {
         let status = reporter.status(queue, usage, &reporter.tallies[index]);
         if status != queue.status {
@@ -123,6 +126,7 @@ impl Reporter<'_> {
         let queue = admission::queue_of(&job.job).unwrap_or_default();
         let condition = admission::condition(&job.job);
         let is_granted = condition.is_some_and(|it| it.status == "True");
+
         match (job.state, verdict) {
             (_, Verdict::Admit(avoided)) => {
                 self.tally(job).admitted += 1;
@@ -180,6 +184,7 @@ impl Reporter<'_> {
         let timeout = if is_displaced { NO_ROOM_TIMEOUT } else { START_TIMEOUT };
         let deadline =
             since.filter(|_| job.queue.is_some()).and_then(|it| it.checked_add(timeout).ok());
+
         if deadline.is_none_or(|deadline| deadline > self.now) {
             self.tally(job).admitted += 1;
             self.shrink_grant(job);
@@ -220,14 +225,17 @@ impl Reporter<'_> {
         let tally = self.tally(&survey.jobs[number]);
         tally.waiting += 1;
         if tally.next.is_none() || (tally.is_next_passed && !is_passed) {
-            (tally.next, tally.is_next_passed) = (Some((number, why.clone())), is_passed);
+            tally.next = Some((number, why.clone()));
+            tally.is_next_passed = is_passed;
         }
     }
 
     fn report_wait(&mut self, number: usize, wait: Wait) {
         let survey = self.survey;
-        let (job, why) = (&survey.jobs[number], self.describe(&survey.jobs[number], wait));
+        let job = &survey.jobs[number];
+        let why = self.describe(job, wait);
         self.report.depends_on_pods = true;
+
         let is_passed =
             matches!(wait, Wait::ExceedsLimit(_) | Wait::DoesNotFit | Wait::GuaranteedToOthers(_));
         self.count_waiting(number, &why, is_passed);
@@ -235,6 +243,7 @@ impl Reporter<'_> {
             // No event says that a stopping pod is overdue.
             self.plan_again_at(self.now + OVERDUE);
         }
+
         // While its pods stop, the condition says why they do.
         let reason = admission::condition(&job.job).and_then(|it| it.reason.as_deref());
         let is_being_preempted = job.pods.are_stopping && reason == Some("Preempted");
@@ -251,11 +260,13 @@ impl Reporter<'_> {
                 true => name.clone(),
                 false => format!("{name}={}", format_amount(name, *amount)),
             });
-            let (count, requests) = (job.wanted_pods(), requests.collect::<Vec<_>>().join(", "));
+            let count = job.wanted_pods();
+            let requests = requests.collect::<Vec<_>>().join(", ");
             let noun = if count == 1 { "pod" } else { "pods" };
             let with = if requests.is_empty() { "" } else { " with " };
             format!("{count} {noun}{with}{requests}")
         };
+
         match wait {
             Wait::Capacity => ("NoRoom", format!("Waiting for room on the nodes for {}", pods())),
             Wait::Reclaiming => {
@@ -299,6 +310,7 @@ impl Reporter<'_> {
             Some(it) => it.reason.as_deref() != Some(why.0) || it.message.as_ref() != Some(&why.1),
             None => tally.explained <= EXPLAINED_JOBS_MAX,
         };
+
         if is_needed && self.explanations < EXPLANATIONS_MAX {
             self.explanations += 1;
             let event = Change::event(&*job.job, EventType::Normal, why.0, why.1.clone());
@@ -312,9 +324,11 @@ impl Reporter<'_> {
         if admission::condition(job).is_some_and(|old| old.status == status) {
             new.last_transition_time = admission::changed_at(job).map(Time);
         }
+
         let old = job.status.iter().filter_map(|it| it.conditions.as_ref()).flatten();
         let mut conditions: Vec<_> = old.filter(|it| it.type_ != ADMITTED).cloned().collect();
         conditions.push(new);
+
         let metadata = json!({"uid": job.uid(), "resourceVersion": job.metadata.resource_version});
         let body = json!({"metadata": metadata, "status": {"conditions": conditions}});
         let target = job.target().sub("status");
@@ -329,6 +343,7 @@ impl Reporter<'_> {
             "waitingJobs": tally.waiting,
             "sharePercent": (100.0 * share).round() as i64,
         });
+
         for (field, amounts) in [("usage", &usage.total), ("borrowed", &usage.borrowed)] {
             let used = self.survey.resources.iter().zip(amounts);
             let used = used.filter(|(name, amount)| **amount > 0 && !name.starts_with(HOST_PORT));
@@ -339,6 +354,7 @@ impl Reporter<'_> {
                 status[field] = Value::Object(used);
             }
         }
+
         if let Some((resource, _)) = usage.dominant {
             status["dominantResource"] = self.survey.resources[resource].as_str().into();
         }
@@ -354,13 +370,15 @@ impl Reporter<'_> {
     }
 
     fn warning(&self, queue: &Queue) -> Option<String> {
-        let (guarantee, limit) = (queue.guarantee(), queue.limit());
+        let guarantee = queue.guarantee();
+        let limit = queue.limit();
         let capacity = |name: &String| {
             Some(self.survey.capacity[self.survey.resources.binary_search(name).ok()?])
         };
         if let Some(name) = guarantee.keys().chain(limit.keys()).find(|it| capacity(it).is_none()) {
             return Some(format!("No node offers the resource {name}"));
         }
+
         guarantee.iter().find_map(|(name, amount)| {
             let bounds =
                 [("limit", limit.get(name).copied()), ("cluster's capacity", capacity(name))];

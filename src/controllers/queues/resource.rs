@@ -113,12 +113,14 @@ impl Controller for DefinitionController {
         if self.is_applied.load(Ordering::Relaxed) && !self.definitions.is_empty() {
             return Ok(Action::Await);
         }
+
         let definition: Value = serde_json::from_str(DEFINITION)
             .map_err(|error| Status::internal(format!("invalid Queue definition: {error}")))?;
         let target = Target::object(&Definition::gvr(), "", meta::name(&definition));
         let field_manager = "clusterd".to_owned();
         let options = WriteOptions { field_manager, force: true, ..WriteOptions::default() };
         pass.client().patch(&target, PatchKind::Apply, definition, &options).await?;
+
         self.is_applied.store(true, Ordering::Relaxed);
         Ok(Action::Await)
     }

@@ -92,6 +92,7 @@ fn state_of(job: &Job, now: Timestamp) -> State {
     if condition.status == "True" {
         return if admission::is_admitted(job) { State::Admitted } else { State::Lapsed };
     }
+
     let failed_at =
         admission::changed_at(job).filter(|_| condition.reason.as_deref() == Some(NOT_SCHEDULED));
     let until = failed_at.and_then(|at| at.checked_add(RETRY_AFTER).ok());
@@ -109,6 +110,7 @@ pub(super) fn survey(
 ) -> (Survey, Snapshot) {
     let Objects { queues, mut jobs, all_jobs, nodes, pods } = objects;
     jobs.sort_stable_by(|a, b| age(a).cmp(&age(b)));
+
     let queued = |job: Arc<Job>| {
         let name = admission::queue_of(&job).unwrap_or_default();
         QueuedJob {
@@ -120,6 +122,7 @@ pub(super) fn survey(
         }
     };
     let jobs: Vec<QueuedJob> = jobs.into_iter().map(queued).collect();
+
     let offers = nodes.iter().map(|node| node.status.as_ref()?.allocatable.as_ref());
     let allocatable: Vec<Amounts> = offers.map(predicates::amounts).collect();
     let resources = resource_names(&allocatable, &jobs);
@@ -130,6 +133,7 @@ pub(super) fn survey(
         capacity: vec![0; resources.len()],
         resources,
     };
+
     let mut snapshot = Snapshot::default();
     for (node, amounts) in nodes.iter().zip(&allocatable) {
         let mut room = survey.vector(amounts);
@@ -142,6 +146,7 @@ pub(super) fn survey(
         snapshot.nodes.push(NodeRoom::new(room));
     }
     snapshot.capacity = survey.capacity.clone();
+
     survey.count_pods(&pods, &all_jobs, &nodes, &mut snapshot.nodes, now);
     survey.fill_queues(&mut snapshot, now);
     (survey, snapshot)
@@ -211,11 +216,13 @@ impl Survey {
         let node_indexes: HashMap<&str, usize> =
             nodes.iter().map(|it| it.name()).zip(0..).collect();
         let mut known: HashMap<*const Pod, Rc<Vector>> = HashMap::default();
+
         for pod in pods {
             let owner = pod.controller().and_then(|it| owners.get(it.uid.as_str())).copied();
             if let Some(owner) = owner {
                 self.jobs[owner].record(pod);
             }
+
             let node = node_indexes.get(pod.node_name.as_str()).copied();
             let Some(node) = node.filter(|_| !pod.is_terminal()) else { continue };
             let requests = known
@@ -223,6 +230,7 @@ impl Survey {
                 .or_insert_with(|| Rc::new(self.vector(&demand::requests_of(pod.shared()))));
             let room = &mut rooms[node];
             add(&mut room.free, requests, -1);
+
             let deadline = pod.metadata.deletion_timestamp.as_ref().map(|it| it.0);
             let is_overdue = deadline.is_some_and(|at| now.duration_since(at) >= OVERDUE);
             match owner.map(|owner| &mut self.jobs[owner]) {
@@ -252,13 +260,16 @@ impl Survey {
             ..QueueState::default()
         };
         snapshot.queues = self.queues.iter().map(state).collect();
+
         let mut allowed: HashMap<&str, Rc<[usize]>> = HashMap::default();
         let mut shapes: HashMap<(*const Demand, Option<*const Vector>), usize> = HashMap::default();
         let mut narrowed: HashMap<(usize, Vec<&str>), usize> = HashMap::default();
         for (number, job) in self.jobs.iter().enumerate() {
             let is_planned = matches!(job.state, State::Admitted | State::Waiting);
             let Some(queue) = job.queue.filter(|_| is_planned) else { continue };
-            let (demand, actual) = (&job.demand, job.pods.requests.as_ref());
+
+            let demand = &job.demand;
+            let actual = job.pods.requests.as_ref();
             let key = (Arc::as_ptr(demand), actual.map(Rc::as_ptr));
             let mut shape = *shapes.entry(key).or_insert_with(|| {
                 let allowed = allowed.entry(&demand.constraints_key).or_insert_with(|| {
@@ -272,6 +283,7 @@ impl Survey {
                 });
                 snapshot.shapes.len() - 1
             });
+
             let queue = &mut snapshot.queues[queue];
             if job.state == State::Waiting {
                 let gang = Gang { job: number, shape, pods: job.wanted_pods().into() };
@@ -284,10 +296,12 @@ impl Survey {
                 });
                 continue;
             }
+
             // The status counts a succeeded pod only after several writes.
             let succeeded = admission::succeeded(&job.job).max(job.pods.succeeded);
             let placed = job.pods.placed.len() as i64;
             let pods = i64::from(admission::wanted_pods(&job.job, succeeded)).max(placed);
+
             let avoided =
                 if pods > placed { admission::avoided_nodes(&job.job) } else { Vec::new() };
             if !avoided.is_empty() {
@@ -298,6 +312,7 @@ impl Survey {
                     snapshot.shapes.len() - 1
                 });
             }
+
             queue.admitted.push(Admitted {
                 gang: Gang { job: number, shape, pods },
                 placed: job.pods.placed.clone(),
@@ -306,6 +321,7 @@ impl Survey {
                     .is_some_and(|at| now.duration_since(at).abs() < RECENT),
             });
         }
+
         for queue in &mut snapshot.queues {
             queue
                 .admitted

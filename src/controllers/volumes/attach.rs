@@ -20,6 +20,7 @@ use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
 use crate::model::local_path;
 use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, pod_uses_claim};
+use crate::object::well_known::taint;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
 use crate::stdx::ids;
@@ -27,7 +28,6 @@ use crate::stdx::ids;
 /// How long to wait for a node that is not ready to unmount an unneeded volume before it is
 /// force-detached (upstream's value).
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(6 * 60);
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const PLUGIN: &str = "kubernetes.io/csi/";
 
 pub(super) const ATTACHMENTS: ControllerDefinition = ControllerDefinition {
@@ -42,35 +42,7 @@ pub(super) const NODE_STATUS: ControllerDefinition = ControllerDefinition {
     name: "attachdetach-status-controller",
     account: "attachdetach-controller",
     keys: |state| state.nodes.keys(),
-    watch: |on| {
-        on.state.attachments.add_index(&BY_VOLUME);
-        on.enqueue_on_object_change(
-            |state| &state.attachments,
-            |_, attachment| vec![node_key(attachment)],
-        );
-        on.enqueue_on_object_change(
-            |state| &state.volumes,
-            |state, volume| {
-                state
-                    .attachments
-                    .by_index(&BY_VOLUME, volume.name())
-                    .iter()
-                    .map(|it| node_key(it))
-                    .collect()
-            },
-        );
-        on.enqueue_on_object_change(
-            |state| &state.nodes,
-            |state, node| {
-                state
-                    .attachments_on_node(node.name())
-                    .iter()
-                    .take(1)
-                    .map(|it| node_key(it))
-                    .collect()
-            },
-        );
-    },
+    watch: register_node_status_handlers,
     plan: plan_node_volume_status,
 };
 
@@ -121,6 +93,7 @@ fn keys_for_attachment_event(
 fn register_event_handlers(on: &mut EventHandlers) {
     on.state.volumes.add_index(&BY_UNIQUE_NAME);
     on.state.attachments.add_index(&BY_VOLUME);
+
     on.enqueue_on_object_change(
         |state| &state.volumes,
         |_, volume| Vec::from_iter(volume_queue_key(volume)),
@@ -147,6 +120,29 @@ fn register_event_handlers(on: &mut EventHandlers) {
     );
 }
 
+fn register_node_status_handlers(on: &mut EventHandlers) {
+    on.state.attachments.add_index(&BY_VOLUME);
+
+    on.enqueue_on_object_change(
+        |state| &state.attachments,
+        |_, attachment| vec![node_key(attachment)],
+    );
+    on.enqueue_on_object_change(
+        |state| &state.volumes,
+        |state, volume| {
+            let attachments = state.attachments.by_index(&BY_VOLUME, volume.name());
+            attachments.iter().map(|it| node_key(it)).collect()
+        },
+    );
+    on.enqueue_on_object_change(
+        |state| &state.nodes,
+        |state, node| {
+            let attachments = state.attachments_on_node(node.name());
+            attachments.iter().take(1).map(|it| node_key(it)).collect()
+        },
+    );
+}
+
 /// Whether the VolumeAttachment has a name that this controller generates. Other VolumeAttachments are
 /// ignored.
 fn is_managed(attachment: &VolumeAttachment) -> bool {
@@ -161,6 +157,7 @@ fn pods_using_volume(
     let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
     let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
     let Some(claim) = claim else { return Vec::new() };
+
     let mut pods = state.pods_referencing_claim(&claim.key());
     pods.retain(|pod| {
         !node_name(pod).is_empty() && !is_terminal(pod) && pod_uses_claim(pod, &claim)
@@ -174,6 +171,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         volumes.iter().flat_map(|volume| state.attachments.by_index(&BY_VOLUME, volume.name()));
     let present: BTreeMap<String, Arc<VolumeAttachment>> =
         present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
+
     let driver = state.drivers.get("", &csi_source(volumes.first()?)?.driver);
     let live = present.values().filter(|attachment| !attachment.is_deleting());
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
@@ -181,11 +179,14 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             live.map(|attachment| Change::delete(&**attachment)),
         ));
     }
-    let (mut plan, mut wanted) = (ReconcilePlan::default(), BTreeSet::new());
+
+    let mut plan = ReconcilePlan::default();
+    let mut wanted = BTreeSet::new();
     let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
     for volume in &volumes {
         for pod in pods_using_volume(state, volume) {
-            let (node, name) = (node_name(&pod), volume.name());
+            let node = node_name(&pod);
+            let name = volume.name();
             wanted.insert(node.to_owned());
             let failure = if occupied.contains(node) {
                 let status = present.get(node).and_then(|it| it.status.as_ref());
@@ -208,6 +209,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             );
         }
     }
+
     for attachment in live {
         if wanted.contains(&attachment.spec.node_name) {
             state.unneeded_since.lock().remove(attachment.uid());
@@ -234,7 +236,7 @@ fn create_attachment_change(volume: &PersistentVolume, node: &str) -> Option<Cha
 fn is_mounted(node: &Node, volume: &str) -> bool {
     let mut in_use = node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten());
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    in_use.any(|name| name == volume) && !taints.any(|taint| taint.key == OUT_OF_SERVICE)
+    in_use.any(|name| name == volume) && !taints.any(|taint| taint.key == taint::OUT_OF_SERVICE)
 }
 
 fn plan_detach(
@@ -252,11 +254,13 @@ fn plan_detach(
         if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
             return;
         }
+
         let left = (since + UNMOUNT_WAIT_MAX).saturating_sub(now);
         if !left.is_zero() {
             return plan.requeue_within(left);
         }
     }
+
     plan.changes.push(Change::delete(attachment));
 }
 
@@ -264,10 +268,12 @@ fn plan_node_volume_status(
     state: &VolumeControllerState,
     key: &ObjectKey,
 ) -> Option<ReconcilePlan> {
-    let (mut plan, mut attached) = (ReconcilePlan::default(), BTreeMap::new());
+    let mut plan = ReconcilePlan::default();
+    let mut attached = BTreeMap::new();
     let node = state.nodes.get_by_key(key);
     let status = node.as_ref().and_then(|node| node.status.as_ref());
     let in_use = status.and_then(|it| it.volumes_in_use.as_deref()).unwrap_or_default();
+
     for attachment in state.attachments_on_node(&key.name) {
         if !is_managed(&attachment) || attachment.is_deleting() {
             continue;
@@ -287,6 +293,7 @@ fn plan_node_volume_status(
             _ => {}
         }
     }
+
     let listed = status.and_then(|it| it.volumes_attached.as_deref()).unwrap_or_default();
     let listed: BTreeSet<&String> = listed.iter().map(|it| &it.name).collect();
     if let Some(node) = node.as_ref().filter(|_| !listed.iter().copied().eq(attached.keys())) {
@@ -298,6 +305,7 @@ fn plan_node_volume_status(
             kind: PatchKind::Merge,
             body,
         });
+
         for (_, volume) in attached.iter().filter(|(name, _)| !listed.contains(name)) {
             let message = format!("AttachVolume.Attach succeeded for volume {:?}", volume.name());
             let pods = pods_using_volume(state, volume)

@@ -16,10 +16,9 @@ use crate::model::storage::{
     binding_mismatch_reason, claim_key, claim_uid, is_reserved_for_claim, volume_name,
     waits_for_consumer, with_claim_ref,
 };
+use crate::object::well_known::annotation;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, Object, ObjectKey};
-
-const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "persistentvolume-controller",
@@ -57,6 +56,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     if claim.annotation(BIND_COMPLETED).is_some() {
         return sync_bound_claim(state, claim);
     }
+
     let change = match volume_name(claim) {
         _ if claim.is_deleting() => None,
         "" => bind_or_provision(state, claim),
@@ -76,6 +76,7 @@ fn bind_or_provision(
     if let Some(volume) = state.find_prebound_volume(claim).or_else(available) {
         return next_binding_update(&volume, claim);
     }
+
     if claim.class().is_empty() {
         let message = "no persistent volumes available for this claim and no storage class is set";
         return assign_default_class(state, claim).or(Some(normal_event(
@@ -88,6 +89,7 @@ fn bind_or_provision(
         let message = format!("storageclass.storage.k8s.io {:?} not found", claim.class());
         return Some(warning_event(claim, "ProvisioningFailed", &message));
     };
+
     if delayed && claim.annotation(SELECTED_NODE).is_none() {
         let message = "waiting for first consumer to be created before binding";
         return Some(normal_event(claim, "WaitForFirstConsumer", message));
@@ -116,9 +118,10 @@ fn request_provisioning(claim: &PersistentVolumeClaim, provisioner: &str) -> Opt
     if claim.annotation(PROVISIONER) != Some(provisioner) {
         let mut changed = claim.clone();
         annotate(&mut changed.metadata, PROVISIONER, provisioner);
-        annotate(&mut changed.metadata, BETA_PROVISIONER, provisioner);
+        annotate(&mut changed.metadata, annotation::BETA_STORAGE_PROVISIONER, provisioner);
         return Some(Change::update(&changed));
     }
+
     let message = format!(
         "Waiting for a volume to be created either by the external provisioner '{provisioner}' or \
          manually by the system administrator. If volume creation is delayed, please verify that \
@@ -141,6 +144,7 @@ fn bind_to_named_volume(
             &format!("volume {name:?} does not exist"),
         ));
     };
+
     if is_reserved_for_claim(&volume, claim) {
         return next_binding_update(&volume, claim);
     }
@@ -148,6 +152,7 @@ fn bind_to_named_volume(
         let message = format!("volume {name:?} already bound to a different claim.");
         return Some(warning_event(claim, "FailedBinding", &message));
     }
+
     let Some(reason) = binding_mismatch_reason(&volume, claim) else {
         return next_binding_update(&volume, claim);
     };
@@ -189,6 +194,7 @@ fn mark_lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Opti
     if claim.phase() == "Lost" {
         return None;
     }
+
     let mut lost = claim.clone();
     let status = lost.status.get_or_insert_default();
     status.phase = Some("Lost".to_owned());
@@ -206,6 +212,7 @@ fn next_binding_update(volume: &PersistentVolume, claim: &PersistentVolumeClaim)
     if claim_uid(volume) != claim.uid() {
         return Some(Change::update(&with_claim_ref(volume, claim)));
     }
+
     let mut bound = claim.clone();
     if claim.annotation(BIND_COMPLETED).is_none() {
         if volume_name(claim).is_empty() {
@@ -215,6 +222,7 @@ fn next_binding_update(volume: &PersistentVolume, claim: &PersistentVolumeClaim)
         annotate(&mut bound.metadata, BIND_COMPLETED, "yes");
         return Some(Change::update(&bound));
     }
+
     // Wait for the PV's phase to be Bound, which protects it from deletion, before any pod can use the
     // PVC.
     let spec = volume.spec.as_ref().filter(|_| volume.phase() == "Bound")?;

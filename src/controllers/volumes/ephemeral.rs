@@ -36,6 +36,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     if pod.claims.iter().all(|volume| !volume.is_ephemeral || has_claim(&volume.claim_name)) {
         return None;
     }
+
     let pod = &pod.decode()?;
     let changes = pod.spec.as_ref()?.volumes.iter().flatten().filter_map(|volume| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
@@ -48,6 +49,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
                 &format!("ephemeral volume {}: {error}", volume.name),
             ));
         }
+
         let given = template.metadata.clone().unwrap_or_default();
         let metadata = ObjectMeta {
             name: Some(name),
@@ -60,6 +62,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         let spec = Some(template.spec.clone());
         Some(Change::create(&PersistentVolumeClaim { metadata, spec, status: None }))
     });
+
     let on_failure =
         Some(warning_event(pod, "FailedBinding", "cannot create the claim of an ephemeral volume"));
     Some(ReconcilePlan { on_failure, ..ReconcilePlan::from_changes(changes) })

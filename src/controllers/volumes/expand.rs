@@ -31,10 +31,12 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let claim = &*state.claims.get_by_key(key).filter(|claim| claim.phase() == "Bound")?;
-    let (status, wanted) = (claim.status.as_ref()?, requested_storage(claim));
+    let status = claim.status.as_ref()?;
+    let wanted = requested_storage(claim);
     if wanted <= parse_storage_quantity(status.capacity.as_ref()?.get("storage")) {
         return None;
     }
+
     let volume = &*state.bound_volume(claim)?;
     let allocated = parse_storage_quantity(
         status.allocated_resources.as_ref().and_then(|all| all.get("storage")),
@@ -46,6 +48,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             ReconcilePlan::from_changes([normal_event(claim, "ExternalExpanding", message)])
         });
     }
+
     let storage = json!({"storage": wanted.to_string()});
     // The PV's capacity may also shrink: a user can lower a PVC request that the node had no space for.
     if capacity(volume) != wanted {
@@ -54,6 +57,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             json!({"spec": {"capacity": storage}}),
         )]));
     }
+
     if local_provision::csi_volume_attribute(volume, ENFORCE_SIZE) != Some("true") {
         let done = normal_event(claim, "VolumeResizeSuccessful", "Resize volume succeeded");
         return Some(ReconcilePlan::from_changes([
@@ -61,6 +65,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             done,
         ]));
     }
+
     let pending = json!({
         "allocatedResources": storage,
         "allocatedResourceStatuses": {"storage": "NodeResizePending"},

@@ -58,12 +58,14 @@ fn plan_class_creation(is_default: bool) -> ReconcilePlan {
         "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
+
     // Clear `managedFields`, so that users can replace the StorageClass by server-side apply without
     // conflicts. One entry must stay: without any, an apply assigns all fields to `before-first-apply`.
     let body = json!({"metadata": {"managedFields": [{
         "manager": "clusterd", "operation": "Update", "apiVersion": "storage.k8s.io/v1",
         "fieldsType": "FieldsV1", "fieldsV1": {"f:metadata": {"f:annotations": {}}},
     }]}});
+
     let gvr = StorageClass::gvr();
     ReconcilePlan::from_changes([
         Change::Create { target: Target::all(&gvr, ""), object },

@@ -98,16 +98,19 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         volumes.iter().map(|it| &**it).partition(|it| deletes_data(it) && is_released(state, it));
     let retained = remaining.iter().filter(|it| it.is_deleting() && !deletes_data(it));
     let mut plan = ReconcilePlan::from_changes(retained.filter_map(|volume| remove(volume)));
+
     let Some(node) = state.nodes.get_by_key(key) else {
-        released
-            .iter()
-            .for_each(|volume| delete_volume_of_missing_node(state, volume, &key.name, &mut plan));
+        for volume in released {
+            delete_volume_of_missing_node(state, volume, &key.name, &mut plan);
+        }
         return Some(plan);
     };
+
     let remaining: BTreeSet<&str> =
         remaining.iter().map(|volume| csi_volume_handle(volume)).collect();
-    let (requests, mut open, mut patch) =
-        (deletion_request_states(&node), BTreeSet::new(), Map::new());
+    let requests = deletion_request_states(&node);
+    let mut open = BTreeSet::new();
+    let mut patch = Map::new();
     for volume in released {
         let handle = csi_volume_handle(volume);
         // No data needs deleting if another PV has the same volume handle, or the handle is invalid.
@@ -115,6 +118,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             plan.changes.extend(remove(volume));
             continue;
         }
+
         open.insert(handle);
         match requests.get(handle).copied() {
             Some(DELETE_DONE) => plan.changes.extend(remove(volume)),
@@ -129,6 +133,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             None => {}
         }
     }
+
     let closed = requests.keys().filter(|handle| !open.contains(*handle));
     patch.extend(closed.map(|handle| (format!("{DELETE_PREFIX}{handle}"), Value::Null)));
     if !patch.is_empty() {
@@ -151,6 +156,7 @@ fn delete_volume_of_missing_node(
     if waited < NODE_WAIT {
         return plan.requeue_within(NODE_WAIT - waited);
     }
+
     plan.changes.extend(remove(volume));
     if !volume.is_deleting() {
         let message = format!("node {node} no longer exists: the data stays on its disk");

@@ -14,6 +14,7 @@ use crate::model::storage::{
     ClaimOrVolume, SELECTED_NODE, csi_source, requested_storage, volume_name,
 };
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
+use crate::object::well_known::label;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Change, Object, ObjectKey};
 
@@ -22,7 +23,6 @@ pub(super) const ACCOUNT: &str = "clusterd-local-path";
 /// The finalizer that keeps a PV until its reclaim policy has been applied, even if the PV is deleted
 /// before its PVC.
 pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
-const HOSTNAME: &str = "kubernetes.io/hostname";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-provisioner",
@@ -59,6 +59,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     {
         return None;
     }
+
     let class = state.classes.get("", claim.class()).filter(|class| class.provisioner == DRIVER)?;
     let failed = format!("failed to provision volume with StorageClass {:?}", class.name());
     let disabled = (!state.local_storage).then_some("the server runs with --disable local-storage");
@@ -69,12 +70,14 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
             &format!("{failed}: {reason}"),
         )]));
     }
+
     let Some(node) = state.nodes.get("", claim.annotation(SELECTED_NODE)?) else {
         // The selected node does not exist. Remove the annotation, so that the scheduler selects another
         // node.
         let body = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
         return Some(ReconcilePlan::from_changes([Change::merge_exact(claim, body)]));
     };
+
     let message = format!("Successfully provisioned volume {name}");
     let changes = [
         create_volume_change(&name, claim, &class, &node),
@@ -117,13 +120,15 @@ fn create_volume_change(
     {
         attributes[ENFORCE_SIZE] = "true".into();
     }
+
     // Tools expect a PV's node affinity to use the hostname label, but only the node name is certain to
     // be unique, so use the label only if it equals the node name.
-    let (list, key) = match node.label(HOSTNAME) == Some(node.name()) {
-        true => ("matchExpressions", HOSTNAME),
+    let (list, key) = match node.label(label::HOSTNAME) == Some(node.name()) {
+        true => ("matchExpressions", label::HOSTNAME),
         false => ("matchFields", "metadata.name"),
     };
     let term = json!({list: [{"key": key, "operator": "In", "values": [node.name()]}]});
+
     let mut object = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",

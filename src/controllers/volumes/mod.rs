@@ -59,6 +59,7 @@ struct VolumeControllerState {
 
 impl Deref for VolumeControllerState {
     type Target = StorageInformers;
+
     fn deref(&self) -> &StorageInformers {
         &self.caches
     }
@@ -148,7 +149,8 @@ impl EventHandlers {
         informer: fn(&VolumeControllerState) -> &Informer<T>,
         keys: fn(&VolumeControllerState, InformerEvent<'_, T>) -> Vec<ObjectKey>,
     ) {
-        let (state, queue) = (self.state.clone(), self.queue.clone());
+        let state = self.state.clone();
+        let queue = self.queue.clone();
         self.subscriptions.push(informer(&self.state).subscribe(move |event| {
             keys(&state, event).into_iter().for_each(|key| queue.add(key));
         }));
@@ -161,7 +163,8 @@ impl EventHandlers {
         informer: fn(&VolumeControllerState) -> &Informer<T>,
         keys: fn(&VolumeControllerState, &T) -> Vec<ObjectKey>,
     ) {
-        let (state, queue) = (self.state.clone(), self.queue.clone());
+        let state = self.state.clone();
+        let queue = self.queue.clone();
         self.subscriptions.push(informer(&self.state).subscribe(move |event| {
             let mut keys: Vec<_> =
                 event.old_and_new().flat_map(|object| keys(&state, object)).collect();
@@ -171,41 +174,45 @@ impl EventHandlers {
     }
 }
 
-struct VolumeController(ControllerDefinition, Arc<VolumeControllerState>);
+struct VolumeController {
+    definition: ControllerDefinition,
+    state: Arc<VolumeControllerState>,
+}
 
 #[async_trait]
 impl Controller for VolumeController {
     fn name(&self) -> &'static str {
-        self.0.name
+        self.definition.name
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        let mut all = self.1.caches_to_sync();
-        all.push(Arc::new(self.1.attributes_classes.clone()));
+        let mut all = self.state.caches_to_sync();
+        all.push(Arc::new(self.state.attributes_classes.clone()));
         all
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        (self.0.keys)(&self.1)
+        (self.definition.keys)(&self.state)
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut triggers = EventHandlers {
-            state: self.1.clone(),
+            state: self.state.clone(),
             queue: queue.clone(),
             subscriptions: Vec::new(),
         };
-        (self.0.watch)(&mut triggers);
+        (self.definition.watch)(&mut triggers);
         triggers.subscriptions
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(plan) = (self.0.plan)(&self.1, key) else { return Ok(Action::Await) };
+        let Some(plan) = (self.definition.plan)(&self.state, key) else { return Ok(Action::Await) };
         if let Some(guard) = &plan.guard
             && !guard.is_satisfied(pass).await?
         {
             return Ok(Action::After(STALE_RETRY));
         }
+
         match pass.apply_all(plan.changes).await {
             Ok(()) => Ok(plan.requeue_after.map_or(Action::Await, Action::After)),
             Err(status) if status.is_not_found() => Ok(Action::After(STALE_RETRY)),
@@ -232,6 +239,7 @@ pub(super) fn all_volume_controllers(
         local_storage,
         unneeded_since: Mutex::default(),
     });
+
     let loops = [
         bind::LOOP,
         phases::LOOP,
@@ -248,7 +256,13 @@ pub(super) fn all_volume_controllers(
     ];
     loops
         .into_iter()
-        .map(|it| entry(it.account, it.name, VolumeController(it, state.clone())))
+        .map(|definition| {
+            entry(
+                definition.account,
+                definition.name,
+                VolumeController { definition, state: state.clone() },
+            )
+        })
         .collect()
 }
 
@@ -277,6 +291,7 @@ fn set_finalizer<T: Object>(object: &T, finalizer: &str, present: bool) -> Optio
     if object.metadata().finalizers.iter().flatten().any(|it| it == finalizer) == present {
         return None;
     }
+
     let mut changed = object.clone();
     let finalizers = changed.metadata_mut().finalizers.get_or_insert_default();
     finalizers.retain(|it| it != finalizer);

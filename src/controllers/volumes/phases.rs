@@ -52,6 +52,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     if uid.is_empty() {
         return set_phase(state, volume, "Available", None);
     }
+
     let key = claim_key(volume)?;
     let Some(claim) = state.claims.get_by_key(&key).filter(|claim| claim.uid() == uid) else {
         let plan = plan_volume_release(state, volume)?;
@@ -61,6 +62,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         let target = Target::object(&PersistentVolumeClaim::gvr(), &key.namespace, &key.name);
         return Some(plan.with_precondition(WritePrecondition::Gone(target, uid.to_owned())));
     };
+
     match volume_name(&claim) {
         "" => {
             let reason = binding_mismatch_reason(volume, &claim)?;
@@ -85,6 +87,7 @@ fn set_phase(
     if volume.phase() == phase {
         return None;
     }
+
     let mut changed = volume.clone();
     let status = changed.status.get_or_insert_default();
     status.phase = Some(phase.to_owned());
@@ -110,6 +113,7 @@ fn plan_volume_release(
         ),
         _ => return set_phase(state, volume, "Released", None),
     };
+
     let mut plan = set_phase(state, volume, "Failed", Some(message))?;
     plan.changes.push(warning_event(volume, reason, message));
     Some(plan)

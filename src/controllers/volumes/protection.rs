@@ -12,6 +12,7 @@ use super::{
 };
 use crate::controllers::common::pods::node_name;
 use crate::model::storage::{ClaimOrVolume, pod_uses_claim};
+use crate::object::well_known::finalizer;
 use crate::reconcile::{CachedPod, Object, ObjectKey};
 
 pub(super) const CLAIMS: ControllerDefinition = ControllerDefinition {
@@ -32,7 +33,7 @@ pub(super) const VOLUMES: ControllerDefinition = ControllerDefinition {
     watch: |on| on.enqueue_on_object_change(|state| &state.volumes, object_own_queue_key),
     plan: |state, key| {
         let volume = &*state.volumes.get_by_key(key)?;
-        plan_protection_finalizer(volume, "kubernetes.io/pv-protection", &|| {
+        plan_protection_finalizer(volume, finalizer::VOLUME_PROTECTION, &|| {
             volume.phase() == "Bound"
         })
     },
@@ -54,21 +55,16 @@ pub(super) const ATTRIBUTES_CLASSES: ControllerDefinition = ControllerDefinition
         );
     },
     plan: |state, key| {
-        let name = key.name.as_str();
-        plan_protection_finalizer(
-            &*state.attributes_classes.get_by_key(key)?,
-            "kubernetes.io/vac-protection",
-            &|| {
-                state.volumes.list("").iter().any(|volume| volume.attributes_class() == name)
-                    || state
-                        .claims
-                        .list("")
-                        .iter()
-                        .any(|claim| attributes_classes(claim).contains(&name))
-            },
-        )
+        let class = state.attributes_classes.get_by_key(key)?;
+        let in_use = || is_attributes_class_in_use(state, &key.name);
+        plan_protection_finalizer(&*class, finalizer::ATTRIBUTES_CLASS_PROTECTION, &in_use)
     },
 };
+
+fn is_attributes_class_in_use(state: &VolumeControllerState, name: &str) -> bool {
+    state.volumes.list("").iter().any(|volume| volume.attributes_class() == name)
+        || state.claims.list("").iter().any(|claim| attributes_classes(claim).contains(&name))
+}
 
 fn plan_protection_finalizer<T: Object>(
     object: &T,
@@ -83,7 +79,7 @@ fn plan_claim_protection(state: &VolumeControllerState, key: &ObjectKey) -> Opti
     let claim = state.claims.get_by_key(key)?;
     let in_use =
         || state.pods_referencing_claim(key).iter().any(|pod| blocks_deletion(pod, &claim));
-    let plan = plan_protection_finalizer(&*claim, "kubernetes.io/pvc-protection", &in_use)?;
+    let plan = plan_protection_finalizer(&*claim, finalizer::CLAIM_PROTECTION, &in_use)?;
     Some(if claim.is_deleting() {
         plan.with_precondition(WritePrecondition::Unused(claim))
     } else {

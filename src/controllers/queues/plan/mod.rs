@@ -150,12 +150,14 @@ pub(super) fn plan(snapshot: Snapshot) -> Plan {
     for queue in &mut queues {
         queue.waiting.sort_stable_by_key(|waiting| !waiting.was_reclaiming);
     }
+
     let mut available = vec![0; capacity.len()];
     for node in &nodes {
         for (sum, amount) in available.iter_mut().zip(&node.available) {
             *sum = i64::saturating_add(*sum, (*amount).max(0));
         }
     }
+
     let mut planner = Planner {
         rooms: Rooms::new(nodes, shapes, capacity.len()),
         progress: Vec::new(),
@@ -169,6 +171,7 @@ pub(super) fn plan(snapshot: Snapshot) -> Plan {
     };
     planner.count_usage();
     planner.place_admitted();
+
     let queues = 0..planner.queues.len();
     let mut turns: BinaryHeap<_> = queues.clone().filter_map(|at| planner.turn_of(at)).collect();
     while !planner.plan.is_paused
@@ -183,6 +186,7 @@ pub(super) fn plan(snapshot: Snapshot) -> Plan {
             turns.extend(planner.turn_of(queue));
         }
     }
+
     planner.plan.usage = queues.map(|queue| planner.usage_of(queue).0).collect();
     planner.plan
 }
@@ -225,7 +229,9 @@ impl Planner {
     /// Also returns the indexes of the admitted Jobs that borrow. The guarantee covers the oldest.
     fn usage_of(&self, queue: usize) -> (Usage, Vec<usize>) {
         let state = &self.queues[queue];
-        let (mut total, mut borrowed, mut borrowers) = (self.zero(), self.zero(), Vec::new());
+        let mut total = self.zero();
+        let mut borrowed = self.zero();
+        let mut borrowers = Vec::new();
         for (index, admitted) in state.admitted.iter().enumerate() {
             let demand = self.demand(admitted.gang);
             if covers(&state.guarantee, &total, &demand) {
@@ -235,6 +241,7 @@ impl Planner {
                 borrowers.push(index);
             }
         }
+
         add(&mut total, &borrowed, 1);
         (Usage { dominant: self.dominant(&total, 1), total, borrowed }, borrowers)
     }
@@ -242,6 +249,7 @@ impl Planner {
     fn count_usage(&mut self) {
         for queue in 0..self.queues.len() {
             let (Usage { total, borrowed, .. }, borrowers) = self.usage_of(queue);
+
             let mut wanted = total.clone();
             for index in 0..self.queues[queue].waiting.len() {
                 let gang = self.queues[queue].waiting[index].gang;
@@ -257,6 +265,7 @@ impl Planner {
                 }
                 add(&mut wanted, &demand, 1);
             }
+
             let mut claim = self.zero();
             for (at, _) in &self.queues[queue].guarantee {
                 claim[*at] = wanted[*at].saturating_sub(borrowed[*at]);
@@ -274,6 +283,7 @@ impl Planner {
             pending.extend(unplaced.map(|(index, it)| (it.gang.job, queue, index)));
         }
         pending.sort_unstable();
+
         for (job, queue, index) in pending {
             let admitted = &mut self.queues[queue].admitted[index];
             let rest = Gang { pods: admitted.unplaced, ..admitted.gang };
@@ -285,10 +295,12 @@ impl Planner {
                 }
                 continue;
             }
+
             self.plan.unplaceable.push(job);
             if !self.rooms.fits(rest, When::Ever) {
                 continue;
             }
+
             // A guarantee also holds for the pods that replace those of a lost node.
             let borrows = self.progress[queue].borrowers.binary_search(&index).is_ok();
             if !borrows && self.steps < ADMISSIONS_MAX {
@@ -312,10 +324,12 @@ impl Planner {
         loop {
             let Waiting { gang, was_reclaiming, .. } =
                 *self.queues[queue].waiting.get(self.progress[queue].next)?;
-            let (demand, usage) = (self.demand(gang), &self.progress[queue].usage);
+            let demand = self.demand(gang);
+            let usage = &self.progress[queue].usage;
             let borrows = !covers(&self.queues[queue].guarantee, usage, &demand);
             // A reservation for such a Job would keep room idle for as long as the others have work.
             let claimed = self.claimed_by_others(queue, &demand).filter(|_| borrows);
+
             let wait =
                 self.obstacle(queue, gang, &demand).or(claimed.map(Wait::GuaranteedToOthers));
             let Some(wait) = wait else {
@@ -332,7 +346,9 @@ impl Planner {
         let waiting = self.queues[queue].waiting[self.progress[queue].next];
         let Err(wait) = self.try_to_admit(queue, waiting) else { return !self.plan.is_paused };
         self.plan.waits.push((waiting.gang.job, wait));
-        let (state, progress) = (&self.queues[queue], &self.progress[queue]);
+
+        let state = &self.queues[queue];
+        let progress = &self.progress[queue];
         let next = state.waiting.get(progress.next + 1).filter(|_| wait == Wait::Reclaiming);
         // The first Job may be placed in the room reclaimed for the second, which then preempts again.
         // A guarantee is worth that risk: otherwise each of its Jobs would wait for a grace period.
@@ -345,8 +361,11 @@ impl Planner {
 
     /// Returns `Ok` if the Job is admitted, or if it has room but the pass is paused.
     fn try_to_admit(&mut self, queue: usize, waiting: Waiting) -> Result<(), Wait> {
-        let (gang, demand) = (waiting.gang, self.demand(waiting.gang));
-        let (state, progress) = (&self.queues[queue], &self.progress[queue]);
+        let gang = waiting.gang;
+        let demand = self.demand(waiting.gang);
+        let state = &self.queues[queue];
+        let progress = &self.progress[queue];
+
         if waiting.is_stopping {
             return Err(Wait::Stopping);
         }
@@ -356,6 +375,7 @@ impl Planner {
         if let Some(resource) = exceeded(&state.limit, &progress.usage, &demand) {
             return Err(Wait::AtLimit(resource));
         }
+
         let is_guaranteed = covers(&state.guarantee, &progress.usage, &demand);
         let fits = !progress.is_reclaiming && self.rooms.fits(gang, When::Now);
         if fits
@@ -367,6 +387,7 @@ impl Planner {
                 self.plan.is_paused = true;
                 return Ok(());
             }
+
             self.rooms.take(gang, &placed);
             self.queues[queue].admitted.push(Admitted {
                 gang,
@@ -379,12 +400,14 @@ impl Planner {
             self.steps += 1;
             return Ok(());
         }
+
         // If only a reservation keeps it from starting, there is nothing to reclaim.
         let fits_soon = !fits && self.reclaim(queue, gang, is_guaranteed);
         self.rooms.reserve(gang);
         if !fits_soon {
             return Err(Wait::Capacity);
         }
+
         add(&mut self.progress[queue].usage, &demand, 1);
         self.progress[queue].is_reclaiming = true;
         Err(Wait::Reclaiming)

@@ -38,6 +38,7 @@ impl Planner {
         if is_guaranteed {
             return self.preempt_among(Candidates::All, queue, gang, slots);
         }
+
         let mut usage = self.demand(gang);
         add(&mut usage, &self.progress[queue].usage, 1);
         let floor = self.share(queue, &usage);
@@ -58,6 +59,7 @@ impl Planner {
             Candidates::All => f64::NEG_INFINITY,
             Candidates::Together(floor) | Candidates::Each(floor) => floor,
         };
+
         // The queue with the largest share is first, with the number of its Jobs that are not tried yet.
         let mut lenders = BinaryHeap::new();
         for (lender, progress) in self.progress.iter().enumerate() {
@@ -67,13 +69,16 @@ impl Planner {
                 lenders.push((share.to_bits(), lender, untried, progress.usage.clone()));
             }
         }
-        let (mut tried, mut work) = (Vec::new(), 0);
+
+        let mut tried = Vec::new();
+        let mut work = 0;
         while slots < gang.pods
             && let Some((_, lender, untried, whole)) = lenders.pop()
         {
             let Some(untried) = untried.checked_sub(1) else { continue };
             let index = self.progress[lender].borrowers[untried];
             let admitted = &self.queues[lender].admitted[index];
+
             let mut left = match candidates {
                 Candidates::Each(_) => whole.clone(),
                 _ => self.progress[lender].usage.clone(),
@@ -88,14 +93,17 @@ impl Planner {
                 slots += self.release((lender, index), 1, gang);
                 tried.push((lender, index));
             }
+
             let share = self.share(lender, &self.progress[lender].usage);
             if share > floor || matches!(candidates, Candidates::Each(_)) {
                 lenders.push((share.to_bits(), lender, untried, whole));
             }
             work += 1;
         }
+
         // Spare the Jobs whose room is not needed, the oldest first.
-        let (fits, mut victims) = (slots >= gang.pods, Vec::new());
+        let fits = slots >= gang.pods;
+        let mut victims = Vec::new();
         for victim in tried.into_iter().rev() {
             slots += self.release(victim, -1, gang);
             if fits && slots < gang.pods {
@@ -103,6 +111,7 @@ impl Planner {
                 victims.push(victim);
             }
         }
+
         let keeps_floor =
             |(lender, _): &Victim| self.share(*lender, &self.progress[*lender].usage) >= floor;
         if !fits || !victims.iter().all(keeps_floor) {
@@ -112,6 +121,7 @@ impl Planner {
             self.tried_in_vain += work;
             return false;
         }
+
         victims.into_iter().for_each(|victim| self.preempt(victim, gang));
         self.steps += 1 + work / VICTIMS_PER_STEP;
         true
@@ -127,10 +137,12 @@ impl Planner {
     }
 
     fn preempt(&mut self, (queue, index): Victim, gang: Gang) {
-        let (victim, progress) =
-            (&mut self.queues[queue].admitted[index], &mut self.progress[queue]);
-        (victim.gang.pods, victim.unplaced) = (0, 0);
+        let victim = &mut self.queues[queue].admitted[index];
+        let progress = &mut self.progress[queue];
+        victim.gang.pods = 0;
+        victim.unplaced = 0;
         self.plan.preempt.push((victim.gang.job, gang.job));
+
         if let Ok(at) = progress.borrowers.binary_search(&index) {
             progress.borrowers.remove(at);
         }

@@ -70,7 +70,8 @@ impl NodeRoom {
     pub(crate) fn new(allocatable: Vector) -> Self {
         let zero = vec![0; allocatable.len()];
         let free = allocatable.clone();
-        let (releasing, reserved) = (zero.clone(), zero.clone());
+        let releasing = zero.clone();
+        let reserved = zero.clone();
         Self { free, releasing, available: allocatable, reserved, planned: zero }
     }
 
@@ -97,6 +98,7 @@ impl NodeRoom {
                 When::Drained => unreserved(self.available[at]),
                 When::Ever => self.available[at],
             };
+
             if room < *amount {
                 return 0;
             }
@@ -150,7 +152,9 @@ impl Rooms {
     fn search(&mut self, gang: Gang, when: When, avoided: &[usize]) -> Placement {
         let Shape { requests, nodes } = &self.shapes[gang.shape];
         let searched = self.searched[when as usize].entry(gang.shape).or_default();
-        let (mut found, mut left) = (Vec::new(), gang.pods);
+
+        let mut found = Vec::new();
+        let mut left = gang.pods;
         for (at, node) in nodes.iter().enumerate().skip(searched.full_nodes) {
             if left == 0 {
                 break;
@@ -163,6 +167,7 @@ impl Rooms {
                 left -= pods;
             }
         }
+
         if left > 0 && avoided.is_empty() {
             searched.slots_max = Some(gang.pods - left);
         }
@@ -212,7 +217,8 @@ impl Rooms {
     /// The scheduler does not know the reservations, and prefers nodes that are draining. So pods that
     /// could take reserved room must avoid the nodes with reservations. `None` if those are too many.
     pub(super) fn nodes_to_avoid(&self, gang: Gang) -> Option<Vec<usize>> {
-        let (shape, reserved) = (&self.shapes[gang.shape], self.reserved_nodes.iter().copied());
+        let shape = &self.shapes[gang.shape];
+        let reserved = self.reserved_nodes.iter().copied();
         let is_endangered = |node: usize| {
             self.nodes[node].is_endangered_by(&shape.requests, gang.pods, &self.unbound)
                 && shape.allows(node)
@@ -220,6 +226,7 @@ impl Rooms {
         if !reserved.clone().any(is_endangered) {
             return Some(Vec::new());
         }
+
         let nodes: Vec<usize> = reserved.filter(|node| shape.allows(*node)).collect();
         (nodes.len() <= AVOIDED_NODES_MAX).then_some(nodes)
     }
@@ -229,18 +236,22 @@ impl Rooms {
         let shape = &self.shapes[gang.shape];
         let narrower = (!avoided.is_empty()).then(|| shape.without(|node| avoided.contains(&node)));
         let shape = narrower.as_ref().unwrap_or(shape);
+
         let first = || Starting { pods: 0, largest: shape.clone(), are_alike: true, slots: None };
         let Starting { pods, largest, are_alike, slots } = self.starting.get_or_insert_with(first);
         *pods += gang.pods;
         *are_alike &=
             largest.requests == shape.requests && largest.nodes.len() == shape.nodes.len();
+
         for (most, amount) in largest.requests.iter_mut().zip(&shape.requests) {
             if *most < *amount {
-                (*most, *slots) = (*amount, None);
+                *most = *amount;
+                *slots = None;
             }
         }
         if shape.nodes.len() < largest.nodes.len() {
-            (largest.nodes, *slots) = (shape.nodes.clone(), None);
+            largest.nodes = shape.nodes.clone();
+            *slots = None;
         }
     }
 
@@ -258,7 +269,8 @@ impl Rooms {
     /// `gang` then fit.
     pub(super) fn release(&mut self, victim: &Admitted, sign: i64, gang: Gang) -> i64 {
         self.searched[When::Soon as usize].clear();
-        let (shape, mut gained) = (&self.shapes[gang.shape], 0);
+        let shape = &self.shapes[gang.shape];
+        let mut gained = 0;
         for (node, pods) in &victim.placed {
             let room = &mut self.nodes[*node];
             let before = room.slots(When::Soon, &shape.requests);
