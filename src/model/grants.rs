@@ -22,8 +22,11 @@ fn subject(kind: &str, name: String) -> Subject {
 }
 
 fn new_metadata(key: &ObjectKey) -> ObjectMeta {
-    let (name, namespace) = (Some(key.name.clone()), Some(key.namespace.clone()));
-    ObjectMeta { name, namespace, ..ObjectMeta::default() }
+    ObjectMeta {
+        name: Some(key.name.clone()),
+        namespace: Some(key.namespace.clone()),
+        ..ObjectMeta::default()
+    }
 }
 
 /// Plans a Role that allows `verbs` on the named objects of each resource of the core group. Without
@@ -39,6 +42,7 @@ pub(crate) fn plan_role(
     if names.is_empty() {
         return old.map(Change::delete);
     }
+
     let rule = |(resource, names): (&str, BTreeSet<String>)| PolicyRule {
         api_groups: Some(vec![String::new()]),
         resources: Some(vec![resource.to_owned()]),
@@ -47,6 +51,7 @@ pub(crate) fn plan_role(
         non_resource_urls: None,
     };
     let rules = Some(names.into_iter().map(rule).collect::<Vec<_>>());
+
     match old {
         None => Some(Change::create(&Role { metadata: new_metadata(key), rules })),
         Some(old) if old.rules == rules => None,
@@ -63,12 +68,14 @@ pub(crate) fn plan_binding(
     if subjects.is_empty() {
         return old.map(Change::delete);
     }
+
     let role_ref = RoleRef {
         api_group: Some(RBAC_GROUP.to_owned()),
         kind: "Role".to_owned(),
         name: key.name.clone(),
     };
     let new = RoleBinding { metadata: new_metadata(key), role_ref, subjects: Some(subjects) };
+
     match old {
         None => Some(Change::create(&new)),
         // `roleRef` is immutable. The next pass creates the binding again.

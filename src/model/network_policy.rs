@@ -17,19 +17,19 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use sha2::{Digest, Sha256};
 
 use crate::object::selector::Selector;
+use crate::object::well_known::label::{ENDPOINT_SLICE_MANAGED_BY, NAMESPACE_NAME};
 use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
 use crate::stdx::cidr::Cidr;
 
 /// The namespace of the groups' slices, and of the built-in components that policies can select.
 pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
-pub(crate) const MANAGED_BY_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
+pub(crate) const MANAGED_BY_LABEL: &str = ENDPOINT_SLICE_MANAGED_BY;
 pub(crate) const MANAGER: &str = "network-policy.clusterd.io";
 /// The label that holds the ID of a slice's group.
 pub(crate) const GROUP_LABEL: &str = "clusterd.io/peer-group";
 /// The empty slice whose existence tells nodes that the masters run with `--disable network-policy`.
 pub(crate) const DISABLED_SLICE: &str = "network-policy-disabled";
-const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Indexes EndpointSlices by the ID of their group.
 pub(crate) static BY_GROUP: IndexBy<EndpointSlice> =
@@ -144,6 +144,7 @@ impl Policy {
             peers: non_empty(peers).map(|peers| parse_peers(peers, policy.namespace())),
             ports: non_empty(ports).map(|ports| ports.iter().filter_map(parse_port).collect()),
         };
+
         let mut rules = BTreeMap::new();
         if isolates("Ingress") {
             let all = spec.ingress.iter().flatten().map(|rule| parse_rule(&rule.from, &rule.ports));
@@ -153,6 +154,7 @@ impl Policy {
             let all = spec.egress.iter().flatten().map(|rule| parse_rule(&rule.to, &rule.ports));
             rules.insert(Direction::Egress, all.collect());
         }
+
         Self { pods: parse_selector(spec.pod_selector.as_ref()).unwrap_or_default(), rules }
     }
 
@@ -162,6 +164,7 @@ impl Policy {
         let all_rules = self.rules.values().flatten();
         let peers = all_rules.flat_map(|rule| &rule.peers).flat_map(|peers| &peers.pods);
         let mut groups: Vec<_> = peers.cloned().map(PeerGroup::Pods).collect();
+
         for rule in self.rules.get(&Direction::Egress).into_iter().flatten() {
             for port in rule.ports.iter().flatten() {
                 if let Port::Named(port) = port {
@@ -169,6 +172,7 @@ impl Policy {
                 }
             }
         }
+
         groups
     }
 }
@@ -202,7 +206,7 @@ fn parse_block(block: &IPBlock) -> Option<AddressBlock> {
 fn parse_pod_peer(peer: &NetworkPolicyPeer, namespace: &str) -> Option<PodPeer> {
     let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
         (Some(selector), _) => parse_selector(Some(selector))?,
-        (None, Some(_)) => Selector::from_pairs([(NAMESPACE_NAME_LABEL, namespace)]),
+        (None, Some(_)) => Selector::from_pairs([(NAMESPACE_NAME, namespace)]),
         (None, None) => return None,
     };
     Some(PodPeer { namespaces, pods: parse_selector(peer.pod_selector.as_ref())? })
@@ -233,19 +237,19 @@ impl PodPeer {
         labels: Option<&BTreeMap<String, String>>,
     ) -> bool {
         self.namespaces.matches_by(|key| match key {
-            NAMESPACE_NAME_LABEL => Some(name),
+            NAMESPACE_NAME => Some(name),
             _ => labels?.get(key).map(String::as_str),
         })
     }
 
     /// Returns whether the peer selects pods of this namespace only.
     pub(super) fn is_confined_to(&self, namespace: &str) -> bool {
-        self.namespaces == Selector::from_pairs([(NAMESPACE_NAME_LABEL, namespace)])
+        self.namespaces == Selector::from_pairs([(NAMESPACE_NAME, namespace)])
     }
 
     /// Returns whether the namespace selector uses labels other than the name, which nodes do not know.
     pub(crate) fn needs_namespace_labels(&self) -> bool {
-        self.namespaces.requirements.iter().any(|term| term.key != NAMESPACE_NAME_LABEL)
+        self.namespaces.requirements.iter().any(|term| term.key != NAMESPACE_NAME)
     }
 
     /// Returns the name of the empty slice that exists while the peer needs namespace labels and selects
@@ -267,6 +271,7 @@ impl NamedPort {
         let init = spec.init_containers.iter().flatten();
         let sidecars = init.filter(|init| init.restart_policy.as_deref() == Some("Always"));
         let containers = spec.containers.iter().chain(sidecars);
+
         containers
             .flat_map(|container| container.ports.iter().flatten())
             .filter(|port| port.name.as_ref() == Some(&self.name))
@@ -321,7 +326,7 @@ mod tests {
             parse(namespace, spec).peer_groups()[0].id()
         };
         let web = json!({"matchLabels": {"app": "web"}});
-        let in_a = json!({"matchLabels": {NAMESPACE_NAME_LABEL: "a"}});
+        let in_a = json!({"matchLabels": {NAMESPACE_NAME: "a"}});
         let own = id("a", json!({"podSelector": web}));
         assert_eq!(own, "5eb6f7e96f6619caaaeb5c513ff2c4ce");
         assert_eq!(own, id("b", json!({"podSelector": web, "namespaceSelector": in_a})));

@@ -67,6 +67,7 @@ fn combine_quantities(
     let mut total = pod_resources::peak_of_containers(all.map(|(runs_to_completion, one)| {
         ContainerAmounts { runs_to_completion, amounts: of_container(one) }
     }));
+
     total.extend(pod_level);
     pod_resources::add_overhead(&mut total, field, quantities(spec.overhead.as_ref()));
     total
@@ -101,6 +102,7 @@ pub(crate) fn reserved_requests(pod: &Pod) -> Amounts {
     let is_infeasible = status.conditions.iter().flatten().any(|condition| {
         condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
     });
+
     let of_container = |container: &Container| {
         let spec = own_quantities(container.resources.as_ref(), field);
         let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
@@ -111,6 +113,7 @@ pub(crate) fn reserved_requests(pod: &Pod) -> Amounts {
         let reported = [actuated, quantities(found.allocated_resources.as_ref())];
         pod_resources::larger_of_spec_and_status(spec, reported, is_infeasible)
     };
+
     let reported = [own_quantities(status.resources.as_ref(), field), Quantities::new()];
     let spec = pod_level_quantities(pod, field);
     let pod_level = pod_resources::larger_of_spec_and_status(spec, reported, is_infeasible);
@@ -124,6 +127,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     if (!effect.is_empty() && effect != taint.effect) || (!key.is_empty() && key != taint.key) {
         return false;
     }
+
     match toleration.operator.as_deref().unwrap_or("") {
         "" | "Equal" => {
             toleration.value.as_deref().unwrap_or("") == taint.value.as_deref().unwrap_or("")
@@ -152,6 +156,7 @@ fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str
         let want = operands.first().and_then(|text| number(text));
         matches!((value.and_then(number), want), (Some(have), Some(want)) if predicate(have, want))
     };
+
     match requirement.operator.as_str() {
         "In" => value.is_some_and(|value| operands.iter().any(|one| one == value)),
         "NotIn" => value.is_none_or(|value| !operands.iter().any(|one| one == value)),
@@ -171,11 +176,13 @@ pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     if expressions.is_empty() && fields.is_empty() {
         return false;
     }
+
     let label = |key: &str| node.metadata.labels.as_ref()?.get(key).map(String::as_str);
     let field = |key: &str| match key {
         "metadata.name" => node.metadata.name.as_deref(),
         _ => None,
     };
+
     expressions.iter().all(|requirement| requirement_matches(requirement, label(&requirement.key)))
         && fields
             .iter()
@@ -191,10 +198,12 @@ pub fn node_affinity_matches(pod: &Pod, node: &Node) -> bool {
         .iter()
         .flatten()
         .all(|(key, want)| labels.and_then(|all| all.get(key)) == Some(want));
+
     let required =
         spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref()).and_then(
             |affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref(),
         );
+
     selected
         && required.is_none_or(|selector| {
             selector.node_selector_terms.iter().any(|term| term_matches(term, node))
@@ -228,6 +237,7 @@ pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let sidecars = sidecars.filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let ports = spec.containers.iter().chain(sidecars).flat_map(|one| one.ports.iter().flatten());
     let claimed = ports.filter(|port| port.host_port.unwrap_or(0) > 0);
+
     claimed
         .map(|port| HostPort {
             ip: match port.host_ip.as_deref() {
@@ -313,5 +323,27 @@ mod tests {
         assert!(node_affinity_matches(&with(json!([zone_b, cores])), &node));
         assert!(!node_affinity_matches(&with(json!([zone_b])), &node));
         assert!(!node_affinity_matches(&with(json!([{}])), &node));
+    }
+
+    #[test]
+    fn the_shared_part_of_a_cached_pod_has_its_ports_and_requests() {
+        use crate::reconcile::CachedPod;
+
+        let mut value = json!({"metadata": {"name": "p"},
+            "spec": {
+                "initContainers": [{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}],
+                "containers": [{"name": "predicates", "resources": {"requests": {"cpu": "1"}},
+                    "ports": [{"containerPort": 80, "hostPort": 8080}]}]},
+            "status": {"containerStatuses": [{"name": "predicates",
+                "allocatedResources": {"cpu": "500m"}, "resources": {"requests": {"cpu": "500m"}}}]}});
+
+        let pod = CachedPod::from_stored(value.to_string().into()).unwrap();
+        assert_eq!(host_ports(pod.shared()), host_ports(&pod.decode().unwrap()));
+        assert_eq!(reserved_requests(pod.shared())["cpu"], 1000);
+
+        value["status"]["conditions"] =
+            json!([{"type": "PodResizePending", "status": "True", "reason": "Infeasible"}]);
+        let pod = CachedPod::from_stored(value.to_string().into()).unwrap();
+        assert_eq!(reserved_requests(pod.shared())["cpu"], 500);
     }
 }

@@ -13,6 +13,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
+use crate::object::well_known::annotation::BETA_STORAGE_CLASS;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers};
 use crate::reconcile::{CachedPod, Object, ObjectKey};
@@ -24,7 +25,7 @@ pub(crate) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// PVC and PV annotation: the binding was chosen by the control plane, not pre-bound by the user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The deprecated StorageClass annotation. It takes precedence over `spec.storageClassName`.
-pub(crate) const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub(crate) const BETA_CLASS: &str = BETA_STORAGE_CLASS;
 /// The provisioner name of StorageClasses without dynamic provisioning.
 pub(crate) const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
@@ -53,17 +54,21 @@ macro_rules! bindable {
             fn phase(&self) -> &str {
                 self.status.as_ref().and_then(|it| it.phase.as_deref()).unwrap_or("Pending")
             }
+
             fn class(&self) -> &str {
                 let field = self.spec.as_ref().and_then(|it| it.storage_class_name.as_deref());
                 self.annotation(BETA_CLASS).or(field).unwrap_or("")
             }
+
             fn attributes_class(&self) -> &str {
                 let spec = self.spec.as_ref();
                 spec.and_then(|it| it.volume_attributes_class_name.as_deref()).unwrap_or("")
             }
+
             fn modes(&self) -> &[String] {
                 self.spec.as_ref().and_then(|it| it.access_modes.as_deref()).unwrap_or_default()
             }
+
             fn is_block(&self) -> bool {
                 self.spec.as_ref().and_then(|it| it.volume_mode.as_deref()) == Some("Block")
             }
@@ -165,6 +170,7 @@ pub(crate) fn binding_mismatch_reason(
             "incompatible accessMode",
         ),
     ];
+
     checks.into_iter().find_map(|(failed, reason)| failed.then_some(reason))
 }
 
@@ -241,6 +247,7 @@ impl StorageInformers {
             pods: informers.of(),
             nodes: informers.of(),
         };
+
         caches.pods.add_index(&PODS_BY_CLAIM);
         caches.volumes.add_index(&VOLUMES_BY_CLAIM);
         caches.volumes.add_index(&FREE_BY_CLASS);
@@ -317,6 +324,7 @@ impl StorageInformers {
                 .unwrap_or_else(|_| Selector::nothing()),
             None => Selector::everything(),
         };
+
         let mut volumes = self.volumes.by_index(&FREE_BY_CLASS, claim.class());
         volumes.retain(|volume| {
             selector.matches_labels(volume.metadata.labels.as_ref())

@@ -50,6 +50,19 @@ impl OpenFile {
     }
 }
 
+/// Returns `None` for a file that cannot be used. A missing one is routine, because Docker rotates and
+/// removes log files. Other errors are logged at debug level, since each poll would repeat them.
+pub(super) fn found_or_log<T>(result: io::Result<T>, path: &Path) -> Option<T> {
+    match result {
+        Ok(value) => Some(value),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::debug!(path = %path.display(), %error, "failed to access a container log");
+            None
+        }
+    }
+}
+
 pub(crate) struct LogFiles {
     path: PathBuf,
     /// The files that are not read to their end, oldest first. The newest always stays.
@@ -67,12 +80,14 @@ impl LogFiles {
         let mut files =
             Self { path: path.to_owned(), files: VecDeque::new(), offset: 0, position, gaps: 0 };
         files.open_newer_files();
-        if let Some(opened) = opened.and_then(|file| OpenFile::new(file).ok())
+
+        if let Some(opened) = opened.and_then(|file| found_or_log(OpenFile::new(file), path))
             && files.files.iter().all(|known| known.inode != opened.inode)
         {
             files.gaps += u64::from(!files.files.is_empty());
             files.files.push_front(opened);
         }
+
         match files.files.iter().position(|open| position.is_in(&open.file)) {
             Some(finished) => {
                 files.files.drain(..finished);
@@ -80,21 +95,26 @@ impl LogFiles {
             }
             None => files.gaps += u64::from(position.offset > 0),
         }
+
         files
     }
 
     /// Opens the files that were created after the newest open one.
     fn open_newer_files(&mut self) {
         let known = self.files.back().map(|newest| newest.inode);
-        let (mut newer, mut has_found_known) = (Vec::<OpenFile>::new(), false);
+
         // A rotation renames files to higher numbers, so in this order a file may be seen twice, but none
         // is missed.
+        let mut newer = Vec::<OpenFile>::new();
+        let mut has_found_known = false;
         for number in 0..ROTATED_FILES_MAX {
             let mut path = self.path.clone().into_os_string();
             if number > 0 {
                 path.push(format!(".{number}"));
             }
-            let Ok(file) = File::open(path).map(Arc::new).and_then(OpenFile::new) else { continue };
+            let opened = File::open(&path).map(Arc::new).and_then(OpenFile::new);
+            let Some(file) = found_or_log(opened, Path::new(&path)) else { continue };
+
             has_found_known = Some(file.inode) == known;
             if has_found_known {
                 break;
@@ -103,30 +123,35 @@ impl LogFiles {
                 newer.push(file);
             }
         }
+
         // Docker has removed the known file, so it may have removed its successor too.
         self.gaps += u64::from(known.is_some() && !has_found_known && !newer.is_empty());
         self.files.extend(newer.into_iter().rev());
+
         while self.files.len() > OPEN_FILES_MAX {
             self.files.pop_front();
-            (self.offset, self.gaps) = (0, self.gaps + 1);
+            self.offset = 0;
+            self.gaps += 1;
         }
     }
 
     /// Returns the next whole lines that fit into `buffer`, or nothing at the end.
     pub(crate) fn read<'a>(&mut self, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
         // The rotation is checked first: a file that has a successor is complete.
-        if let Ok(current) = fs::metadata(&self.path) {
+        if let Some(current) = found_or_log(fs::metadata(&self.path), &self.path) {
             if self.files.back().is_none_or(|newest| newest.inode != current.ino()) {
                 self.open_newer_files();
             } else if self.files.len() == 1 && current.len() == self.offset {
                 return Ok(&[]);
             }
         }
+
         while let Some(OpenFile { file, .. }) = self.files.front() {
             // An administrator has truncated the file.
             if self.offset > 0 && !self.position.is_in(file) {
                 self.offset = 0;
             }
+
             let length = file.read_at(buffer, self.offset)?;
             // No line of Docker's fills the buffer, so such bytes are passed on as a damaged line.
             let lines = memchr::memrchr(b'\n', &buffer[..length]).map(|last| last + 1);
@@ -135,12 +160,14 @@ impl LogFiles {
                 self.offset = self.position.offset;
                 return Ok(&buffer[..length]);
             }
+
             if self.files.len() == 1 {
                 break;
             }
             self.files.pop_front();
             self.offset = 0;
         }
+
         Ok(&[])
     }
 }

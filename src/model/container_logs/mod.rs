@@ -95,7 +95,7 @@ fn send(subscriber: &mpsc::Sender<ContainerChange>, change: &ContainerChange) {
 
 fn open_files(logs: &mut [ContainerLog]) {
     for log in logs.iter_mut().filter(|log| log.file.is_none()) {
-        log.file = File::open(&log.path).ok().map(Arc::new);
+        log.file = files::found_or_log(File::open(&log.path), &log.path).map(Arc::new);
     }
 }
 
@@ -115,6 +115,7 @@ impl ContainerLogs {
             open_files(&mut logs);
             state.first_list = Some((Instant::now(), logs));
         }
+
         match (&change, &mut state.containers) {
             (ContainerChange::Listed(logs), all) => {
                 *all = Some(logs.iter().map(|log| (log.id.clone(), log.clone())).collect());
@@ -125,6 +126,7 @@ impl ContainerLogs {
             (ContainerChange::Removed(id), Some(all)) => drop(all.remove(id)),
             (_, None) => {}
         }
+
         state.subscribers.iter().for_each(|subscriber| send(subscriber, &change));
     }
 

@@ -26,6 +26,7 @@ struct JsonRecord<'a> {
 pub(crate) fn parse<'a>(line: &[u8], buffer: &'a mut Vec<u8>) -> Option<Record<'a>> {
     // After a power failure, zeros may precede a line.
     let line = std::str::from_utf8(&line[line.iter().position(|byte| *byte != 0)?..]).ok()?;
+
     let (stream, time) = match parse_usual_layout(line, buffer) {
         Some(parsed) => parsed,
         None => {
@@ -34,6 +35,7 @@ pub(crate) fn parse<'a>(line: &[u8], buffer: &'a mut Vec<u8>) -> Option<Record<'
             (record.stream, record.time)
         }
     };
+
     Some(Record {
         time: time.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()?,
         is_stderr: stream == "stderr",
@@ -45,9 +47,12 @@ pub(crate) fn parse<'a>(line: &[u8], buffer: &'a mut Vec<u8>) -> Option<Record<'
 /// An application that logs JSON has an escape every few bytes, which makes `serde_json` slow.
 fn parse_usual_layout<'a>(line: &'a str, text: &mut Vec<u8>) -> Option<(&'a str, &'a str)> {
     let escaped = line.strip_prefix(r#"{"log":""#)?;
-    let (bytes, mut read, mut written) = (escaped.as_bytes(), 0, 0);
+    let bytes = escaped.as_bytes();
     text.resize(bytes.len(), 0);
     let out = text.as_mut_slice();
+
+    let mut read = 0;
+    let mut written = 0;
     loop {
         let (byte, length) = match *bytes.get(read)? {
             b'"' => break,
@@ -61,8 +66,10 @@ fn parse_usual_layout<'a>(line: &'a str, text: &mut Vec<u8>) -> Option<(&'a str,
             byte => (byte, 1),
         };
         out[written] = byte;
-        (read, written) = (read + length, written + 1);
+        read += length;
+        written += 1;
     }
+
     text.truncate(written);
     let (stream, rest) = escaped[read..].strip_prefix(r#"","stream":""#)?.split_at_checked(6)?;
     Some((stream, rest.strip_prefix(r#"","time":""#)?.strip_suffix(r#""}"#)?))

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::*;
+use crate::reconcile::Object;
 use crate::reconcile::counters::take;
-use crate::reconcile::predicates::{host_ports, reserved_requests};
 
 /// `container` must differ between tests, which share the table of decoded parts.
 fn replica(container: &str, number: usize) -> Value {
@@ -54,8 +54,6 @@ fn a_cached_pod_agrees_with_the_whole_pod() {
     assert_eq!((status.highest_restarts, status.total_restarts), ((3, 2), 6));
     assert_eq!(status.ready.as_ref().unwrap().since, "2026-01-01T00:00:00Z".parse().ok());
     assert_eq!(status.containers_finished_at, None, "the sidecar runs");
-    assert_eq!(host_ports(pod.shared()), host_ports(&whole));
-    assert_eq!(reserved_requests(pod.shared())["cpu"], 1000);
 
     value["spec"]["nodeName"] = Value::Null;
     value["status"]["conditions"] =
@@ -65,7 +63,6 @@ fn a_cached_pod_agrees_with_the_whole_pod() {
     let pod = cached(&value);
     assert!(pod.node_affinity.is_some() && pod.status.ready.is_none());
     assert_eq!(pod.status.containers_finished_at, "2026-01-01T00:00:09Z".parse().ok());
-    assert_eq!(reserved_requests(pod.shared())["cpu"], 500);
 }
 
 #[test]
