@@ -7,6 +7,7 @@ mod autoscaler;
 mod certificates;
 mod cluster_info;
 mod common;
+mod compat;
 mod context;
 mod cronjob;
 mod daemonset;
@@ -53,6 +54,7 @@ use k8s_openapi::api::core::v1::ReplicationController;
 
 pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
+pub use compat::{all, run};
 pub use context::{ClientFor, ControllerContext};
 pub use discovery::{Kinds, ServedKind};
 pub use kubernetes_service::ApiServers;
@@ -99,26 +101,22 @@ pub(crate) struct OptionalControllers {
     pub(crate) network_policy: bool,
 }
 
-const ALL_ENABLED: OptionalControllers =
-    OptionalControllers { local_storage: true, load_balancer: true, network_policy: true };
-
-/// Builds all controllers. Their background tasks run under `tasks`.
-pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
-    controller_entries(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks)
-}
-
 fn controller_entries(
     context: &ControllerContext,
     optional: OptionalControllers,
     node_prefix_length: u8,
     tasks: &Tasks,
 ) -> Vec<Entry> {
-    let (informers, clock) = (&context.informers, || context.clock.clone());
-    let (kinds, root_ca) = (|| context.kinds.clone(), context.root_ca.clone());
+    let informers = &context.informers;
+    let clock = || context.clock.clone();
+    let kinds = || context.kinds.clone();
+    let root_ca = context.root_ca.clone();
     let sign = context.sign.clone();
+
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
     let kubernetes = KubernetesService::new(context.servers.clone(), tasks);
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
+
     let mut all = vec![
         Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
         entry("namespace-controller", "", NamespaceController::new(informers, kinds(), clock())),
@@ -146,7 +144,9 @@ fn controller_entries(
             EndpointSliceMirroring::new(informers),
         ),
     ];
+
     all.extend(workload_controllers(context));
+
     let ipam = NodeIpam::new(informers, context.cluster_cidr, node_prefix_length);
     all.extend([
         entry("node-controller", "cidrAllocator", ipam),
@@ -165,18 +165,23 @@ fn controller_entries(
         entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
         entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);
+
     let peers = NetworkPolicyController::new(informers, optional.network_policy);
     all.push(entry("endpointslice-controller", "network-policy-controller", peers));
+
     if optional.load_balancer {
         let controller = LoadBalancerController::new(informers, context.servers.port);
         all.push(entry(load_balancer_cleanup::ACCOUNT, "", controller));
     }
+
     all.extend(volumes::all_volume_controllers(context, optional.local_storage));
     all
 }
 
 fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
-    let (informers, clock) = (&context.informers, || context.clock.clone());
+    let informers = &context.informers;
+    let clock = || context.clock.clone();
+
     vec![
         entry(
             "replication-controller",
@@ -212,12 +217,8 @@ fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
     ]
 }
 
-/// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
-pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    run_enabled(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks);
-}
-
-/// Like [`run`], but without the controllers that are disabled, and with this size of pod CIDRs.
+/// Runs the enabled controllers, with this size of pod CIDRs, until `tasks` shut down. The caller is
+/// responsible for leader election.
 pub(crate) fn run_enabled(
     context: &ControllerContext,
     optional: OptionalControllers,
@@ -228,6 +229,7 @@ pub(crate) fn run_enabled(
         let user = format!("{ACCOUNTS}{}", load_balancer_cleanup::ACCOUNT);
         load_balancer_cleanup::start((context.client_for)(&user), tasks);
     }
+
     let entries = controller_entries(context, optional, node_prefix_length, tasks);
     for Entry { user, component, controller } in entries {
         let client = (context.client_for)(&user);

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition};
 use k8s_openapi::api::core::v1::{
@@ -20,12 +19,13 @@ use tokio::time::Instant;
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::pods::{self, is_active, time_until_available};
+use super::common::workload::{LocalWorkload, WorkloadController};
 use super::common::{handlers, pod_budget};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::batching::BATCH_PERIOD;
 use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
@@ -101,8 +101,10 @@ macro_rules! status_of {
 
 macro_rules! fill_status {
     ($object:expr, $counts:expr, $condition:ident) => {{
-        let (mut object, counts) = ($object.clone(), $counts);
+        let mut object = $object.clone();
+        let counts = $counts;
         let status = object.status.get_or_insert_default();
+
         // Upstream omits zero replica counts from the status.
         let some = |number: i32| (number != 0).then_some(number);
         status.replicas = counts.replicas;
@@ -110,6 +112,7 @@ macro_rules! fill_status {
         status.ready_replicas = some(counts.ready);
         status.available_replicas = some(counts.available);
         status.observed_generation = Some(counts.observed_generation);
+
         let conditions = counts.conditions.iter().cloned().map(|it| $condition {
             type_: it.kind,
             status: it.status,
@@ -119,12 +122,14 @@ macro_rules! fill_status {
         });
         let conditions: Vec<_> = conditions.collect();
         status.conditions = (!conditions.is_empty()).then_some(conditions);
+
         object
     }};
 }
 
 impl ReplicatedWorkload for ReplicaSet {
     const CONTROLLER: &'static str = "replicaset";
+
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
     }
@@ -134,15 +139,19 @@ impl ReplicatedWorkload for ReplicaSet {
             None => Selector::nothing(),
         }
     }
+
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.as_ref()?.template.as_ref()
     }
+
     fn min_ready_seconds(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
     }
+
     fn counts(&self) -> ReplicaStatus {
         status_of!(self.status.clone().unwrap_or_default())
     }
+
     fn with_counts(&self, counts: &ReplicaStatus) -> Self {
         fill_status!(self, counts, ReplicaSetCondition)
     }
@@ -150,9 +159,11 @@ impl ReplicatedWorkload for ReplicaSet {
 
 impl ReplicatedWorkload for ReplicationController {
     const CONTROLLER: &'static str = "replication";
+
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
     }
+
     fn selector(&self) -> Selector {
         let pairs = self.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         match pairs {
@@ -160,15 +171,19 @@ impl ReplicatedWorkload for ReplicationController {
             _ => Selector::nothing(),
         }
     }
+
     fn template(&self) -> Option<&PodTemplateSpec> {
         self.spec.as_ref()?.template.as_ref()
     }
+
     fn min_ready_seconds(&self) -> i32 {
         self.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
     }
+
     fn counts(&self) -> ReplicaStatus {
         status_of!(self.status.clone().unwrap_or_default())
     }
+
     fn with_counts(&self, counts: &ReplicaStatus) -> Self {
         fill_status!(self, counts, ReplicationControllerCondition)
     }
@@ -194,10 +209,12 @@ fn plan(
     if active.len() < wanted {
         return Plan::Create((wanted - active.len()).min(BURST_PODS));
     }
+
     let surplus = (active.len() - wanted).min(BURST_PODS);
     if surplus == 0 {
         return Plan::Nothing;
     }
+
     pods::rank_for_deletion(&mut active, related, now);
     active.truncate(surplus);
     Plan::Delete(active)
@@ -211,11 +228,6 @@ fn compute_status<T: ReplicatedWorkload>(
     failure: Option<String>,
     now: Timestamp,
 ) -> ReplicaStatus {
-    let labels = set.template().and_then(|template| template.metadata.as_ref()?.labels.clone());
-    let template = Selector::from_pairs(labels.unwrap_or_default());
-    let number = |predicate: &dyn Fn(&CachedPod) -> bool| {
-        i32::try_from(active.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
-    };
     let mut counts = set.counts();
     let failed = counts.conditions.iter().any(|it| it.kind == "ReplicaFailure");
     match failure {
@@ -233,13 +245,22 @@ fn compute_status<T: ReplicatedWorkload>(
         None => counts.conditions.retain(|it| it.kind != "ReplicaFailure"),
         Some(_) => {}
     }
+
+    let labels = set.template().and_then(|template| template.metadata.as_ref()?.labels.clone());
+    let template = Selector::from_pairs(labels.unwrap_or_default());
     let available = |pod: &CachedPod| time_until_available(pod, set.min_ready_seconds(), now);
-    counts.replicas = number(&|_| true);
-    counts.fully_labeled = number(&|pod| template.matches_labels(pod.metadata.labels.as_ref()));
-    counts.ready = number(&pods::is_ready);
-    counts.available = number(&|pod| available(pod) == Some(Duration::ZERO));
+
+    counts.replicas = count_pods(active, |_| true);
+    counts.fully_labeled =
+        count_pods(active, |pod| template.matches_labels(pod.metadata.labels.as_ref()));
+    counts.ready = count_pods(active, pods::is_ready);
+    counts.available = count_pods(active, |pod| available(pod) == Some(Duration::ZERO));
     counts.observed_generation = set.metadata().generation.unwrap_or(0);
     counts
+}
+
+fn count_pods(pods: &[Arc<CachedPod>], predicate: impl Fn(&CachedPod) -> bool) -> i32 {
+    i32::try_from(pods.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
 }
 
 /// The controller for ReplicaSets or for ReplicationControllers.
@@ -281,6 +302,7 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
         let now = self.clock.now();
         let has_surplus = active.len() > usize::try_from(set.replicas()).unwrap_or(0);
         let related = if has_surplus { self.pods_of_related_sets(set) } else { Vec::new() };
+
         match plan(set.replicas(), active.to_vec(), &related, now) {
             Plan::Nothing => Ok(()),
             Plan::Create(_) if delayed => Ok(()),
@@ -299,18 +321,17 @@ impl<T: ReplicatedWorkload> ReplicasController<T> {
     }
 }
 
-#[async_trait]
-impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
-    fn name(&self) -> &'static str {
-        T::CONTROLLER
+impl<T: ReplicatedWorkload> WorkloadController for ReplicasController<T> {
+    type Workload = T;
+
+    const NAME: &'static str = T::CONTROLLER;
+
+    fn workloads(&self) -> &Informer<T> {
+        &self.sets
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.sets.clone()), Arc::new(self.pods.clone())]
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.sets.keys()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
@@ -320,25 +341,37 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
         vec![failures, sets, pods]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+    async fn clean_up(&self, key: &ObjectKey, _pass: &Pass) -> Result<()> {
+        self.postponed.lock().remove(key);
+        Ok(())
+    }
+
+    async fn reconcile(
+        &self,
+        key: &ObjectKey,
+        workload: &LocalWorkload<T>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let set = workload.object();
         let postponed = self.postponed.lock().remove(key);
-        let Some(set) = pass.local_workload(self.sets.get_by_key(key))? else {
-            return Ok(Action::Await);
-        };
+
         let selector = set.selector();
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len());
         candidates.retain(|pod| is_active(pod));
-        let active = claim_objects(pass, &*set, &selector, candidates, None).await?;
-        let delay = self.backoff.wait(pass, &*set);
+        let active = claim_objects(pass, set, &selector, candidates, None).await?;
+
+        let delay = self.backoff.wait(pass, set);
         let managed = match set.is_deleting() {
             true => Ok(()),
-            false => self.manage_replicas(pass, &*set, &active, delay.is_some()).await,
+            false => self.manage_replicas(pass, set, &active, delay.is_some()).await,
         };
+
         let now = self.clock.now();
         let failure = managed.as_ref().err().map(|status| status.message.clone());
-        let counts = compute_status(&*set, &active, failure, now);
+        let counts = compute_status(set, &active, failure, now);
         let written = set.counts();
+
         // Under load, the status waits one batch for the replacement of a lost pod. If that is ready by
         // then, neither this status nor the Deployment's has to be written.
         let is_replacing =
@@ -349,27 +382,33 @@ impl<T: ReplicatedWorkload> Controller for ReplicasController<T> {
                     && counts.observed_generation == written.observed_generation
                     && counts.conditions == written.conditions
             });
+
         if let Some(until) = postponed {
             self.postponed.lock().insert(key.clone(), until);
         } else if counts != written {
-            match pass.apply(Change::update_status(&set.with_counts(&counts))).await {
+            match workload.update_status(pass, &set.with_counts(&counts)).await {
                 // The object was deleted in the meantime.
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
         }
+
         if !set.is_deleting() {
             let failed = failure_backoff::excess_terminated_pods(&self.pods, set.uid());
             let deletions =
                 failed.iter().take(BURST_PODS).map(|pod| Change::delete(&**pod)).collect();
             pass.apply_each(deletions).await.into_iter().try_for_each(|done| done.map(drop))?;
         }
+
+        // A failure to manage pods is returned only now, after the status has reported it.
         managed?;
+
         let difference = usize::try_from(set.replicas()).unwrap_or(0).abs_diff(active.len());
         if difference > BURST_PODS && pass.has_written() {
             // The next burst does not wait for batched events.
             return Ok(Action::After(Duration::ZERO));
         }
+
         let waits = active.iter().filter_map(|pod| {
             time_until_available(pod, set.min_ready_seconds(), now).filter(|wait| !wait.is_zero())
         });

@@ -13,7 +13,6 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 
-use super::hub_view::HubView;
 use super::informer::Informers;
 use super::recorder::{EventType, Recorder};
 use super::{MetadataRef, Object, ObjectKey};
@@ -164,7 +163,6 @@ impl Executor {
             written: Mutex::default(),
             objects: 0.into(),
             is_busy: false,
-            hub_view: HubView::default(),
         }
     }
 }
@@ -181,7 +179,6 @@ pub struct Pass {
     written: Mutex<Vec<CompletedWrite>>,
     objects: AtomicUsize,
     is_busy: bool,
-    hub_view: HubView,
 }
 
 impl Pass {
@@ -195,18 +192,14 @@ impl Pass {
     pub async fn apply(&self, change: Change) -> Result<Value> {
         let client = &self.executor.client;
         let write = WriteOptions::default();
+
         match change {
             Change::Create { target, object } => {
                 let response = client.create(&target, object, &write).await?;
                 Ok(self.record_write(&target, response))
             }
             Change::Update { target, object } => {
-                let response = match self.hub_view.behind(&object) {
-                    Some(viewed) => {
-                        Box::pin(self.hub_view.update(client, &target, viewed, &object)).await?
-                    }
-                    None => client.update(&target, object, &write).await?,
-                };
+                let response = client.update(&target, object, &write).await?;
                 Ok(self.record_write(&target, response))
             }
             Change::Patch { target, kind, body } => {
@@ -233,20 +226,6 @@ impl Pass {
         }
     }
 
-    /// Returns what this cluster runs of a workload. That is the workload itself, unless it is propagated:
-    /// then it is the hub's copy, to which this reconcile's updates go, or `None` until it has been placed.
-    pub(crate) fn local_workload<T: Object>(
-        &self,
-        workload: Option<Arc<T>>,
-    ) -> Result<Option<Arc<T>>> {
-        self.hub_view.open(workload)
-    }
-
-    /// Whether the workload of [`Self::local_workload`] runs only in other clusters.
-    pub(crate) fn runs_elsewhere(&self) -> bool {
-        self.hub_view.is_excluded()
-    }
-
     /// Applies changes in order and stops at the first error.
     pub async fn apply_all(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         for change in changes {
@@ -268,16 +247,20 @@ impl Pass {
         let mut changes = changes.into_iter();
         let mut responses = Vec::with_capacity(changes.len());
         let mut batch = 1;
+
         while changes.len() > 0 {
             let writes = changes.by_ref().take(batch).map(|change| self.apply(change));
             let results = join_all(writes.collect::<Vec<_>>()).await;
             let failed = results.iter().any(Result::is_err);
+
             responses.extend(results);
             if failed {
                 break;
             }
+
             batch = (batch * 2).min(CONCURRENT_WRITES_MAX);
         }
+
         responses
     }
 
@@ -313,6 +296,7 @@ impl Pass {
     /// Waits until the informer caches contain all writes of this reconcile.
     pub async fn wait_for_caches(&self) {
         let written = std::mem::take(&mut *self.written.lock());
+
         let wait = async {
             for write in &written {
                 match write {
@@ -329,6 +313,7 @@ impl Pass {
                 }
             }
         };
+
         if tokio::time::timeout(CACHE_WAIT_MAX, wait).await.is_err() {
             tracing::warn!(timeout = ?CACHE_WAIT_MAX, "informer caches did not catch up in time");
         }
@@ -345,22 +330,16 @@ impl Pass {
         if options.dry_run {
             return;
         }
+
         // A delete returns either the terminating object or a Status with the object's uid.
         if let Ok(revision) = meta::resource_version(response).parse() {
             self.written.lock().push(CompletedWrite::Revision(target.gvr.clone(), revision));
             return;
         }
+
         let uid = options.uid.as_deref().unwrap_or(meta::text(response, &["details", "uid"]));
         let namespace = target.namespace.as_deref().unwrap_or("");
         let key = ObjectKey::new(namespace, target.name.as_str());
         self.written.lock().push(CompletedWrite::Deleted(target.gvr.clone(), key, uid.to_owned()));
-    }
-}
-
-// Former names, kept for compatibility.
-impl Pass {
-    #[doc(hidden)]
-    pub async fn settle(&self) {
-        self.wait_for_caches().await
     }
 }

@@ -76,31 +76,43 @@ pub(crate) fn watch_when_defined<T: Object>(client: SharedClient, tasks: &Tasks)
 
 fn follow_definition(resource: Gvr, cache: Arc<dyn Sink>, client: SharedClient, tasks: &Tasks) {
     let name = format!("{}.{}", resource.resource, resource.group);
-    let (definitions, parent) = (Definition::watch(tasks, client.clone(), &name), tasks.clone());
+    let definitions = Definition::watch(tasks, client.clone(), &name);
+    let parent = tasks.clone();
+
     tasks.spawn_loop(format!("definition {name}"), RESTART, move || {
-        let (definitions, parent) = (definitions.clone(), parent.clone());
-        let (resource, cache, client) = (resource.clone(), cache.clone(), client.clone());
+        let definitions = definitions.clone();
+        let parent = parent.clone();
+        let resource = resource.clone();
+        let cache = cache.clone();
+        let client = client.clone();
+
         async move {
-            let served_uid = || {
-                let definition = definitions.list("").pop()?;
-                definition.serves(&resource.version).then(|| definition.uid().to_owned())
-            };
             let mut changes = definitions.changes();
             changes.wait_for(|progress| progress.synced).await?;
+
             loop {
-                let (uid, group) = (served_uid(), parent.child());
+                let uid = served_uid(&definitions, &resource.version);
+                let group = parent.child();
                 let _stop_on_drop = group.stop_token().drop_guard();
                 match uid {
                     Some(_) => watch_objects(&group, client.clone(), &resource, cache.clone()),
                     None => cache.replace(Vec::new(), 0),
                 }
-                while served_uid() == uid {
+
+                // A definition that is deleted and created again has another uid, and needs a new list.
+                while served_uid(&definitions, &resource.version) == uid {
                     changes.changed().await?;
                 }
                 group.shutdown().await;
             }
         }
     });
+}
+
+/// Returns the uid of the watched definition, if it serves this version.
+fn served_uid(definitions: &Informer<Definition>, version: &str) -> Option<String> {
+    let definition = definitions.list("").pop()?;
+    definition.serves(version).then(|| definition.uid().to_owned())
 }
 
 /// A cache whose resource may be refused for a while: another master may not serve a new definition yet,

@@ -12,7 +12,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::join_all;
-use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::ObjectKey;
@@ -77,27 +76,26 @@ pub trait Controller: Send + Sync + 'static {
 pub fn start(tasks: &Tasks, controller: Arc<dyn Controller>, executor: Executor) {
     let name = format!("controller {}", controller.name());
     tasks.spawn(name, RESTART, move |stop| {
-        let (controller, executor) = (controller.clone(), executor.clone());
+        let controller = controller.clone();
+        let executor = executor.clone();
         async move {
             tokio::select! {
-                () = run(&*controller, &executor) => {}
-                () = wait_for_cancellation(&stop) => {}
-            }
+                            () = run(&*controller, &executor) => {}
+            () = stop.cancelled() => {}
+                        }
             Ok(())
         }
     });
-}
-
-async fn wait_for_cancellation(stop: &CancellationToken) {
-    stop.cancelled().await;
 }
 
 async fn run(controller: &dyn Controller, executor: &Executor) {
     for informer in controller.reads() {
         informer.synced().await;
     }
+
     let queue = Queue::named(controller.name());
     let _subscriptions = controller.watch(&queue);
+
     let workers = (0..controller.workers()).map(|_| run_worker(controller, executor, &queue));
     let periodic = async {
         let mut ticks = tokio::time::interval(controller.period());
@@ -106,6 +104,7 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
             queue.resync(controller.keys());
         }
     };
+
     tokio::select! {
         _ = join_all(workers) => {}
         () = periodic => {}
@@ -115,11 +114,13 @@ async fn run(controller: &dyn Controller, executor: &Executor) {
 async fn run_worker(controller: &dyn Controller, executor: &Executor, queue: &Queue<ObjectKey>) {
     loop {
         let key = queue.next().await;
+
         // The span has warn level, so that every log filter that shows a warning also shows the
         // controller and key.
         let span = tracing::warn_span!("reconcile", controller = controller.name(), %key);
         reconcile_and_requeue(controller, executor, queue, &key).instrument(span).await;
         queue.done(&key);
+
         // A resync may have thousands of keys that need no write, and so never wait.
         for _ in 0..RECONCILE_BUDGET {
             tokio::task::coop::consume_budget().await;
@@ -135,10 +136,13 @@ async fn reconcile_and_requeue(
     key: &ObjectKey,
 ) {
     let pass = executor.pass().with_busy(queue.is_busy());
+
     // One object that causes a panic must not block all other keys.
     let result = AssertUnwindSafe(controller.reconcile(key, &pass)).catch_unwind().await;
+
     queue.record_objects(pass.recorded_objects());
     pass.wait_for_caches().await;
+
     match result.unwrap_or_else(|_| Err(Status::internal("reconcile panicked"))) {
         Ok(Action::Await) => queue.forget(key),
         Ok(Action::After(delay)) => {

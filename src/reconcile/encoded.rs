@@ -2,7 +2,6 @@
 //!
 //! Decoded, the Endpoints and the EndpointSlice of a Service take 900 bytes for each pod.
 
-use std::borrow::Cow;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::counters::{Counter, count};
+use super::decode::{replace_by_null, without_managed_fields};
 use super::{Object, reflector};
 use crate::object::Value;
 use crate::object::raw_json::member;
@@ -24,21 +24,10 @@ pub(crate) struct Encoded<T> {
     kind: PhantomData<T>,
 }
 
-/// Replaces `managedFields` in an object's text by null. They take longer to decode than most objects.
-pub(super) fn without_managed_fields(object: &[u8]) -> Cow<'_, [u8]> {
-    replace_by_null(object, member(object, "metadata").and_then(|it| member(it, "managedFields")))
-}
-
-/// `part` must be a slice of `text`.
-fn replace_by_null<'a>(text: &'a [u8], part: Option<&[u8]>) -> Cow<'a, [u8]> {
-    let Some(part) = part else { return Cow::Borrowed(text) };
-    let start = part.as_ptr().addr() - text.as_ptr().addr();
-    Cow::Owned([&text[..start], b"null".as_slice(), &text[start + part.len()..]].concat())
-}
-
 fn read_metadata(object: &[u8]) -> serde_json::Result<ObjectMeta> {
     let json = member(object, "metadata").unwrap_or_default();
     let json = replace_by_null(json, member(json, "managedFields"));
+
     let mut metadata: ObjectMeta = serde_json::from_slice(&json)?;
     metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
     Ok(metadata)

@@ -123,6 +123,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             adds: 0,
             retries: 0,
         };
+
         Self {
             inner: Arc::new(SharedQueueState {
                 state: Mutex::new(state),
@@ -174,6 +175,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         if delay.is_zero() {
             return self.add(key);
         }
+
         let mut state = self.inner.state.lock();
         let at = Instant::now() + delay.min(DELAY_MAX);
         match state.due.get(&key).copied() {
@@ -187,6 +189,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             }
             None => {}
         }
+
         state.due.insert(key.clone(), at);
         state.delayed.insert((at, key));
         drop(state);
@@ -202,6 +205,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             *failures = failures.saturating_add(1);
             *failures
         };
+
         let delay = self.inner.retry.delay(failures);
         self.add_after(key, delay);
         delay
@@ -230,13 +234,16 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                     state.taken = state.taken.wrapping_add(1);
                     let added = state.dirty.remove(&key);
                     state.processing.insert(key.clone(), now);
+
                     let more = !state.ready.is_empty()
                         || !state.resync.is_empty()
                         || !state.delayed.is_empty();
                     drop(state);
+
                     if let Some((name, added)) = self.inner.name.zip(added) {
                         queue_metrics::record_wait(name, now - added);
                     }
+
                     if more {
                         // Wake another worker, in case this worker consumed the wake-up for another ready
                         // key.
@@ -244,8 +251,10 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                     }
                     return key;
                 }
+
                 state.delayed.first().map(|(at, _)| *at)
             };
+
             match due {
                 Some(at) => tokio::select! {
                     () = wake => {}
@@ -260,6 +269,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     pub fn done(&self, key: &K) {
         let mut state = self.inner.state.lock();
         let started = state.processing.remove(key);
+
         let is_dirty = state.dirty.contains_key(key);
         if is_dirty {
             state.ready.push_back(key.clone());
@@ -267,6 +277,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
             state.release_spare_capacity();
         }
         drop(state);
+
         if is_dirty {
             self.inner.wake.notify_one();
         }
@@ -303,11 +314,13 @@ impl<K: Clone + Ord + Hash> State<K> {
             self.dropped += 1;
             return false;
         }
+
         self.adds += 1;
         self.dirty.insert(key.clone(), Instant::now());
         if self.processing.contains_key(&key) {
             return false;
         }
+
         self.ready.push_back(key);
         true
     }
@@ -342,14 +355,6 @@ impl<K: Clone + Ord + Hash> State<K> {
             self.due.remove(&key);
             self.enqueue(key);
         }
-    }
-}
-
-// Former names, kept for compatibility.
-impl<K: Clone + Ord + Hash> Queue<K> {
-    #[doc(hidden)]
-    pub fn refused(&self) -> u64 {
-        self.dropped_key_count()
     }
 }
 

@@ -66,6 +66,7 @@ pub(crate) fn write(out: &mut String) {
     let queues = QUEUES.lock().clone().into_iter();
     let queues: Vec<_> =
         queues.filter_map(|(name, queue)| Some((name, queue.upgrade()?.stats()))).collect();
+
     for (name, help, value) in FAMILIES {
         let mut family = ScrapeTimeFamily::new(name, help);
         for (queue, stats) in &queues {
@@ -73,6 +74,7 @@ pub(crate) fn write(out: &mut String) {
         }
         family.write(out);
     }
+
     let help = "Time that a key waits for a worker.";
     write_metric(out, "workqueue_queue_duration_seconds", help, QUEUE_DURATIONS.clone());
     let help = "Time to process a key.";

@@ -77,6 +77,7 @@ impl Recorder {
         let (queue, mut receiver) = mpsc::channel(QUEUED_EVENTS_MAX);
         let source = EventSource { component: non_empty(component), host: non_empty(host) };
         let stop = tasks.stop_token();
+
         tasks.spawn_once(format!("events of {component}"), async move {
             let mut correlator = Correlator::new(source);
             loop {
@@ -88,6 +89,7 @@ impl Recorder {
                 if received == 0 {
                     return;
                 }
+
                 for write in correlator.observe_all(batch, clock.now()) {
                     if stop.is_cancelled() {
                         return;
@@ -96,6 +98,7 @@ impl Recorder {
                 }
             }
         });
+
         Self { queue }
     }
 
@@ -144,6 +147,7 @@ async fn create_or_patch_event(client: &SharedClient, write: EventWrite) {
             Ok(_) => return,
         }
     }
+
     let target = Target::all(&Event::gvr(), event.namespace());
     if let Err(status) = client.create(&target, event.to_value(), &WriteOptions::default()).await {
         tracing::debug!(error = %status, "failed to create event");
@@ -207,28 +211,37 @@ impl Correlator {
         let object_key = involved_object_key(&pending.regarding);
         let similar_key: SimilarKey =
             (object_key.clone(), pending.kind.as_str().to_owned(), pending.reason.clone());
+
         // Rate-limit per container and reason, so that frequent Events cannot starve a rare warning.
         let path = pending.regarding.field_path.as_deref().unwrap_or("");
         let bucket = format!("{object_key}\0{path}\0{}", pending.reason);
+
         let combined = self.should_aggregate(&similar_key, &pending.message, now);
         let (message, detail) = if combined {
             (format!("(combined from similar events): {}", pending.message), String::new())
         } else {
             (pending.message.clone(), format!("{path}\0{}", pending.message))
         };
+
         self.name_timestamp = now.as_nanosecond().max(self.name_timestamp + 1);
         let name = format!(
             "{}.{:x}",
             pending.regarding.name.as_deref().unwrap_or(""),
             self.name_timestamp
         );
+
         let create = || RecordedEvent { name, count: 0, first: now };
         let recorded = self.recorded.entry((similar_key, detail), create);
         recorded.count = recorded.count.saturating_add(1);
-        let (name, count, first) = (recorded.name.clone(), recorded.count, recorded.first);
+        let name = recorded.name.clone();
+        let count = recorded.count;
+        let first = recorded.first;
+
+        // An event that is over the limit is still counted, so the next write includes it.
         if !self.take_token(bucket, now) {
             return None;
         }
+
         let mut event = Event {
             count: Some(count),
             first_timestamp: Some(Time(first)),
@@ -241,10 +254,12 @@ impl Correlator {
             source: Some(self.source.clone()),
             ..Event::default()
         };
+
         event.metadata.name = Some(name);
         let namespace = pending.regarding.namespace.clone();
         event.metadata.namespace = Some(namespace.unwrap_or_else(|| "default".to_owned()));
         event.involved_object = pending.regarding;
+
         Some(EventWrite { event, repeated: count > 1 })
     }
 
@@ -258,11 +273,13 @@ impl Correlator {
     ) -> bool {
         let create = || SimilarEvents { messages: BTreeSet::new(), last: now };
         let similar = self.similar.entry(similar_key.clone(), create);
+
         if now.duration_since(similar.last) > SIMILAR_WINDOW {
             similar.messages.clear();
         }
         similar.last = now;
         similar.messages.insert(message.to_owned());
+
         if similar.messages.len() < SIMILAR_EVENTS_MAX {
             return false;
         }
@@ -273,9 +290,11 @@ impl Correlator {
     fn take_token(&mut self, object_key: String, now: Timestamp) -> bool {
         let bucket =
             self.buckets.entry(object_key, || TokenBucket { tokens: BURST_EVENTS, last: now });
+
         let waited = now.duration_since(bucket.last).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + waited / REFILL_SECONDS).min(BURST_EVENTS);
         bucket.last = now;
+
         if bucket.tokens < 1.0 {
             return false;
         }

@@ -16,6 +16,7 @@ use super::errors::log_failure;
 use crate::client::{ListOptions, SharedClient, Target, Watch, WatchEvent};
 use crate::object::{Gvr, Status};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Page size of the initial list, if the server does not support streaming lists.
@@ -75,10 +76,12 @@ impl Error {
 
     /// Logs a failed list or watch. The number of consecutive `failures` affects the log level.
     pub(crate) fn log(&self, gvr: &Gvr, failures: u32) {
-        let (resource, error) = (gvr.group_resource(), self);
+        let resource = gvr.group_resource();
+        let error = self;
         let Some(status) = self.status() else {
             return tracing::error!(resource, %error, "skipped a watched object that cannot be decoded");
         };
+
         let is_persistent = failures >= PERSISTENT_FAILURES;
         log_failure!(status, is_persistent, resource, %error, failures, "list or watch failed");
     }
@@ -144,6 +147,7 @@ impl Scope {
 pub fn start(tasks: &Tasks, client: SharedClient, scope: Scope, sink: Arc<dyn Sink>) {
     let name = format!("informer {}", scope.target.gvr.group_resource());
     let reflector = Arc::new(Reflector { client, scope, sink, must_list: Mutex::new(false) });
+
     tasks.spawn(name, RESTART, move |stop| {
         let reflector = reflector.clone();
         async move {
@@ -176,22 +180,27 @@ impl Reflector {
     /// Restarts the watch whenever the server closes it, and relists when its revision has expired.
     async fn run(&self) {
         let mut needs_list = self.sink.revision() == 0;
-        let (mut failures, mut last_retry) = (0_u32, Instant::now());
+        let mut retry = Retry::new(RETRY);
+        let mut last_retry = Instant::now();
+
         loop {
             match self.watch_once(needs_list).await {
                 Ok(()) => needs_list = false,
                 Err(Error::Expired(_)) if !needs_list => needs_list = true,
                 Err(error) if self.is_resource_removed(&error) => {
-                    tokio::time::sleep(NOT_SERVED_RETRY).await
+                    Retry::every(NOT_SERVED_RETRY).sleep().await;
                 }
                 Err(error) => {
                     if last_retry.elapsed() > RETRY_RESET_AFTER {
-                        failures = 0;
+                        retry.reset();
                     }
-                    failures = failures.saturating_add(1);
-                    self.log_error(&error, failures);
-                    tokio::time::sleep(RETRY.delay(failures)).await;
-                    (needs_list, last_retry) = (self.sink.revision() == 0, Instant::now());
+
+                    let delay = retry.next_delay();
+                    self.log_error(&error, retry.failures());
+                    tokio::time::sleep(delay).await;
+
+                    needs_list = self.sink.revision() == 0;
+                    last_retry = Instant::now();
                 }
             }
         }
@@ -219,6 +228,7 @@ impl Reflector {
             true => self.list_and_watch().await?,
             false => self.resume_watch().await?,
         };
+
         self.process_watch_events(watch)
             .await
             .map_err(|status| Error::from_watch_status(status, Error::WatchStream))
@@ -247,6 +257,7 @@ impl Reflector {
                 other => return other.map_err(Error::InitialList),
             }
         }
+
         self.paginated_list().await.map_err(Error::InitialList)?;
         self.resume_watch().await
     }
@@ -258,8 +269,11 @@ impl Reflector {
             ..self.scope.options()
         };
         let mut watch = self.client.watch(&self.scope.target, &options).await?;
-        let (mut items, mut staged) = (Vec::new(), 0);
+
+        let mut items = Vec::new();
+        let mut staged = 0;
         self.sink.discard_staged();
+
         while let Some(event) = watch.next().await {
             match event? {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => {
@@ -277,6 +291,7 @@ impl Reflector {
                 WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. } => {}
             }
         }
+
         Err(Status::unavailable("the watch ended before its initial events were complete"))
     }
 
@@ -284,9 +299,11 @@ impl Reflector {
         let mut items = Vec::new();
         self.sink.discard_staged();
         let mut options = ListOptions { limit: PAGE_OBJECTS, ..self.scope.options() };
+
         loop {
             let page = self.client.list(&self.scope.target, &options).await?;
             items.extend(page.items);
+
             if page.continue_token.is_empty() {
                 self.replace_cache_contents(items, 0, page.resource_version);
                 return Ok(());
@@ -302,11 +319,14 @@ impl Reflector {
     }
 
     async fn process_watch_events(&self, mut watch: Watch) -> Result<(), Status> {
-        let (started, mut had_events) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut had_events = false;
+
         while let Some(event) = watch.next().await {
             had_events = true;
             // An in-process watch with a backlog never waits.
             tokio::task::coop::consume_budget().await;
+
             let event = match event {
                 // The server went away and another may take over. Resume without backoff.
                 Err(status) if status.code >= 500 && started.elapsed() > STABLE_WATCH_AGE => {
@@ -316,6 +336,7 @@ impl Reflector {
                 }
                 event => event?,
             };
+
             match event {
                 WatchEvent::Added(bytes) | WatchEvent::Modified(bytes) => self.sink.upsert(bytes),
                 WatchEvent::Deleted(bytes) => self.sink.remove(bytes),
@@ -324,6 +345,7 @@ impl Reflector {
                 }
             }
         }
+
         // A server that is shutting down closes every new watch at once. Reconnecting without backoff
         // would busy-loop, and with an in-process client would never yield to other tasks.
         if !had_events && started.elapsed() < STABLE_WATCH_AGE {

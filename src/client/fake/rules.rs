@@ -170,15 +170,11 @@ fn prepare_service(object: &mut Value, addresses: &mut u32) {
 pub(super) fn merge_update(gvr: &Gvr, subresource: &str, old: &Value, new: Value) -> Result<Value> {
     let mut merged = match subresource {
         "" => new,
-        // Upstream's status strategies also preserve metadata, except that some accept finalizers and
-        // annotations. Only propagated workloads rely on that.
+        // As in the real server, a status update may also change annotations.
         "status" => {
             let mut merged = old.clone();
             copy_field(&new, &mut merged, &["status"]);
-            let mut keys = [old, &new].into_iter().filter_map(meta::annotations).flatten();
-            if keys.any(|(key, _)| key.starts_with(crate::object::federation::GROUP)) {
-                copy_field(&new, &mut merged, &["metadata", "annotations"]);
-            }
+            copy_field(&new, &mut merged, &["metadata", "annotations"]);
             merged
         }
         "finalize" => {

@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition};
 
-use crate::controllers::job::CompletionIndexSet;
+use super::completion_indexes::CompletionIndexSet;
 use crate::object::queue::QUEUE_LABEL;
 use crate::reconcile::Object;
 
@@ -61,6 +61,7 @@ pub(crate) fn avoided_nodes(job: &Job) -> Vec<&str> {
 pub(crate) fn wanted_pods(job: &Job, succeeded: i32) -> i32 {
     let Some(spec) = &job.spec else { return 0 };
     let parallelism = spec.parallelism.unwrap_or(1).max(0);
+
     let left = match spec.completions {
         Some(completions) => {
             let failed = job.status.as_ref().and_then(|it| it.failed_indexes.as_deref());

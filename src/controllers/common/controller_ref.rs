@@ -54,6 +54,7 @@ pub async fn claim_objects<C: Object, T: Object>(
 ) -> Result<Vec<Arc<T>>> {
     let mut owned = Vec::new();
     let mut checked = false;
+
     for object in objects {
         match decide_ownership(owner, selector, &*object) {
             OwnershipDecision::Owned => owned.push(object),
@@ -70,6 +71,7 @@ pub async fn claim_objects<C: Object, T: Object>(
             OwnershipDecision::Release => release(pass, owner, &*object, finalizer).await?,
         }
     }
+
     Ok(owned)
 }
 
@@ -96,10 +98,12 @@ async fn adopt<C: Object, T: Object>(
         MetadataRef::of(object).rest.owner_references.clone().unwrap_or_default();
     owners.retain(|reference| reference.uid != owner.uid());
     owners.push(owner.owner_reference());
+
     let mut metadata = json!({"ownerReferences": owners});
     if let Some(finalizer) = finalizer {
         metadata["finalizers"] = finalizers_patch_value(object, finalizer, true);
     }
+
     match pass.apply(Change::merge_exact(object, json!({"metadata": metadata}))).await {
         Ok(adopted) => {
             T::from_value(adopted).map(|it| Some(Arc::new(it))).map_err(Status::internal)
@@ -119,10 +123,12 @@ async fn release<C: Object, T: Object>(
         MetadataRef::of(object).rest.owner_references.clone().unwrap_or_default();
     owners.retain(|reference| reference.uid != owner.uid());
     let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
+
     let mut metadata = json!({"ownerReferences": owners});
     if let Some(finalizer) = finalizer {
         metadata["finalizers"] = finalizers_patch_value(object, finalizer, false);
     }
+
     match pass.apply(Change::merge_exact(object, json!({"metadata": metadata}))).await {
         Err(status) if !status.is_not_found() && status.code != 422 => Err(status),
         _ => Ok(()),

@@ -58,6 +58,7 @@ pub fn failure(pod: &CachedPod) -> Option<&str> {
     if !is_terminal(pod) || pod.is_deleting() {
         return eviction(pod);
     }
+
     let status = &pod.status;
     Some(if status.reason.is_empty() { &status.phase } else { &status.reason })
 }
@@ -68,6 +69,7 @@ pub fn excess_terminated_pods(pods: &Informer<CachedPod>, owner: &str) -> Vec<Ar
     failed.retain(|pod| {
         is_terminal(pod) && !pod.is_deleting() && pod.controller().is_some_and(|it| it.uid == owner)
     });
+
     failed.sort_stable_by_key(|pod| pod.revision());
     failed.truncate(failed.len().saturating_sub(FAILED_PODS_MAX));
     failed
@@ -101,8 +103,10 @@ impl FailureBackoff {
     }
 
     fn record_failure(&self, owner: &str, reason: &str) {
-        let (now, mut by_owner) = (self.clock.monotonic(), self.by_owner.lock());
+        let now = self.clock.monotonic();
+        let mut by_owner = self.by_owner.lock();
         by_owner.retain(|_, backoff| now < backoff.until + FORGET_AFTER);
+
         let backoff = by_owner.entry(owner.to_owned()).or_default();
         // Pods that were created together count as one failure.
         if now >= backoff.until {
@@ -119,11 +123,13 @@ impl FailureBackoff {
     pub fn wait<T: Object>(&self, pass: &Pass, owner: &T) -> Option<Duration> {
         let mut by_owner = self.by_owner.lock();
         let backoff = by_owner.get_mut(owner.uid())?;
+
         let generation = owner.metadata().generation.unwrap_or(0);
         if *backoff.generation.get_or_insert(generation) != generation {
             by_owner.remove(owner.uid());
             return None;
         }
+
         let wait = backoff.until.checked_sub(self.clock.monotonic()).filter(|it| !it.is_zero())?;
         if let Some(reason) = backoff.unreported.take() {
             let message =

@@ -42,17 +42,22 @@ pub fn enqueue_pod_owners<O: Object>(
     selector: fn(&O) -> Selector,
     queue: &Queue<ObjectKey>,
 ) -> Subscription {
-    let (all, owners, queue) = (pods.clone(), owners.clone(), queue.clone());
+    let all = pods.clone();
+    let owners = owners.clone();
+    let queue = queue.clone();
+
     pods.subscribe_to_changes(move |event| {
         let keys = event.old_and_new().flat_map(|pod| owner_keys(&**pod, &owners, selector));
         let mut keys: Vec<ObjectKey> = keys.collect();
         keys.dedup();
+
         // The final state of a pod that was deleted without a grace period may be terminating.
         let lost =
             event.old.filter(|old| event.new.is_none_or(|new| is_active(old) && !is_active(new)));
         let is_urgent = lost
             .and_then(|pod| pod.controller())
             .is_some_and(|owner| all.count_owned_by(&owner.uid) <= SMALL_OWNER_PODS_MAX);
+
         for key in keys {
             if is_urgent { queue.add(key) } else { queue.add_batched(key) }
         }
@@ -67,7 +72,8 @@ pub fn enqueue_owners<O: Object, T: Object>(
     selector: fn(&O) -> Selector,
     queue: &Queue<ObjectKey>,
 ) -> Subscription {
-    let (owners, queue) = (owners.clone(), queue.clone());
+    let owners = owners.clone();
+    let queue = queue.clone();
     dependents.subscribe(move |event| {
         for object in event.old_and_new() {
             owner_keys(&**object, &owners, selector).into_iter().for_each(|key| queue.add(key));

@@ -1,6 +1,7 @@
 //! Helpers that several controllers share.
 
 pub(super) mod admission;
+pub(super) mod completion_indexes;
 pub(super) mod controller_ref;
 pub(super) mod duration;
 pub(super) mod failure_backoff;
@@ -11,3 +12,4 @@ pub(super) mod pod_budget;
 pub(super) mod pods;
 pub(super) mod revisions;
 pub(super) mod service_pods;
+pub(super) mod workload;

@@ -24,12 +24,15 @@ impl OwnUpdates {
     /// Applies a change. After an update, it waits until the caches have delivered its event.
     pub(crate) async fn apply(&self, pass: &Pass, change: Change) -> Result<Value> {
         let Change::Update { object, .. } = &change else { return pass.apply(change).await };
+
         let revision = meta::resource_version(object).parse().unwrap_or(0);
         let replaced = (meta::uid(object).to_owned(), revision);
         self.0.lock().insert(replaced.clone());
+
         pass.record_objects(OBJECTS_PER_UPDATE);
         let result = pass.apply(change).await;
         pass.wait_for_caches().await;
+
         self.0.lock().remove(&replaced);
         result
     }

@@ -15,6 +15,7 @@ use super::duration;
 use super::pod_budget::PodBudget;
 use crate::client::PatchKind;
 use crate::object::status::Result;
+use crate::object::well_known::annotation::POD_DELETION_COST;
 use crate::object::{Status, Value, meta, time};
 use crate::reconcile::change::{CONCURRENT_WRITES_MAX, Pass};
 use crate::reconcile::errors::is_namespace_terminating;
@@ -24,8 +25,6 @@ use crate::stdx::budget::MIB;
 use crate::stdx::json_size::JsonSize;
 use crate::stdx::sort::StableSort;
 
-/// The annotation with which users rank pods for scale-down.
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Maximum length of an object name. The API server truncates `generateName` further, to 58.
 const NAME_BYTES_MAX: usize = 253;
 /// The limit of the pods that are created at once, by [`JsonSize::memory_to_write`].
@@ -107,12 +106,13 @@ pub fn time_until_available(
         // local one.
         return Some(Duration::ZERO);
     }
+
     let at = since + duration::from_seconds(min_ready_seconds);
     Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO))
 }
 
 fn deletion_cost(pod: &CachedPod) -> i32 {
-    pod.annotation(DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
+    pod.annotation(POD_DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the base-2 logarithm of the time since `since`, so that pods of similar age rank equally for
@@ -123,6 +123,19 @@ fn log2_age(since: Option<Timestamp>, now: Timestamp) -> i64 {
     if age <= 0 { -1 } else { i64::from(127 - age.leading_zeros()) }
 }
 
+fn phase_order(pod: &CachedPod) -> u8 {
+    match phase(pod) {
+        "Pending" => 0,
+        "Unknown" => 1,
+        "Running" => 2,
+        _ => 3,
+    }
+}
+
+fn created_at(pod: &CachedPod) -> Option<Timestamp> {
+    pod.metadata.creation_timestamp.as_ref().map(|time| time.0)
+}
+
 /// Sorts pods in scale-down order (upstream's `ActivePodsWithRanks`). `related`, the pods of all
 /// ReplicaSets with the same owner, is used to prefer pods on nodes with more replicas.
 pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>], now: Timestamp) {
@@ -130,16 +143,11 @@ pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>]
     for pod in related.iter().filter(|pod| is_active(pod)) {
         *on_node.entry(node_name(pod)).or_default() += 1;
     }
-    let phase_order = |pod: &CachedPod| match phase(pod) {
-        "Pending" => 0,
-        "Unknown" => 1,
-        "Running" => 2,
-        _ => 3,
-    };
+
     pods.sort_stable_by(|a, b| {
         let ready = (is_ready(a), is_ready(b));
-        let created = |pod: &CachedPod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let colocated = |pod: &CachedPod| on_node.get(node_name(pod)).copied().unwrap_or(0);
+
         (!node_name(a).is_empty())
             .cmp(&!node_name(b).is_empty())
             .then_with(|| phase_order(a).cmp(&phase_order(b)))
@@ -151,7 +159,7 @@ pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>]
                 _ => Ordering::Equal,
             })
             .then_with(|| b.status.highest_restarts.cmp(&a.status.highest_restarts))
-            .then_with(|| log2_age(created(a), now).cmp(&log2_age(created(b), now)))
+            .then_with(|| log2_age(created_at(a), now).cmp(&log2_age(created_at(b), now)))
             .then_with(|| a.uid().cmp(b.uid()))
     });
 }
@@ -160,6 +168,7 @@ pub fn rank_for_deletion(pods: &mut [Arc<CachedPod>], related: &[Arc<CachedPod>]
 pub fn from_template<C: Object>(template: &PodTemplateSpec, owner: &C) -> Pod {
     let given = template.metadata.clone().unwrap_or_default();
     let prefix: String = format!("{}-", owner.name()).chars().take(NAME_BYTES_MAX - 5).collect();
+
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(prefix),
@@ -237,6 +246,7 @@ fn record_creation<C: Object>(pass: &Pass, owner: &C, response: &Result<Value>) 
 /// Deletes pods concurrently and records events. Returns the first error.
 pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<CachedPod>]) -> Result<()> {
     let results = pass.apply_each(pods.iter().map(|pod| Change::delete(&**pod)).collect()).await;
+
     let mut failure = Ok(());
     for (pod, result) in pods.iter().zip(results) {
         match result {
@@ -254,6 +264,7 @@ pub async fn delete<C: Object>(pass: &Pass, owner: &C, pods: &[Arc<CachedPod>]) 
             }
         }
     }
+
     failure
 }
 
@@ -262,7 +273,7 @@ mod tests {
     use super::*;
 
     fn pod(uid: &str, node: &str, status: Value, cost: Option<&str>) -> Arc<CachedPod> {
-        let annotations = cost.map(|cost| json!({DELETION_COST: cost}));
+        let annotations = cost.map(|cost| json!({POD_DELETION_COST: cost}));
         let pod = json!({"metadata": {"name": uid, "uid": uid, "annotations": annotations,
             "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"containers": [], "nodeName": node}, "status": status});

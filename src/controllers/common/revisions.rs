@@ -72,9 +72,11 @@ pub fn new_revision<C: Object>(
     let data = data(template);
     let hash = revision_hash(&data, collisions);
     let prefix: String = owner.name().chars().take(PREFIX_BYTES_MAX).collect();
+
     let given = template.metadata.as_ref().and_then(|metadata| metadata.labels.clone());
     let mut labels = given.unwrap_or_default();
     labels.insert(label.to_owned(), hash.clone());
+
     ControllerRevision {
         metadata: ObjectMeta {
             name: Some(format!("{prefix}-{hash}")),
@@ -129,6 +131,7 @@ pub async fn truncate_history(
     let mut oldest: Vec<_> = revisions.iter().collect();
     oldest.sort_stable_by_key(|revision| revision.revision);
     oldest.retain(|revision| !is_live(revision));
+
     let deletes: Vec<Change> =
         oldest.into_iter().take(surplus).map(|it| Change::delete(&**it)).collect();
     pass.apply_all(deletes).await

@@ -10,15 +10,16 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::pods::{is_ready, is_terminal};
 use crate::model::service_budget;
 use crate::object::selector::Selector;
+use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, EventType, Object, ObjectKey};
 
 /// The label on the Endpoints and slices of a headless Service.
-pub const HEADLESS: &str = "service.kubernetes.io/headless";
+pub const HEADLESS: &str = label::HEADLESS_SERVICE;
 /// The annotation with the time of the Pod or Service change that triggered an endpoints update.
-pub const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+pub const TRIGGER_TIME: &str = annotation::LAST_CHANGE_TRIGGER_TIME;
 
 /// The Service's selector, or `None` if its endpoints are user-managed or it is an ExternalName.
 pub fn selector(service: &Service) -> Option<Selector> {
@@ -135,6 +136,7 @@ fn find_port(pod: &CachedPod, wanted: &ServicePort) -> Option<i32> {
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
+
     let spec = pod.shared().spec.as_ref()?;
     let sidecars = spec
         .init_containers
@@ -146,6 +148,7 @@ fn find_port(pod: &CachedPod, wanted: &ServicePort) -> Option<i32> {
         .iter()
         .chain(sidecars)
         .flat_map(|container| container.ports.iter().flatten());
+
     let found = ports.find(|port| {
         port.name.as_ref() == Some(name)
             && port.protocol.as_deref().unwrap_or("TCP") == protocol(wanted)
@@ -185,13 +188,16 @@ pub fn watch(
     let of_services = services.subscribe_to_changes(move |event| {
         event.newest().into_iter().for_each(|service| own.add_batched(service.key()));
     });
-    let (services, queue) = (services.clone(), queue.clone());
+
+    let services = services.clone();
+    let queue = queue.clone();
     let of_pods = pods.subscribe_to_changes(move |event| {
         if let (Some(old), Some(new)) = (event.old, event.new)
             && endpoint_fields(old) == endpoint_fields(new)
         {
             return;
         }
+
         // The final state of a deleted pod may differ from the state in which it was an endpoint.
         let endpoints =
             event.old_and_new().filter(|pod| event.new.is_none() || can_be_endpoint(pod, true));
@@ -199,6 +205,7 @@ pub fn watch(
         keys.dedup();
         keys.into_iter().for_each(|key| queue.add_batched(key));
     });
+
     vec![of_services, of_pods]
 }
 

@@ -8,26 +8,25 @@ mod schedule;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::client::{DeleteOptions, Propagation};
-use crate::object::schedule::Schedule;
+use super::common::workload::{LocalWorkload, WorkloadController};
+use crate::client::{DeleteOptions, Propagation, Target};
 use crate::object::status::Result;
 use crate::object::{Status, meta};
 use crate::reconcile::change::{Pass, reference_to};
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::sort::StableSort;
-use schedule::CronSchedule;
+use schedule::{CronSchedule, DueRun};
 
 /// The Job annotation with its scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -47,23 +46,11 @@ fn finished_condition(job: &Job) -> Option<&str> {
     Some(&finished.type_)
 }
 
-fn parse_schedule(cron: &CronJob) -> std::result::Result<CronSchedule<'_>, (&'static str, String)> {
-    let text = cron.spec.schedule.as_str();
-    let zone = match cron.spec.time_zone.as_deref() {
-        None => TimeZone::UTC,
-        Some(name) => TimeZone::get(name)
-            .map_err(|error| ("UnknownTimeZone", format!("invalid timeZone: {name:?}: {error}")))?,
-    };
-    let schedule = Schedule::parse(text).map_err(|error| {
-        ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {error}"))
-    })?;
-    Ok(CronSchedule { cron, schedule, zone })
-}
-
 /// Builds the Job for a scheduled time.
 fn build_scheduled_job(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -> Job {
     let template = spec.job_template.clone();
     let given = template.metadata.unwrap_or_default();
+
     let local = at.to_zoned(zone.clone());
     let timestamp = match local.offset().seconds() {
         0 => local.strftime("%Y-%m-%dT%H:%M:%SZ"),
@@ -71,6 +58,7 @@ fn build_scheduled_job(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: 
     };
     let mut annotations = given.annotations.unwrap_or_default();
     annotations.insert(SCHEDULED_AT.to_owned(), timestamp.to_string());
+
     Job {
         metadata: ObjectMeta {
             name: Some(format!("{}-{}", cron.name(), at.as_second().div_euclid(60))),
@@ -115,6 +103,7 @@ impl CronJobSync<'_> {
             uid: Some(job.uid().to_owned()),
             ..DeleteOptions::default()
         };
+
         match self.pass.apply(Change::Delete { target: job.target(), options }).await {
             Ok(_) => {
                 self.remove_active_job(job.uid());
@@ -141,6 +130,7 @@ impl CronJobSync<'_> {
             ("Failed", spec.failed_jobs_history_limit),
         ] {
             let Some(limit) = limit else { continue };
+
             let mut finished: Vec<&Arc<Job>> = jobs
                 .iter()
                 .filter(|job| finished_condition(job) == Some(kind) && !job.is_deleting())
@@ -150,6 +140,7 @@ impl CronJobSync<'_> {
                 let start = job.status.as_ref().and_then(|status| status.start_time.as_ref());
                 Reverse((start.map_or(Timestamp::MAX, |time| time.0), job.name().to_owned()))
             });
+
             for job in finished.into_iter().skip(usize::try_from(limit).unwrap_or(0)) {
                 self.delete_job(job).await?;
             }
@@ -169,12 +160,14 @@ impl CronJobSync<'_> {
                 }
                 continue;
             };
+
             if known {
                 self.remove_active_job(job.uid());
                 let name = job.name();
                 let text = format!("Saw completed job: {name}, condition: {condition}");
                 self.record_event(EventType::Normal, "SawCompletedJob", text);
             }
+
             let done = job.status.as_ref().and_then(|status| status.completion_time.clone());
             if let Some(done) = done.filter(|_| condition == "Complete")
                 && self.status.last_successful_time.as_ref().is_none_or(|last| done.0 > last.0)
@@ -182,13 +175,16 @@ impl CronJobSync<'_> {
                 self.status.last_successful_time = Some(done);
             }
         }
+
+        // The cache may not have a new Job yet, so the API decides whether it is missing.
         for active in self.status.active.clone().unwrap_or_default() {
             let uid = active.uid.as_deref().unwrap_or("");
             if jobs.iter().any(|job| job.uid() == uid) {
                 continue;
             }
+
             let name = active.name.as_deref().unwrap_or("");
-            let target = crate::client::Target::object(&Job::gvr(), self.cron.namespace(), name);
+            let target = Target::object(&Job::gvr(), self.cron.namespace(), name);
             match self.pass.client().get(&target).await {
                 Err(status) if status.is_not_found() => {
                     let text = format!("Active job went missing: {name}");
@@ -219,12 +215,14 @@ impl CronJobSync<'_> {
             self.record_event(EventType::Warning, "MissSchedule", text);
             return Ok(());
         }
+
         let job = build_scheduled_job(self.cron, spec, at, zone);
         let named = |it: &ObjectReference| it.name.as_deref() == Some(job.name());
         let last = self.status.last_schedule_time.as_ref().map(|time| time.0);
         if self.status.active.iter().flatten().any(named) || last == Some(at) {
             return Ok(());
         }
+
         let running = self.status.active.clone().unwrap_or_default();
         match spec.concurrency_policy.as_deref() {
             Some("Forbid") if !running.is_empty() => {
@@ -244,6 +242,7 @@ impl CronJobSync<'_> {
             }
             _ => {}
         }
+
         self.create_job(&job, at).await
     }
 
@@ -266,6 +265,7 @@ impl CronJobSync<'_> {
                 return Err(status);
             }
         };
+
         let created = Job::from_value(created).map_err(Status::internal)?;
         let ours = created.controller().is_some_and(|owner| owner.uid == self.cron.uid());
         if ours && !self.is_active(created.uid()) {
@@ -294,6 +294,7 @@ impl CronJobController {
         if sync.cron.is_deleting() || spec.suspend == Some(true) {
             return Ok(Action::Await);
         }
+
         if spec.schedule.contains("TZ") {
             let text = format!(
                 "CRON_TZ or TZ used in schedule {:?} is not officially supported, see \
@@ -303,17 +304,19 @@ impl CronJobController {
             );
             sync.record_event(EventType::Warning, "UnsupportedSchedule", text);
         }
-        let schedule = match parse_schedule(sync.cron) {
+
+        let schedule = match CronSchedule::parse(sync.cron) {
             Ok(schedule) => schedule,
-            Err((reason, text)) => {
-                sync.record_event(EventType::Warning, reason, text);
+            Err(error) => {
+                sync.record_event(EventType::Warning, error.reason(), error.to_string());
                 return Ok(Action::Await);
             }
         };
+
         let now = self.clock.now();
         match schedule.latest_due_time(now) {
             Ok(None) => {}
-            Ok(Some((at, too_many_missed))) => {
+            Ok(Some(DueRun { at, too_many_missed })) => {
                 if too_many_missed {
                     let text = "too many missed start times. Set or decrease \
                                 .spec.startingDeadlineSeconds or check clock skew";
@@ -327,38 +330,44 @@ impl CronJobController {
                 return Ok(Action::Await);
             }
         }
+
         Ok(schedule.wait(now).map_or(Action::Await, Action::After))
     }
 }
 
-#[async_trait]
-impl Controller for CronJobController {
-    fn name(&self) -> &'static str {
-        "cronjob"
+impl WorkloadController for CronJobController {
+    type Workload = CronJob;
+
+    const NAME: &'static str = "cronjob";
+
+    fn workloads(&self) -> &Informer<CronJob> {
+        &self.crons
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
         vec![Arc::new(self.crons.clone()), Arc::new(self.jobs.clone())]
     }
 
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.crons.keys()
-    }
-
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let (own, clock) = (queue.clone(), self.clock.clone());
+        let own = queue.clone();
+        let clock = self.clock.clone();
         let crons = self.crons.subscribe(move |event| {
             let Some(cron) = event.newest() else { return };
-            let times = |cron: &CronJob| (cron.spec.schedule.clone(), cron.spec.time_zone.clone());
+
             // After a schedule change, wait for the next scheduled time instead of running a past time of
             // the new schedule.
-            let changed = event.old.is_some_and(|old| times(old) != times(cron));
-            let wait = parse_schedule(cron).ok().and_then(|schedule| schedule.wait(clock.now()));
+            let changed = event.old.is_some_and(|old| {
+                old.spec.schedule != cron.spec.schedule || old.spec.time_zone != cron.spec.time_zone
+            });
+            let wait =
+                CronSchedule::parse(cron).ok().and_then(|schedule| schedule.wait(clock.now()));
+
             match wait.filter(|_| changed && event.new.is_some()) {
                 Some(wait) => own.add_after(cron.key(), wait),
                 None => own.add(cron.key()),
             }
         });
+
         let queue = queue.clone();
         let jobs = self.jobs.subscribe(move |event| {
             for job in event.old_and_new() {
@@ -367,26 +376,34 @@ impl Controller for CronJobController {
                 }
             }
         });
+
         vec![crons, jobs]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(cron) = pass.local_workload(self.crons.get_by_key(key))? else {
-            return Ok(Action::Await);
-        };
+    async fn reconcile(
+        &self,
+        _key: &ObjectKey,
+        workload: &LocalWorkload<CronJob>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let cron = workload.object();
+
         let jobs = self.jobs.owned_by(cron.uid());
         let before = cron.status.clone().unwrap_or_default();
-        let mut sync = CronJobSync { pass, cron: &cron, status: before.clone() };
+        let mut sync = CronJobSync { pass, cron, status: before.clone() };
         let result = self.run(&mut sync, &cron.spec, &jobs).await;
+
+        // The status is written after a failure too, because some Jobs may have been created or deleted.
         let mut status = sync.status;
         status.active = status.active.filter(|active| !active.is_empty());
         if status != before {
-            let changed = CronJob { status: Some(status), ..(*cron).clone() };
-            match pass.apply(Change::update_status(&changed)).await {
+            let changed = CronJob { status: Some(status), ..cron.clone() };
+            match workload.update_status(pass, &changed).await {
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
         }
+
         result
     }
 }

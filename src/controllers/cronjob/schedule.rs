@@ -36,12 +36,63 @@ struct MissedRuns {
     count: i64,
 }
 
-impl CronSchedule<'_> {
+/// The most recent scheduled time that is due.
+#[derive(Debug, PartialEq)]
+pub struct DueRun {
+    pub at: Timestamp,
+    /// Whether so many runs were missed before it that the user should be warned.
+    pub too_many_missed: bool,
+}
+
+/// Why a CronJob's schedule cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error("invalid timeZone: {name:?}: {source}")]
+    UnknownTimeZone { name: String, source: jiff::Error },
+    #[error("unparseable schedule: {schedule:?} : {problem}")]
+    UnparseableSchedule { schedule: String, problem: String },
+}
+
+impl ParseError {
+    /// The reason of the Event that reports this error.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::UnknownTimeZone { .. } => "UnknownTimeZone",
+            Self::UnparseableSchedule { .. } => "UnparseableSchedule",
+        }
+    }
+}
+
+/// Missed runs cannot be counted, because two scheduled times are too close.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("time difference between two schedules is less than 1 second")]
+pub struct RunsTooClose;
+
+impl<'a> CronSchedule<'a> {
+    pub fn parse(cron: &'a CronJob) -> Result<Self, ParseError> {
+        let zone = match cron.spec.time_zone.as_deref() {
+            None => TimeZone::UTC,
+            Some(name) => TimeZone::get(name)
+                .map_err(|source| ParseError::UnknownTimeZone { name: name.to_owned(), source })?,
+        };
+
+        let text = &cron.spec.schedule;
+        let schedule = Schedule::parse(text).map_err(|problem| {
+            ParseError::UnparseableSchedule { schedule: text.clone(), problem: problem.to_string() }
+        })?;
+
+        Ok(Self { cron, schedule, zone })
+    }
+
     fn next_run_after(&self, after: Timestamp) -> Option<Timestamp> {
         self.schedule.next(after, &self.zone)
     }
 
-    fn missed_runs(&self, now: Timestamp, within_deadline: bool) -> Result<MissedRuns, String> {
+    fn missed_runs(
+        &self,
+        now: Timestamp,
+        within_deadline: bool,
+    ) -> Result<MissedRuns, RunsTooClose> {
         let status = self.cron.status.as_ref();
         let created = self.cron.metadata.creation_timestamp.as_ref();
         let last = status.and_then(|status| status.last_schedule_time.as_ref()).or(created);
@@ -50,6 +101,7 @@ impl CronSchedule<'_> {
         if let Some(seconds) = deadline.filter(|_| within_deadline) {
             since = since.max(now - duration::from_seconds(seconds));
         }
+
         let none = MissedRuns { since, latest: None, count: 0 };
         let Some(first) = self.next_run_after(since).filter(|first| *first <= now) else {
             return Ok(none);
@@ -57,26 +109,29 @@ impl CronSchedule<'_> {
         let Some(second) = self.next_run_after(first).filter(|second| *second <= now) else {
             return Ok(MissedRuns { since, latest: Some(first), count: 1 });
         };
+
         // Many runs may have been missed, so skip close to `now` instead of iterating over all of them.
         let between = second.duration_since(first).as_secs();
         if between < 1 {
-            return Err("time difference between two schedules is less than 1 second".to_owned());
+            return Err(RunsTooClose);
         }
         let count = now.duration_since(first).as_secs() / between + 1;
         let near = first + SignedDuration::from_secs((count - 2) * between);
+
         let mut latest = None;
         let mut at = near;
         while let Some(next) = self.next_run_after(at).filter(|next| *next <= now) {
-            (latest, at) = (Some(next), next);
+            latest = Some(next);
+            at = next;
         }
+
         Ok(MissedRuns { since, latest, count })
     }
 
-    /// Returns the most recent scheduled time that is due, and whether too many runs were missed before
-    /// it.
-    pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<(Timestamp, bool)>, String> {
+    /// Returns the run that should start now, if there is one.
+    pub fn latest_due_time(&self, now: Timestamp) -> Result<Option<DueRun>, RunsTooClose> {
         let missed = self.missed_runs(now, true)?;
-        Ok(missed.latest.map(|latest| (latest, missed.count > MISSED_MAX)))
+        Ok(missed.latest.map(|at| DueRun { at, too_many_missed: missed.count > MISSED_MAX }))
     }
 
     /// The delay until the next scheduled time, or `None` if there is none.
@@ -86,6 +141,7 @@ impl CronSchedule<'_> {
             Ok(MissedRuns { since, count: 0, .. }) => since,
             _ => now,
         };
+
         let next = self.next_run_after(from)?;
         Some(Duration::try_from(next.duration_since(now)).unwrap_or_default() + DELTA)
     }
@@ -109,7 +165,7 @@ mod tests {
         let cron_schedule = CronSchedule { cron: &cron, schedule, zone: TimeZone::UTC };
         let due =
             cron_schedule.latest_due_time("2026-01-01T03:00:10Z".parse().unwrap()).unwrap()?;
-        Some((due.0.to_string(), due.1))
+        Some((due.at.to_string(), due.too_many_missed))
     }
 
     #[test]

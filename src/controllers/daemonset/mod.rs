@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -23,12 +22,13 @@ use serde_json::json;
 
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
+use super::common::workload::{LocalWorkload, WorkloadController};
 use super::common::{pod_budget, pods, revisions};
 use crate::object::Status;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
@@ -73,22 +73,26 @@ impl DaemonSetController {
     async fn sync_revision_history(
         &self,
         pass: &Pass,
-        set: &DaemonSet,
+        workload: &LocalWorkload<DaemonSet>,
         spec: &DaemonSetSpec,
         own: &[Arc<CachedPod>],
     ) -> Result<RevisionHistory> {
+        let set = workload.object();
         let selector = selector_of(&spec.selector);
         let candidates = self.revisions.claimable(set.namespace(), set.uid(), &selector);
         let all = claim_objects(pass, set, &selector, candidates, None).await?;
+
         let data = revisions::data(&spec.template);
         let (mut same, old): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|revision| revisions::has_data(revision, &data));
         let next = revisions::highest_revision_number(&old) + 1;
         same.sort_stable_by_key(|revision| revision.revision);
+
         let Some(current) = same.pop() else {
-            let current = self.create_revision(pass, set, spec, next).await?;
+            let current = self.create_revision(pass, workload, spec, next).await?;
             return Ok(RevisionHistory { current, old });
         };
+
         // Merge duplicate revisions of the current template: relabel their pods and delete them.
         for duplicate in same {
             for pod in own
@@ -100,6 +104,7 @@ impl DaemonSetController {
             }
             pass.apply(Change::delete(&*duplicate)).await?;
         }
+
         if current.revision < next {
             revisions::renumber(pass, &current, next).await?;
         }
@@ -109,20 +114,24 @@ impl DaemonSetController {
     async fn create_revision(
         &self,
         pass: &Pass,
-        set: &DaemonSet,
+        workload: &LocalWorkload<DaemonSet>,
         spec: &DaemonSetSpec,
         number: i64,
     ) -> Result<Arc<ControllerRevision>> {
+        let set = workload.object();
         let collisions = set.status.as_ref().and_then(|status| status.collision_count);
         let revision =
             revisions::new_revision(set, &spec.template, number, collisions, revisions::HASH);
+
         if let Some(stored) = revisions::create(pass, &revision).await? {
             return Ok(stored);
         }
+
+        // The name is taken by another template. A higher count changes the hash for the retry.
         let mut changed = set.clone();
         let status = changed.status.get_or_insert_default();
         status.collision_count = Some(collisions.unwrap_or(0) + 1);
-        pass.apply(Change::update_status(&changed)).await?;
+        workload.update_status(pass, &changed).await?;
         Err(Status::already_exists(&ControllerRevision::gvr(), revision.name()))
     }
 
@@ -136,12 +145,14 @@ impl DaemonSetController {
         for (kind, reason, message) in steps.events {
             pass.event(set, kind, reason, message);
         }
+
         let burst = pod_budget::burst(&set.spec, steps.create.len().min(BURST_PODS));
         let nodes = steps.create.iter().take(burst);
         let new_pods = nodes.map(|node| placement.build_pod_for_node(node)).collect();
         let results = pods::create(pass, &self.pods, set, new_pods).await;
         let create_error = results.into_iter().find_map(Result::err);
         let create_error = create_error.filter(|status| !is_namespace_terminating(status));
+
         let surplus = &steps.delete[..steps.delete.len().min(BURST_PODS)];
         pods::delete(pass, set, surplus).await.and(create_error.map_or(Ok(()), Err))
     }
@@ -158,6 +169,7 @@ impl DaemonSetController {
         let clock = self.clock.monotonic();
         let steps = planner.plan(&nodes, by_node, &mut self.failures.lock(), clock);
         let requeue_after = steps.requeue_after;
+
         if !steps.is_empty() {
             // A rolling update counts pods, so skip it until the informer has seen these creations and
             // deletions.
@@ -166,6 +178,7 @@ impl DaemonSetController {
             let steps = planner.rolling_update(set, &nodes, by_node);
             self.apply_steps(pass, set, planner.placement, steps).await?;
         }
+
         Ok(requeue_after)
     }
 
@@ -175,14 +188,20 @@ impl DaemonSetController {
         planner: &Planner<'_>,
         by_node: &ByNode,
     ) -> DaemonSetStatus {
-        let [mut desired, mut scheduled, mut misscheduled, mut ready, mut updated, mut available] =
-            [0; 6];
+        let mut desired = 0;
+        let mut scheduled = 0;
+        let mut misscheduled = 0;
+        let mut ready = 0;
+        let mut updated = 0;
+        let mut available = 0;
+
         for node in self.nodes.list("") {
             let oldest = by_node.get(node.name()).and_then(|pods| pods.first());
             if planner.placement.node_eligibility(&node) != NodeEligibility::Run {
                 misscheduled += i32::from(oldest.is_some());
                 continue;
             }
+
             desired += 1;
             let Some(pod) = oldest else { continue };
             scheduled += 1;
@@ -190,6 +209,7 @@ impl DaemonSetController {
             available += i32::from(planner.is_available(pod));
             updated += i32::from(planner.placement.is_updated(pod));
         }
+
         let some = |number: i32| (number != 0).then_some(number);
         let present = set.status.clone().unwrap_or_default();
         DaemonSetStatus {
@@ -229,10 +249,13 @@ fn node_labels_and_taints(node: &Node) -> (Option<&BTreeMap<String, String>>, Op
     (node.metadata.labels.as_ref(), node.spec.as_ref().and_then(|spec| spec.taints.as_deref()))
 }
 
-#[async_trait]
-impl Controller for DaemonSetController {
-    fn name(&self) -> &'static str {
-        "daemonset"
+impl WorkloadController for DaemonSetController {
+    type Workload = DaemonSet;
+
+    const NAME: &'static str = "daemonset";
+
+    fn workloads(&self) -> &Informer<DaemonSet> {
+        &self.sets
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
@@ -244,14 +267,12 @@ impl Controller for DaemonSetController {
         ]
     }
 
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.sets.keys()
-    }
-
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let sets = handlers::enqueue_workload(&self.sets, queue);
         let pods = handlers::enqueue_pod_owners(&self.pods, &self.sets, selector, queue);
-        let (all, of_revisions) = (self.sets.clone(), queue.clone());
+
+        let all = self.sets.clone();
+        let of_revisions = queue.clone();
         let revisions = self.revisions.subscribe(move |event| {
             // Ignore the creation of a ControllerRevision that has a ControllerRef: either this
             // controller just created it, or it belongs to another controller.
@@ -263,7 +284,9 @@ impl Controller for DaemonSetController {
                 event.old_and_new().flat_map(|it| handlers::owner_keys(&**it, &all, selector));
             keys.for_each(|key| of_revisions.add(key));
         });
-        let (all, queue) = (self.sets.clone(), queue.clone());
+
+        let all = self.sets.clone();
+        let queue = queue.clone();
         let nodes = self.nodes.subscribe_to_changes(move |event| {
             if event.old.map(|node| node_labels_and_taints(node))
                 != event.new.map(|node| node_labels_and_taints(node))
@@ -271,47 +294,62 @@ impl Controller for DaemonSetController {
                 all.keys().into_iter().for_each(|key| queue.add_batched(key));
             }
         });
+
         vec![sets, pods, revisions, nodes]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let set = pass.local_workload(self.sets.get_by_key(key))?;
-        let Some(set) = set.filter(|set| !set.is_deleting()) else { return Ok(Action::Await) };
+    async fn reconcile(
+        &self,
+        key: &ObjectKey,
+        workload: &LocalWorkload<DaemonSet>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let set = workload.object();
+        if set.is_deleting() {
+            return Ok(Action::Await);
+        }
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
         if spec.selector == LabelSelector::default() {
             let text = "This daemon set is selecting all pods. A non-empty selector is required.";
-            pass.event(&*set, EventType::Warning, "SelectingAll", text.to_owned());
+            pass.event(set, EventType::Warning, "SelectingAll", text.to_owned());
             return Ok(Action::Await);
         }
+
         let selector = selector_of(&spec.selector);
         let candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len() + self.nodes.len());
-        let own = claim_objects(pass, &*set, &selector, candidates, None).await?;
-        let history = self.sync_revision_history(pass, &set, spec, &own).await?;
-        let mut placement = Placement::new(&set, revisions::hash(&history.current));
-        placement.runs_elsewhere = pass.runs_elsewhere();
+        let own = claim_objects(pass, set, &selector, candidates, None).await?;
+
+        let history = self.sync_revision_history(pass, workload, spec, &own).await?;
+        let mut placement = Placement::new(set, revisions::hash(&history.current));
+        placement.runs_elsewhere = workload.runs_elsewhere();
         let planner = Planner {
             uid: set.uid(),
             generation: set.metadata.generation.unwrap_or(0),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
-            surges: update::max_surge_and_unavailable(&set, 1).0 > 0,
+            surges: update::max_surge_and_unavailable(set, 1).0 > 0,
             placement: &placement,
             now: self.clock.now(),
         };
+
+        // Errors are returned only after the status has been written.
         let by_node = placement::group_pods_by_node(&own);
-        let managed = self.create_and_delete_pods(pass, &set, &planner, &by_node).await;
+        let managed = self.create_and_delete_pods(pass, set, &planner, &by_node).await;
         let truncated = self.truncate_history(pass, spec, &history.old, &own).await;
-        let status = self.compute_status(&set, &planner, &by_node);
+
+        let status = self.compute_status(set, &planner, &by_node);
         if set.status.as_ref() != Some(&status) {
-            let changed = DaemonSet { status: Some(status), ..(*set).clone() };
-            match pass.apply(Change::update_status(&changed)).await {
+            let changed = DaemonSet { status: Some(status), ..set.clone() };
+            match workload.update_status(pass, &changed).await {
                 // The DaemonSet was deleted in the meantime.
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
         }
+
         let requeue_after = managed?;
         truncated?;
+
         let until = |pod: &Arc<CachedPod>| {
             pods::time_until_available(pod, planner.min_ready_seconds, planner.now)
         };

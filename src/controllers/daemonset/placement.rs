@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 use crate::controllers::common::pods::{self, node_name};
 use crate::controllers::common::revisions::HASH;
 use crate::model::predicates::{node_affinity_matches, untolerated};
+use crate::object::well_known::taint;
 use crate::reconcile::{CachedPod, Object};
 use crate::stdx::sort::StableSort;
 
@@ -27,15 +28,14 @@ const NO_EXECUTE: &str = "NoExecute";
 const NO_SCHEDULE: &str = "NoSchedule";
 /// Tolerations that are added to every daemon pod.
 const TOLERATED: [(&str, &str); 6] = [
-    ("node.kubernetes.io/not-ready", NO_EXECUTE),
-    ("node.kubernetes.io/unreachable", NO_EXECUTE),
-    ("node.kubernetes.io/disk-pressure", NO_SCHEDULE),
-    ("node.kubernetes.io/memory-pressure", NO_SCHEDULE),
-    ("node.kubernetes.io/pid-pressure", NO_SCHEDULE),
-    ("node.kubernetes.io/unschedulable", NO_SCHEDULE),
+    (taint::NOT_READY, NO_EXECUTE),
+    (taint::UNREACHABLE, NO_EXECUTE),
+    (taint::DISK_PRESSURE, NO_SCHEDULE),
+    (taint::MEMORY_PRESSURE, NO_SCHEDULE),
+    (taint::PID_PRESSURE, NO_SCHEDULE),
+    (taint::UNSCHEDULABLE, NO_SCHEDULE),
 ];
-const TOLERATED_ON_HOST_NETWORK: (&str, &str) =
-    ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
+const TOLERATED_ON_HOST_NETWORK: (&str, &str) = (taint::NETWORK_UNAVAILABLE, NO_SCHEDULE);
 
 /// Whether a node should run a pod of the DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +55,7 @@ fn add_toleration(spec: &mut PodSpec, (key, effect): (&str, &str)) {
         effect: Some(effect.to_owned()),
         ..Toleration::default()
     };
+
     let tolerations = spec.tolerations.get_or_insert_default();
     let same =
         |it: &&mut Toleration| Toleration { toleration_seconds: None, ..(**it).clone() } == wanted;
@@ -81,18 +82,21 @@ impl Placement {
     pub fn new(set: &DaemonSet, hash: &str) -> Self {
         let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
         let mut pod = pods::from_template(&template, set);
+
         let spec = pod.spec.get_or_insert_default();
         TOLERATED.iter().for_each(|taint| add_toleration(spec, *taint));
         if spec.host_network == Some(true) {
             add_toleration(spec, TOLERATED_ON_HOST_NETWORK);
         }
         let pinned_node = spec.node_name.clone().unwrap_or_default();
+
         let generation = set.annotation(GENERATION).map(str::to_owned);
         let labels = pod.metadata.labels.get_or_insert_default();
         if let Some(generation) = &generation {
             labels.insert(GENERATION_LABEL.to_owned(), generation.clone());
         }
         labels.insert(HASH.to_owned(), hash.to_owned());
+
         Self { pod, pinned_node, hash: hash.to_owned(), generation, runs_elsewhere: false }
     }
 
@@ -102,12 +106,14 @@ impl Placement {
         if self.runs_elsewhere || elsewhere || !node_affinity_matches(&self.pod, node) {
             return NodeEligibility::None;
         }
+
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref());
         let tolerations = self.pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
         let has_untolerated = |effects: &[&str]| {
-            let (taints, tolerations) = (taints.unwrap_or_default(), tolerations);
-            untolerated(taints, tolerations.unwrap_or_default(), effects).is_some()
+            untolerated(taints.unwrap_or_default(), tolerations.unwrap_or_default(), effects)
+                .is_some()
         };
+
         match (has_untolerated(&[NO_EXECUTE]), has_untolerated(&[NO_SCHEDULE])) {
             (true, _) => NodeEligibility::None,
             (false, true) => NodeEligibility::Keep,
@@ -126,6 +132,7 @@ impl Placement {
         };
         let term =
             NodeSelectorTerm { match_fields: Some(vec![by_name]), ..NodeSelectorTerm::default() };
+
         affinity
             .node_affinity
             .get_or_insert_default()
@@ -147,6 +154,7 @@ fn target_node(pod: &CachedPod) -> Option<&str> {
     if !node_name(pod).is_empty() {
         return Some(node_name(pod));
     }
+
     let affinity = pod.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let fields =
@@ -169,6 +177,7 @@ pub fn group_pods_by_node(pods: &[Arc<CachedPod>]) -> BTreeMap<String, Vec<Arc<C
             nodes.entry(node.to_owned()).or_default().push(pod.clone());
         }
     }
+
     for list in nodes.values_mut() {
         list.sort_stable_by_key(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);

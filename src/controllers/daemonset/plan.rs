@@ -29,22 +29,32 @@ pub type FailureKey = (String, i64, String);
 /// The backoff state of failed pods. It is in memory only, so a restart resets the backoff.
 #[derive(Default)]
 pub struct FailedPodBackoff {
-    entries: HashMap<FailureKey, (Duration, Duration)>,
+    entries: HashMap<FailureKey, Replacement>,
+}
+
+/// The last replacement of a failed pod on a node.
+struct Replacement {
+    /// Monotonic time.
+    at: Duration,
+    /// How long the next replacement must wait.
+    delay: Duration,
 }
 
 impl FailedPodBackoff {
     /// Records that a failed pod is being replaced, or returns the remaining backoff as the error if it
     /// is too early. `now` is monotonic time.
     fn try_replace(&mut self, key: FailureKey, now: Duration) -> Result<(), Duration> {
-        self.entries.retain(|_, (_, last)| now.saturating_sub(*last) <= 2 * RETRY_MAX);
+        self.entries.retain(|_, last| now.saturating_sub(last.at) <= 2 * RETRY_MAX);
+
         let delay = match self.entries.get(&key) {
-            Some((delay, last)) if now.saturating_sub(*last) < *delay => {
-                return Err(*last + *delay - now);
+            Some(last) if now.saturating_sub(last.at) < last.delay => {
+                return Err(last.at + last.delay - now);
             }
-            Some((delay, _)) => (*delay * 2).min(RETRY_MAX),
+            Some(last) => (last.delay * 2).min(RETRY_MAX),
             None => RETRY_MIN,
         };
-        self.entries.insert(key, (delay, now));
+
+        self.entries.insert(key, Replacement { at: now, delay });
         Ok(())
     }
 }
@@ -118,6 +128,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         // Delete unscheduled pods that are pinned to a deleted node.
         let names: HashSet<&str> = nodes.iter().map(|node| node.name()).collect();
         let on_deleted_nodes = pods.iter().filter(|(name, _)| !names.contains(name.as_str()));
@@ -138,7 +149,9 @@ impl Planner<'_> {
     ) -> Vec<Arc<CachedPod>> {
         let mut running = Vec::new();
         for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
-            let (key, node) = (pod.key(), node.name());
+            let key = pod.key();
+            let node = node.name();
+
             match phase(pod) {
                 "Failed" => {
                     let failure_key = (self.uid.to_owned(), self.generation, node.to_owned());
@@ -150,6 +163,7 @@ impl Planner<'_> {
                         );
                         continue;
                     }
+
                     let text = format!(
                         "Found failed daemon pod {key} on node {node}, will try to kill it"
                     );
@@ -166,6 +180,7 @@ impl Planner<'_> {
                 _ => running.push(pod.clone()),
             }
         }
+
         running
     }
 
@@ -176,7 +191,9 @@ impl Planner<'_> {
             steps.delete.extend(running.iter().skip(1).cloned());
             return;
         }
-        let (mut new, mut old) = (None, None);
+
+        let mut new = None;
+        let mut old = None;
         for pod in running {
             let slot = if self.placement.is_updated(pod) { &mut new } else { &mut old };
             match slot {
@@ -184,6 +201,7 @@ impl Planner<'_> {
                 Some(_) => steps.delete.push(pod.clone()),
             }
         }
+
         if let (Some(new), Some(old)) = (new, old)
             && (!is_ready(old) || self.is_available(new))
         {

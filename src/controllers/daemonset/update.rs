@@ -37,13 +37,15 @@ fn new_and_old<'a>(
     planner: &Planner<'_>,
     node_pods: &'a [Arc<CachedPod>],
 ) -> Option<(Option<&'a Arc<CachedPod>>, Option<&'a Arc<CachedPod>>)> {
-    let (mut new, mut old) = (None, None);
+    let mut new = None;
+    let mut old = None;
     for pod in node_pods.iter().filter(|pod| !pod.is_deleting()) {
         let slot = if planner.placement.is_updated(pod) { &mut new } else { &mut old };
         if slot.replace(pod).is_some() {
             return None;
         }
     }
+
     Some((new, old))
 }
 
@@ -60,9 +62,11 @@ impl Planner<'_> {
             .iter()
             .filter(|node| self.placement.node_eligibility(node) == NodeEligibility::Run);
         let wanted: HashSet<&str> = wanted.map(|node| node.name()).collect();
+
         for name in &wanted {
             pods.entry((*name).to_owned()).or_default();
         }
+
         let count = i32::try_from(wanted.len()).unwrap_or(i32::MAX);
         match max_surge_and_unavailable(set, count) {
             // If `maxSurge` and `maxUnavailable` are both 0, allow one unavailable pod so the update can
@@ -75,8 +79,10 @@ impl Planner<'_> {
 
     /// Updates without surge: deletes old pods, and the next reconcile creates the new ones.
     fn plan_update_without_surge(&self, pods: &ByNode, limit: usize) -> PlannedPodChanges {
-        let (mut unavailable, mut steps) = (0, PlannedPodChanges::default());
+        let mut steps = PlannedPodChanges::default();
+        let mut unavailable = 0;
         let mut candidates = Vec::new();
+
         for node_pods in pods.values() {
             match new_and_old(self, node_pods) {
                 Some((Some(new), None)) if self.is_available(new) => {}
@@ -90,6 +96,7 @@ impl Planner<'_> {
                 _ => unavailable += 1,
             }
         }
+
         steps.delete.extend(candidates.into_iter().take(limit.saturating_sub(unavailable)));
         steps
     }
@@ -102,15 +109,21 @@ impl Planner<'_> {
         wanted: &HashSet<&str>,
         limit: usize,
     ) -> PlannedPodChanges {
-        let (mut surging, mut available, mut steps) = (0, 0, PlannedPodChanges::default());
-        let (mut candidates, mut misscheduled) = (Vec::new(), Vec::new());
+        let mut steps = PlannedPodChanges::default();
+        let mut surging = 0;
+        let mut available = 0;
+        let mut candidates = Vec::new();
+        let mut misscheduled = Vec::new();
+
         for (node, node_pods) in pods {
             let Some((new, old)) = new_and_old(self, node_pods) else {
                 surging += 1;
                 continue;
             };
+
             let serving = old.or(new).is_some_and(|pod| self.is_available(pod));
             available += usize::from(serving);
+
             let is_eligible = wanted.contains(node.as_str());
             match (new, old) {
                 (_, None) => {}
@@ -124,6 +137,7 @@ impl Planner<'_> {
                 },
             }
         }
+
         let surplus = available.saturating_sub(wanted.len());
         steps.delete.extend(misscheduled.into_iter().take(surplus));
         steps.create.extend(candidates.into_iter().take(limit.saturating_sub(surging)));

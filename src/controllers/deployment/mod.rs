@@ -14,7 +14,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -22,17 +21,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::handlers;
 use super::common::pods;
-use crate::object::Status;
+use super::common::workload::{LocalWorkload, WorkloadController};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
+use crate::object::well_known::annotation::REVISION;
+use crate::object::{Status, Value, meta};
 use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use plan::{Plan, Step};
+use plan::{Plan, Step, is_recreate};
 
 /// The Deployment controller.
 pub struct DeploymentController {
@@ -45,8 +46,13 @@ pub struct DeploymentController {
 
 impl DeploymentController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        let (deployments, sets, pods) = (informers.of(), informers.of(), informers.of());
-        Self { deployments, sets, pods, started: clock.now(), clock }
+        Self {
+            deployments: informers.of(),
+            sets: informers.of(),
+            pods: informers.of(),
+            started: clock.now(),
+            clock,
+        }
     }
 
     /// Whether an old ReplicaSet still has running pods. Only the Recreate strategy needs this.
@@ -55,7 +61,14 @@ impl DeploymentController {
         old.flat_map(|uid| self.pods.owned_by(uid)).any(|pod| !pods::is_terminal(&pod))
     }
 
-    async fn apply_plan(&self, pass: &Pass, deployment: &Deployment, plan: Plan) -> Result<()> {
+    async fn apply_plan(
+        &self,
+        pass: &Pass,
+        workload: &LocalWorkload<Deployment>,
+        plan: Plan,
+    ) -> Result<()> {
+        let deployment = workload.object();
+
         for step in plan.steps {
             let Step { change, event } = step;
             let creates = match &change {
@@ -65,25 +78,28 @@ impl DeploymentController {
             match (pass.apply(change).await, creates) {
                 (Ok(_), _) => {}
                 (Err(status), Some(set)) => {
-                    return self.handle_create_failure(pass, deployment, &set, status).await;
+                    return self.handle_create_failure(pass, workload, &set, status).await;
                 }
                 (Err(status), None) => return Err(status),
             }
+
             if let Some(message) = event {
                 pass.event(deployment, EventType::Normal, "ScalingReplicaSet", message);
             }
         }
+
         let mut changed = deployment.clone();
         if let Some(revision) = plan.revision {
             let annotations = changed.metadata.annotations.get_or_insert_default();
-            annotations.insert(sets::REVISION.to_owned(), revision);
-            let written = pass.apply(Change::update(&changed)).await?;
-            changed = Deployment::from_value(written).map_err(Status::internal)?;
+            annotations.insert(REVISION.to_owned(), revision);
+            changed = workload.update_annotations(pass, &changed).await?;
         }
+
         if let Some(status) = plan.status {
             changed.status = Some(status);
-            pass.apply(Change::update_status(&changed)).await?;
+            workload.update_status(pass, &changed).await?;
         }
+
         Ok(())
     }
 
@@ -92,36 +108,42 @@ impl DeploymentController {
     async fn handle_create_failure(
         &self,
         pass: &Pass,
-        deployment: &Deployment,
-        set: &crate::object::Value,
+        workload: &LocalWorkload<Deployment>,
+        set: &Value,
         status: Status,
     ) -> Result<()> {
+        let deployment = workload.object();
         let mut changed = deployment.clone();
         let now = self.clock.now();
+
         if status.is_already_exists() {
             let set = ReplicaSet::from_value(set.clone()).map_err(Status::internal)?;
             let existing = pass.client().get(&set.target()).await?;
             let existing = ReplicaSet::from_value(existing).map_err(Status::internal)?;
+
             let ours = existing.controller().is_some_and(|owner| owner.uid == deployment.uid());
             if !(ours && sets::has_template(&existing, deployment)) {
                 let inner = changed.status.get_or_insert_default();
                 inner.collision_count = Some(inner.collision_count.unwrap_or(0) + 1);
-                pass.apply(Change::update_status(&changed)).await?;
+                workload.update_status(pass, &changed).await?;
             }
             return Err(status);
         }
+
         if is_namespace_terminating(&status) {
             return Ok(());
         }
-        let name = crate::object::meta::name(set);
+
+        let name = meta::name(set);
         let message = format!("Failed to create new replica set {name:?}: {status}");
         if progress::deadline(deployment).is_some() {
             let inner = changed.status.get_or_insert_default();
             let reason = "ReplicaSetCreateError";
             let condition = progress::new_condition("Progressing", "False", reason, &message, now);
             progress::set_condition(&mut inner.conditions, condition);
-            pass.apply(Change::update_status(&changed)).await?;
+            workload.update_status(pass, &changed).await?;
         }
+
         pass.event(deployment, EventType::Warning, "ReplicaSetCreateError", message);
         Err(status)
     }
@@ -131,15 +153,13 @@ fn selector(deployment: &Deployment) -> Selector {
     deployment.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
-fn is_recreate(deployment: &Deployment) -> bool {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
-    strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
-}
+impl WorkloadController for DeploymentController {
+    type Workload = Deployment;
 
-#[async_trait]
-impl Controller for DeploymentController {
-    fn name(&self) -> &'static str {
-        "deployment"
+    const NAME: &'static str = "deployment";
+
+    fn workloads(&self) -> &Informer<Deployment> {
+        &self.deployments
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
@@ -150,16 +170,14 @@ impl Controller for DeploymentController {
         ]
     }
 
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.deployments.keys()
-    }
-
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let deployments = handlers::enqueue_self(&self.deployments, queue);
         let sets = handlers::enqueue_owners(&self.sets, &self.deployments, selector, queue);
+
         // A Recreate rollout continues when the last old pod has terminated.
-        let (all, sets_of_pods, queue) =
-            (self.deployments.clone(), self.sets.clone(), queue.clone());
+        let all = self.deployments.clone();
+        let sets_of_pods = self.sets.clone();
+        let queue = queue.clone();
         let pods = self.pods.subscribe_to_changes(move |event| {
             let terminated = event.new.is_none_or(|pod| pods::is_terminal(pod));
             let pod = event.newest().filter(|_| terminated);
@@ -167,41 +185,51 @@ impl Controller for DeploymentController {
                 let owner = pod.controller().filter(|owner| owner.kind == "ReplicaSet")?;
                 sets_of_pods.get(pod.namespace(), &owner.name)
             });
+
             for key in owner.iter().flat_map(|set| handlers::owner_keys(&**set, &all, selector)) {
                 if all.get_by_key(&key).is_some_and(|deployment| is_recreate(&deployment)) {
                     queue.add(key);
                 }
             }
         });
+
         vec![deployments, sets, pods]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(deployment) = pass.local_workload(self.deployments.get_by_key(key))? else {
-            return Ok(Action::Await);
-        };
+    async fn reconcile(
+        &self,
+        key: &ObjectKey,
+        workload: &LocalWorkload<Deployment>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let deployment = workload.object();
         let Some(spec) = &deployment.spec else { return Ok(Action::Await) };
         if spec.selector == LabelSelector::default() {
             let text = "This deployment is selecting all pods. A non-empty selector is required.";
-            pass.event(&*deployment, EventType::Warning, "SelectingAll", text.to_owned());
+            pass.event(deployment, EventType::Warning, "SelectingAll", text.to_owned());
             return Ok(Action::Await);
         }
+
         let selector = selector_of(&spec.selector);
         let candidates = self.sets.claimable(&key.namespace, deployment.uid(), &selector);
-        let owned = claim_objects(pass, &*deployment, &selector, candidates, None).await?;
+        let owned = claim_objects(pass, deployment, &selector, candidates, None).await?;
+
+        // A propagated Deployment is rolled back as a whole, judged by the status of all clusters.
         let propagated = self.deployments.get_by_key(key).filter(|it| rollback::is_propagated(it));
-        let subject = propagated.as_ref().unwrap_or(&deployment);
+        let subject = propagated.as_deref().unwrap_or(deployment);
         let rollback = rollback::plan(subject, &owned, self.started, self.clock.now());
         let is_replaced = rollback.write.is_some();
         pass.apply_all(rollback.write.into_iter().chain(rollback.event)).await?;
         if is_replaced {
             return Ok(Action::Await);
         }
-        let newest = sets::newest(&deployment, &owned).map(|set| set.uid().to_owned());
-        let old_pods_run = is_recreate(&deployment) && self.old_pods_run(&owned, newest.as_deref());
-        let plan = plan::plan(&deployment, &owned, old_pods_run, self.clock.now());
+
+        let newest = sets::newest(deployment, &owned).map(|set| set.uid().to_owned());
+        let old_pods_run = is_recreate(deployment) && self.old_pods_run(&owned, newest.as_deref());
+        let plan = plan::plan(deployment, &owned, old_pods_run, self.clock.now());
         let requeue_after = rollback.due_in.or(plan.requeue_after);
-        self.apply_plan(pass, &deployment, plan).await?;
+
+        self.apply_plan(pass, workload, plan).await?;
         Ok(requeue_after.map_or(Action::Await, Action::After))
     }
 }

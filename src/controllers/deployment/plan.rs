@@ -10,10 +10,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 
-use super::is_recreate;
 use super::progress::{self, find, new_condition, set_condition};
 use super::scale::{self, replicas};
-use super::sets::{self, DESIRED_REPLICAS, REVISION, available, size};
+use super::sets::{self, available, size};
+use crate::object::well_known::annotation::{DESIRED_REPLICAS, REVISION};
 use crate::reconcile::{Change, Object};
 use crate::stdx::sort::StableSort;
 
@@ -38,6 +38,11 @@ pub struct Plan {
     pub requeue_after: Option<Duration>,
 }
 
+pub(super) fn is_recreate(deployment: &Deployment) -> bool {
+    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
+}
+
 /// Plans the next step of a Deployment from the ReplicaSets that it owns. `old_pods_run` tells whether
 /// old ReplicaSets still have running pods; only the Recreate strategy uses it.
 pub fn plan(
@@ -48,6 +53,7 @@ pub fn plan(
 ) -> Plan {
     let mut planner = Planner::new(deployment, owned, now);
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
+
     let is_rolling_out = if deployment.is_deleting() {
         planner.sync_new_replica_set();
         false
@@ -69,6 +75,7 @@ pub fn plan(
             true
         }
     };
+
     planner.into_plan(is_rolling_out)
 }
 
@@ -103,6 +110,7 @@ impl<'a> Planner<'a> {
             })
             .collect();
         sets.sort_stable_by(|a, b| sets::compare_by_creation_time(&a.set, &b.set));
+
         let newest = sets.iter().position(|planned| sets::has_template(&planned.set, deployment));
         let status = deployment.status.clone().unwrap_or_default();
         Self { deployment, now, sets, newest, status, revision: None }
@@ -137,16 +145,21 @@ impl<'a> Planner<'a> {
         let Some(index) = self.newest else { return };
         let revision = self.next_revision();
         let set = &mut self.sets[index].set;
+
         // Upstream keeps the previous rollout's condition when an old ReplicaSet is used again. Automatic
         // rollback needs the deadline to restart.
         let restarts =
             super::rollback::is_enabled(self.deployment) && sets::revision(set) < revision;
+
         sets::annotate_new_replica_set(self.deployment, set, revision, false);
         if let (Some(set), Some(spec)) = (&mut set.spec, &self.deployment.spec) {
             set.min_ready_seconds = spec.min_ready_seconds;
         }
-        let (name, revision) = (set.name().to_owned(), set.annotation(REVISION).map(str::to_owned));
+
+        let name = set.name().to_owned();
+        let revision = set.annotation(REVISION).map(str::to_owned);
         self.set_revision(revision);
+
         let unknown = find(&self.status, "Progressing").is_none();
         if progress::deadline(self.deployment).is_some() && (unknown || restarts) {
             self.set_progressing("FoundNewReplicaSet", &format!("Found new replica set {name:?}"));
@@ -168,6 +181,7 @@ impl<'a> Planner<'a> {
         if self.newest.is_some() {
             return;
         }
+
         let revision = self.next_revision();
         let mut set = sets::new_replica_set(self.deployment, spec);
         let number = scale::new_replica_set_size(self.deployment, self.total_replicas(), 0);
@@ -175,12 +189,14 @@ impl<'a> Planner<'a> {
             spec.replicas = Some(number);
         }
         sets::annotate_new_replica_set(self.deployment, &mut set, revision, true);
+
         let name = set.name().to_owned();
         let event =
             (number > 0).then(|| format!("Scaled up replica set {name} from 0 to {number}"));
         self.sets.push(PlannedReplicaSet { before: None, set, event, delete: false });
         self.newest = Some(self.sets.len() - 1);
         self.set_revision(Some(revision.to_string()));
+
         if progress::deadline(self.deployment).is_some() {
             let message = format!("Created new replica set {name:?}");
             self.set_progressing("NewReplicaSetCreated", &message);
@@ -193,11 +209,13 @@ impl<'a> Planner<'a> {
         if old == number {
             return false;
         }
+
         let planned = &mut self.sets[index];
         if let Some(spec) = &mut planned.set.spec {
             spec.replicas = Some(number);
         }
         sets::set_replicas_annotations(self.deployment, &mut planned.set);
+
         // A ReplicaSet that is scaled twice is written once, so the event reports the total change.
         let from = planned.before.as_ref().map_or(0, |before| size(before));
         let direction = if from < number { "up" } else { "down" };
@@ -222,15 +240,18 @@ impl<'a> Planner<'a> {
             self.scale(index, wanted);
             return;
         }
+
         if self.is_new_set_fully_available() {
             for index in self.active_old_set_indexes() {
                 self.scale(index, 0);
             }
             return;
         }
+
         if !scale::is_rolling(self.deployment) {
             return;
         }
+
         let allowed = if wanted > 0 { wanted + scale::max_surge(self.deployment) } else { 0 };
         let to_add = allowed - self.total_replicas();
         let mut active: Vec<usize> =
@@ -238,6 +259,7 @@ impl<'a> Planner<'a> {
         // Largest ReplicaSet first; on a tie, the newer when scaling up and the older when scaling down.
         let age = |index: &usize| if to_add > 0 { usize::MAX - *index } else { *index };
         active.sort_stable_by_key(|index| (-self.size(*index), age(index)));
+
         let mut added = 0;
         let mut sizes = Vec::with_capacity(active.len());
         for index in &active {
@@ -250,9 +272,12 @@ impl<'a> Planner<'a> {
             added += share;
             sizes.push(self.size(*index) + share);
         }
+
+        // What rounding has left over goes to the largest ReplicaSet.
         if let Some(first) = sizes.first_mut() {
             *first = (*first + to_add - added).max(0);
         }
+
         for (index, number) in active.into_iter().zip(sizes) {
             self.scale(index, number);
             sets::set_replicas_annotations(self.deployment, &mut self.sets[index].set);
@@ -290,10 +315,12 @@ impl<'a> Planner<'a> {
     }
 
     fn scale_up_newest(&mut self, newest: usize) -> bool {
-        let (present, wanted) = (self.size(newest), replicas(self.deployment));
+        let present = self.size(newest);
+        let wanted = replicas(self.deployment);
         if present >= wanted {
             return self.scale(newest, wanted);
         }
+
         let number = scale::new_replica_set_size(self.deployment, self.total_replicas(), present);
         self.scale(newest, number)
     }
@@ -301,6 +328,7 @@ impl<'a> Planner<'a> {
     /// Scales down old ReplicaSets: unavailable replicas first, then as many as `maxUnavailable` allows.
     fn scale_down_old(&mut self, newest: usize) -> bool {
         let old = self.active_old_set_indexes();
+
         // A ReplicaSet that was just scaled down still counts terminating pods as available, so wait for
         // its status to catch up.
         let status_is_current =
@@ -308,12 +336,15 @@ impl<'a> Planner<'a> {
         if old.is_empty() || !old.iter().chain([&newest]).all(status_is_current) {
             return false;
         }
+
         let min_available = replicas(self.deployment) - scale::max_unavailable(self.deployment);
         let unavailable_new = self.size(newest) - available(&self.sets[newest].set);
         let allowance = self.total_replicas() - min_available - unavailable_new;
         if allowance <= 0 {
             return false;
         }
+
+        // Replicas that are unavailable anyway cost no availability.
         let mut unhealthy = allowance;
         let mut scaled = false;
         for index in &old {
@@ -322,6 +353,7 @@ impl<'a> Planner<'a> {
             unhealthy -= number;
             scaled |= self.scale(*index, self.size(*index) - number);
         }
+
         let counted = old.iter().chain([&newest]);
         let total_available: i32 = counted.map(|index| available(&self.sets[*index].set)).sum();
         let mut surplus = (total_available - min_available).max(0);
@@ -330,6 +362,7 @@ impl<'a> Planner<'a> {
             surplus -= number;
             scaled |= self.scale(index, self.size(index) - number);
         }
+
         scaled
     }
 
@@ -341,16 +374,19 @@ impl<'a> Planner<'a> {
             }
             return;
         }
+
         let counted = self.old_replica_set_indexes().into_iter().any(|index| {
             self.sets[index].set.status.as_ref().is_some_and(|status| status.replicas > 0)
         });
         if counted || old_pods_run {
             return;
         }
+
         self.create_new_replica_set();
         if let Some(newest) = self.newest {
             self.scale(newest, replicas(self.deployment));
         }
+
         self.clean_up_if_complete();
     }
 
@@ -365,10 +401,12 @@ impl<'a> Planner<'a> {
     fn prune_old_replica_sets(&mut self) {
         let limit = self.deployment.spec.as_ref().and_then(|it| it.revision_history_limit);
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
+
         let mut old = self.old_replica_set_indexes();
         old.retain(|index| !self.sets[*index].set.is_deleting());
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
         old.sort_stable_by_key(|index| sets::revision(&self.sets[*index].set));
+
         for index in old.into_iter().take(surplus) {
             let set = &self.sets[index].set;
             let status = set.status.clone().unwrap_or_default();
@@ -388,12 +426,15 @@ impl<'a> Planner<'a> {
                 progress::compute_status(self.deployment, &self.status, &all, newest, self.now)
             }
         };
+
         let requeue_after = progress::deadline_check_delay(self.deployment, &status, self.now);
         let changed = self.deployment.status.as_ref() != Some(&status);
+
         let mut steps: Vec<Step> =
             self.sets.into_iter().filter_map(PlannedReplicaSet::into_step).collect();
         // Create the new ReplicaSet first: if that fails, for example on quota, the old pods stay.
         steps.sort_stable_by_key(|step| !matches!(step.change, Change::Create { .. }));
+
         Plan { steps, revision: self.revision, status: changed.then_some(status), requeue_after }
     }
 }

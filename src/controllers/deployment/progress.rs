@@ -88,10 +88,12 @@ pub fn sync_paused_condition(
     if deadline(deployment).is_none() {
         return;
     }
+
     let present = condition_reason(find(status, "Progressing"));
     if present == "ProgressDeadlineExceeded" {
         return;
     }
+
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused).unwrap_or(false);
     let noted = present == "DeploymentPaused";
     let (reason, message) = match (paused, noted) {
@@ -99,6 +101,7 @@ pub fn sync_paused_condition(
         (false, true) => ("DeploymentResumed", "Deployment is resumed"),
         _ => return,
     };
+
     let new = new_condition("Progressing", "Unknown", reason, message, now);
     set_condition(&mut status.conditions, new);
 }
@@ -119,6 +122,7 @@ pub fn compute_status(
     let sum = |of: &dyn Fn(&ReplicaSet) -> i32| {
         sets.iter().map(|set| of(set)).fold(0, i32::saturating_add)
     };
+
     let available = sum(&available);
     let some = |number: i32| (number != 0).then_some(number);
     let mut status = DeploymentStatus {
@@ -130,6 +134,7 @@ pub fn compute_status(
         unavailable_replicas: some((sum(&size) - available).max(0)),
         ..base.clone()
     };
+
     let enough = available >= replicas(deployment) - max_unavailable(deployment);
     let (condition_status, reason, message) = match enough {
         true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
@@ -175,11 +180,9 @@ fn time_allowed(deployment: &Deployment, status: &DeploymentStatus) -> Option<Du
 }
 
 fn timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp) -> bool {
-    let (Some(allowed), Some(condition)) =
-        (time_allowed(deployment, status), find(status, "Progressing"))
-    else {
-        return false;
-    };
+    let Some(allowed) = time_allowed(deployment, status) else { return false };
+    let Some(condition) = find(status, "Progressing") else { return false };
+
     match condition_reason(Some(condition)) {
         "NewReplicaSetAvailable" => false,
         "ProgressDeadlineExceeded" => true,
@@ -211,9 +214,11 @@ pub fn rollout_status(
     if deadline(deployment).is_none() {
         remove_condition(&mut status, "Progressing");
     }
+
     let present = find(base, "Progressing").cloned();
     let is_rolled_out = status.replicas == status.updated_replicas
         && condition_reason(present.as_ref()) == "NewReplicaSetAvailable";
+
     if deadline(deployment).is_some() && !is_rolled_out {
         let subject = subject(deployment, newest);
         let new = |condition_status: &str, reason: &str, tail: &str| {
@@ -225,6 +230,7 @@ pub fn rollout_status(
                 now,
             )
         };
+
         if is_complete(deployment, &status) {
             let new = new("True", "NewReplicaSetAvailable", "has successfully progressed.");
             set_condition(&mut status.conditions, new);
@@ -242,6 +248,7 @@ pub fn rollout_status(
             set_condition(&mut status.conditions, new);
         }
     }
+
     match replica_failure_condition(sets, newest) {
         Some(failure) => set_condition(&mut status.conditions, failure),
         None => remove_condition(&mut status, "ReplicaFailure"),
@@ -258,6 +265,7 @@ fn replica_failure_condition(
         conditions.into_iter().flatten().filter(|it| it.type_ == "ReplicaFailure")
     });
     let failure = failures.next()?.clone();
+
     Some(DeploymentCondition {
         type_: "ReplicaFailure".to_owned(),
         status: failure.status,
@@ -283,6 +291,7 @@ pub fn deadline_check_delay(
     if is_final || is_complete(deployment, status) {
         return None;
     }
+
     let from = condition.last_update_time.as_ref()?.0;
     let end = from + allowed + Duration::from_secs(1);
     Some(

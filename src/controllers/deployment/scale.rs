@@ -4,8 +4,9 @@
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, RollingUpdateDeployment};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::sets::{self, MAX_REPLICAS, size};
+use super::sets::{self, size};
 use crate::controllers::common::int_or_percent::resolve_against_total;
+use crate::object::well_known::annotation::MAX_REPLICAS;
 
 /// Returns the Deployment's `spec.replicas`.
 pub fn replicas(deployment: &Deployment) -> i32 {
@@ -18,6 +19,7 @@ fn rolling_update_params(deployment: &Deployment) -> Option<RollingUpdateDeploym
     if strategy.type_.as_deref().unwrap_or("RollingUpdate") != "RollingUpdate" {
         return None;
     }
+
     let given = strategy.rolling_update.unwrap_or_default();
     Some(RollingUpdateDeployment {
         max_surge: given.max_surge.or_else(quarter),
@@ -41,13 +43,12 @@ pub fn max_surge(deployment: &Deployment) -> i32 {
 
 /// `maxUnavailable` as a number of pods.
 pub fn max_unavailable(deployment: &Deployment) -> i32 {
-    let (Some(rolling), replicas) = (rolling_update_params(deployment), replicas(deployment))
-    else {
-        return 0;
-    };
+    let Some(rolling) = rolling_update_params(deployment) else { return 0 };
+    let replicas = replicas(deployment);
     if replicas == 0 {
         return 0;
     }
+
     let surge = resolve_against_total(rolling.max_surge.as_ref(), replicas, true);
     let unavailable = resolve_against_total(rolling.max_unavailable.as_ref(), replicas, false);
     // `maxSurge` and `maxUnavailable` may both round to 0, which would block the rollout forever.
@@ -62,6 +63,7 @@ pub fn new_replica_set_size(deployment: &Deployment, total: i32, present: i32) -
     if !is_rolling(deployment) {
         return wanted;
     }
+
     let max_total = wanted + max_surge(deployment);
     if total >= max_total {
         return present;
@@ -80,7 +82,9 @@ pub fn proportional_replica_delta(
     if size(set) == 0 || to_add == 0 || to_add == added {
         return 0;
     }
-    let (share, allowed) = (uncapped_replica_delta(deployment, set), to_add - added);
+
+    let share = uncapped_replica_delta(deployment, set);
+    let allowed = to_add - added;
     if to_add > 0 { share.min(allowed) } else { share.max(allowed) }
 }
 
@@ -89,10 +93,12 @@ fn uncapped_replica_delta(deployment: &Deployment, set: &ReplicaSet) -> i32 {
     if wanted == 0 {
         return -size(set);
     }
+
     let now = f64::from(wanted + max_surge(deployment));
     let annotated = sets::parse_integer_annotation(set, MAX_REPLICAS).filter(|number| *number != 0);
     let status = deployment.status.as_ref().and_then(|status| status.replicas);
     let Some(before) = annotated.or(status).filter(|number| *number != 0) else { return 0 };
+
     let size = size(set);
     #[allow(clippy::cast_possible_truncation)] // rounded, and no larger than an i32's product
     let new = (f64::from(size) * now / f64::from(before)).round() as i32;

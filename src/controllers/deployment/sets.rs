@@ -10,26 +10,20 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::scale::max_surge;
+use crate::object::well_known::annotation::{
+    DESIRED_REPLICAS, LAST_APPLIED, MAX_REPLICAS, REVISION, REVISION_HISTORY,
+};
+use crate::object::well_known::label::POD_TEMPLATE_HASH;
 use crate::object::{rollout, schema};
 use crate::reconcile::Object;
 use crate::stdx::ids;
 use crate::stdx::sort::StableSort;
 
-/// The label that distinguishes the pods of a Deployment's different ReplicaSets.
-pub const HASH: &str = "pod-template-hash";
-/// The annotation with the rollout revision of a Deployment or ReplicaSet.
-pub const REVISION: &str = "deployment.kubernetes.io/revision";
-/// The annotation with a ReplicaSet's earlier revisions, set by rollbacks to it.
-const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// The annotation with the Deployment's replicas when the ReplicaSet was last scaled.
-pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
-/// The annotation with replicas plus `maxSurge` when the ReplicaSet was last scaled.
-pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Maximum size of the revision history annotation; the oldest revisions are dropped.
 const REVISION_HISTORY_BYTES_MAX: usize = 2000;
 /// Deployment annotations that are not copied to its ReplicaSets.
 const NOT_COPIED: &[&str] = &[
-    "kubectl.kubernetes.io/last-applied-configuration",
+    LAST_APPLIED,
     rollout::COMPLETED_REVISION,
     rollout::ROLLED_BACK,
     REVISION,
@@ -54,7 +48,7 @@ pub(super) fn template_without_hash_label(template: &PodTemplateSpec) -> PodTemp
     let mut template = template.clone();
     let metadata = template.metadata.get_or_insert_default();
     if let Some(labels) = &mut metadata.labels {
-        labels.remove(HASH);
+        labels.remove(POD_TEMPLATE_HASH);
         if labels.is_empty() {
             metadata.labels = None;
         }
@@ -77,6 +71,7 @@ fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     fn images(template: &PodTemplateSpec) -> impl Iterator<Item = &Option<String>> {
         template.spec.iter().flat_map(|spec| &spec.containers).map(|container| &container.image)
     }
+
     let normalized = |template: &PodTemplateSpec| {
         let mut value = serde_json::to_value(template).unwrap_or_default();
         if let Some(root) = schema::builtin().root_by_name("core.v1.PodTemplateSpec") {
@@ -84,6 +79,7 @@ fn is_same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
         }
         value
     };
+
     a == b || (images(a).eq(images(b)) && normalized(a) == normalized(b))
 }
 
@@ -124,12 +120,18 @@ fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String 
 pub fn new_replica_set(deployment: &Deployment, spec: &DeploymentSpec) -> ReplicaSet {
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let hash = template_hash(&spec.template, collisions);
+
     let mut template = spec.template.clone();
     let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
-    labels.insert(HASH.to_owned(), hash.clone());
+    labels.insert(POD_TEMPLATE_HASH.to_owned(), hash.clone());
     let labels = labels.clone();
+
     let mut selector = spec.selector.clone();
-    selector.match_labels.get_or_insert_default().insert(HASH.to_owned(), hash.clone());
+    selector
+        .match_labels
+        .get_or_insert_default()
+        .insert(POD_TEMPLATE_HASH.to_owned(), hash.clone());
+
     let prefix: String = deployment.name().chars().take(253 - 1 - hash.len()).collect();
     ReplicaSet {
         metadata: ObjectMeta {
@@ -163,6 +165,7 @@ pub fn annotate_new_replica_set(
             annotations.insert(key.clone(), value.clone());
         }
     }
+
     let old = annotations.get(REVISION).cloned();
     let number: i64 = match old.as_deref() {
         None | Some("") => 0,
@@ -177,6 +180,7 @@ pub fn annotate_new_replica_set(
             annotations.insert(REVISION_HISTORY.to_owned(), history);
         }
     }
+
     if is_new {
         set_replicas_annotations(deployment, set);
     }
@@ -185,6 +189,7 @@ pub fn annotate_new_replica_set(
 fn append_revision_history(history: &str, revision: &str) -> String {
     let mut all: Vec<&str> = history.split(',').filter(|it| !it.is_empty()).collect();
     all.push(revision);
+
     let mut joined = all.join(",");
     while joined.len() > REVISION_HISTORY_BYTES_MAX && all.len() > 1 {
         all.remove(0);

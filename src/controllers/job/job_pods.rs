@@ -7,54 +7,71 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
-use super::index::INDEX;
 use super::policy;
+use crate::controllers::common::completion_indexes::INDEX;
 use crate::controllers::common::pods;
+use crate::object::well_known::finalizer::JOB_TRACKING;
 use crate::reconcile::{CachedPod, Object};
 
-/// The Job tracking finalizer, which keeps a pod until it has been counted in the Job's status.
-pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// Maximum length of `generateName`.
 const PREFIX_BYTES_MAX: usize = 58;
 
-/// Returns how many earlier pods with this pod's completion index failed: those counted towards the
-/// backoff limit, and those ignored by the pod failure policy.
-pub fn failures(pod: &CachedPod) -> (i32, i32) {
+/// How many earlier pods with a pod's completion index failed.
+#[derive(Default)]
+pub struct Failures {
+    /// Those that count towards the backoff limit.
+    pub counted: i32,
+    /// Those that the pod failure policy ignores.
+    pub ignored: i32,
+}
+
+impl Failures {
+    pub fn total(&self) -> i32 {
+        self.counted + self.ignored
+    }
+}
+
+pub fn failures(pod: &CachedPod) -> Failures {
     let read = |key: &str| pod.annotation(key).and_then(|it| it.parse().ok()).unwrap_or(0);
-    (read(FAILURES), read(IGNORED_FAILURES))
+    Failures { counted: read(FAILURES), ignored: read(IGNORED_FAILURES) }
 }
 
 /// Builds a pod of the Job. `replaced` is the failed pod of the same index, if any.
 pub fn pod(job: &Job, spec: &JobSpec, index: Option<i32>, replaced: Option<&CachedPod>) -> Pod {
     let mut pod = pods::from_template(&spec.template, job);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
-    if !finalizers.iter().any(|name| name == FINALIZER) {
-        finalizers.push(FINALIZER.to_owned());
+    if !finalizers.iter().any(|name| name == JOB_TRACKING) {
+        finalizers.push(JOB_TRACKING.to_owned());
     }
+
     let Some(index) = index else { return pod };
     let number = index.to_string();
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), number.clone());
+
     if spec.backoff_limit_per_index.is_some() {
-        let (mut counted, mut ignored) = replaced.map(failures).unwrap_or_default();
+        let Failures { mut counted, mut ignored } = replaced.map(failures).unwrap_or_default();
         if let Some(replaced) = replaced {
             match policy::match_policy(job, replaced).counts_as_failure() {
                 true => counted += 1,
                 false => ignored += 1,
             }
         }
+
         annotations.insert(FAILURES.to_owned(), counted.to_string());
         if ignored > 0 {
             annotations.insert(IGNORED_FAILURES.to_owned(), ignored.to_string());
         }
     }
+
     pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), number.clone());
     let suffix = format!("-{number}-");
     let prefix: String = job.name().chars().take(PREFIX_BYTES_MAX - suffix.len()).collect();
     pod.metadata.generate_name = Some(prefix + &suffix);
+
     let inner = pod.spec.get_or_insert_default();
     inner.hostname = Some(format!("{}-{number}", job.name()));
     let init = inner.init_containers.iter_mut().flatten();
@@ -67,6 +84,7 @@ fn add_index_variable(container: &mut Container) {
     if variables.iter().any(|variable| variable.name == INDEX_VARIABLE) {
         return;
     }
+
     let field = ObjectFieldSelector {
         field_path: format!("metadata.labels['{INDEX}']"),
         ..ObjectFieldSelector::default()
@@ -92,6 +110,7 @@ pub fn finished_at(pod: &CachedPod) -> Timestamp {
         at.checked_sub(SignedDuration::from_secs(grace)).ok()
     };
     let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+
     pod.status
         .containers_finished_at
         .or_else(not_ready)

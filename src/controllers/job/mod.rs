@@ -1,10 +1,9 @@
 //! The Job controller: runs pods to completion and counts each exactly once.
 //!
 //! The decisions are a pure function of the Job, its pods and the time (`plan.rs`, with failure and
-//! success policies in `policy.rs` and index sets in `index.rs`). This file reads the caches and applies
+//! success policies in `policy.rs`). This file reads the caches and applies
 //! the plan in a crash-safe order.
 
-mod index;
 mod job_pods;
 mod plan;
 mod policy;
@@ -15,7 +14,6 @@ mod track;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use k8s_openapi::api::batch::v1::Job;
 use serde_json::json;
 
@@ -23,23 +21,22 @@ use super::common::controller_ref::{claim_objects, finalizers_patch_value, selec
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
 use super::common::pods;
+use super::common::workload::{LocalWorkload, WorkloadController};
 use crate::object::selector::Selector;
 use crate::object::status::Result;
+use crate::object::well_known::finalizer::JOB_TRACKING;
+use crate::object::well_known::label::JOB_NAME;
 use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, EventType, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
-use job_pods::FINALIZER;
-use plan::{Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
+use plan::{JobEvent, Plan, has_tracking_finalizer, is_finished, non_zero, saturating_i32};
 
-pub(super) use index::CompletionIndexSet;
 pub(super) use plan::new_job_condition;
 
-/// The label with the Job's name on its pods.
-const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 /// The value of `spec.managedBy` that means this controller.
 const MANAGED_BY_US: &str = "kubernetes.io/job-controller";
 
@@ -84,7 +81,14 @@ impl JobController {
         pods
     }
 
-    async fn apply_plan(&self, pass: &Pass, job: &Job, mut plan: Plan) -> Result<()> {
+    async fn apply_plan(
+        &self,
+        pass: &Pass,
+        workload: &LocalWorkload<Job>,
+        mut plan: Plan,
+    ) -> Result<()> {
+        let job = workload.object();
+
         let mut failure = Ok(());
         if plan.uncounted_delete {
             failure = remove_finalizers(pass, &plan.delete).await;
@@ -92,22 +96,27 @@ impl JobController {
         // If deleting the pods fails, skip the Job status update, which assumes that they are gone. The
         // next reconcile counts them again.
         failure.and(pods::delete(pass, job, &plan.delete).await)?;
+
         let planned = plan.create.len();
         let results = pods::create(pass, &self.pods, job, plan.create).await;
         let created = results.iter().filter(|result| result.is_ok()).count();
         let create_error = results.into_iter().find_map(Result::err);
         let create_error = create_error.filter(|status| !is_namespace_terminating(status));
+
         // A failure to create pods, for example on quota, must not prevent the status update: it sets the
         // start time for the deadline and counts finished pods.
         let active = plan.status.active.unwrap_or(0) - saturating_i32(planned - created);
         plan.status.active = non_zero(active);
         if job.status.as_ref() != Some(&plan.status) {
             let changed = Job { status: Some(plan.status), ..job.clone() };
-            pass.apply(Change::update_status(&changed)).await?;
+            workload.update_status(pass, &changed).await?;
         }
-        for (kind, reason, message) in plan.events {
+
+        for JobEvent { kind, reason, message } in plan.events {
             pass.event(job, kind, &reason, message);
         }
+
+        // Finalizers go last, so that a crash cannot lose a pod that the status has not recorded.
         remove_finalizers(pass, &plan.release).await.and(create_error.map_or(Ok(()), Err))
     }
 }
@@ -116,9 +125,10 @@ impl JobController {
 async fn remove_finalizers(pass: &Pass, pods: &[Arc<CachedPod>]) -> Result<()> {
     let tracked = pods.iter().filter(|pod| has_tracking_finalizer(pod));
     let changes = tracked.map(|pod| {
-        let finalizers = finalizers_patch_value(&**pod, FINALIZER, false);
+        let finalizers = finalizers_patch_value(&**pod, JOB_TRACKING, false);
         Change::merge_exact(&**pod, json!({"metadata": {"finalizers": finalizers}}))
     });
+
     let mut failure = Ok(());
     for result in pass.apply_each(changes.collect()).await {
         match result {
@@ -129,10 +139,13 @@ async fn remove_finalizers(pass: &Pass, pods: &[Arc<CachedPod>]) -> Result<()> {
     failure
 }
 
-#[async_trait]
-impl Controller for JobController {
-    fn name(&self) -> &'static str {
-        "job"
+impl WorkloadController for JobController {
+    type Workload = Job;
+
+    const NAME: &'static str = "job";
+
+    fn workloads(&self) -> &Informer<Job> {
+        &self.jobs
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
@@ -148,7 +161,9 @@ impl Controller for JobController {
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let evictions = self.evictions.watch(&self.pods, "Job", failure_backoff::eviction);
         let jobs = handlers::enqueue_workload(&self.jobs, queue);
-        let (all, queue) = (self.jobs.clone(), queue.clone());
+
+        let all = self.jobs.clone();
+        let queue = queue.clone();
         let pods = self.pods.subscribe_to_changes(move |event| {
             let keys_of = |pod: &Arc<CachedPod>| match owning_job_key(pod) {
                 Some(key) => vec![key],
@@ -158,41 +173,59 @@ impl Controller for JobController {
             keys.dedup();
             keys.into_iter().for_each(|key| queue.add_batched(key));
         });
+
         vec![evictions, jobs, pods]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let job = pass.local_workload(self.jobs.get_by_key(key))?;
-        let external = job.as_ref().and_then(|job| job.spec.as_ref()?.managed_by.as_deref());
+    async fn clean_up(&self, key: &ObjectKey, pass: &Pass) -> Result<()> {
+        remove_finalizers(pass, &self.abandoned_pods(key, None)).await
+    }
+
+    async fn reconcile(
+        &self,
+        key: &ObjectKey,
+        workload: &LocalWorkload<Job>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let job = workload.object();
+        let external = job.spec.as_ref().and_then(|spec| spec.managed_by.as_deref());
         if external.is_some_and(|manager| manager != MANAGED_BY_US) {
             return Ok(Action::Await);
         }
-        remove_finalizers(pass, &self.abandoned_pods(key, job.as_deref())).await?;
-        let Some(job) = job.filter(|job| !is_finished(job)) else { return Ok(Action::Await) };
-        let Some(spec) = &job.spec else { return Ok(Action::Await) };
-        if pass.runs_elsewhere() && self.pods.count_owned_by(job.uid()) == 0 {
+
+        remove_finalizers(pass, &self.abandoned_pods(key, Some(job))).await?;
+        if is_finished(job) {
             return Ok(Action::Await);
         }
+
+        let Some(spec) = &job.spec else { return Ok(Action::Await) };
+        if workload.runs_elsewhere() && self.pods.count_owned_by(job.uid()) == 0 {
+            return Ok(Action::Await);
+        }
+
         let known = ["NonIndexed", "Indexed"];
         if spec.completion_mode.as_deref().is_some_and(|mode| !known.contains(&mode)) {
             let text = "Skipped Job sync because completion mode is unknown".to_owned();
-            pass.event(&*job, EventType::Warning, "UnknownCompletionMode", text);
+            pass.event(job, EventType::Warning, "UnknownCompletionMode", text);
             return Ok(Action::Await);
         }
+
         let Some(selector) = &spec.selector else { return Ok(Action::Await) };
         let selector = selector_of(selector);
         let candidates = self.pods.claimable(&key.namespace, job.uid(), &selector);
         pass.record_objects(candidates.len());
-        let pods = claim_objects(pass, &*job, &selector, candidates, Some(FINALIZER)).await?;
-        let mut plan = plan::plan(&job, spec, &pods, self.clock.now());
-        let delay = self.evictions.wait(pass, &*job);
+        let pods = claim_objects(pass, job, &selector, candidates, Some(JOB_TRACKING)).await?;
+
+        let mut plan = plan::plan(job, spec, &pods, self.clock.now());
+        let delay = self.evictions.wait(pass, job);
         if delay.is_some() {
             plan.status.active =
                 non_zero(plan.status.active.unwrap_or(0) - saturating_i32(plan.create.len()));
             plan.create.clear();
         }
+
         let requeue_after = plan.requeue_after.into_iter().chain(delay).min();
-        self.apply_plan(pass, &job, plan).await?;
+        self.apply_plan(pass, workload, plan).await?;
         Ok(requeue_after.map_or(Action::Await, Action::After))
     }
 }

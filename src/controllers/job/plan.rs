@@ -12,12 +12,13 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::index::{CompletionIndexSet, pod_completion_index};
-use super::job_pods::{self, FINALIZER};
+use super::job_pods;
 use super::policy::{self, PolicyAction};
 use super::queued;
+use crate::controllers::common::completion_indexes::{CompletionIndexSet, pod_completion_index};
 use crate::controllers::common::pods::{self, is_active, is_terminal, phase};
 use crate::controllers::common::{duration, pod_budget};
+use crate::object::well_known::finalizer::JOB_TRACKING;
 use crate::reconcile::{CachedPod, EventType, Object};
 use crate::stdx::backoff::Backoff;
 
@@ -41,12 +42,25 @@ pub struct Plan {
     pub has_more_to_create: bool,
     /// The Job's new status.
     pub status: JobStatus,
-    /// Events to record once the status is written: type, reason and message.
-    pub events: Vec<(EventType, String, String)>,
+    /// Events to record once the status is written.
+    pub events: Vec<JobEvent>,
     /// Pods whose finalizer can be removed once the status is written.
     pub release: Vec<Arc<CachedPod>>,
     /// The delay after which to requeue the Job, for `activeDeadlineSeconds` or a failure backoff.
     pub requeue_after: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub struct JobEvent {
+    pub kind: EventType,
+    pub reason: String,
+    pub message: String,
+}
+
+impl JobEvent {
+    pub fn new(kind: EventType, reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { kind, reason: reason.into(), message: message.into() }
+    }
 }
 
 /// Builds a Job condition with `lastProbeTime` and `lastTransitionTime` set to `now`.
@@ -82,7 +96,7 @@ pub fn is_finished(job: &Job) -> bool {
 
 /// Whether a pod still has the tracking finalizer.
 pub fn has_tracking_finalizer(pod: &CachedPod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|name| name == FINALIZER)
+    pod.metadata.finalizers.iter().flatten().any(|name| name == JOB_TRACKING)
 }
 
 /// Plans the pod creations, pod deletions and status update of one Job reconcile, given all of the Job's
@@ -92,11 +106,13 @@ pub fn plan(job: &Job, spec: &JobSpec, pods: &[Arc<CachedPod>], now: Timestamp) 
     planner.count_finished_pods();
     planner.decide_outcome();
     planner.compute_finished_indexes();
+
     if planner.outcome.is_some() {
         planner.delete_active();
     } else {
         planner.sync_running_job();
     }
+
     planner.track_finished_pods();
     queued::constrain_pods(job, &mut planner.plan);
     planner.plan
@@ -109,6 +125,22 @@ pub(super) struct JobOutcome {
     pub(super) success: bool,
     pub(super) reason: String,
     pub(super) message: String,
+}
+
+impl JobOutcome {
+    fn of_condition(success: bool, condition: &JobCondition) -> Self {
+        Self {
+            success,
+            reason: condition.reason.clone().unwrap_or_default(),
+            message: condition.message.clone().unwrap_or_default(),
+        }
+    }
+}
+
+/// The uids in `status.uncountedTerminatedPods`.
+pub(super) struct UncountedPods {
+    pub(super) succeeded: BTreeSet<String>,
+    pub(super) failed: BTreeSet<String>,
 }
 
 pub(super) struct Planner<'a> {
@@ -139,10 +171,12 @@ impl<'a> Planner<'a> {
             status.start_time = Some(Time(now));
         }
         queued::forget_admission(job, &mut status);
+
         let plan = Plan { status, ..Plan::default() };
         let active = pods.iter().filter(|pod| is_active(pod)).cloned().collect();
         let is_terminating = |pod: &&Arc<CachedPod>| pod.is_deleting() && !is_terminal(pod);
         let terminating = pods.iter().filter(is_terminating).count();
+
         Self {
             job,
             spec,
@@ -169,11 +203,12 @@ impl<'a> Planner<'a> {
         self.spec.completions.unwrap_or(0)
     }
 
-    /// The succeeded and failed uids in `status.uncountedTerminatedPods`.
-    pub(super) fn uncounted_pod_uids(&self) -> (BTreeSet<String>, BTreeSet<String>) {
+    pub(super) fn uncounted_pod_uids(&self) -> UncountedPods {
         let uncounted = self.plan.status.uncounted_terminated_pods.clone().unwrap_or_default();
-        let set = |list: Option<Vec<String>>| list.unwrap_or_default().into_iter().collect();
-        (set(uncounted.succeeded), set(uncounted.failed))
+        UncountedPods {
+            succeeded: uncounted.succeeded.into_iter().flatten().collect(),
+            failed: uncounted.failed.into_iter().flatten().collect(),
+        }
     }
 
     /// Whether the pod's completion index is below `spec.completions`. Always true for a non-indexed Job.
@@ -194,12 +229,12 @@ impl<'a> Planner<'a> {
     }
 
     fn count_finished_pods(&mut self) {
-        let (succeeded, failed) = self.uncounted_pod_uids();
-        let status = &self.plan.status;
-        let counts = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
+        let UncountedPods { succeeded, failed } = self.uncounted_pod_uids();
         let tracked =
             self.pods.iter().filter(|pod| has_tracking_finalizer(pod) && self.has_valid_index(pod));
-        let (mut more_succeeded, mut more_failed) = (succeeded.len(), failed.len());
+
+        let mut more_succeeded = succeeded.len();
+        let mut more_failed = failed.len();
         for pod in tracked {
             let done = phase(pod) == "Succeeded";
             more_succeeded += usize::from(done && !succeeded.contains(pod.uid()));
@@ -208,8 +243,11 @@ impl<'a> Planner<'a> {
                 newly_failed && policy::match_policy(self.job, pod).counts_as_failure(),
             );
         }
-        self.succeeded = counts.0.saturating_add(saturating_i32(more_succeeded));
-        self.failed = counts.1.saturating_add(saturating_i32(more_failed));
+
+        let status = &self.plan.status;
+        self.succeeded =
+            status.succeeded.unwrap_or(0).saturating_add(saturating_i32(more_succeeded));
+        self.failed = status.failed.unwrap_or(0).saturating_add(saturating_i32(more_failed));
     }
 
     fn backoff_limit(&self) -> i32 {
@@ -219,19 +257,17 @@ impl<'a> Planner<'a> {
     }
 
     fn decide_outcome(&mut self) {
+        // An outcome that the status has recorded is final.
         let status = &self.plan.status;
-        let reason_and_message = |it: &JobCondition| {
-            (it.reason.clone().unwrap_or_default(), it.message.clone().unwrap_or_default())
-        };
-        if let Some((reason, message)) = find(status, "SuccessCriteriaMet").map(reason_and_message)
-        {
-            self.outcome = Some(JobOutcome { success: true, reason, message });
+        if let Some(condition) = find(status, "SuccessCriteriaMet") {
+            self.outcome = Some(JobOutcome::of_condition(true, condition));
             return;
         }
-        if let Some((reason, message)) = find(status, "FailureTarget").map(reason_and_message) {
-            self.outcome = Some(JobOutcome { success: false, reason, message });
+        if let Some(condition) = find(status, "FailureTarget") {
+            self.outcome = Some(JobOutcome::of_condition(false, condition));
             return;
         }
+
         let failed = self.pods.iter().filter(|pod| self.is_failed(pod));
         let fatal = failed.filter(|_| self.spec.pod_failure_policy.is_some()).find_map(|pod| {
             match policy::match_policy(self.job, pod) {
@@ -239,6 +275,7 @@ impl<'a> Planner<'a> {
                 _ => None,
             }
         });
+
         if let Some(message) = fatal {
             self.fail("PodFailurePolicy", &message);
         } else if self.failed > self.backoff_limit() || self.restarts_exceed_limit() {
@@ -253,8 +290,11 @@ impl<'a> Planner<'a> {
     }
 
     fn fail(&mut self, reason: &str, message: &str) {
-        let (reason, message) = (reason.to_owned(), message.to_owned());
-        self.outcome = Some(JobOutcome { success: false, reason, message });
+        self.outcome = Some(JobOutcome {
+            success: false,
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+        });
     }
 
     fn requeue_within(&mut self, after: Duration) {
@@ -276,6 +316,7 @@ impl<'a> Planner<'a> {
         if policy != Some("OnFailure") {
             return false;
         }
+
         let live = self.pods.iter().filter(|pod| matches!(phase(pod), "Running" | "Pending"));
         let restarts: i64 = live.map(|pod| pod.status.total_restarts).sum();
         let limit = i64::from(self.backoff_limit());
@@ -286,11 +327,13 @@ impl<'a> Planner<'a> {
         if !self.is_indexed() {
             return;
         }
+
         let completions = self.completions();
         let status = &self.plan.status;
         let text = status.completed_indexes.as_deref().unwrap_or("");
         self.counted_indexes = CompletionIndexSet::parse(text, completions);
         self.succeeded_indexes = self.counted_indexes.clone();
+
         let tracked: Vec<(i32, Arc<CachedPod>)> = self
             .pods
             .iter()
@@ -301,20 +344,24 @@ impl<'a> Planner<'a> {
             self.succeeded_indexes.insert(*index);
         }
         self.succeeded = self.succeeded_indexes.len();
+
         if let Some(limit) = self.spec.backoff_limit_per_index {
             let text = self.plan.status.failed_indexes.as_deref().unwrap_or("");
             let mut failed = CompletionIndexSet::parse(text, completions);
             for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
                 let action = policy::match_policy(self.job, pod);
-                let exhausted = action.counts_as_failure() && job_pods::failures(pod).0 >= limit;
+                let exhausted =
+                    action.counts_as_failure() && job_pods::failures(pod).counted >= limit;
                 if action == PolicyAction::FailIndex || exhausted {
                     failed.insert(*index);
                 }
             }
+
             self.check_failed_indexes(&failed);
             self.find_pods_to_replace(&tracked, &failed);
             self.failed_indexes = Some(failed);
         }
+
         if self.outcome.is_none()
             && let Some(message) = policy::success(self.job, &self.succeeded_indexes)
         {
@@ -327,7 +374,9 @@ impl<'a> Planner<'a> {
         if self.outcome.is_some() {
             return;
         }
-        let (failed_count, done) = (failed.len(), self.succeeded_indexes.len());
+
+        let failed_count = failed.len();
+        let done = self.succeeded_indexes.len();
         if self.spec.max_failed_indexes.is_some_and(|limit| failed_count > limit) {
             let text = "Job has exceeded the specified maximal number of failed indexes";
             self.fail("MaxFailedIndexesExceeded", text);
@@ -343,6 +392,7 @@ impl<'a> Planner<'a> {
     ) {
         let active: BTreeSet<i32> =
             self.active.iter().filter_map(|pod| pod_completion_index(pod)).collect();
+
         let mut replaced: BTreeMap<i32, Arc<CachedPod>> = BTreeMap::new();
         for (index, pod) in tracked.iter().filter(|(_, pod)| self.is_failed(pod)) {
             if self.succeeded_indexes.contains(*index)
@@ -351,14 +401,14 @@ impl<'a> Planner<'a> {
             {
                 continue;
             }
-            let rank = |pod: &CachedPod| {
-                let (counted, ignored) = job_pods::failures(pod);
-                (counted + ignored, job_pods::finished_at(pod))
-            };
+
+            let rank =
+                |pod: &CachedPod| (job_pods::failures(pod).total(), job_pods::finished_at(pod));
             if replaced.get(index).is_none_or(|other| rank(other) <= rank(pod)) {
                 replaced.insert(*index, pod.clone());
             }
         }
+
         self.replaced = replaced;
     }
 
@@ -371,12 +421,14 @@ impl<'a> Planner<'a> {
         if self.job.is_deleting() {
             return;
         }
+
         self.create_and_delete_pods();
         let left = self.active.len() - self.plan.delete.len() + self.plan.create.len();
         let complete = match self.spec.completions {
             None => self.succeeded > 0 && left == 0,
             Some(wanted) => self.succeeded >= wanted && left == 0,
         };
+
         if complete {
             if queued::waits_in(self.job).is_some() {
                 self.plan.status.start_time.get_or_insert(Time(self.now));
@@ -390,6 +442,7 @@ impl<'a> Planner<'a> {
         } else {
             self.sync_suspended_condition();
         }
+
         let deleted: BTreeSet<String> =
             self.plan.delete.iter().map(|pod| pod.uid().to_owned()).collect();
         self.active.retain(|pod| !deleted.contains(pod.uid()));
@@ -397,6 +450,7 @@ impl<'a> Planner<'a> {
 
     fn create_and_delete_pods(&mut self) {
         self.plan.uncounted_delete = true;
+
         let active = self.active.len();
         let parallelism = self.spec.parallelism.unwrap_or(1);
         let wanted = match self.spec.completions {
@@ -406,6 +460,7 @@ impl<'a> Planner<'a> {
             Some(completions) => (completions - self.succeeded).clamp(0, parallelism.max(0)),
         };
         let wanted = usize::try_from(wanted).unwrap_or(0);
+
         let mut surplus = self.select_pods_to_delete(active.saturating_sub(wanted));
         if !suspended(self.job, self.spec) {
             surplus.truncate(BURST_PODS);
@@ -414,11 +469,13 @@ impl<'a> Planner<'a> {
             self.plan.delete = surplus;
             return;
         }
+
         let not_yet_replaced = if self.only_replaces_failed() { self.terminating } else { 0 };
         let missing = wanted.saturating_sub(not_yet_replaced + active);
         if missing == 0 || suspended(self.job, self.spec) {
             return;
         }
+
         if self.spec.backoff_limit_per_index.is_none() {
             let wait = self.remaining_backoff();
             if !wait.is_zero() {
@@ -442,6 +499,7 @@ impl<'a> Planner<'a> {
         let mut left = self.active.clone();
         let mut surplus = Vec::new();
         pods::rank_for_deletion(&mut left, &[], self.now);
+
         if self.is_indexed() {
             let mut seen = BTreeSet::new();
             // Iterate in reverse deletion order, so that each completion index keeps the pod that would
@@ -460,6 +518,7 @@ impl<'a> Planner<'a> {
                 .collect();
             left.reverse();
         }
+
         let more = minimum.saturating_sub(surplus.len());
         surplus.extend(left.into_iter().take(more));
         surplus
@@ -472,6 +531,7 @@ impl<'a> Planner<'a> {
         let failures = self.pods.iter().filter(|pod| self.is_failed(pod)).map(finished);
         let after: Vec<Timestamp> =
             failures.filter(|at| done.is_none_or(|done| *at > done)).collect();
+
         let Some(last) = after.iter().max() else { return Duration::ZERO };
         self.backoff_left_after(*last, saturating_i32(after.len()))
     }
@@ -493,15 +553,19 @@ impl<'a> Planner<'a> {
         {
             taken.insert(index);
         }
+
         if let Some(failed) = &self.failed_indexes {
             taken.merge(failed);
         }
+
         let mut soonest = None;
         for index in taken.first_missing(missing, self.completions()) {
             let replaced = self.replaced.get(&index).map(|pod| &**pod);
             let wait = replaced.map_or(Duration::ZERO, |pod| {
-                let (counted, ignored) = job_pods::failures(pod);
-                self.backoff_left_after(job_pods::finished_at(pod), counted + ignored + 1)
+                self.backoff_left_after(
+                    job_pods::finished_at(pod),
+                    job_pods::failures(pod).total() + 1,
+                )
             });
             if wait.is_zero() {
                 let pod = job_pods::pod(self.job, self.spec, Some(index), replaced);
@@ -510,6 +574,7 @@ impl<'a> Planner<'a> {
                 soonest = Some(soonest.map_or(wait, |other: Duration| other.min(wait)));
             }
         }
+
         if let Some(wait) = soonest {
             self.requeue_within(wait);
         }
@@ -524,12 +589,14 @@ impl<'a> Planner<'a> {
             (true, None) => ("True", "JobSuspended", "Job suspended"),
             (false, _) => ("False", "JobResumed", "Job resumed"),
         };
+
         let conditions = self.plan.status.conditions.get_or_insert_default();
         let new = new_job_condition("Suspended", condition_status, reason, text, self.now);
         match conditions.iter_mut().find(|it| it.type_ == "Suspended") {
             Some(present) if present.status == condition_status => {
                 if queued.is_some() || present.reason.as_deref() == Some(queued::QUEUED) {
-                    (present.reason, present.message) = (new.reason, new.message);
+                    present.reason = new.reason;
+                    present.message = new.message;
                 }
                 return;
             }
@@ -537,8 +604,9 @@ impl<'a> Planner<'a> {
             None if is_suspended => conditions.push(new),
             None => return,
         }
+
         let event = if is_suspended { "Suspended" } else { "Resumed" };
-        self.plan.events.push((EventType::Normal, event.to_owned(), text.to_owned()));
+        self.plan.events.push(JobEvent::new(EventType::Normal, event, text));
         self.plan.status.start_time = (!is_suspended).then_some(Time(self.now));
     }
 }

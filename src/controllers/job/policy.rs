@@ -3,7 +3,7 @@
 use k8s_openapi::api::batch::v1::{Job, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::index::CompletionIndexSet;
+use crate::controllers::common::completion_indexes::CompletionIndexSet;
 use crate::reconcile::{CachedPod, Object};
 
 /// The action of the pod failure policy for a failed pod.
@@ -53,6 +53,7 @@ fn match_rules(policy: &PodFailurePolicy, pod: &Pod) -> PolicyAction {
             met.next().map(|met| format!("Pod {} has condition {}", pod.key(), met.type_))
         };
         let Some(description) = description else { continue };
+
         let action = rule.action.as_str();
         return match action {
             "Ignore" => PolicyAction::Ignore,
@@ -63,6 +64,7 @@ fn match_rules(policy: &PodFailurePolicy, pod: &Pod) -> PolicyAction {
             _ => PolicyAction::Count,
         };
     }
+
     PolicyAction::Count
 }
 
@@ -82,6 +84,7 @@ fn matching_container(
         };
         (code != 0 && named && satisfied).then(|| (container.name.clone(), code))
     };
+
     let regular = status.container_statuses.iter().flatten();
     let mut all = regular.chain(status.init_container_statuses.iter().flatten());
     all.find_map(matches)
@@ -96,6 +99,7 @@ pub fn success(job: &Job, succeeded: &CompletionIndexSet) -> Option<String> {
     if succeeded.len() == 0 {
         return None;
     }
+
     let met = policy.rules.iter().position(|rule| match &rule.succeeded_indexes {
         Some(text) => {
             let required = CompletionIndexSet::parse(text, completions);

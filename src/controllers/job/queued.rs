@@ -35,10 +35,12 @@ pub(super) fn constrain_pods(job: &Job, plan: &mut Plan) {
     if plan.create.is_empty() || admission::queue_of(job).is_none() {
         return;
     }
+
     let avoided = admission::avoided_nodes(job);
     if !avoided.is_empty() {
         plan.create.iter_mut().for_each(|pod| avoid_nodes(pod, &avoided));
     }
+
     let size = match plan.has_more_to_create {
         true => admission::wanted_pods(job, admission::succeeded(job)),
         false => plan.status.active.unwrap_or(0),
@@ -46,6 +48,7 @@ pub(super) fn constrain_pods(job: &Job, plan: &mut Plan) {
     if size < 2 {
         return;
     }
+
     let admitted_at = admission::changed_at(job).map_or(0, |at| at.as_second());
     for pod in &mut plan.create {
         let annotations = pod.metadata.annotations.get_or_insert_default();
@@ -62,6 +65,7 @@ fn avoid_nodes(pod: &mut Pod, nodes: &[&str]) {
     if required.node_selector_terms.is_empty() {
         required.node_selector_terms.push(NodeSelectorTerm::default());
     }
+
     // A field requirement takes only one value.
     let other_than = |node: &&str| NodeSelectorRequirement {
         key: "metadata.name".to_owned(),

@@ -11,6 +11,7 @@ use super::*;
 use crate::client::fake::FakeServer;
 use crate::client::{Target, WriteOptions};
 use crate::controllers::common::admission;
+use crate::controllers::common::completion_indexes::INDEX;
 use crate::object::{Status, meta};
 use crate::reconcile::queue::DELAY_MAX;
 use crate::reconcile::{Executor, Recorder, driver};
@@ -37,13 +38,13 @@ fn job(spec: Value, status: Value) -> Job {
 /// in a terminal phase, its finish time.
 fn pod(name: &str, phase: &str, minute: u32, index: Option<i32>) -> Arc<CachedPod> {
     let at = format!("2026-01-01T00:{minute:02}:00Z");
-    let annotations = index.map(|index| json!({index::INDEX: index.to_string()}));
+    let annotations = index.map(|index| json!({INDEX: index.to_string()}));
     let state = match phase {
         "Succeeded" | "Failed" => json!({"terminated": {"exitCode": 1, "finishedAt": at}}),
         _ => json!({"running": {}}),
     };
     let pod = json!({"metadata": {"name": name, "namespace": "ns", "uid": name,
-        "annotations": annotations, "finalizers": [FINALIZER], "creationTimestamp": at},
+        "annotations": annotations, "finalizers": [JOB_TRACKING], "creationTimestamp": at},
         "spec": {"containers": [{"name": "c"}]},
         "status": {"phase": phase, "containerStatuses": [{"name": "c", "image": "", "imageID": "",
             "ready": true, "restartCount": 0, "state": state}]}});
@@ -126,7 +127,7 @@ fn success_criteria_met_precedes_complete() {
     assert!(find(&last.status, "Complete").is_some());
     assert_eq!(last.status.succeeded, Some(3));
     assert_eq!(last.status.completion_time, Some(now().into()));
-    assert_eq!(last.events[0].1, "Completed");
+    assert_eq!(last.events[0].reason, "Completed");
 }
 
 #[test]
@@ -151,7 +152,7 @@ fn failures_wait_longer_each_time_until_the_limit() {
     let last = plan_job(&status, &pods);
     assert!(find(&last.status, "Failed").is_some());
     assert_eq!(last.status.failed, Some(4));
-    let (kind, reason, message) = &last.events[0];
+    let JobEvent { kind, reason, message } = &last.events[0];
     assert_eq!((*kind, reason.as_str()), (EventType::Warning, "BackoffLimitExceeded"));
     assert_eq!(message, "Job has reached the specified backoff limit");
 }
@@ -199,12 +200,12 @@ fn suspend_deletes_pods_and_resume_resets_the_start_time() {
     let first = plan_job(&paused, std::slice::from_ref(&running));
     assert_eq!(first.delete, [running]);
     assert!(first.uncounted_delete);
-    assert_eq!(first.events[0].1, "Suspended");
+    assert_eq!(first.events[0].reason, "Suspended");
     assert_eq!(first.status.start_time, None);
     let mut resumed = job_with_planned_status(&paused, first);
     resumed.spec.as_mut().unwrap().suspend = Some(false);
     let second = plan_job(&resumed, &[]);
-    assert_eq!(second.events[0].1, "Resumed");
+    assert_eq!(second.events[0].reason, "Resumed");
     assert_eq!(second.status.start_time, Some(now().into()));
     assert_eq!(second.requeue_after.unwrap().as_secs(), 60);
     assert_eq!(second.create.len(), 2);

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::index::pod_completion_index;
 use super::plan::{
-    Planner, find, has_tracking_finalizer, new_job_condition, non_zero, saturating_i32,
+    JobEvent, Planner, UncountedPods, find, has_tracking_finalizer, new_job_condition, non_zero,
+    saturating_i32,
 };
 use super::policy;
+use crate::controllers::common::completion_indexes::pod_completion_index;
 use crate::controllers::common::pods::{is_ready, phase};
 use crate::reconcile::{CachedPod, EventType, Object};
 
@@ -31,6 +32,7 @@ impl Planner<'_> {
             .collect();
         self.flush_uncounted(&tracked);
         let full = self.record_finished();
+
         if self.is_indexed() {
             let text = self.counted_indexes.to_string();
             let status = &mut self.plan.status;
@@ -38,6 +40,7 @@ impl Planner<'_> {
             status.completed_indexes = Some(text).filter(|text| !text.is_empty());
             status.failed_indexes = self.failed_indexes.as_ref().map(ToString::to_string);
         }
+
         let deleted = self.plan.delete.len();
         let created = self.plan.create.len();
         let status = &mut self.plan.status;
@@ -45,6 +48,7 @@ impl Planner<'_> {
         status.active = non_zero(saturating_i32(self.active.len() + created));
         status.ready = Some(saturating_i32(ready));
         status.terminating = Some(saturating_i32(self.terminating + deleted));
+
         let waits = full || !self.plan.release.is_empty() || self.terminating + deleted > 0;
         self.set_final_conditions(waits);
     }
@@ -61,6 +65,7 @@ impl Planner<'_> {
             let Some(uids) = list else { continue };
             let before = uids.len();
             uids.retain(|uid| tracked.contains(uid));
+
             let counted = before - uids.len();
             if counted > 0 {
                 *total = non_zero(total.unwrap_or(0).saturating_add(saturating_i32(counted)));
@@ -73,16 +78,18 @@ impl Planner<'_> {
 
     /// Adds finished pods to `uncountedTerminatedPods`. Returns whether that list reached its size limit.
     fn record_finished(&mut self) -> bool {
-        let (mut succeeded, mut failed) = self.uncounted_pod_uids();
+        let UncountedPods { mut succeeded, mut failed } = self.uncounted_pod_uids();
         let mut new_indexes = 0;
         let mut full = false;
         let failing = self.outcome.as_ref().is_some_and(|outcome| !outcome.success);
+
         for pod in self.pods.iter().filter(|pod| has_tracking_finalizer(pod)) {
             let pod_failed = self.is_failed(pod);
             if !self.may_remove_finalizer(pod, pod_failed) {
                 continue;
             }
             self.plan.release.push(pod.clone());
+
             let uid = pod.uid();
             if phase(pod) == "Succeeded" && !failed.contains(uid) {
                 if !self.is_indexed() {
@@ -99,18 +106,16 @@ impl Planner<'_> {
             {
                 failed.insert(uid.to_owned());
             }
+
             if new_indexes + succeeded.len() + failed.len() >= UNCOUNTED_PODS_MAX {
                 full = true;
                 break;
             }
         }
-        let list = |set: BTreeSet<String>| {
-            let list: Vec<String> = set.into_iter().collect();
-            (!list.is_empty()).then_some(list)
-        };
+
         let uncounted = self.plan.status.uncounted_terminated_pods.get_or_insert_default();
-        uncounted.succeeded = list(succeeded);
-        uncounted.failed = list(failed);
+        uncounted.succeeded = non_empty_list(succeeded);
+        uncounted.failed = non_empty_list(failed);
         full
     }
 
@@ -118,6 +123,7 @@ impl Planner<'_> {
         if self.job.is_deleting() || self.outcome.is_some() || phase(pod) == "Succeeded" {
             return true;
         }
+
         // A failed pod keeps its finalizer until its replacement has inherited the failure count.
         let awaited = pod_completion_index(pod)
             .and_then(|index| self.replaced.get(&index))
@@ -132,32 +138,45 @@ impl Planner<'_> {
             true => ("SuccessCriteriaMet", "Complete"),
             false => ("FailureTarget", "Failed"),
         };
+
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
         let counting = uncounted.succeeded.is_some() || uncounted.failed.is_some();
         let known = find(status, interim).is_some();
         let new_condition = |kind: &str| {
             new_job_condition(kind, "True", &outcome.reason, &outcome.message, self.now)
         };
+
         if !known {
             status.conditions.get_or_insert_default().push(new_condition(interim));
         }
+
         if waits || counting {
             return;
         }
+
         status.conditions.get_or_insert_default().push(new_condition(terminal));
         if outcome.success {
             status.completion_time = Some(Time(self.now));
             let done = status.succeeded.unwrap_or(0);
             if self.spec.completions.is_some_and(|wanted| done > wanted) {
                 let text = "Too many succeeded pods running after completion count reached";
-                let event =
-                    (EventType::Warning, "TooManySucceededPods".to_owned(), text.to_owned());
-                self.plan.events.push(event);
+                self.plan.events.push(JobEvent::new(
+                    EventType::Warning,
+                    "TooManySucceededPods",
+                    text,
+                ));
             }
-            let event = (EventType::Normal, "Completed".to_owned(), "Job completed".to_owned());
-            self.plan.events.push(event);
+            self.plan.events.push(JobEvent::new(EventType::Normal, "Completed", "Job completed"));
         } else {
-            self.plan.events.push((EventType::Warning, outcome.reason, outcome.message));
+            self.plan.events.push(JobEvent::new(
+                EventType::Warning,
+                outcome.reason,
+                outcome.message,
+            ));
         }
     }
+}
+
+fn non_empty_list(uids: BTreeSet<String>) -> Option<Vec<String>> {
+    (!uids.is_empty()).then(|| uids.into_iter().collect())
 }

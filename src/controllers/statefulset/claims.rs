@@ -11,12 +11,18 @@ use super::identity::{is_in_range, ordinal};
 use crate::reconcile::{CachedPod, Object};
 
 /// Whether the PVC retention policy's `whenDeleted` and `whenScaled` are each set to `Delete`.
-fn retention_delete_flags(set: &StatefulSet) -> (bool, bool) {
+#[derive(Default)]
+struct DeletesClaims {
+    when_deleted: bool,
+    when_scaled: bool,
+}
+
+fn deletes_claims(set: &StatefulSet) -> DeletesClaims {
     let policy =
         set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
-    let deletes = |value: Option<&String>| value.is_some_and(|value| value == "Delete");
-    policy.map_or((false, false), |policy| {
-        (deletes(policy.when_deleted.as_ref()), deletes(policy.when_scaled.as_ref()))
+    policy.map_or_else(DeletesClaims::default, |policy| DeletesClaims {
+        when_deleted: policy.when_deleted.as_deref() == Some("Delete"),
+        when_scaled: policy.when_scaled.as_deref() == Some("Delete"),
     })
 }
 
@@ -42,7 +48,9 @@ pub fn has_other_controller(
     pod: &CachedPod,
 ) -> bool {
     let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    retention_delete_flags(set) != (false, false)
+    let DeletesClaims { when_deleted, when_scaled } = deletes_claims(set);
+
+    (when_deleted || when_scaled)
         && owners.iter().any(|owner| {
             if refers_to(owner, set) {
                 owner.uid != set.uid()
@@ -64,11 +72,13 @@ pub fn owners(
     if has_stale_owner(claim, set) || has_stale_owner(claim, pod) {
         return None;
     }
+
     let present = claim.metadata.owner_references.clone().unwrap_or_default();
     let mut wanted = present.clone();
     wanted.retain(|owner| !refers_to(owner, set) && !refers_to(owner, pod));
+
     if !has_other_controller(claim, set, pod) {
-        let (when_deleted, when_scaled) = retention_delete_flags(set);
+        let DeletesClaims { when_deleted, when_scaled } = deletes_claims(set);
         let scaled_down = !ordinal(set, pod).is_some_and(|ordinal| is_in_range(set, ordinal));
         if when_scaled && scaled_down {
             wanted.push(pod.owner_reference());
@@ -76,6 +86,7 @@ pub fn owners(
             wanted.push(set.owner_reference());
         }
     }
+
     let same = wanted.len() == present.len() && wanted.iter().all(|owner| present.contains(owner));
     (!same).then_some(wanted)
 }

@@ -81,10 +81,12 @@ pub fn set_identity(set: &StatefulSet, ordinal: i32, pod: &mut Pod) {
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(POD_NAME.to_owned(), name);
     labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
+
     let claims = volume_claims_for_ordinal(set, ordinal);
     if claims.is_empty() {
         return;
     }
+
     let volumes = pod.spec.get_or_insert_default().volumes.get_or_insert_default();
     volumes.retain(|volume| !claims.iter().any(|(name, _)| *name == volume.name));
     let own = claims.into_iter().map(|(name, claim)| {
@@ -111,8 +113,10 @@ pub fn new_pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i32) -
     pod.metadata.generate_name = None;
     pod.metadata.name = Some(name.clone());
     set_identity(set, ordinal, &mut pod);
+
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(revisions::HASH.to_owned(), revision.name().to_owned());
+
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(name);
     spec.subdomain = set.spec.as_ref().and_then(|spec| spec.service_name.clone());

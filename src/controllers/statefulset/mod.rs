@@ -12,7 +12,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetSpec};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
@@ -20,12 +19,13 @@ use super::common::controller_ref::{claim_objects, selector_of};
 use super::common::failure_backoff::{self, FailureBackoff};
 use super::common::handlers;
 use super::common::pod_budget::PodBudget;
+use super::common::workload::{LocalWorkload, WorkloadController};
 use super::common::{pods, revisions};
 use crate::object::Status;
 use crate::object::selector::Selector;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
-use crate::reconcile::driver::{Action, Controller};
+use crate::reconcile::driver::Action;
 use crate::reconcile::errors::{is_namespace_terminating, transient_conflict};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
@@ -90,13 +90,15 @@ impl StatefulSetController {
     async fn sync_revision_history(
         &self,
         pass: &Pass,
-        set: &StatefulSet,
+        workload: &LocalWorkload<StatefulSet>,
         spec: &StatefulSetSpec,
     ) -> Result<RevisionHistory> {
+        let set = workload.object();
         let selector = selector_of(&spec.selector);
         let candidates = self.revisions.claimable(set.namespace(), set.uid(), &selector);
         let mut all = claim_objects(pass, set, &selector, candidates, None).await?;
         all.sort_stable_by_key(|revision| revision.revision);
+
         let data = revisions::data(&spec.template);
         let next = revisions::highest_revision_number(&all) + 1;
         let equal = all.iter().rposition(|revision| revisions::has_data(revision, &data));
@@ -107,8 +109,9 @@ impl StatefulSetController {
                 }
                 all[at].clone()
             }
-            None => self.create_revision(pass, set, spec, next).await?,
+            None => self.create_revision(pass, workload, spec, next).await?,
         };
+
         let named = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
         let current = all.iter().find(|revision| Some(revision.name()) == named);
         Ok(RevisionHistory { current: current.unwrap_or(&update).clone(), update, all })
@@ -117,20 +120,24 @@ impl StatefulSetController {
     async fn create_revision(
         &self,
         pass: &Pass,
-        set: &StatefulSet,
+        workload: &LocalWorkload<StatefulSet>,
         spec: &StatefulSetSpec,
         number: i64,
     ) -> Result<Arc<ControllerRevision>> {
+        let set = workload.object();
         let collisions = set.status.as_ref().and_then(|status| status.collision_count);
         let revision =
             revisions::new_revision(set, &spec.template, number, collisions, REVISION_HASH);
+
         if let Some(stored) = revisions::create(pass, &revision).await? {
             return Ok(stored);
         }
+
+        // The name is taken by another template. A higher count changes the hash for the retry.
         let mut changed = set.clone();
         let status = changed.status.get_or_insert_default();
         status.collision_count = Some(collisions.unwrap_or(0) + 1);
-        pass.apply(Change::update_status(&changed)).await?;
+        workload.update_status(pass, &changed).await?;
         Err(Status::already_exists(&ControllerRevision::gvr(), revision.name()))
     }
 
@@ -149,6 +156,7 @@ impl StatefulSetController {
                     if created.as_ref().is_err_and(Status::is_already_exists) {
                         continue;
                     }
+
                     let subject = format!("Claim {} Pod {}", claim.name(), pod.name());
                     record_event(pass, set, "Create", &subject, &created);
                     created?;
@@ -184,6 +192,7 @@ impl StatefulSetController {
                 );
                 pass.event(set, EventType::Warning, "ConflictingController", text);
             }
+
             if let Some(owners) = claims::owners(&claim, set, pod) {
                 let mut changed = (*claim).clone();
                 changed.metadata.owner_references = (!owners.is_empty()).then_some(owners);
@@ -196,6 +205,7 @@ impl StatefulSetController {
     async fn update_pod(&self, pass: &Pass, set: &StatefulSet, pod: &CachedPod) -> Result<()> {
         self.create_claims(pass, set, pod).await?;
         self.update_claim_owners(pass, set, pod).await?;
+
         let pod_ordinal = ordinal(set, pod).unwrap_or(0);
         if !identity::has_identity(set, pod_ordinal, pod)
             && let Some(mut changed) = pod.decode()
@@ -259,6 +269,7 @@ impl StatefulSetController {
                 if !created.as_ref().is_err_and(Status::is_already_exists) {
                     record_event(pass, set, "Create", &format!("Pod {}", pod.name()), &created);
                 }
+
                 created.or_else(|status| match is_namespace_terminating(&status) {
                     true => Ok(()),
                     false => Err(status),
@@ -286,10 +297,13 @@ fn selector(set: &StatefulSet) -> Selector {
     set.spec.as_ref().map_or_else(Selector::nothing, |spec| selector_of(&spec.selector))
 }
 
-#[async_trait]
-impl Controller for StatefulSetController {
-    fn name(&self) -> &'static str {
-        "statefulset"
+impl WorkloadController for StatefulSetController {
+    type Workload = StatefulSet;
+
+    const NAME: &'static str = "statefulset";
+
+    fn workloads(&self) -> &Informer<StatefulSet> {
+        &self.sets
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
@@ -301,54 +315,59 @@ impl Controller for StatefulSetController {
         ]
     }
 
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.sets.keys()
-    }
-
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let failures = self.backoff.watch(&self.pods, "StatefulSet", failure_backoff::failure);
         let sets = handlers::enqueue_workload(&self.sets, queue);
         let pods = handlers::enqueue_pod_owners(&self.pods, &self.sets, selector, queue);
+
         // A pod may be waiting for the PVCs of the previous pod with its name to be deleted.
-        let (all, queue) = (self.sets.clone(), queue.clone());
+        let all = self.sets.clone();
+        let queue = queue.clone();
         let claims = self.claims.subscribe(move |event| {
             if let (Some(deleted), None) = (event.old, event.new) {
                 all.list(deleted.namespace()).iter().for_each(|set| queue.add_batched(set.key()));
             }
         });
+
         vec![failures, sets, pods, claims]
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let Some(set) = pass.local_workload(self.sets.get_by_key(key))? else {
-            return Ok(Action::Await);
-        };
+    async fn reconcile(
+        &self,
+        key: &ObjectKey,
+        workload: &LocalWorkload<StatefulSet>,
+        pass: &Pass,
+    ) -> Result<Action> {
+        let set = workload.object();
         let Some(spec) = &set.spec else { return Ok(Action::Await) };
-        if identity::claim_bytes(&set) > CLAIM_BYTES_MAX {
+        if identity::claim_bytes(set) > CLAIM_BYTES_MAX {
             let message = "The volumeClaimTemplates are too many or too large: the claims of one pod, \
                            with the selector's labels, may take 1 MiB";
-            pass.event(&*set, EventType::Warning, "FailedCreate", message.to_owned());
+            pass.event(set, EventType::Warning, "FailedCreate", message.to_owned());
             return Ok(Action::Await);
         }
 
         let selector = selector_of(&spec.selector);
         let mut candidates = self.pods.claimable(&key.namespace, set.uid(), &selector);
         pass.record_objects(candidates.len());
-        candidates.retain(|pod| ordinal(&set, &**pod).is_some());
-        let own = claim_objects(pass, &*set, &selector, candidates, None).await?;
-        let history = self.sync_revision_history(pass, &set, spec).await?;
+        candidates.retain(|pod| ordinal(set, &**pod).is_some());
+        let own = claim_objects(pass, set, &selector, candidates, None).await?;
+        let history = self.sync_revision_history(pass, workload, spec).await?;
+
         let owned = |pod: &CachedPod| {
-            let claims = self.existing_pod_claims(&set, pod);
-            claims.iter().all(|claim| claims::owners(claim, &set, pod).is_none())
+            let claims = self.existing_pod_claims(set, pod);
+            claims.iter().all(|claim| claims::owners(claim, set, pod).is_none())
         };
         let stale = |pod: &Pod| {
-            let claims = self.existing_pod_claims(&set, pod);
+            let claims = self.existing_pod_claims(set, pod);
             claims.iter().any(|claim| claims::has_stale_owner(claim, pod))
         };
+
         let now = self.clock.now();
+        // The planner borrows closures that are not `Sync`, so it must not live across an await.
         let (mut steps, status) = {
             let planner = Planner {
-                set: &set,
+                set,
                 current: &history.current,
                 update: &history.update,
                 owned: &owned,
@@ -357,17 +376,20 @@ impl Controller for StatefulSetController {
             };
             (planner.plan(&own), planner.status(&own))
         };
-        let delay = self.backoff.wait(pass, &*set);
+
+        let delay = self.backoff.wait(pass, set);
         steps.retain(|step| delay.is_none() || !step.is_pod_replacement());
-        let result = self.apply_steps(pass, &set, &own, steps).await;
+        let result = self.apply_steps(pass, set, &own, steps).await;
+
         if set.status.as_ref() != Some(&status) {
-            let changed = StatefulSet { status: Some(status), ..(*set).clone() };
-            match pass.apply(Change::update_status(&changed)).await {
+            let changed = StatefulSet { status: Some(status), ..set.clone() };
+            match workload.update_status(pass, &changed).await {
                 Err(status) if status.is_not_found() => return Ok(Action::Await),
                 other => other?,
             };
         }
         result?;
+
         let live = [history.current.name(), history.update.name()];
         let mut old = history.all;
         old.retain(|it| {
@@ -376,6 +398,7 @@ impl Controller for StatefulSetController {
         });
         let limit = spec.revision_history_limit.unwrap_or(10);
         revisions::truncate_history(pass, &old, limit, |_| false).await?;
+
         let seconds = spec.min_ready_seconds.unwrap_or(0);
         let waits = own.iter().filter_map(|pod| pods::time_until_available(pod, seconds, now));
         let next = waits.filter(|wait| !wait.is_zero()).chain(delay).min();

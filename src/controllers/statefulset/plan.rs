@@ -106,6 +106,7 @@ impl Planner<'_> {
             Some(Some(partition)) => partition,
             None => 0,
         };
+
         let old = ordinal < start(self.set).saturating_add(old_replicas);
         identity::new_pod(self.set, if old { self.current } else { self.update }, ordinal)
     }
@@ -116,6 +117,7 @@ impl Planner<'_> {
         if self.set.is_deleting() {
             return steps;
         }
+
         let number = |pod: &Arc<CachedPod>| ordinal(self.set, &**pod);
         let mut wanted = Replicas::new();
         let mut condemned: Vec<&Arc<CachedPod>> = Vec::new();
@@ -129,6 +131,7 @@ impl Planner<'_> {
             }
         }
         condemned.sort_stable_by_key(|pod| std::cmp::Reverse(number(pod)));
+
         if self.process_replicas(&wanted, &mut steps)
             || self.scale_down(&wanted, &condemned, &mut steps)
         {
@@ -144,6 +147,7 @@ impl Planner<'_> {
         let first = start(self.set);
         let mut created = 0;
         let mut created_bytes = 0;
+
         for ordinal in first..first.saturating_add(replicas(self.set)) {
             let waits = match wanted.get(&ordinal) {
                 Some(pod) => self.process_replica(pod, ordinal, steps),
@@ -157,11 +161,13 @@ impl Planner<'_> {
                     true
                 }
             };
+
             let is_burst_full = created == BURST_PODS || created_bytes >= BURST_BYTES;
             if is_burst_full || (waits && !self.is_parallel()) {
                 return true;
             }
         }
+
         false
     }
 
@@ -173,13 +179,16 @@ impl Planner<'_> {
             }
             return true;
         }
+
         if phase(pod) == "Pending" {
             steps.push(Step::Claims(pod.clone()));
         }
+
         let available = !pod.is_deleting() && is_running_and_ready(pod) && self.is_available(pod);
         if !available && !self.is_parallel() {
             return true;
         }
+
         if !has_identity(self.set, ordinal, pod) || !(self.owned)(pod) {
             steps.push(Step::Update(pod.clone()));
         }
@@ -197,9 +206,11 @@ impl Planner<'_> {
         for pod in condemned.iter().filter(|pod| !(self.owned)(pod)) {
             steps.push(Step::Claims((*pod).clone()));
         }
+
         // The first unhealthy pod may be deleted while unready, or it would block the scale-down forever.
         let first_unhealthy = wanted.values().chain(condemned.iter().rev());
         let first_unhealthy = first_unhealthy.copied().find(|pod| !self.is_healthy(pod));
+
         for pod in condemned {
             let is_first_unhealthy =
                 first_unhealthy.is_some_and(|first_unhealthy| first_unhealthy.uid() == pod.uid());
@@ -209,10 +220,12 @@ impl Planner<'_> {
                 }
                 return true;
             }
+
             let available = is_running_and_ready(pod) && self.is_available(pod);
             if !self.is_parallel() && !available && !is_first_unhealthy {
                 return true;
             }
+
             steps.push(Step::Delete((*pod).clone()));
             if !self.is_parallel() {
                 return true;
@@ -224,10 +237,13 @@ impl Planner<'_> {
     /// Deletes one outdated pod, going from the highest ordinal down to the partition.
     fn rolling_update(&self, wanted: &Replicas<'_>, steps: &mut Vec<Step>) {
         let Some(partition) = partition(self.set) else { return };
-        let (first, lowest) = (start(self.set), partition.unwrap_or(0).max(0));
+        let first = start(self.set);
+        let lowest = partition.unwrap_or(0).max(0);
+
         for offset in (lowest..replicas(self.set)).rev() {
             let Some(pod) = wanted.get(&first.saturating_add(offset)) else { return };
             let updated = pod.label(HASH) == Some(self.update.name());
+
             if !updated && !pod.is_deleting() {
                 // The deletion of a Failed or Succeeded pod may already be planned.
                 let deletes_pod =
@@ -237,6 +253,7 @@ impl Planner<'_> {
                 }
                 return;
             }
+
             if !self.is_healthy(pod) {
                 return;
             }
@@ -251,13 +268,20 @@ impl Planner<'_> {
         let of = |revision: &ControllerRevision| {
             count(&|pod| !pod.is_deleting() && pod.label(HASH) == Some(revision.name()))
         };
-        let (total, ready) = (count(&|_| true), count(&is_running_and_ready));
+
+        let total = count(&|_| true);
+        let ready = count(&is_running_and_ready);
         let updated = of(self.update);
-        let (mut current, mut revision) = (of(self.current), self.current.name());
+
+        // When the rollout is complete, the update revision becomes the current one.
+        let mut current = of(self.current);
+        let mut revision = self.current.name();
         let wanted = replicas(self.set);
         if partition(self.set).is_some() && [updated, ready, total] == [wanted; 3] {
-            (current, revision) = (updated, self.update.name());
+            current = updated;
+            revision = self.update.name();
         }
+
         let some = |number: i32| (number != 0).then_some(number);
         let present = self.set.status.clone().unwrap_or_default();
         StatefulSetStatus {

@@ -37,19 +37,26 @@ impl CachedPod {
             // Report text that is not an object as an error.
             from_slice::<ObjectMeta>(&json)?;
         }
+
         let metadata = PodMetadata::from_json(find(&top, "metadata").unwrap_or_default())?;
-        let (spec, status) = (split(find(&top, "spec")), split(find(&top, "status")));
+        let spec = split(find(&top, "spec"));
+        let status = split(find(&top, "status"));
+
         let node_name = text(find(&spec, "nodeName"))?;
         let affinity = find(&spec, "affinity").filter(|_| node_name.is_empty());
         let node_affinity = affinity.and_then(|affinity| member(affinity, "nodeAffinity"));
+
         let (summary, resize_pending) = read_status(&spec, &status)?;
         let shared = SharedPart::of(&spec, &status, resize_pending)?;
+
+        // Only a pod that has stopped changing is packed, as in the store.
         let is_ready = summary.ready.as_ref().is_some_and(|ready| ready.status == "True");
         let is_settled = is_ready || matches!(summary.phase.as_str(), "Succeeded" | "Failed");
         let json = match is_settled && metadata.deletion_timestamp.is_none() {
             true => shared.value.bases.pack(&json),
             false => Json::Whole(json.clone()),
         };
+
         Ok(Self {
             node_name,
             hostname: text(find(&spec, "hostname"))?,
@@ -71,6 +78,7 @@ fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Vec<ClaimVolume>> 
         if source.is_none() && find(&volume, "ephemeral").is_none() {
             continue;
         }
+
         let volume_name = text(find(&volume, "name"))?;
         let claim_name = match source {
             Some(source) => text(member(source, "claimName"))?,
@@ -78,6 +86,7 @@ fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Vec<ClaimVolume>> 
         };
         claims.push(ClaimVolume { volume_name, claim_name, is_ephemeral: source.is_none() });
     }
+
     claims.shrink_to_fit();
     Ok(claims)
 }
@@ -93,12 +102,14 @@ fn read_status<'a>(
         start_time: time(find(status, "startTime"))?,
         ..CachedStatus::default()
     };
+
     let many = find(status, "podIPs");
     let one = find(status, "podIP").filter(|_| many.is_none());
     for address in items(many.unwrap_or_default()).filter_map(|it| member(it, "ip")).chain(one) {
         summary.addresses.extend(text(Some(address))?.parse::<std::net::IpAddr>());
     }
     summary.addresses.shrink_to_fit();
+
     let mut resize_pending = None;
     for condition in items(find(status, "conditions").unwrap_or_default()) {
         match member(condition, "type").unwrap_or_default() {
@@ -112,6 +123,7 @@ fn read_status<'a>(
             _ => {}
         }
     }
+
     read_container_statuses(spec, status, &mut summary)?;
     Ok((summary, resize_pending))
 }
@@ -137,18 +149,22 @@ fn read_container_statuses(
     status: &[Member<'_>],
     summary: &mut CachedStatus,
 ) -> Result<()> {
-    let (mut latest_finish, mut have_all_finished) = (None, true);
+    let mut latest_finish = None;
+    let mut have_all_finished = true;
     for (key, is_init) in [("containerStatuses", false), ("initContainerStatuses", true)] {
         for container in items(find(status, key).unwrap_or_default()) {
             let container = split(Some(container));
+
             let restarts: i32 = find(&container, "restartCount").map_or(Ok(0), from_slice)?;
             let (regular, init) = &mut summary.highest_restarts;
             let highest = if is_init { init } else { regular };
             *highest = restarts.max(*highest);
             summary.total_restarts += i64::from(restarts);
+
             let state = |name| find(&container, "state").and_then(|state| member(state, name));
             let reason = state("waiting").and_then(|waiting| member(waiting, "reason"));
             summary.has_waiting_container |= !is_init && reason.is_some();
+
             if have_all_finished && (!is_init || is_sidecar(spec, find(&container, "name"))) {
                 let finished_at =
                     time(state("terminated").and_then(|end| member(end, "finishedAt")))?;
@@ -157,6 +173,7 @@ fn read_container_statuses(
             }
         }
     }
+
     summary.containers_finished_at = latest_finish.filter(|_| have_all_finished);
     Ok(())
 }

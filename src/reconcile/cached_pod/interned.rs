@@ -29,6 +29,7 @@ impl<T> Table<T> {
         if let Some(known) = known {
             return Ok(known);
         }
+
         let new = Arc::new(Interned { value: decode(json)?, json: json.into(), table: self });
         self.0.lock().insert(new.json.clone(), Arc::downgrade(&new));
         Ok(new)

@@ -52,6 +52,7 @@ impl Bases {
                 return Json::Packed { base: base.clone(), delta };
             }
         }
+
         if delta::has_encodable_length(text) {
             bases.truncate(BASES_MAX - 1);
             bases.insert(0, Arc::new(text.clone()));

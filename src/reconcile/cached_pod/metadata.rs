@@ -1,18 +1,15 @@
 //! The metadata of a cached pod. An `ObjectMeta` with labels and an owner takes 1.4 KB, and only four of
 //! its fields differ between replicas.
 
-use std::any::Any;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Result, from_slice};
 
-use super::CachedPod;
 use super::interned::{Interned, Table};
 use super::shared::write_key;
 use crate::object::raw_json::members;
-use crate::reconcile::Object;
 use crate::reconcile::counters::{Counter, count};
 
 static SHARED: Table<ObjectMeta> = Table::new();
@@ -31,8 +28,12 @@ pub(crate) struct PodMetadata {
 
 impl PodMetadata {
     pub(super) fn from_json(object: &[u8]) -> Result<Self> {
-        let (mut name, mut uid, mut resource_version, mut creation_timestamp) =
-            (None, None, None, None);
+        let mut name = None;
+        let mut uid = None;
+        let mut resource_version = None;
+        let mut creation_timestamp = None;
+
+        // The other fields are collected as text, which is the key of the shared part.
         let mut json = Vec::with_capacity(512);
         json.push(b'{');
         for (key, value) in members(object) {
@@ -49,11 +50,13 @@ impl PodMetadata {
             }
         }
         json.push(b'}');
+
         let shared = SHARED.get_or_decode(&json, |json| {
             let mut metadata: ObjectMeta = from_slice(json)?;
             metadata.owner_references.iter_mut().for_each(Vec::shrink_to_fit);
             Ok(metadata)
         })?;
+
         Ok(Self { name, uid, resource_version, creation_timestamp, shared, whole: OnceLock::new() })
     }
 
@@ -61,6 +64,7 @@ impl PodMetadata {
         if let Some(whole) = self.whole.get() {
             return ObjectMeta::clone(whole);
         }
+
         ObjectMeta {
             name: self.name.clone(),
             uid: self.uid.clone(),
@@ -104,36 +108,5 @@ impl std::ops::DerefMut for PodMetadata {
 impl PartialEq for PodMetadata {
     fn eq(&self, other: &Self) -> bool {
         self.to_object_meta() == other.to_object_meta()
-    }
-}
-
-/// The metadata of any [`Object`]. Code that may handle a [`CachedPod`] reads it instead of `metadata()`,
-/// which would make the pod keep a copy.
-#[derive(Clone, Copy)]
-pub(crate) struct MetadataRef<'a> {
-    pub(crate) name: &'a Option<String>,
-    pub(crate) uid: &'a Option<String>,
-    pub(crate) resource_version: &'a Option<String>,
-    pub(crate) creation_timestamp: &'a Option<Time>,
-    /// All other fields.
-    pub(crate) rest: &'a ObjectMeta,
-}
-
-impl<'a> MetadataRef<'a> {
-    #[inline]
-    pub(crate) fn of<T: Object>(object: &'a T) -> Self {
-        if let Some(CachedPod { metadata, .. }) = (object as &dyn Any).downcast_ref::<CachedPod>() {
-            let PodMetadata { name, uid, resource_version, creation_timestamp, .. } = metadata;
-            let rest = &metadata.shared.value;
-            return Self { name, uid, resource_version, creation_timestamp, rest };
-        }
-        let rest = object.metadata();
-        let ObjectMeta { name, uid, resource_version, creation_timestamp, .. } = rest;
-        Self { name, uid, resource_version, creation_timestamp, rest }
-    }
-
-    /// Returns the namespace and name, or "" for each that is unset.
-    pub(crate) fn key(self) -> (&'a str, &'a str) {
-        (self.rest.namespace.as_deref().unwrap_or(""), self.name.as_deref().unwrap_or(""))
     }
 }

@@ -16,18 +16,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{NodeAffinity, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::json::Json;
-pub(crate) use self::metadata::MetadataRef;
-use self::metadata::PodMetadata;
+pub(crate) use self::metadata::PodMetadata;
 use self::shared::SharedPart;
 use super::counters::{Counter, count};
-use super::encoded::without_managed_fields;
-use super::{Object, ObjectKey, reflector};
-use crate::object::Value;
+use super::decode::{from_json, without_managed_fields};
+use super::{ObjectKey, reflector};
+use crate::object::{Gvr, Value};
 use crate::stdx::json_size::JsonSize;
 
 /// The fields of a pod that controllers and the scheduler read. [`Self::decode`] gives the others.
@@ -94,8 +94,10 @@ impl CachedPod {
     /// for pods that are about to be acted on.
     pub(crate) fn decode(&self) -> Option<Pod> {
         count(Counter::WholePodsDecoded, 1);
-        let log = |error| reflector::Error::Decode(error).log(&Pod::gvr(), 1);
-        Pod::from_json(&without_managed_fields(&self.json.text())).map_err(log).ok()
+
+        let decoded = from_json(&without_managed_fields(&self.json.text()));
+        let pods = || Gvr::new(Pod::GROUP, Pod::VERSION, Pod::URL_PATH_SEGMENT);
+        decoded.map_err(|error| reflector::Error::Decode(error).log(&pods(), 1)).ok()
     }
 
     /// Like [`Self::decode`], for callers that hold many pods at once. It leaves out what only a node needs:
@@ -136,7 +138,8 @@ impl CachedPod {
 
     /// Iterates over the keys of the pod's PersistentVolumeClaims.
     pub(crate) fn claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
-        self.claims.iter().map(|volume| ObjectKey::new(self.namespace(), &volume.claim_name))
+        let namespace = self.metadata.namespace.as_deref().unwrap_or("");
+        self.claims.iter().map(move |volume| ObjectKey::new(namespace, &volume.claim_name))
     }
 }
 
@@ -144,7 +147,7 @@ fn is_claim_or_image(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.image.is_some()
 }
 
-impl k8s_openapi::Resource for CachedPod {
+impl Resource for CachedPod {
     const API_VERSION: &'static str = Pod::API_VERSION;
     const GROUP: &'static str = Pod::GROUP;
     const KIND: &'static str = Pod::KIND;
@@ -153,7 +156,7 @@ impl k8s_openapi::Resource for CachedPod {
     type Scope = k8s_openapi::NamespaceResourceScope;
 }
 
-/// These make the pod keep a copy of its metadata. Read the field, or a [`MetadataRef`].
+/// These make the pod keep a copy of its metadata. Read the field, or a `MetadataRef`.
 impl k8s_openapi::Metadata for CachedPod {
     type Ty = ObjectMeta;
 
@@ -169,7 +172,7 @@ impl k8s_openapi::Metadata for CachedPod {
 /// Writes the whole pod, so that an update loses no field. Of changes, only those to the metadata count.
 impl Serialize for CachedPod {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let pod = Pod::from_json(&self.json.text()).map_err(serde::ser::Error::custom)?;
+        let pod: Pod = from_json(&self.json.text()).map_err(serde::ser::Error::custom)?;
         Pod { metadata: self.metadata.to_object_meta(), ..pod }.serialize(serializer)
     }
 }

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use super::interned::{Interned, Table};
 use super::json::Bases;
 use crate::object::raw_json;
-use crate::reconcile::Object;
 use crate::reconcile::counters::{Counter, count};
+use crate::reconcile::decode::from_json;
 
 /// The key and the JSON text of an object's member.
 pub(super) type Member<'a> = (&'a [u8], &'a [u8]);
@@ -71,6 +71,7 @@ impl SharedPart {
         let mut json = Vec::with_capacity(1024);
         json.extend_from_slice(br#"{"spec":{"#);
         write_members(&mut spec.iter().copied(), SPEC, &mut json);
+
         json.extend_from_slice(br#"},"status":{"#);
         write_members(&mut status.iter().copied(), STATUS, &mut json);
         if let Some(condition) = resize_pending {
@@ -78,10 +79,11 @@ impl SharedPart {
             json.extend([b"[".as_slice(), condition, b"]"].concat());
         }
         json.extend_from_slice(b"}}");
+
         PARTS.get_or_decode(&json, |json| {
             count(Counter::SharedPartsDecoded, 1);
             // A clone has no spare capacity.
-            let pod = Arc::new(Pod::clone(&Pod::from_json(json)?));
+            let pod = Arc::new(Pod::clone(&from_json(json)?));
             Ok(Replicas { pod, bases: Bases::default() })
         })
     }

@@ -52,16 +52,20 @@ struct Index {
 
 impl Index {
     fn update(&mut self, slot: Slot, old: Option<&Erased>, new: Option<&Erased>) {
+        // Cached pods share their labels and owners, so the same allocation means the same index values.
         if let (IndexId::Owners | IndexId::Labels, Some(old), Some(new)) = (self.id, old, new)
             && std::ptr::eq(old.object_meta().rest, new.object_meta().rest)
         {
             return;
         }
+
         let values = |object: Option<&Erased>| object.map(|it| (self.values_of)(&**it));
-        let (before, after) = (values(old).unwrap_or_default(), values(new).unwrap_or_default());
+        let before = values(old).unwrap_or_default();
+        let after = values(new).unwrap_or_default();
         if before == after {
             return;
         }
+
         for value in before {
             if let Some(members) = self.members.get_mut(&value) {
                 members.remove(&slot);
@@ -107,6 +111,7 @@ pub(super) fn selector_values(namespace: &str, selector: &Selector) -> Vec<Strin
     if selector.nothing {
         return Vec::new();
     }
+
     let is_equality = |it: &&Requirement| it.operator == Operator::In && it.values.len() == 1;
     let equalities = selector.requirements.iter().filter(is_equality);
     let (keys, values): (Vec<&str>, Vec<&str>) =
@@ -173,6 +178,7 @@ impl Cache {
         if self.has_index(id) {
             return;
         }
+
         let mut index = Index { id, values_of, members: BTreeMap::new() };
         for (slot, entry) in (0..).zip(&self.slots) {
             index.update(slot, None, entry.as_ref().map(|(object, _)| object));
@@ -184,6 +190,7 @@ impl Cache {
     pub(super) fn insert(&mut self, object: Erased, at: u64) -> Option<Erased> {
         let (namespace, name) = object.object_meta().key();
         let known = self.names.get(namespace).and_then(|names| names.get(name)).copied();
+
         let slot = known.unwrap_or_else(|| {
             let slot = self.free.pop_first().unwrap_or_else(|| {
                 self.slots.push(None);
@@ -192,6 +199,7 @@ impl Cache {
             self.names.entry(namespace.into()).or_default().insert(name.into(), slot);
             slot
         });
+
         self.replace(slot, Some((object, at)))
     }
 
@@ -201,8 +209,10 @@ impl Cache {
         if names.is_empty() {
             self.names.remove(namespace);
         }
+
         let old = self.replace(slot, None);
         self.free.insert(slot);
+
         while self.slots.pop_if(|entry| entry.is_none()).is_some() {
             self.free.pop_last();
         }
@@ -256,6 +266,7 @@ impl Cache {
         if selector.nothing {
             return Vec::new();
         }
+
         let satisfying = |requirement: &Requirement| -> Vec<&Members> {
             let values = requirement.values.iter();
             let values = values.map(|value| index_value(namespace, &requirement.key, value));
@@ -264,6 +275,7 @@ impl Cache {
         let is_indexed = |it: &&Requirement| it.operator == Operator::In && !namespace.is_empty();
         let choices = selector.requirements.iter().filter(is_indexed).map(satisfying);
         let rarest = choices.min_by_key(|sets| sets.iter().map(|set| set.len()).sum::<usize>());
+
         let mut objects = match &rarest {
             Some(sets) => self.visit_members(sets),
             None => self.list(namespace),
@@ -280,6 +292,7 @@ impl Cache {
             controller_uid(metadata) == Some(uid)
                 && metadata.namespace.as_deref().unwrap_or("") == namespace
         });
+
         let mut orphans = self.select(namespace, selector);
         orphans.retain(|object| controller_uid(object.object_meta().rest).is_none());
         if !orphans.is_empty() {
@@ -298,7 +311,9 @@ impl Cache {
     ) -> Vec<Erased> {
         let Some(index) = self.index(IndexId::Selectors) else { return Vec::new() };
         let prefix = [namespace, "/"].concat();
-        let (mut objects, mut from) = (Vec::new(), prefix.clone());
+        let mut objects = Vec::new();
+        let mut from = prefix.clone();
+
         while let Some((next, _)) =
             index.range::<str, _>((Included(from.as_str()), Unbounded)).next()
             && let Some((keys, _)) = next.strip_prefix(&prefix).and_then(|it| it.split_once('='))
@@ -309,9 +324,11 @@ impl Cache {
                 let value = index_value(namespace, keys, &values.join(","));
                 objects.append(&mut self.lookup(IndexId::Selectors, &value));
             }
+
             // '>' follows '=', so this skips the other selectors with the same keys.
             from = [&prefix, keys, ">"].concat();
         }
+
         sort_by_name(&mut objects);
         objects
     }

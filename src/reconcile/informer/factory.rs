@@ -37,8 +37,13 @@ struct StartedInformers {
 impl Informers {
     /// Creates a factory whose informers read through `client` and run under `tasks`.
     pub fn new(client: SharedClient, tasks: &Tasks) -> Self {
-        let (started, members) = (Mutex::default(), MemberClients::default());
-        Self { inner: Arc::new(InformerFactory { client, tasks: tasks.clone(), started, members }) }
+        let factory = InformerFactory {
+            client,
+            tasks: tasks.clone(),
+            started: Mutex::default(),
+            members: MemberClients::default(),
+        };
+        Self { inner: Arc::new(factory) }
     }
 
     /// Returns the shared informer of a type, for all namespaces.
@@ -62,6 +67,7 @@ impl Informers {
         {
             return informer.clone();
         }
+
         let informer = start(&self.inner.tasks, self.inner.client.clone(), "", "", "");
         started.by_type.insert(TypeId::of::<T>(), Box::new(informer.clone()));
         started.by_resource.entry(T::gvr()).or_default().push(Arc::new(informer.clone()));
@@ -78,6 +84,7 @@ impl Informers {
         {
             return informer.clone();
         }
+
         let client = self.inner.client.clone();
         let informer = Informer::<T>::start(&self.inner.tasks, client, "", labels, fields);
         started.selected.insert(key, Box::new(informer.clone()));
@@ -102,12 +109,5 @@ impl Informers {
     /// The client that the informers list and watch with.
     pub fn client(&self) -> SharedClient {
         self.inner.client.clone()
-    }
-}
-
-impl Informers {
-    #[doc(hidden)]
-    pub fn following(&self, gvr: &Gvr) -> Option<Arc<dyn CacheSync>> {
-        self.for_resource(gvr)
     }
 }

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use self::cache::{Cache, Erased, IndexId};
 pub use self::factory::Informers;
 use super::counters::{Counter, count};
-use super::encoded::without_managed_fields;
+use super::decode::without_managed_fields;
 use super::reflector::{self, Scope, Sink, work_on_objects};
 use super::{CachedPod, Encoded, MetadataRef, Object, ObjectKey};
 use crate::client::{SharedClient, Target};
@@ -169,6 +169,7 @@ fn decoder<T: Object>() -> Decoder<T> {
         // a typical Ingress a third smaller.
         Ok(T::clone(&object))
     };
+
     let special = |decoder: &dyn Any| decoder.downcast_ref::<Decoder<T>>().copied();
     special(&for_pods).or(special(&for_slices)).or(special(&for_endpoints)).unwrap_or(whole)
 }
@@ -311,6 +312,7 @@ impl<T: Object> Informer<T> {
     fn add_subscriber(&self, callback: Callback<T>, replays: bool) -> Subscription {
         let id = self.inner.next_subscriber.fetch_add(1, Ordering::Relaxed);
         let mut callback = Some(callback);
+
         // Even without a replay, the lock may be held for another subscriber's.
         work_on_objects(self.len(), &mut || {
             let Some(callback) = callback.take() else { return };
@@ -320,6 +322,7 @@ impl<T: Object> Informer<T> {
             }
             subscribers.insert(id, callback);
         });
+
         let inner = self.inner.clone();
         let end = Box::new(move || {
             inner.subscribers.write().remove(&id);
@@ -337,12 +340,15 @@ impl<T: Object> Informer<T> {
     pub(crate) fn replace_entries(&self, entries: Vec<CacheEntry<T>>, progress: Progress) {
         let entries: BTreeMap<_, _> =
             entries.into_iter().map(|entry| (entry.object.key(), entry)).collect();
+
+        // Handlers read the cache, so they are notified only after the lock is released.
         let mut changes = Vec::new();
         {
             let mut contents = self.inner.contents.write();
             for key in contents.keys().into_iter().filter(|key| !entries.contains_key(key)) {
                 changes.push((contents.remove(&key.namespace, &key.name).and_then(typed), None));
             }
+
             for (key, CacheEntry { object, at }) in entries {
                 let known = contents.get(&key.namespace, &key.name).and_then(typed_entry::<T>);
                 if known.is_none_or(|known| !Arc::ptr_eq(&known.object, &object)) {
@@ -351,9 +357,11 @@ impl<T: Object> Informer<T> {
                 }
             }
         }
+
         for (old, new) in changes {
             self.notify(old.as_ref(), new.as_ref());
         }
+
         self.inner.progress.send_replace(progress);
     }
 
@@ -395,25 +403,30 @@ impl<T: Object> Informer<T> {
 impl<T: Object> Sink for Informer<T> {
     fn replace(&self, mut items: Vec<Bytes>, revision: u64) {
         let mut missing: BTreeSet<ObjectKey> = self.keys().into_iter().collect();
+
         self.stage(&mut items);
         let objects = std::mem::take(&mut *self.inner.staged.lock());
         for object in objects {
             if !missing.is_empty() {
                 missing.remove(&object.key());
             }
+
             let old = self.store(&object, revision);
             let unchanged = old.as_ref().is_some_and(|old| {
-                let (old, new) = (MetadataRef::of(&**old), MetadataRef::of(&*object));
+                let old = MetadataRef::of(&**old);
+                let new = MetadataRef::of(&*object);
                 old.uid == new.uid && old.resource_version == new.resource_version
             });
             if !unchanged {
                 self.notify(old.as_ref(), Some(&object));
             }
         }
+
         for key in missing {
             let old = self.inner.contents.write().remove(&key.namespace, &key.name);
             self.notify(old.and_then(typed).as_ref(), None);
         }
+
         self.inner.progress.send_replace(Progress { synced: true, revision });
     }
 
@@ -483,39 +496,3 @@ impl<T: Object> CacheSync for Informer<T> {
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use self::{CacheEntry as Seen, CacheSync as Followed, InformerEvent as Notice};
-
-impl<'a, T> InformerEvent<'a, T> {
-    #[doc(hidden)]
-    pub fn both(&self) -> impl Iterator<Item = &'a Arc<T>> {
-        self.old_and_new()
-    }
-}
-
-impl Subscription {
-    #[doc(hidden)]
-    pub fn ending(end: impl FnOnce() + Send + Sync + 'static) -> Self {
-        Self::on_drop(end)
-    }
-}
-
-impl<T: Object> Informer<T> {
-    #[doc(hidden)]
-    pub fn at(&self, key: &ObjectKey) -> Option<Arc<T>> {
-        self.get_by_key(key)
-    }
-
-    #[doc(hidden)]
-    pub fn seen_at(&self, key: &ObjectKey) -> Option<CacheEntry<T>> {
-        self.entry(key)
-    }
-
-    #[doc(hidden)]
-    pub fn seen(&self) -> Vec<CacheEntry<T>> {
-        self.entries()
-    }
-
-    #[doc(hidden)]
-    pub fn by(&self, index: &'static IndexBy<T>, value: &str) -> Vec<Arc<T>> {
-        self.by_index(index, value)
-    }
-}

@@ -92,6 +92,7 @@ impl<T: Object> Informer<T> {
         self.ensure_index(IndexId::Selectors, &|| {
             erase(move |object: &T| selector_values(object.namespace(), &selector_of(object)))
         });
+
         let candidates = self.inner.contents.read().selector_candidates(namespace, labels);
         let mut objects: Vec<Arc<T>> = typed_list(candidates);
         objects.retain(|object| selector_of(object).matches_labels(labels));

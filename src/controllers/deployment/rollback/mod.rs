@@ -12,13 +12,13 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, ReplicaSet};
 use serde_json::{Value, json};
 
 use super::progress;
-use super::sets::{self, DESIRED_REPLICAS, available, size};
+use super::sets::{self, available, size};
 use crate::client::PatchKind;
 use crate::controllers::common::duration;
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
+use crate::object::well_known::annotation::{CHANGE_CAUSE, DESIRED_REPLICAS, REVISION};
 use crate::reconcile::{Change, EventType, Object};
 
-const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 /// How long the status shows a failure before the rollback, so that clients that poll see it too.
 const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(3);
 /// The longest time for which a new leader postpones rollbacks. The deadline may have passed only because no
@@ -33,6 +33,12 @@ pub(super) struct Rollback {
     pub(super) event: Option<Change>,
     /// The time until a rollback is due.
     pub(super) due_in: Option<Duration>,
+}
+
+impl Rollback {
+    fn only(write: Change) -> Self {
+        Self { write: Some(write), ..Self::default() }
+    }
 }
 
 pub(super) fn is_enabled(deployment: &Deployment) -> bool {
@@ -51,36 +57,42 @@ pub(super) fn plan(
     started: Timestamp,
     now: Timestamp,
 ) -> Rollback {
-    let only = |write| Rollback { write: Some(write), ..Rollback::default() };
     let is_marked = deployment.annotation(ROLLED_BACK).is_some();
     if deployment.is_deleting() || !(is_enabled(deployment) || is_marked) {
         return Rollback::default();
     }
+
     let all = || owned.iter().map(|set| &**set);
     let completed = all().filter(|set| completed_revision(set) > 0 && !set.is_deleting());
     let target = completed.max_by_key(|set| completed_revision(set));
     let is_at_target = target.is_some_and(|set| sets::has_template(set, deployment));
+
+    // The template has changed since the rollback, so the mark no longer describes it.
     if is_marked && !is_at_target {
         let patch = json!({"metadata": {"annotations": {ROLLED_BACK: null}}});
-        return only(Change::merge_exact(deployment, patch));
+        return Rollback::only(Change::merge_exact(deployment, patch));
     }
+
     if !is_enabled(deployment) {
         return Rollback::default();
     }
+
     let is_unrecorded = |set: &&ReplicaSet| completed_revision(set) < sets::revision(set);
     if let Some(set) = all().filter(is_unrecorded).find(|set| has_completed(deployment, set, owned))
     {
         let mut changed = set.clone();
         let annotations = changed.metadata.annotations.get_or_insert_default();
         annotations.insert(COMPLETED_REVISION.to_owned(), sets::revision(set).to_string());
-        return only(Change::update(&changed));
+        return Rollback::only(Change::update(&changed));
     }
+
     let newest = sets::newest(deployment, owned);
     let Some(failed_at) = failure_time(deployment, newest) else { return Rollback::default() };
     let shown_until = failed_at + FAILURE_SHOWN_FOR;
     let warning = |reason: &str, message: &str| {
         Some(Change::event(deployment, EventType::Warning, reason, message))
     };
+
     let Some(target) = target.filter(|_| !is_at_target) else {
         let message = match is_at_target {
             true => "The rollout failed, and its revision is the last one that completed.",
@@ -90,12 +102,14 @@ pub(super) fn plan(
         let event = warning("RollbackImpossible", message).filter(|_| now < shown_until);
         return Rollback { event, ..Rollback::default() };
     };
+
     let deadline = duration::from_seconds(progress::deadline(deployment).unwrap_or(0));
     let due = shown_until.max(started + deadline.min(STARTUP_GRACE_MAX));
     if now < due {
         let due_in = Some(due.duration_since(now).unsigned_abs());
         return Rollback { due_in, ..Rollback::default() };
     }
+
     let message = format!(
         "{} made no progress for {}s and was rolled back to revision {}.",
         newest.map_or("The rollout".to_owned(), |set| format!("Revision {}", sets::revision(set))),
@@ -129,6 +143,7 @@ fn has_completed(deployment: &Deployment, set: &ReplicaSet, owned: &[Arc<Replica
     if is_propagated(deployment) {
         return has_completed_everywhere(deployment, set, owned);
     }
+
     let has_all_replicas = sets::parse_integer_annotation(set, DESIRED_REPLICAS) == Some(size(set))
         && available(set) >= size(set)
         && owned.iter().all(|other| other.uid() == set.uid() || size(other) == 0);
@@ -147,9 +162,10 @@ fn has_completed_everywhere(
         status.observed_generation >= deployment.metadata.generation
     } else {
         // The update that enabled rollback has also changed the template.
-        set.annotation(sets::REVISION) == deployment.annotation(sets::REVISION)
+        set.annotation(REVISION) == deployment.annotation(REVISION)
             && owned.iter().all(|set| completed_revision(set) == 0)
     };
+
     is_described
         && status.replicas > Some(0)
         && [status.updated_replicas, status.available_replicas] == [status.replicas; 2]
@@ -166,22 +182,25 @@ fn failure_time(deployment: &Deployment, newest: Option<&ReplicaSet>) -> Option<
     Some(progressing(deployment, "ProgressDeadlineExceeded", newest)?.last_update_time.as_ref()?.0)
 }
 
-/// Restores the template and the change cause of `target`. It is a patch, because the executor stores only
-/// the status and annotations of an update to a propagated Deployment.
+/// Restores the template and the change cause of `target`. It is a patch, because an update of a propagated
+/// Deployment stores only its status and annotations.
 fn restore(deployment: &Deployment, target: &ReplicaSet, message: &str) -> Change {
     let template = target.spec.as_ref().and_then(|spec| spec.template.as_ref());
     let add = |path: &str, value: Value| json!({"op": "add", "path": path, "value": value});
     let annotation = |key: &str| format!("/metadata/annotations/{}", key.replace('/', "~1"));
+
     let mut operations = vec![
         add("/metadata/resourceVersion", json!(deployment.metadata.resource_version)),
         add("/spec/template", json!(template.map(sets::template_without_hash_label))),
         add(&annotation(ROLLED_BACK), message.into()),
     ];
+
     if let Some(cause) = target.annotation(CHANGE_CAUSE) {
         operations.push(add(&annotation(CHANGE_CAUSE), cause.into()));
     } else if deployment.annotation(CHANGE_CAUSE).is_some() {
         operations.push(json!({"op": "remove", "path": annotation(CHANGE_CAUSE)}));
     }
+
     Change::Patch { target: deployment.target(), kind: PatchKind::Json, body: operations.into() }
 }
 

@@ -115,7 +115,7 @@ impl World {
             );
             plan.steps.into_iter().for_each(|step| self.apply(step.change));
             if let Some(revision) = plan.revision {
-                self.edit(&["metadata", "annotations", sets::REVISION], json!(revision));
+                self.edit(&["metadata", "annotations", REVISION], json!(revision));
             }
             if plan.status.is_some() {
                 self.writes += 1;

@@ -1,0 +1,20 @@
+//! The released entry points, which have no options: every controller is enabled.
+
+use super::{
+    ControllerContext, DEFAULT_NODE_PREFIX_LENGTH, Entry, OptionalControllers, controller_entries,
+    run_enabled,
+};
+use crate::stdx::tasks::Tasks;
+
+const ALL_ENABLED: OptionalControllers =
+    OptionalControllers { local_storage: true, load_balancer: true, network_policy: true };
+
+/// Builds all controllers. Their background tasks run under `tasks`.
+pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
+    controller_entries(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks)
+}
+
+/// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
+pub fn run(context: &ControllerContext, tasks: &Tasks) {
+    run_enabled(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks);
+}
