@@ -10,16 +10,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::pods::{is_ready, is_terminal};
 use crate::model::service_budget;
 use crate::object::selector::Selector;
-use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, EventType, Object, ObjectKey};
-
-/// The label on the Endpoints and slices of a headless Service.
-pub const HEADLESS: &str = label::HEADLESS_SERVICE;
-/// The annotation with the time of the Pod or Service change that triggered an endpoints update.
-pub const TRIGGER_TIME: &str = annotation::LAST_CHANGE_TRIGGER_TIME;
 
 /// The Service's selector, or `None` if its endpoints are user-managed or it is an ExternalName.
 pub fn selector(service: &Service) -> Option<Selector> {
