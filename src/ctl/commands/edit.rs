@@ -225,7 +225,7 @@ async fn open_editor(path: &std::path::Path) -> anyhow::Result<()> {
 
 /// Computes the JSON merge patch from `old` to `new`, or `None` if they are equal.
 fn create_merge_patch(old: &Value, new: &Value) -> Option<Value> {
-    let (Value::Object(before), Value::Object(after)) = (old, new) else {
+    let Some((before, after)) = old.as_object().zip(new.as_object()) else {
         return (old != new).then(|| new.clone());
     };
 

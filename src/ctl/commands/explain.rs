@@ -175,7 +175,9 @@ impl<'d> SchemaRenderer<'d> {
         }
 
         let all = schema.get("allOf").and_then(Value::as_array);
-        if let (Some([only]), None) = (all.map(Vec::as_slice), schema.get("properties")) {
+        if let Some([only]) = all.map(Vec::as_slice)
+            && schema.get("properties").is_none()
+        {
             return self.schema_type_name(only);
         }
 

@@ -8,6 +8,7 @@ use super::variables::{Lookup, Shared};
 use crate::stdx::text;
 use anyhow::{Result, anyhow, bail};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -85,15 +86,16 @@ impl Reader {
 
     /// `origin` is the place that names the file, with a separator, or empty.
     fn read(&self, path: &Path, origin: &str) -> Result<String> {
-        let failed = |error: String| anyhow!("{origin}cannot read {}: {error}", self.name(path));
+        let failed =
+            |error: &dyn Display| anyhow!("{origin}cannot read {}: {error}", self.name(path));
         let bytes = match path == Path::new("-") {
             true => read_bounded(&mut io::stdin(), FILE_BYTES_MAX),
             false => read_file(path, FILE_BYTES_MAX),
         };
 
         let text = bytes.and_then(|bytes| text::read_utf8_or_utf16(bytes.as_slice()));
-        let text = text.map_err(|error| failed(error.to_string()))?;
-        self.shared.budget.spend(OPEN_BYTES + text.len()).map_err(failed)?;
+        let text = text.map_err(|error| failed(&error))?;
+        self.shared.budget.spend(OPEN_BYTES + text.len()).map_err(|error| failed(&error))?;
         Ok(text)
     }
 
@@ -217,10 +219,8 @@ impl Reader {
         bases: &mut BTreeMap<PathBuf, Node>,
         scope: Scope,
     ) -> Result<()> {
-        let (Some(extends), Some((own_file, own_name))) = (service.take("extends"), chain.last())
-        else {
-            return Ok(());
-        };
+        let Some(extends) = service.take("extends") else { return Ok(()) };
+        let Some((own_file, own_name)) = chain.last() else { return Ok(()) };
 
         let origin = format!("{}: ", extends.at.describe(&format!("services.{own_name}.extends")));
         let Some(name) = extends.text_of("service") else { bail!("{origin}`service` is missing") };

@@ -1,5 +1,6 @@
 //! Short forms and units: from one string to the long form.
 
+use super::error::FormError;
 use crate::stdx::duration::split_while;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -18,7 +19,7 @@ pub(super) fn bytes(text: &str) -> Option<u64> {
 
 /// Splits a command line into words, without running or expanding anything. As in Docker, the
 /// command ends at an operator of the shell, which is returned too.
-pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), String> {
+pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), FormError> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut operator = None;
@@ -30,7 +31,7 @@ pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), String> {
     while let Some(letter) = letters.next() {
         match (letter, quote) {
             ('\\', None | Some('"')) => {
-                let escaped = letters.next().ok_or("the command ends with a backslash")?;
+                let escaped = letters.next().ok_or(FormError::TrailingBackslash)?;
                 word.get_or_insert_default().push(match escaped {
                     'n' => '\n',
                     't' => '\t',
@@ -63,37 +64,37 @@ pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), String> {
     }
 
     if let Some(open) = quote.or(substitution) {
-        return Err(format!("the command lacks a closing {open}"));
+        return Err(FormError::Unclosed(open));
     }
     words.extend(word);
     Ok((words, operator))
 }
 
 /// `80` or `8000-8010`.
-pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+pub(super) fn port_range(text: &str) -> Result<RangeInclusive<u16>, FormError> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse(), last.parse()) {
         (Ok(first), Ok(last)) if 0 < first && first <= last => Ok(first..=last),
-        _ => Err(format!("`{text}` is not a port from 1 to 65535, or a range such as 8000-8010")),
+        _ => Err(FormError::InvalidPort(text.to_owned())),
     }
 }
 
-fn split_protocol(text: &str) -> Result<(&str, String), String> {
+fn split_protocol(text: &str) -> Result<(&str, String), FormError> {
     let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     match protocol.to_ascii_lowercase() {
         known if matches!(known.as_str(), "tcp" | "udp" | "sctp") => Ok((rest, known)),
-        _ => Err(format!("the protocol is `{protocol}`: use tcp, udp or sctp")),
+        _ => Err(FormError::UnknownProtocol(protocol.to_owned())),
     }
 }
 
 /// An address, which may be in brackets.
-pub(super) fn address(text: &str) -> Result<&str, String> {
+pub(super) fn address(text: &str) -> Result<&str, FormError> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    bare.parse::<IpAddr>().map(|_| bare).map_err(|_| format!("`{text}` is not an IP address"))
+    bare.parse::<IpAddr>().map(|_| bare).map_err(|_| FormError::InvalidAddress(text.to_owned()))
 }
 
 /// `[[IP:]HOST:]CONTAINER[/PROTOCOL]`, to a list with one entry per container port.
-pub(super) fn ports(text: &str) -> Result<Value, String> {
+pub(super) fn ports(text: &str) -> Result<Value, FormError> {
     let (rest, protocol) = split_protocol(text)?;
     let mut parts = rest.rsplitn(3, ':');
     let targets = port_range(parts.next().unwrap_or_default())?;
@@ -101,7 +102,7 @@ pub(super) fn ports(text: &str) -> Result<Value, String> {
     let range = published.map(port_range).transpose()?;
     let host_ip = parts.next().filter(|part| !part.is_empty());
     if targets.len() > 1 && range.as_ref().is_some_and(|range| range.len() != targets.len()) {
-        return Err("the ranges of host ports and container ports differ in length".to_owned());
+        return Err(FormError::UnequalRanges);
     }
 
     let entry = |target: u16| {
@@ -117,7 +118,7 @@ pub(super) fn ports(text: &str) -> Result<Value, String> {
 }
 
 /// `PORT[-PORT][/PROTOCOL]`, to a list of single ports.
-pub(super) fn expose(text: &str) -> Result<Value, String> {
+pub(super) fn expose(text: &str) -> Result<Value, FormError> {
     let (range, protocol) = split_protocol(text)?;
     let suffix = if protocol == "tcp" { String::new() } else { format!("/{protocol}") };
     Ok(port_range(range)?.map(|port| format!("{port}{suffix}")).collect())
@@ -127,21 +128,21 @@ pub(super) const PROPAGATIONS: &[&str] =
     &["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
 /// Fails for `C:\data` and `.\data`, which would otherwise be taken for odd names.
-pub(super) fn refuse_windows_path(path: &str) -> Result<(), String> {
+pub(super) fn refuse_windows_path(path: &str) -> Result<(), FormError> {
     let drive =
         matches!(path.as_bytes(), [letter, b':', b'\\', ..] if letter.is_ascii_alphabetic());
     if drive || [".\\", "..\\", "\\\\"].iter().any(|start| path.starts_with(start)) {
-        return Err(format!("`{path}` is a Windows path: write it with / and without a drive"));
+        return Err(FormError::WindowsPath(path.to_owned()));
     }
     Ok(())
 }
 
 /// `[SOURCE:]TARGET[:OPTIONS]`.
-pub(super) fn mount(text: &str) -> Result<Value, String> {
+pub(super) fn mount(text: &str) -> Result<Value, FormError> {
     refuse_windows_path(text)?;
     let parts: Vec<&str> = text.split(':').collect();
     if parts.len() > 3 || parts.contains(&"") {
-        return Err(format!("`{text}` is not [SOURCE:]TARGET[:OPTIONS]"));
+        return Err(FormError::InvalidMount(text.to_owned()));
     }
     let [source, target, options @ ..] = parts.as_slice() else {
         return Ok(json!({"type": "volume", "target": text}));
@@ -161,16 +162,14 @@ pub(super) fn mount(text: &str) -> Result<Value, String> {
             "z" | "Z" => mount["bind"]["selinux"] = option.into(),
             "cached" | "delegated" | "consistent" => mount["consistency"] = option.into(),
             _ if PROPAGATIONS.contains(&option) => mount["bind"]["propagation"] = option.into(),
-            _ => {
-                return Err(format!("unknown option `{option}`: use ro, rw, nocopy, z or rshared"));
-            }
+            _ => return Err(FormError::UnknownMountOption(option.to_owned())),
         }
     }
     Ok(mount)
 }
 
 /// `HOST=ADDRESS` or `HOST:ADDRESS`.
-pub(super) fn host(text: &str) -> Result<(&str, &str), String> {
+pub(super) fn host(text: &str) -> Result<(&str, &str), FormError> {
     let pair = text.split_once('=').or_else(|| text.split_once(':'));
-    pair.ok_or_else(|| format!("`{text}` is not HOST=ADDRESS"))
+    pair.ok_or_else(|| FormError::InvalidHost(text.to_owned()))
 }

@@ -9,8 +9,10 @@
 //! | `merge`, `files` | several files, `extends` and `include` |
 //! | `resolve` | profiles, defaults and references |
 //! | `support` | warnings and refusals |
+//! | `error` | what can be wrong with a value |
 //! | `model` | the result |
 
+mod error;
 mod files;
 mod forms;
 mod merge;

@@ -1,5 +1,6 @@
 //! Checks one document against the schema and rewrites it to the long forms.
 
+use super::error::ValueError;
 use super::model::Pairs;
 use super::schema::{PROJECT, Shape};
 use super::source::{Content, Node, Tag, join};
@@ -22,11 +23,11 @@ pub(super) struct Scope<'a> {
 }
 
 impl Scope<'_> {
-    fn resolve(&self, path: &str) -> Result<Value, String> {
+    fn resolve(&self, path: &str) -> Result<Value, ValueError> {
         forms::refuse_windows_path(path)?;
         let full = match path.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => {
-                let home = self.environment.get("HOME").ok_or("`~` needs the variable HOME")?;
+                let home = self.environment.get("HOME").ok_or(ValueError::NoHome)?;
                 PathBuf::from(format!("{home}{rest}"))
             }
             _ => self.directory.join(path),
@@ -85,11 +86,11 @@ impl Normalizer<'_> {
             && self.errors.len() < ERRORS_MAX
             && let Err(error) = self.convert(node, shape, path)
         {
-            self.errors.push(node.error(path, &error).to_string());
+            self.errors.push(format!("{}: {error}", node.at.describe(path)));
         }
     }
 
-    fn convert(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
+    fn convert(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), ValueError> {
         if matches!(shape, Shape::Command | Shape::Words) {
             node.tag = Tag::Override;
         }
@@ -134,8 +135,9 @@ impl Normalizer<'_> {
         node: &mut Node,
         fields: &[(&str, Shape)],
         path: &str,
-    ) -> Result<(), String> {
-        let map = node.map_mut().ok_or("expected a mapping, with lines such as `key: value`")?;
+    ) -> Result<(), ValueError> {
+        let expected = "a mapping, with lines such as `key: value`";
+        let map = node.map_mut().ok_or(ValueError::WrongShape { expected })?;
         map.retain(|key, _| !key.starts_with("x-"));
 
         for (key, value) in map {
@@ -185,13 +187,12 @@ impl Normalizer<'_> {
         node.tag = Tag::Override;
     }
 
-    fn map(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
-        for (name, value) in node.map_mut().ok_or("expected a mapping from names to settings")? {
+    fn map(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), ValueError> {
+        let expected = "a mapping from names to settings";
+        for (name, value) in node.map_mut().ok_or(ValueError::WrongShape { expected })? {
             let valid = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
             if name.is_empty() || !name.chars().all(valid) {
-                return Err(format!(
-                    "`{name}` is not a name: use letters, digits, `.`, `_` and `-`"
-                ));
+                return Err(ValueError::InvalidName(name.clone()));
             }
 
             if value.is_null() && value.tag != Tag::Reset {
@@ -202,9 +203,11 @@ impl Normalizer<'_> {
         Ok(())
     }
 
-    fn list(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), String> {
+    fn list(&mut self, node: &mut Node, shape: &Shape, path: &str) -> Result<(), ValueError> {
         let Content::List(items) = &mut node.content else {
-            return Err("expected a list, with lines such as `- value`".to_owned());
+            return Err(ValueError::WrongShape {
+                expected: "a list, with lines such as `- value`",
+            });
         };
 
         let mut long = Vec::new();
@@ -234,10 +237,10 @@ impl Normalizer<'_> {
         &self,
         item: Node,
         shape: &'s Shape,
-    ) -> Result<(Vec<Node>, &'s Shape), String> {
+    ) -> Result<(Vec<Node>, &'s Shape), ValueError> {
         match (shape, item.text()) {
             _ if item.tag == Tag::Reset => Ok((Vec::new(), shape)),
-            _ if item.is_null() => Err("the item is empty".to_owned()),
+            _ if item.is_null() => Err(ValueError::EmptyItem),
             (Shape::Short(expand, long), Some(text)) => {
                 let expanded = Node::new(expand(&text)?, &item.at);
                 self.shared.budget.spend(expanded.bytes())?;
@@ -250,7 +253,7 @@ impl Normalizer<'_> {
         }
     }
 
-    fn words(&mut self, node: &mut Node, path: &str) -> Result<(), String> {
+    fn words(&mut self, node: &mut Node, path: &str) -> Result<(), ValueError> {
         if let Some(line) = node.text() {
             let (words, operator) = forms::words(&line)?;
             if let Some(operator) = operator {
@@ -263,24 +266,24 @@ impl Normalizer<'_> {
         }
 
         let Content::List(words) = &mut node.content else {
-            return Err("expected a command line or a list of words".to_owned());
+            return Err(ValueError::WrongShape { expected: "a command line or a list of words" });
         };
         for word in words {
-            word.content = Content::Scalar(word.text().ok_or(QUOTE)?.into());
+            word.content = Content::Scalar(word.text().ok_or(ValueError::NotText)?.into());
         }
         Ok(())
     }
 }
 
-const QUOTE: &str = "expected text: put quotes around a value that is empty or contains `: `";
-
-fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, String> {
-    let text = node.text().ok_or("expected a single value, not a list or a mapping")?;
-    let expected = |what: &str| format!("expected {what}, not `{text}`");
+fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, ValueError> {
+    let Some(text) = node.text() else {
+        return Err(ValueError::WrongShape { expected: "a single value, not a list or a mapping" });
+    };
+    let expected = |expected| ValueError::WrongScalar { expected, found: text.clone() };
 
     Ok(Content::Scalar(match shape {
-        Shape::OneOf(values) if !values.contains(&text.as_str()) => {
-            return Err(expected(&format!("one of {}", values.join(", "))));
+        Shape::OneOf(choices) if !choices.contains(&text.as_str()) => {
+            return Err(ValueError::UnknownChoice { choices, found: text });
         }
         Shape::Flag => match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => true.into(),
@@ -318,15 +321,16 @@ fn scalar(node: &Node, shape: &Shape, scope: &Scope) -> Result<Content, String> 
 /// Turns a list into a mapping, with an entry for each item. Anything else stays.
 fn list_to_map(
     node: &mut Node,
-    split: &dyn Fn(&str) -> Result<(String, Value), String>,
-) -> Result<(), String> {
+    split: &dyn Fn(&str) -> Result<(String, Value), ValueError>,
+) -> Result<(), ValueError> {
     let Content::List(items) = &node.content else { return Ok(()) };
 
     let mut map = BTreeMap::<String, Node>::new();
     for item in items {
         let Some(text) = item.text() else {
             node.at = item.at.clone();
-            return Err("expected text: write `- KEY=VALUE`, in quotes if it contains `: `".into());
+            let expected = "text: write `- KEY=VALUE`, in quotes if it contains `: `";
+            return Err(ValueError::WrongShape { expected });
         };
 
         let (key, value) = split(&text)?;
@@ -340,7 +344,7 @@ fn list_to_map(
     Ok(())
 }
 
-fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), String> {
+fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), ValueError> {
     list_to_map(node, &|text| {
         Ok(match text.split_once('=') {
             Some((key, value)) => (key.to_owned(), value.into()),
@@ -348,13 +352,14 @@ fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), String> {
         })
     })?;
 
-    for (key, value) in node.map_mut().ok_or("expected a mapping or a list of KEY=VALUE")? {
+    let expected = "a mapping or a list of KEY=VALUE";
+    for (key, value) in node.map_mut().ok_or(ValueError::WrongShape { expected })? {
         let text = match (&value.content, environment) {
-            _ if key.is_empty() => return Err("a name is empty".to_owned()),
+            _ if key.is_empty() => return Err(ValueError::EmptyName),
             _ if value.tag == Tag::Reset => continue,
             (Content::Null, Some(environment)) => environment.get(key).cloned(),
             (Content::Null, None) => Some(String::new()),
-            _ => Some(value.text().ok_or_else(|| format!("put quotes around the value of {key}"))?),
+            _ => Some(value.text().ok_or_else(|| ValueError::UnquotedValue { key: key.clone() })?),
         };
         // A variable without a value also hides that of an earlier file.
         *value = Node { tag: Tag::Override, ..Node::new(text.into(), &value.at) };
@@ -362,12 +367,14 @@ fn pairs(node: &mut Node, environment: Option<&Pairs>) -> Result<(), String> {
     Ok(())
 }
 
-fn hosts(node: &mut Node) -> Result<(), String> {
+fn hosts(node: &mut Node) -> Result<(), ValueError> {
     list_to_map(node, &|text| {
         let (host, addresses) = forms::host(text)?;
         Ok((host.to_owned(), addresses.split(',').collect()))
     })?;
-    for value in node.map_mut().ok_or("expected a list of HOST=ADDRESS")?.values_mut() {
+
+    let expected = "a list of HOST=ADDRESS";
+    for value in node.map_mut().ok_or(ValueError::WrongShape { expected })?.values_mut() {
         let texts = match &value.content {
             Content::Null => continue,
             Content::List(items) => items.iter().map(Node::text).collect(),
@@ -376,7 +383,7 @@ fn hosts(node: &mut Node) -> Result<(), String> {
 
         let mut addresses = Vec::new();
         for text in texts {
-            addresses.push(match text.ok_or(QUOTE)?.as_str() {
+            addresses.push(match text.ok_or(ValueError::NotText)?.as_str() {
                 "host-gateway" => json!("host-gateway"),
                 other => forms::address(other)?.into(),
             });
@@ -386,11 +393,11 @@ fn hosts(node: &mut Node) -> Result<(), String> {
     Ok(())
 }
 
-fn required(node: &Node, key: &str) -> Result<String, String> {
-    node.text_of(key).filter(|text| !text.is_empty()).ok_or_else(|| format!("`{key}` is missing"))
+fn required(node: &Node, key: &'static str) -> Result<String, ValueError> {
+    node.text_of(key).filter(|text| !text.is_empty()).ok_or(ValueError::MissingKey(key))
 }
 
-pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     forms::port_range(&required(node, "target")?)?;
     match node.text_of("published").as_deref() {
         None | Some("" | "0") => drop(node.take("published")),
@@ -405,10 +412,10 @@ pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), String> {
+pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
     let target = required(node, "target")?;
     if !target.starts_with('/') {
-        return Err(format!("the path in the container must be absolute, not `{target}`"));
+        return Err(ValueError::RelativeTarget(target));
     }
     node.set("target", clean(Path::new(&target)).to_string_lossy().into());
 
@@ -421,27 +428,27 @@ pub(super) fn mount(node: &mut Node, scope: &Scope) -> Result<(), String> {
         "image" => drop(required(node, "source")?),
         "volume" if required(node, "source").is_err() => drop(node.take("source")),
         "volume" | "tmpfs" => {}
-        other => return Err(format!("a pod cannot mount `{other}`: use volume, bind or tmpfs")),
+        other => return Err(ValueError::UnsupportedMount(other.to_owned())),
     }
     Ok(())
 }
 
-fn file_mount(node: &mut Node, directory: &str) -> Result<(), String> {
+fn file_mount(node: &mut Node, directory: &str) -> Result<(), ValueError> {
     let source = required(node, "source")?;
     let target = Path::new(directory).join(required(node, "target").unwrap_or(source));
     node.set("target", clean(&target).to_string_lossy().into());
     Ok(())
 }
 
-pub(super) fn secret(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn secret(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     file_mount(node, "/run/secrets")
 }
 
-pub(super) fn config(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn config(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     file_mount(node, "/")
 }
 
-pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), String> {
+pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
     let remote = |context: &str| {
         context.contains("://") || ["git@", "github.com/"].iter().any(|s| context.starts_with(s))
     };
@@ -451,40 +458,44 @@ pub(super) fn build(node: &mut Node, scope: &Scope) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), String> {
+pub(super) fn data(node: &mut Node, scope: &Scope) -> Result<(), ValueError> {
     if let Some(variable) = node.text_of("environment") {
         node.set("x-content", scope.environment.get(&variable).cloned().into());
     }
     Ok(())
 }
 
-pub(super) fn restart(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn restart(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     let text = node.text().unwrap_or_default();
     match text.split_once(':').unwrap_or((&text, "0")) {
         ("false", "0") => node.content = Content::Scalar("no".into()),
         ("no" | "always" | "unless-stopped", "0") => {}
         ("on-failure", attempts) if attempts.parse::<u32>().is_ok() => {}
         _ => {
-            return Err(format!("expected no, always, on-failure or unless-stopped, not `{text}`"));
+            let expected = "no, always, on-failure or unless-stopped";
+            return Err(ValueError::WrongScalar { expected, found: text });
         }
     }
     Ok(())
 }
 
-pub(super) fn pull_policy(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn pull_policy(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     match node.text().unwrap_or_default().as_str() {
         "always" | "never" | "missing" | "if_not_present" | "build" => Ok(()),
         "refresh" | "daily" | "weekly" => Ok(()),
         other if other.starts_with("every_") => Ok(()),
-        other => Err(format!("expected always, never, missing or build, not `{other}`")),
+        other => Err(ValueError::WrongScalar {
+            expected: "always, never, missing or build",
+            found: other.to_owned(),
+        }),
     }
 }
 
-pub(super) fn test(node: &mut Node, _: &Scope) -> Result<(), String> {
+pub(super) fn test(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     let Content::List(words) = &node.content else { return Ok(()) };
     match words.first().and_then(Node::text).as_deref() {
         None | Some("NONE") => Ok(()),
         Some("CMD" | "CMD-SHELL") if words.len() > 1 => Ok(()),
-        _ => Err("start the list with CMD or CMD-SHELL and a command, or with NONE".to_owned()),
+        _ => Err(ValueError::InvalidHealthTest),
     }
 }

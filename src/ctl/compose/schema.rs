@@ -1,6 +1,7 @@
 //! Every key of the Compose specification: its type, its short form, and whether it has an effect.
 
 use self::Shape::*;
+use super::error::{FormError, ValueError};
 use super::forms;
 use super::normalize::{self, Scope};
 use super::source::Node;
@@ -35,9 +36,9 @@ pub(super) enum Shape {
     /// A mapping, or a list of its keys, which then have these fields.
     Names(&'static Shape, &'static [(&'static str, &'static str)]),
     /// The function turns a scalar into the shape. An item of a list may become several.
-    Short(fn(&str) -> Result<Value, String>, &'static Shape),
+    Short(fn(&str) -> Result<Value, FormError>, &'static Shape),
     /// The function checks and completes the value.
-    Then(&'static Shape, fn(&mut Node, &Scope) -> Result<(), String>),
+    Then(&'static Shape, fn(&mut Node, &Scope) -> Result<(), ValueError>),
     /// Has no effect in a cluster, for this reason.
     Warn(&'static str),
     /// The service would not work as intended without it.
@@ -171,11 +172,11 @@ const SERVICE: Shape = Fields(&[
     ("working_dir", Text),
 ]);
 
-fn one_unless_empty(text: &str) -> Result<Value, String> {
+fn one_unless_empty(text: &str) -> Result<Value, FormError> {
     Ok(if text.is_empty() { json!([]) } else { json!([text]) })
 }
 
-fn source(name: &str) -> Result<Value, String> {
+fn source(name: &str) -> Result<Value, FormError> {
     Ok(json!({"source": name}))
 }
 

@@ -15,6 +15,14 @@ use std::time::Duration;
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
 const NODE_BYTES: usize = 128;
 
+/// The project has spent its [`Budget`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the project expands to more than {} MiB: use fewer aliases, includes or ports",
+    EXPANDED_BYTES_MAX >> 20
+)]
+pub(super) struct TooLarge;
+
 /// What is left of [`EXPANDED_BYTES_MAX`].
 pub(super) struct Budget(Cell<usize>);
 
@@ -23,15 +31,10 @@ impl Budget {
         Self(Cell::new(EXPANDED_BYTES_MAX))
     }
 
-    pub(super) fn spend(&self, bytes: usize) -> Result<(), String> {
+    pub(super) fn spend(&self, bytes: usize) -> Result<(), TooLarge> {
         let left = self.0.get().checked_sub(bytes);
         self.0.set(left.unwrap_or(0));
-        left.map(drop).ok_or_else(|| {
-            format!(
-                "the project expands to more than {} MiB: use fewer aliases, includes or ports",
-                EXPANDED_BYTES_MAX >> 20
-            )
-        })
+        left.map(drop).ok_or(TooLarge)
     }
 }
 

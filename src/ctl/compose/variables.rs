@@ -1,7 +1,7 @@
 //! Interpolation of variables, and environment files.
 
 use super::model::Pairs;
-use super::source::{Budget, Content, Node, Position, join};
+use super::source::{Budget, Content, Node, Position, TooLarge, join};
 use crate::stdx::duration::split_while;
 use anyhow::{Result, anyhow};
 use serde_json::Value;
@@ -174,15 +174,28 @@ struct Template<'a> {
     rest: &'a str,
 }
 
-const MALFORMED: &str = "expected ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?message}; \
-                         write $$ for a literal $";
+/// Why the variables in a text cannot be replaced.
+#[derive(Debug, thiserror::Error)]
+enum TemplateError {
+    #[error(
+        "expected ${{NAME}}, ${{NAME:-default}}, ${{NAME:+other}} or ${{NAME:?message}}; \
+         write $$ for a literal $"
+    )]
+    Malformed,
+    #[error("variables are nested more than {NESTING_MAX} deep")]
+    TooDeep,
+    #[error("the variable {name} needs a value: {advice}")]
+    Required { name: String, advice: String },
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+}
 
 impl<'a> Template<'a> {
     /// Reads to the end, or when nested past the closing brace. A branch that is not `live` is
     /// only skipped: its variables need not be set.
-    fn read(&mut self, depth: usize, live: bool) -> Result<String, String> {
+    fn read(&mut self, depth: usize, live: bool) -> Result<String, TemplateError> {
         if depth > NESTING_MAX {
-            return Err(format!("variables are nested more than {NESTING_MAX} deep"));
+            return Err(TemplateError::TooDeep);
         }
 
         let mut out = String::new();
@@ -204,7 +217,7 @@ impl<'a> Template<'a> {
                 }
             }
         }
-        if depth == 0 { Ok(out) } else { Err(MALFORMED.to_owned()) }
+        if depth == 0 { Ok(out) } else { Err(TemplateError::Malformed) }
     }
 
     fn eat(&mut self, prefix: &str) -> bool {
@@ -220,13 +233,13 @@ impl<'a> Template<'a> {
         name
     }
 
-    fn value(&self, name: &str) -> Result<Option<String>, String> {
+    fn value(&self, name: &str) -> Result<Option<String>, TooLarge> {
         let value = (self.lookup)(name);
         self.shared.budget.spend(value.as_ref().map_or(0, String::len))?;
         Ok(value)
     }
 
-    fn plain(&mut self, name: &str, live: bool) -> Result<String, String> {
+    fn plain(&mut self, name: &str, live: bool) -> Result<String, TemplateError> {
         let value = self.value(name)?;
         if value.is_none() && live {
             self.shared.unset.entry(name.to_owned()).or_insert_with(|| self.place.to_owned());
@@ -234,10 +247,10 @@ impl<'a> Template<'a> {
         Ok(value.unwrap_or_default())
     }
 
-    fn braced(&mut self, depth: usize, live: bool) -> Result<String, String> {
+    fn braced(&mut self, depth: usize, live: bool) -> Result<String, TemplateError> {
         let name = self.name();
         if name.is_empty() {
-            return Err(MALFORMED.to_owned());
+            return Err(TemplateError::Malformed);
         }
         if self.eat("}") {
             return self.plain(name, live);
@@ -246,7 +259,7 @@ impl<'a> Template<'a> {
         let empty_is_unset = self.eat(":");
         let value = self.value(name)?.filter(|value| !(empty_is_unset && value.is_empty()));
         let Some(operator) = ["-", "+", "?"].into_iter().find(|sign| self.eat(sign)) else {
-            return Err(MALFORMED.to_owned());
+            return Err(TemplateError::Malformed);
         };
 
         let operand = self.read(depth + 1, live && value.is_some() == (operator == "+"))?;
@@ -255,7 +268,7 @@ impl<'a> Template<'a> {
             ("?", None) if live => {
                 let advice =
                     if operand.is_empty() { "export it or set it in .env" } else { &operand };
-                Err(format!("the variable {name} needs a value: {advice}"))
+                Err(TemplateError::Required { name: name.to_owned(), advice: advice.to_owned() })
             }
             (_, value) => Ok(value.unwrap_or_default()),
         }

@@ -1,10 +1,11 @@
 //! Output options that only `get` has: JSONPath, Go templates, custom columns and `--sort-by`.
 
 use std::cmp::Ordering;
+use std::io;
 use std::str::FromStr;
 
-use crate::ctl::output::go_template::GoTemplate;
-use crate::ctl::output::{ColumnWidths, OutputFormat};
+use crate::ctl::output::go_template::{GoTemplate, InvalidTemplate};
+use crate::ctl::output::{ColumnWidths, OutputFormat, UnknownFormat};
 use crate::object::Value;
 use crate::object::jsonpath::{Template, relaxed};
 use crate::object::patch::go_print;
@@ -30,51 +31,79 @@ impl Default for Output {
     }
 }
 
+/// Why a value of `get --output` cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum OutputError {
+    #[error("{path}: {error}")]
+    Unreadable { path: String, error: io::Error },
+    #[error("template format specified but no template given; use -o {format}=…")]
+    NoTemplate { format: String },
+    #[error("unexpected custom-columns spec: {0}, expected <header>:<json-path-expr>")]
+    InvalidColumn(String),
+    #[error("invalid template: one line of headings and one line of paths are expected")]
+    InvalidColumnsFile,
+    /// The message of the JSONPath parser.
+    #[error("{0}")]
+    JsonPath(String),
+    #[error(transparent)]
+    GoTemplate(#[from] InvalidTemplate),
+    #[error(transparent)]
+    UnknownFormat(#[from] UnknownFormat),
+}
+
 impl FromStr for Output {
-    type Err = String;
+    type Err = OutputError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, OutputError> {
         let (name, rest) = text.split_once('=').unwrap_or((text, ""));
-        let file = || match crate::stdx::text::read(rest) {
-            Ok(text) => Ok(text.replace("\r\n", "\n")),
-            Err(error) => Err(format!("{rest}: {error}")),
-        };
 
-        match name {
-            "jsonpath" if !rest.is_empty() => Ok(Self::Path(Template::parse(rest)?)),
-            "jsonpath-file" => Ok(Self::Path(Template::parse(&file()?)?)),
-            "custom-columns" if !rest.is_empty() => {
-                let column = |part: &str| {
-                    let (header, path) = part.split_once(':').ok_or_else(|| {
-                        format!(
-                            "unexpected custom-columns spec: {part}, expected \
-                             <header>:<json-path-expr>"
-                        )
-                    })?;
-                    Ok((header.to_owned(), relaxed(path)?))
-                };
-                Ok(Self::Columns(rest.split(',').map(column).collect::<Result<_, String>>()?))
+        Ok(match name {
+            "jsonpath" | "custom-columns" | "go-template" | "template" if rest.is_empty() => {
+                return Err(OutputError::NoTemplate { format: name.to_owned() });
             }
-            "custom-columns-file" => {
-                let text = file()?;
-                let mut lines = text.lines().map(|line| line.split_whitespace());
-                let (headers, paths) = lines.next().zip(lines.next()).ok_or(
-                    "invalid template: one line of headings and one line of paths are expected",
-                )?;
-                let pairs = headers.zip(paths);
-                let columns = pairs.map(|(name, path)| Ok((name.to_owned(), relaxed(path)?)));
-                Ok(Self::Columns(columns.collect::<Result<_, String>>()?))
+            "jsonpath" => Self::Path(parse_jsonpath(rest)?),
+            "jsonpath-file" => Self::Path(parse_jsonpath(&read_template(rest)?)?),
+            "custom-columns" => Self::Columns(parse_columns(rest)?),
+            "custom-columns-file" => Self::Columns(parse_columns_file(&read_template(rest)?)?),
+            "go-template" | "template" => Self::Go(GoTemplate::parse(rest)?),
+            "go-template-file" | "templatefile" => {
+                Self::Go(GoTemplate::parse(&read_template(rest)?)?)
             }
-            "go-template" | "template" if !rest.is_empty() => {
-                Ok(Self::Go(GoTemplate::parse(rest)?))
-            }
-            "go-template-file" | "templatefile" => Ok(Self::Go(GoTemplate::parse(&file()?)?)),
-            "jsonpath" | "custom-columns" | "go-template" | "template" => {
-                Err(format!("template format specified but no template given; use -o {name}=…"))
-            }
-            _ => Ok(Self::Standard(text.parse()?)),
-        }
+            _ => Self::Standard(text.parse()?),
+        })
     }
+}
+
+fn read_template(path: &str) -> Result<String, OutputError> {
+    match crate::stdx::text::read(path) {
+        Ok(text) => Ok(text.replace("\r\n", "\n")),
+        Err(error) => Err(OutputError::Unreadable { path: path.to_owned(), error }),
+    }
+}
+
+fn parse_jsonpath(text: &str) -> Result<Template, OutputError> {
+    Template::parse(text).map_err(OutputError::JsonPath)
+}
+
+/// Parses `HEADER:PATH,…`.
+fn parse_columns(text: &str) -> Result<Vec<(String, Template)>, OutputError> {
+    text.split(',')
+        .map(|part| match part.split_once(':') {
+            Some((header, path)) => parse_column(header, path),
+            None => Err(OutputError::InvalidColumn(part.to_owned())),
+        })
+        .collect()
+}
+
+/// Parses a line of headers and a line of paths.
+fn parse_columns_file(text: &str) -> Result<Vec<(String, Template)>, OutputError> {
+    let mut lines = text.lines().map(str::split_whitespace);
+    let (headers, paths) = lines.next().zip(lines.next()).ok_or(OutputError::InvalidColumnsFile)?;
+    headers.zip(paths).map(|(header, path)| parse_column(header, path)).collect()
+}
+
+fn parse_column(header: &str, path: &str) -> Result<(String, Template), OutputError> {
+    Ok((header.to_owned(), relaxed(path).map_err(OutputError::JsonPath)?))
 }
 
 /// Renders one row per object, preceded by a header row if `with_header` is set.
@@ -172,7 +201,7 @@ fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
             continue;
         }
 
-        let (Some(left), Some(right)) = (a.chars().next(), b.chars().next()) else {
+        let Some((left, right)) = a.chars().next().zip(b.chars().next()) else {
             return a.len().cmp(&b.len());
         };
         if left != right {

@@ -12,6 +12,14 @@ use crate::object::Value;
 /// The template name that appears in error messages, as in kubectl.
 const NAME: &str = "output";
 
+/// A template that does not parse.
+#[derive(Debug, thiserror::Error)]
+#[error("error parsing template {text}, {error}")]
+pub struct InvalidTemplate {
+    text: String,
+    error: Box<TemplateError>,
+}
+
 /// A parsed template, with kubectl's `exists` and `base64decode` functions.
 #[derive(Clone)]
 pub struct GoTemplate {
@@ -26,12 +34,12 @@ impl std::fmt::Debug for GoTemplate {
 }
 
 impl GoTemplate {
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidTemplate> {
         let template = gotmpl::Template::new(NAME)
             .func("exists", |args| Ok(Go::Bool(key_path_exists(args))))
             .func("base64decode", base64_decode)
             .parse(text)
-            .map_err(|error| format!("error parsing template {text}, {error}"))?;
+            .map_err(|error| InvalidTemplate { text: text.to_owned(), error: Box::new(error) })?;
         Ok(Self { text: text.into(), template: Arc::new(template) })
     }
 

@@ -54,20 +54,25 @@ pub enum OutputFormat {
     Name,
 }
 
-impl std::str::FromStr for OutputFormat {
-    type Err = String;
+/// An `--output` value that is not an [`OutputFormat`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0} is not supported here; use wide, json, yaml or name (get also has jsonpath, \
+     go-template and custom-columns)"
+)]
+pub struct UnknownFormat(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl std::str::FromStr for OutputFormat {
+    type Err = UnknownFormat;
+
+    fn from_str(text: &str) -> Result<Self, UnknownFormat> {
         match text {
             "" => Ok(Self::Table),
             "wide" => Ok(Self::Wide),
             "json" => Ok(Self::Json),
             "yaml" => Ok(Self::Yaml),
             "name" => Ok(Self::Name),
-            other => Err(format!(
-                "{other} is not supported here; use wide, json, yaml or name (get also has jsonpath, \
-                 go-template and custom-columns)"
-            )),
+            other => Err(UnknownFormat(other.to_owned())),
         }
     }
 }

@@ -24,8 +24,23 @@ pub(crate) struct File {
     pub access: FileAccess,
 }
 
-/// The files at each source, or why they cannot be copied.
-pub(crate) type Files = BTreeMap<PathBuf, Result<Vec<File>, String>>;
+/// Why the files at a source cannot be copied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CopyError {
+    #[error("{} is not a plain file", .0.display())]
+    NotPlain(PathBuf),
+    #[error("{} is empty", .0.display())]
+    EmptyDirectory(PathBuf),
+    #[error("it has over {ENTRIES_MAX} files")]
+    TooManyFiles,
+    #[error("it is larger than 1 MiB")]
+    TooLarge,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// The files at each source.
+pub(crate) type Files = BTreeMap<PathBuf, Result<Vec<File>, CopyError>>;
 
 pub(crate) fn read(project: &Project) -> Files {
     let data = project.secrets.values().chain(project.configs.values());
@@ -37,12 +52,10 @@ pub(crate) fn read(project: &Project) -> Files {
     });
 
     let sources = data.filter_map(|data| data.file.clone()).chain(binds);
-    sources
-        .map(|source| (source.clone(), read_tree(&source).map_err(|error| error.to_string())))
-        .collect()
+    sources.map(|source| (source.clone(), read_tree(&source))).collect()
 }
 
-fn read_tree(source: &Path) -> io::Result<Vec<File>> {
+fn read_tree(source: &Path) -> Result<Vec<File>, CopyError> {
     let mut files = Vec::new();
     let mut pending = vec![source.to_owned()];
     let mut bytes_left = BYTES_MAX;
@@ -53,7 +66,7 @@ fn read_tree(source: &Path) -> io::Result<Vec<File>> {
         let metadata = if is_top { path.metadata()? } else { path.symlink_metadata()? };
         let relative = path.strip_prefix(source).ok().and_then(Path::to_str);
         let Some(relative) = relative.filter(|_| metadata.is_file() || metadata.is_dir()) else {
-            return Err(io::Error::other(format!("{} is not a plain file", path.display())));
+            return Err(CopyError::NotPlain(path));
         };
         let mode = metadata.mode() & 0o777;
         let access = FileAccess { uid: metadata.uid(), gid: metadata.gid(), mode };
@@ -63,19 +76,18 @@ fn read_tree(source: &Path) -> io::Result<Vec<File>> {
             for entry in std::fs::read_dir(&path)? {
                 entries += 1;
                 if entries > ENTRIES_MAX {
-                    return Err(io::Error::other(format!("it has over {ENTRIES_MAX} files")));
+                    return Err(CopyError::TooManyFiles);
                 }
                 pending.push(entry?.path());
             }
             if entries == before {
-                return Err(io::Error::other(format!("{} is empty", path.display())));
+                return Err(CopyError::EmptyDirectory(path));
             }
             files.push(File { path: relative.to_owned(), bytes: None, access });
             continue;
         }
 
-        let left = bytes_left.checked_sub(metadata.len());
-        bytes_left = left.ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
+        bytes_left = bytes_left.checked_sub(metadata.len()).ok_or(CopyError::TooLarge)?;
         let bytes = Some(read_file(&path, BYTES_MAX)?);
         files.push(File { path: relative.to_owned(), bytes, access });
     }

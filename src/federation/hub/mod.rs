@@ -100,13 +100,23 @@ fn digest(copy: &Value) -> String {
     format!("{:016x}", spec_of(copy).to_string().bytes().fold(0xcbf2_9ce4_8422_2325, step))
 }
 
+/// Why a copy must not be sent to a member.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error("an override may not change {}", path.join("."))]
+    Changed { path: &'static [&'static str] },
+    /// The message of Pod Security admission.
+    #[error("{0}")]
+    PodSecurity(String),
+}
+
 /// Refuses a copy that overrides have made a different object, or whose pods the hub's namespace would not
 /// admit. Members cannot check either: they see only the hub's service account.
 pub(super) fn check_copy(
     object: &Value,
     copy: &Value,
     namespace_labels: Option<&Map>,
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), CopyError> {
     let identity: [&[&str]; 4] =
         [&["apiVersion"], &["kind"], &["metadata", "name"], &["metadata", "namespace"]];
     let mut changed = identity.into_iter().find(|it| meta::at(object, it) != meta::at(copy, it));
@@ -122,11 +132,13 @@ pub(super) fn check_copy(
         changed = Some(&["spec", "selector"]);
     }
     if let Some(path) = changed {
-        return Err(format!("an override may not change {}", path.join(".")));
+        return Err(CopyError::Changed { path });
     }
 
     match kind.and_then(workload::template_path).and_then(|path| meta::at(copy, path)) {
-        Some(template) => pod_security::enforce(namespace_labels, template),
+        Some(template) => {
+            pod_security::enforce(namespace_labels, template).map_err(CopyError::PodSecurity)
+        }
         None => Ok(()),
     }
 }

@@ -154,7 +154,10 @@ fn a_copy_keeps_its_identity_and_the_pod_security_level() {
     let check = |path: &[&str], value: Value| {
         let mut changed = deployment(1);
         meta::set(&mut changed, path, value);
-        check_copy(&deployment(1), &changed, labels.as_object()).err().unwrap_or_default()
+        check_copy(&deployment(1), &changed, labels.as_object())
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
     };
     assert_eq!(check(&["spec", "replicas"], json!(3)), "");
     assert!(check(&["metadata", "namespace"], json!("kube-system")).contains("metadata.namespace"));

@@ -5,13 +5,14 @@ use sha2::{Digest, Sha256};
 
 use super::dependencies;
 use super::key::{Key, Resource};
+use crate::federation::hub::CopyError;
 use crate::federation::view::{Counter, WorkloadSpec, spec_of};
 use crate::model::storage::BOUND_BY_CONTROLLER;
 use crate::object::federation::{HUB_LABEL, workload};
 use crate::object::rollout::{AUTO_ROLLBACK, COMPLETED_REVISION, ROLLED_BACK};
 use crate::object::well_known::{annotation, finalizer, label};
 use crate::object::{Map, Value, meta, patch};
-use crate::stdx::budget::{self, Charge, MIB};
+use crate::stdx::budget::{self, Charge, Exceeded, MIB};
 use crate::stdx::json_size::json_size;
 use crate::stdx::limits::OBJECT_BYTES_MAX;
 
@@ -45,6 +46,22 @@ const LOCAL_ANNOTATIONS: [&str; 14] = [
 
 const JOB_UID_LABELS: [&str; 2] = [label::LEGACY_JOB_CONTROLLER_UID, label::JOB_CONTROLLER_UID];
 
+/// Why a cluster's overrides give no usable copy.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum OverrideError {
+    #[error("OverridePolicy {policy}: {exceeded}")]
+    PatchTooLarge { policy: String, exceeded: Exceeded },
+    #[error(
+        "OverridePolicy {policy}: cannot {op} {path}; check that the object has this path, and \
+         that the overrides together stay within the limits of one JSON patch"
+    )]
+    OperationFailed { policy: String, op: String, path: String },
+    #[error("OverridePolicy {policy}: the copy is larger than an object may be")]
+    CopyTooLarge { policy: String },
+    #[error(transparent)]
+    Refused(#[from] CopyError),
+}
+
 /// What the clusters with the same overrides should have, apart from their share of the replicas.
 #[derive(Debug)]
 pub(super) struct Manifest {
@@ -70,7 +87,7 @@ impl Manifest {
         resource: &Resource,
         object: &Value,
         patches: &[(&str, &[Value])],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, OverrideError> {
         let origin = meta::uid(object).to_owned();
         let value = portable(resource, object.clone());
         let total = replicas(&value);
@@ -105,13 +122,16 @@ impl Manifest {
 }
 
 /// Applies all overrides as one JSON patch, so that the limits of a patch hold for them together.
-fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value, String> {
+fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value, OverrideError> {
     let mut charge = Charge::standalone(budget::Resource::Bytes("overrides"), OVERRIDE_BYTES_MAX);
     let mut operations = Vec::new();
     let mut policies = Vec::new();
     for (policy, own) in patches {
         let charged = charge.add(json_size(*own));
-        charged.map_err(|exceeded| format!("OverridePolicy {policy}: {exceeded}"))?;
+        charged.map_err(|exceeded| OverrideError::PatchTooLarge {
+            policy: (*policy).to_owned(),
+            exceeded,
+        })?;
         operations.extend_from_slice(own);
         policies.resize(operations.len(), *policy);
     }
@@ -122,29 +142,17 @@ fn apply_overrides(object: Value, patches: &[(&str, &[Value])]) -> Result<Value,
         // The API's own message does not name the operation.
         let counts = Vec::from_iter(1..operations.len());
         let failed = counts.partition_point(|count| apply_first(*count).is_ok());
-        return Err(format!(
-            "OverridePolicy {}: {}",
-            policies[failed],
-            describe(&operations[failed])
-        ));
+        return Err(OverrideError::OperationFailed {
+            policy: policies[failed].to_owned(),
+            op: meta::text(&operations[failed], &["op"]).to_owned(),
+            path: meta::text(&operations[failed], &["path"]).to_owned(),
+        });
     };
 
     if json_size(&patched) > OBJECT_BYTES_MAX {
-        return Err(format!(
-            "OverridePolicy {last_policy}: the copy is larger than an object may be"
-        ));
+        return Err(OverrideError::CopyTooLarge { policy: (*last_policy).to_owned() });
     }
     Ok(patched)
-}
-
-fn describe(operation: &Value) -> String {
-    let op = meta::text(operation, &["op"]);
-    let path = meta::text(operation, &["path"]);
-
-    format!(
-        "cannot {op} {path}; check that the object has this path, and that the overrides together \
-         stay within the limits of one JSON patch"
-    )
 }
 
 pub(super) fn replicas(object: &Value) -> Option<i64> {

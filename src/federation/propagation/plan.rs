@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::copy::{self, LiveCopy, Progress};
 use super::divide::{self, Free};
 use super::key::Resource;
-use super::manifest::{self, Manifest};
+use super::manifest::{self, Manifest, OverrideError};
 use crate::federation::hub::{self, HubShare, MemberCopy, Placed};
 use crate::federation::view::{Counter, status_of};
 use crate::object::federation::{
@@ -153,8 +153,8 @@ pub(super) fn plan(snapshot: &Snapshot) -> Plan {
                     let replicas = manifest.fixed_replicas.or(share);
                     Step::Run(manifest, replicas)
                 }
-                Err(message) => {
-                    plan.refuse(site.problem("CopyRefused", message));
+                Err(error) => {
+                    plan.refuse(site.problem("CopyRefused", error.to_string()));
                     Step::Keep
                 }
             }
@@ -384,7 +384,7 @@ fn by_capacity(
 struct Manifests<'a> {
     snapshot: &'a Snapshot<'a>,
     selectors: Vec<Selector>,
-    built: BTreeMap<Vec<usize>, Result<Arc<Manifest>, String>>,
+    built: BTreeMap<Vec<usize>, Result<Arc<Manifest>, OverrideError>>,
 }
 
 impl<'a> Manifests<'a> {
@@ -394,7 +394,7 @@ impl<'a> Manifests<'a> {
         Self { snapshot, selectors, built: BTreeMap::new() }
     }
 
-    fn for_site(&mut self, site: &Site) -> Result<Arc<Manifest>, String> {
+    fn for_site(&mut self, site: &Site) -> Result<Arc<Manifest>, OverrideError> {
         let Snapshot { resource, object, overrides, namespace_labels, .. } = *self.snapshot;
         let matching = (0..overrides.len()).filter(|at| site.matches(&self.selectors[*at]));
         let built = self.built.entry(matching.collect()).or_insert_with_key(|matching| {

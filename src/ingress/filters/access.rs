@@ -10,6 +10,7 @@ use http::{HeaderValue, Response, StatusCode};
 use ipnet::IpNet;
 
 use super::basic_auth::BasicAuth;
+use super::error::FilterError;
 use super::external_auth::ExternalAuth;
 use super::{FilterState, RequestInfo, error_response};
 
@@ -19,18 +20,14 @@ pub(super) struct AddressRanges(Arc<[IpNet]>);
 
 impl AddressRanges {
     /// Parses comma-separated ranges and single addresses. There must be at least one.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, FilterError> {
         let mut ranges = Vec::new();
         for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-            let invalid = || format!("{entry:?} is not an address or a range like 10.0.0.0/24");
-            ranges.push(parse_range(entry).ok_or_else(invalid)?);
+            let range = parse_range(entry);
+            ranges.push(range.ok_or_else(|| FilterError::InvalidRange(entry.to_owned()))?);
         }
 
-        if ranges.is_empty() {
-            Err("it lists no range".to_owned())
-        } else {
-            Ok(Self(ranges.into()))
-        }
+        if ranges.is_empty() { Err(FilterError::NoRange) } else { Ok(Self(ranges.into())) }
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {

@@ -10,6 +10,8 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
 
+use super::error::FilterError;
+
 /// Whose rules apply where the two definitions differ.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum CorsDialect {
@@ -31,9 +33,9 @@ pub(super) enum OriginPattern {
 }
 
 impl OriginPattern {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, FilterError> {
         let origin = text.to_ascii_lowercase();
-        let invalid = || format!("{text:?} is not an origin like https://example.com");
+        let invalid = || FilterError::InvalidOrigin(text.to_owned());
         match origin.as_str() {
             "*" => return Ok(Self::Any),
             "null" => return Ok(Self::Exact(origin)),
@@ -97,7 +99,7 @@ impl Cors {
         exposed_headers: &[String],
         credentials: bool,
         max_age_seconds: u32,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FilterError> {
         let join = |list: &[String]| (!list.is_empty()).then(|| parse_list(&list.join(", ")));
         let origins = origins.iter().map(|origin| OriginPattern::parse(origin));
         // With credentials, browsers take `*` for a header's name.
@@ -180,8 +182,8 @@ impl Cors {
 }
 
 /// Parses a comma-separated list of methods or header names. Line breaks become spaces.
-pub(super) fn parse_list(text: &str) -> Result<HeaderValue, String> {
-    let invalid = || format!("{text:?} is not a comma-separated list of names");
+pub(super) fn parse_list(text: &str) -> Result<HeaderValue, FilterError> {
+    let invalid = || FilterError::InvalidNameList(text.to_owned());
     let mut names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
     if names.any(|name| http::HeaderName::try_from(name).is_err()) {
         return Err(invalid());

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use parking_lot::Mutex;
 
 use super::redirect::redirect_response;
-use super::variables::{self, Template, TooLong};
+use super::variables::{self, Template, TemplateError, TooLong};
 use super::{RequestInfo, error_response, rewrite};
 use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
 use crate::ingress::table::{Backend, ObjectName, ServicePort};
@@ -64,6 +64,19 @@ enum AuthError {
     UnexpectedStatus(StatusCode),
 }
 
+/// Why a text is not an [`AuthUrl`]. The messages do not quote the URL, which may hold a token.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AuthUrlError {
+    #[error("it must start with http:// or https://")]
+    InvalidScheme,
+    #[error("it must have a host, an optional port, and no user name")]
+    InvalidAuthority,
+    #[error("its host must not be a loopback or link-local address")]
+    NodeLocal,
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+}
+
 /// The URL of an authentication service.
 #[derive(Debug)]
 pub(super) struct AuthUrl {
@@ -76,16 +89,15 @@ pub(super) struct AuthUrl {
 }
 
 impl AuthUrl {
-    /// Errors do not quote the URL, which may hold a token.
     pub(super) fn parse(
         url: &str,
         find_backend: impl FnOnce(ObjectName, ServicePort) -> Arc<Backend>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, AuthUrlError> {
         let (https, rest) = match url.split_once("://") {
             Some(("http", rest)) => (Some(false), rest),
             Some(("https", rest)) => (Some(true), rest),
             Some(("$scheme", rest)) => (None, rest),
-            _ => return Err("it must start with http:// or https://".to_owned()),
+            _ => return Err(AuthUrlError::InvalidScheme),
         };
 
         let ends = ["/", "?", "$request_uri", "$uri"].into_iter().filter_map(|end| rest.find(end));
@@ -95,12 +107,12 @@ impl AuthUrl {
         let mut service = None;
         if !authority.has_variables() {
             let parsed = Authority::try_from(host_and_port).ok().filter(has_only_host_and_port);
-            let parsed = parsed.ok_or("it must have a host, an optional port, and no user name")?;
+            let parsed = parsed.ok_or(AuthUrlError::InvalidAuthority)?;
 
             let host = parsed.host().trim_end_matches('.').to_ascii_lowercase();
             let address = host.trim_matches(['[', ']']).parse();
             if host == "localhost" || address.is_ok_and(is_node_local) {
-                return Err("its host must not be a loopback or link-local address".to_owned());
+                return Err(AuthUrlError::NodeLocal);
             }
 
             let port = parsed.port_u16().unwrap_or(default_port(https == Some(true)));

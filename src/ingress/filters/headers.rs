@@ -3,6 +3,8 @@
 use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
+use super::error::FilterError;
+
 /// Removes, replaces and adds headers, in this order.
 #[derive(Clone, Debug)]
 pub(crate) struct HeaderModifier {
@@ -17,7 +19,7 @@ impl HeaderModifier {
         set: &[(&str, &str)],
         add: &[(&str, &str)],
         remove: &[&str],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FilterError> {
         let remove = remove.iter().copied().map(modifiable_name).collect::<Result<_, _>>()?;
         Ok(Self { set: parse_entries(set)?, add: parse_entries(add)?, remove })
     }
@@ -35,12 +37,13 @@ impl HeaderModifier {
     }
 }
 
-fn parse_entries(entries: &[(&str, &str)]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+fn parse_entries(entries: &[(&str, &str)]) -> Result<Vec<(HeaderName, HeaderValue)>, FilterError> {
     let mut parsed: Vec<(HeaderName, HeaderValue)> = Vec::new();
     for (name, value) in entries {
         let name = modifiable_name(name)?;
-        let value = HeaderValue::from_str(value)
-            .map_err(|_| format!("the value of the header {name} contains a control character"))?;
+        let Ok(value) = HeaderValue::from_str(value) else {
+            return Err(FilterError::InvalidHeaderValue(name));
+        };
         if parsed.iter().all(|(earlier, _)| *earlier != name) {
             parsed.push((name, value));
         }
@@ -48,15 +51,15 @@ fn parse_entries(entries: &[(&str, &str)]) -> Result<Vec<(HeaderName, HeaderValu
     Ok(parsed)
 }
 
-pub(super) fn parse_name(name: &str) -> Result<HeaderName, String> {
-    HeaderName::try_from(name).map_err(|_| format!("{name:?} is not a header name"))
+pub(super) fn parse_name(name: &str) -> Result<HeaderName, FilterError> {
+    HeaderName::try_from(name).map_err(|_| FilterError::InvalidHeaderName(name.to_owned()))
 }
 
 /// Parses a header name, and refuses the headers that frame a message.
-pub(super) fn modifiable_name(name: &str) -> Result<HeaderName, String> {
+pub(super) fn modifiable_name(name: &str) -> Result<HeaderName, FilterError> {
     let name = parse_name(name)?;
     if [CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE].contains(&name) {
-        return Err(format!("the header {name} cannot be changed"));
+        return Err(FilterError::FramingHeader(name));
     }
     Ok(name)
 }

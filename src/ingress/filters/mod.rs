@@ -10,6 +10,7 @@ mod annotations;
 mod basic_auth;
 mod canary;
 mod cors;
+mod error;
 mod external_auth;
 mod headers;
 mod password_hash;
@@ -38,6 +39,7 @@ pub(crate) use self::annotations::{
 use self::basic_auth::PasswordChecker;
 use self::canary::Canary;
 pub(crate) use self::cors::Cors;
+pub(crate) use self::error::FilterError;
 use self::external_auth::AuthClient;
 pub(crate) use self::headers::HeaderModifier;
 use self::rate_limit::{ClientCounters, ConnectionPermit, RateLimit};

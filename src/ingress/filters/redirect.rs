@@ -5,6 +5,7 @@ use http::header::LOCATION;
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 
+use super::error::FilterError;
 use super::rewrite::{self, PathModifier, Target};
 use super::{RequestInfo, empty_response, error_response};
 use crate::ingress::table::PathMatch;
@@ -51,17 +52,16 @@ impl Redirect {
         port: Option<u16>,
         path: Option<PathModifier>,
         status: u16,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FilterError> {
         if let Some(scheme) = scheme.filter(|scheme| !matches!(*scheme, "http" | "https")) {
-            return Err(format!("the redirect scheme {scheme:?} is not http or https"));
+            return Err(FilterError::InvalidRedirectScheme(scheme.to_owned()));
         }
         hostname.map(rewrite::check_hostname).transpose()?;
 
         let known = StatusCode::from_u16(status).ok();
-        let status =
-            known.filter(|_| matches!(status, 301..=303 | 307 | 308)).ok_or_else(|| {
-                format!("the redirect status {status} is not 301, 302, 303, 307 or 308")
-            })?;
+        let status = known
+            .filter(|_| matches!(status, 301..=303 | 307 | 308))
+            .ok_or(FilterError::InvalidRedirectStatus(status))?;
 
         let https = scheme.map(|scheme| scheme == "https");
         Ok(Self { https, hostname: hostname.map(str::to_owned), port, path, status })

@@ -7,7 +7,8 @@ use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::RequestInfo;
-use super::variables::{self, Template, TooLong};
+use super::error::FilterError;
+use super::variables::{self, Template, TemplateError, TooLong};
 use crate::ingress::table::PathMatch;
 use crate::stdx::percent;
 
@@ -83,10 +84,10 @@ fn set_target(request: &mut Parts, target: &str) -> Result<(), StatusCode> {
     Ok(())
 }
 
-pub(super) fn check_hostname(hostname: &str) -> Result<(), String> {
+pub(super) fn check_hostname(hostname: &str) -> Result<(), FilterError> {
     match Authority::try_from(hostname) {
         Ok(authority) if authority.host() == hostname => Ok(()),
-        _ => Err(format!("{hostname:?} is not a host name")),
+        _ => Err(FilterError::InvalidHostname(hostname.to_owned())),
     }
 }
 
@@ -98,7 +99,10 @@ pub(crate) struct UrlRewrite {
 }
 
 impl UrlRewrite {
-    pub(crate) fn new(hostname: Option<&str>, path: Option<PathModifier>) -> Result<Self, String> {
+    pub(crate) fn new(
+        hostname: Option<&str>,
+        path: Option<PathModifier>,
+    ) -> Result<Self, FilterError> {
         hostname.map(check_hostname).transpose()?;
         Ok(Self { host: hostname.and_then(|hostname| hostname.parse().ok()), path })
     }
@@ -124,12 +128,12 @@ pub(super) struct Target {
 
 impl Target {
     /// As the replacement of nginx's `rewrite`: the query is appended unless the text ends with `?`.
-    pub(super) fn parse_rewrite(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_rewrite(text: &str) -> Result<Self, TemplateError> {
         let template = Template::parse(text.strip_suffix('?').unwrap_or(text))?;
         Ok(Self { template, appends_query: !text.ends_with('?') })
     }
 
-    pub(super) fn parse_without_query(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_without_query(text: &str) -> Result<Self, TemplateError> {
         Ok(Self { template: Template::parse(text)?, appends_query: false })
     }
 

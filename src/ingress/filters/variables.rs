@@ -26,6 +26,19 @@ impl From<TooLong> for StatusCode {
     }
 }
 
+/// Why a text is not a [`Template`].
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TemplateError {
+    #[error("it contains a control character")]
+    ControlCharacter,
+    #[error("it exceeds the limit of {TEXT_BYTES_MAX} bytes and {VARIABLES_MAX} variables")]
+    TooLarge,
+    #[error("the variable ${0} is not supported")]
+    UnknownVariable(String),
+    #[error("its host may contain no variable other than $host")]
+    VariableInHost,
+}
+
 /// Text in which variables are replaced with values of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Template(Arc<[Part]>);
@@ -52,14 +65,12 @@ enum Part {
 }
 
 impl Template {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, TemplateError> {
         if text.contains(char::is_control) {
-            return Err("it contains a control character".to_owned());
+            return Err(TemplateError::ControlCharacter);
         }
         if text.len() > TEXT_BYTES_MAX || text.matches('$').count() > VARIABLES_MAX {
-            return Err(format!(
-                "it exceeds the limit of {TEXT_BYTES_MAX} bytes and {VARIABLES_MAX} variables"
-            ));
+            return Err(TemplateError::TooLarge);
         }
 
         let mut parts = Vec::new();
@@ -71,7 +82,7 @@ impl Template {
 
             let (name, after) = split_name(after);
             let part = parse_variable(name);
-            parts.push(part.ok_or_else(|| format!("the variable ${name} is not supported"))?);
+            parts.push(part.ok_or_else(|| TemplateError::UnknownVariable(name.to_owned()))?);
             rest = after;
         }
 
@@ -83,12 +94,12 @@ impl Template {
 
     /// Parses the host and port of a URL that the proxy connects to. The client may select only the host
     /// name, which routing has checked, so `$http_host` loses its port and other variables are refused.
-    pub(super) fn parse_authority(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_authority(text: &str) -> Result<Self, TemplateError> {
         let template = Self::parse(text)?;
         let parts = template.0.iter().map(|part| match part {
             Part::Host | Part::Authority => Ok(Part::Host),
             Part::Text(_) => Ok(part.clone()),
-            _ => Err("its host may contain no variable other than $host".to_owned()),
+            _ => Err(TemplateError::VariableInHost),
         });
         parts.collect::<Result<_, _>>().map(Self)
     }

@@ -25,19 +25,27 @@ pub(super) enum Addresses {
     Unassigned(Problem),
 }
 
+/// An item of a class's address pool that cannot be assigned to Gateways.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "annotation {POOL_ANNOTATION}: {0:?} is not a unicast IPv4 address or range, such as \
+     192.168.1.240/29"
+)]
+pub(super) struct InvalidRange(String);
+
 /// Parses the address pool of a class. It is empty without the annotation.
-pub(super) fn parse_pool(class: &GatewayClass) -> Result<Vec<Cidr>, String> {
+pub(super) fn parse_pool(class: &GatewayClass) -> Result<Vec<Cidr>, InvalidRange> {
     let Some(text) = class.annotation(POOL_ANNOTATION) else { return Ok(Vec::new()) };
     text.split(',').map(|item| parse_range(item.trim())).collect()
 }
 
-fn parse_range(item: &str) -> Result<Cidr, String> {
+fn parse_range(item: &str) -> Result<Cidr, InvalidRange> {
     let single = item.parse().map(|address| Cidr::new(address, 32));
     let range = single.ok().or_else(|| item.parse::<Cidr>().ok());
 
-    range.filter(|range| range.length() >= 8 && is_unicast(range.base())).ok_or_else(|| {
-            format!("annotation {POOL_ANNOTATION}: {item:?} is not a unicast IPv4 address or range, such as 192.168.1.240/29")
-        })
+    range
+        .filter(|range| range.length() >= 8 && is_unicast(range.base()))
+        .ok_or_else(|| InvalidRange(item.to_owned()))
 }
 
 fn is_unicast(address: Ipv4Addr) -> bool {

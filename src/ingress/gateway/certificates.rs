@@ -11,13 +11,22 @@ use tokio_util::sync::DropGuard;
 
 use super::caches::ChangeQueue;
 use crate::client::{SharedClient, Target};
-use crate::ingress::table::parse_certificate;
+use crate::ingress::table::{CertificateError, parse_certificate};
 use crate::reconcile::reflector::{self, Scope, Sink};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::tasks::Tasks;
 
-/// Whether a Secret holds a certificate and its key, or what is wrong with it.
-pub(super) type Validity = Result<(), String>;
+/// Why a listener cannot use the Secret that it names.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum SecretError {
+    #[error("not found")]
+    NotFound,
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+}
+
+/// Whether a Secret holds a certificate and its key.
+pub(super) type Validity = Result<(), SecretError>;
 
 pub(super) struct CertificateWatches {
     tasks: Tasks,
@@ -68,9 +77,9 @@ struct CertificateSink {
 
 impl CertificateSink {
     fn store(&self, secret: Option<Secret>) {
-        let validity = secret.ok_or_else(|| "not found".to_owned()).and_then(|secret| {
+        let validity = secret.ok_or(SecretError::NotFound).and_then(|secret| {
             let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
-            parse_certificate(&data.collect()).map(drop).map_err(|error| error.to_string())
+            parse_certificate(&data.collect()).map(drop).map_err(SecretError::Certificate)
         });
         *self.validity.lock() = Some(validity);
         self.queue.request_pass();

@@ -93,7 +93,7 @@ pub(super) fn resolve_class(class: &GatewayClass) -> Result<Vec<Cidr>, Problem> 
     if class.spec.parameters_ref.is_some() {
         return Err(Problem::new("InvalidParameters", "spec.parametersRef is not supported"));
     }
-    parse_pool(class).map_err(|message| Problem::new("InvalidParameters", message))
+    parse_pool(class).map_err(|error| Problem::new("InvalidParameters", error.to_string()))
 }
 
 pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {

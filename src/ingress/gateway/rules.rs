@@ -20,8 +20,8 @@ use super::resources::{
 };
 use crate::ingress::claims::ClaimKey;
 use crate::ingress::filters::{
-    BackendProtocol, Cors, FilterRule, Filters, HeaderModifier, PathModifier, Redirect,
-    RouteSettings, UrlRewrite,
+    BackendProtocol, Cors, FilterError, FilterRule, Filters, HeaderModifier, PathModifier,
+    Redirect, RouteSettings, UrlRewrite,
 };
 use crate::ingress::table::budget::ENTRY_BYTES;
 use crate::ingress::table::{
@@ -46,33 +46,39 @@ pub(super) struct TranslatedMatch {
     pub(super) key: ClaimKey,
 }
 
-/// Why a match cannot be used.
+/// Why a rule, or one of its matches, is invalid.
 #[derive(Debug, thiserror::Error)]
-enum MatchError {
-    #[error("{0}")]
-    Invalid(String),
+enum RuleError {
+    #[error("the {what} {name} is not supported")]
+    Unsupported { what: &'static str, name: String },
+    #[error("invalid {what} {text:?}")]
+    Malformed { what: &'static str, text: String },
+    #[error("invalid regular expression: {0}")]
+    InvalidRegex(RegexError),
+    #[error("ReplacePrefixMatch needs a PathPrefix match")]
+    NoPrefixToReplace,
+    #[error(transparent)]
+    Filter(#[from] FilterError),
     /// This refuses the whole route.
     #[error(transparent)]
     Exceeded(Exceeded),
 }
 
-impl From<RegexError> for MatchError {
+impl From<RegexError> for RuleError {
     fn from(error: RegexError) -> Self {
         match error {
             RegexError::TooLarge(exceeded) => Self::Exceeded(exceeded),
-            other => Self::Invalid(format!("invalid regular expression: {other}")),
+            other => Self::InvalidRegex(other),
         }
     }
 }
 
-impl From<String> for MatchError {
-    fn from(message: String) -> Self {
-        Self::Invalid(message)
-    }
+fn unsupported(what: &'static str, name: &str) -> RuleError {
+    RuleError::Unsupported { what, name: name.to_owned() }
 }
 
-fn unsupported_type(name: &str) -> MatchError {
-    MatchError::Invalid(format!("the match type {name} is not supported"))
+fn malformed(what: &'static str, text: &str) -> RuleError {
+    RuleError::Malformed { what, text: text.to_owned() }
 }
 
 #[derive(Default)]
@@ -124,8 +130,8 @@ pub(super) fn translate_rules(
 
             let (path, conditions) = match translate_match(spec, charge) {
                 Ok(matcher) => matcher,
-                Err(MatchError::Exceeded(exceeded)) => return Err(exceeded),
-                Err(MatchError::Invalid(error)) => {
+                Err(RuleError::Exceeded(exceeded)) => return Err(exceeded),
+                Err(error) => {
                     first_error.get_or_insert(error);
                     continue;
                 }
@@ -188,9 +194,9 @@ fn find_extension_ref(rule: &Rule) -> Option<Problem> {
     Some(Problem::new("InvalidKind", format!("the filter kind {kind} is not supported")))
 }
 
-fn reject_other_fields(fields: &OtherFields) -> Result<(), String> {
+fn reject_other_fields(fields: &OtherFields) -> Result<(), RuleError> {
     match fields.keys().next() {
-        Some(field) => Err(format!("the field {field} is not supported")),
+        Some(field) => Err(unsupported("field", field)),
         None => Ok(()),
     }
 }
@@ -198,7 +204,7 @@ fn reject_other_fields(fields: &OtherFields) -> Result<(), String> {
 fn translate_match(
     spec: &Match,
     charge: &mut Charge,
-) -> Result<(PathMatch, Conditions), MatchError> {
+) -> Result<(PathMatch, Conditions), RuleError> {
     reject_other_fields(&spec.other)?;
 
     let mut conditions = Conditions::default();
@@ -210,7 +216,7 @@ fn translate_match(
     match &spec.method {
         Some(MethodMatch::Http(method)) => {
             let parsed = Method::from_bytes(method.as_bytes());
-            conditions.method = Some(parsed.map_err(|_| format!("invalid method {method:?}"))?);
+            conditions.method = Some(parsed.map_err(|_| malformed("method", method))?);
         }
         Some(MethodMatch::Grpc { type_, service, method }) => {
             path = grpc_path(type_.as_deref(), service.as_deref(), method.as_deref(), charge)?;
@@ -221,7 +227,7 @@ fn translate_match(
     // Of several entries with the same name, the specification uses only the first.
     for header in &spec.headers {
         let name = HeaderName::from_bytes(header.name.as_bytes())
-            .map_err(|_| format!("invalid header name {:?}", header.name))?;
+            .map_err(|_| malformed("header name", &header.name))?;
         if conditions.headers.iter().all(|(known, _)| *known != name) {
             conditions.headers.push((name, translate_value(header, charge)?));
         }
@@ -235,21 +241,21 @@ fn translate_match(
     Ok((path, conditions))
 }
 
-fn translate_path(path: &NamedValue, charge: &mut Charge) -> Result<PathMatch, MatchError> {
+fn translate_path(path: &NamedValue, charge: &mut Charge) -> Result<PathMatch, RuleError> {
     let value = if path.value.is_empty() { "/" } else { &path.value };
     match path.type_.as_deref().unwrap_or("PathPrefix") {
         "Exact" => Ok(PathMatch::exact(value)),
         "PathPrefix" => Ok(PathMatch::prefix(value)),
         "RegularExpression" => Ok(PathMatch::full_regex(value, charge)?),
-        other => Err(unsupported_type(other)),
+        other => Err(unsupported("match type", other)),
     }
 }
 
-fn translate_value(spec: &NamedValue, charge: &mut Charge) -> Result<ValueMatch, MatchError> {
+fn translate_value(spec: &NamedValue, charge: &mut Charge) -> Result<ValueMatch, RuleError> {
     match spec.type_.as_deref().unwrap_or("Exact") {
         "Exact" => Ok(ValueMatch::Exact(spec.value.clone())),
         "RegularExpression" => Ok(ValueMatch::full_regex(&spec.value, charge)?),
-        other => Err(unsupported_type(other)),
+        other => Err(unsupported("match type", other)),
     }
 }
 
@@ -267,7 +273,7 @@ fn grpc_path(
     service: Option<&str>,
     method: Option<&str>,
     charge: &mut Charge,
-) -> Result<PathMatch, MatchError> {
+) -> Result<PathMatch, RuleError> {
     let service = service.filter(|name| !name.is_empty());
     let method = method.filter(|name| !name.is_empty());
 
@@ -283,7 +289,7 @@ fn grpc_path(
             &format!("/{}/{}", as_group(service), as_group(method)),
             charge,
         )?),
-        (other, ..) => Err(unsupported_type(other)),
+        (other, ..) => Err(unsupported("match type", other)),
     }
 }
 
@@ -292,7 +298,7 @@ fn translate_action(
     rule: &Rule,
     path: &PathMatch,
     mut backends: Vec<WeightedBackend>,
-) -> Result<(Arc<Filters>, Action), String> {
+) -> Result<(Arc<Filters>, Action), RuleError> {
     reject_other_fields(&rule.other)?;
 
     let mut settings = RouteSettings::default();
@@ -319,21 +325,21 @@ fn translate_action(
     Ok((Arc::new(filters), Action::Forward(backends)))
 }
 
-fn shortest_timeout(rule: &Rule) -> Result<Option<Duration>, String> {
+fn shortest_timeout(rule: &Rule) -> Result<Option<Duration>, RuleError> {
     let mut timeouts = Vec::new();
     for text in [&rule.timeouts.request, &rule.timeouts.backend_request].into_iter().flatten() {
-        let timeout = duration::parse(text).ok_or_else(|| format!("invalid timeout {text:?}"))?;
+        let timeout = duration::parse(text).ok_or_else(|| malformed("timeout", text))?;
         timeouts.push(if timeout.is_zero() { LONGEST_TIMEOUT } else { timeout });
     }
     Ok(timeouts.into_iter().min())
 }
 
-fn translate_filters(filters: &[Filter], path: &PathMatch) -> Result<Vec<FilterRule>, String> {
+fn translate_filters(filters: &[Filter], path: &PathMatch) -> Result<Vec<FilterRule>, RuleError> {
     filters.iter().map(|filter| translate_filter(filter, path)).collect()
 }
 
-fn translate_filter(filter: &Filter, path: &PathMatch) -> Result<FilterRule, String> {
-    match filter.type_.as_str() {
+fn translate_filter(filter: &Filter, path: &PathMatch) -> Result<FilterRule, RuleError> {
+    let rule = match filter.type_.as_str() {
         "RequestHeaderModifier" => {
             header_modifier(&filter.request_header_modifier).map(FilterRule::RequestHeaders)
         }
@@ -365,11 +371,13 @@ fn translate_filter(filter: &Filter, path: &PathMatch) -> Result<FilterRule, Str
             );
             cors.map(FilterRule::Cors)
         }
-        other => Err(format!("the filter type {other} is not supported")),
-    }
+        other => return Err(unsupported("filter type", other)),
+    };
+
+    Ok(rule?)
 }
 
-fn header_modifier(spec: &HeaderFilter) -> Result<HeaderModifier, String> {
+fn header_modifier(spec: &HeaderFilter) -> Result<HeaderModifier, FilterError> {
     fn pairs(headers: &[NamedValue]) -> Vec<(&str, &str)> {
         headers.iter().map(|header| (header.name.as_str(), header.value.as_str())).collect()
     }
@@ -377,14 +385,14 @@ fn header_modifier(spec: &HeaderFilter) -> Result<HeaderModifier, String> {
     HeaderModifier::new(&pairs(&spec.set), &pairs(&spec.add), &remove)
 }
 
-fn path_modifier(spec: &UrlFilter, matched: &PathMatch) -> Result<Option<PathModifier>, String> {
+fn path_modifier(spec: &UrlFilter, matched: &PathMatch) -> Result<Option<PathModifier>, RuleError> {
     let Some(path) = &spec.path else { return Ok(None) };
     match (path.type_.as_str(), matched) {
         ("ReplaceFullPath", _) => Ok(Some(PathModifier::full(&path.replace_full_path))),
         ("ReplacePrefixMatch", PathMatch::Prefix(prefix)) => {
             Ok(Some(PathModifier::prefix(prefix, &path.replace_prefix_match)))
         }
-        ("ReplacePrefixMatch", _) => Err("ReplacePrefixMatch needs a PathPrefix match".to_owned()),
-        (other, _) => Err(format!("the path modifier {other} is not supported")),
+        ("ReplacePrefixMatch", _) => Err(RuleError::NoPrefixToReplace),
+        (other, _) => Err(unsupported("path modifier", other)),
     }
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::attachment::attach_route;
 use super::caches::{Caches, ChangeQueue};
+use super::certificates::SecretError;
 use super::gateways::resolve_gateways;
 use super::leader::check_rules;
 use super::node::TableWriter;
@@ -106,7 +107,7 @@ impl Fixture {
         let inputs = GatewayInputs {
             node_addresses: &[NODE_IP.to_owned()],
             certificate_validity: &|secret| {
-                Some(if secret.name == "valid" { Ok(()) } else { Err("not found".to_owned()) })
+                Some(if secret.name == "valid" { Ok(()) } else { Err(SecretError::NotFound) })
             },
             attached_routes: &|_| 0,
             now: NOW,

@@ -26,6 +26,35 @@ const EXIT_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKLOG: u32 = 4096;
 const CONNECTIONS_MAX: u32 = 32_768;
 
+/// A port that cannot be bound.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error(
+    "The ingress cannot listen on port {} of {}: {reason}{}",
+    address.port(),
+    address.ip(),
+    self.advice()
+)]
+pub(crate) struct BindError {
+    address: SocketAddr,
+    kind: io::ErrorKind,
+    /// The text of the I/O error, which itself can be neither cloned nor compared.
+    reason: String,
+    /// How a user can choose another port.
+    remedy: &'static str,
+}
+
+impl BindError {
+    fn advice(&self) -> String {
+        match self.kind {
+            io::ErrorKind::AddrInUse => {
+                format!(". Stop the program that uses it, or {}", self.remedy)
+            }
+            io::ErrorKind::AddrNotAvailable => ". Check --ingress-bind-address".to_owned(),
+            _ => String::new(),
+        }
+    }
+}
+
 /// Limits the client connections of all listeners. Further clients wait in the kernel's backlog.
 pub(super) struct ConnectionLimit {
     permits: Arc<Semaphore>,
@@ -100,20 +129,22 @@ impl OpenPorts {
         }
     }
 
-    fn bind(&mut self, state: &Arc<ProxyState>, listener: Listener) -> Result<SocketAddr, String> {
+    fn bind(
+        &mut self,
+        state: &Arc<ProxyState>,
+        listener: Listener,
+    ) -> Result<SocketAddr, BindError> {
         if let Some(port) = self.ports.get(&listener) {
             return Ok(port.address);
         }
 
-        let (port, flag) = host_port(&state.options, listener);
+        let (port, remedy) = host_port(&state.options, listener);
         let address = SocketAddr::new(state.options.ingress_bind_address, port);
-        let port = listen(state, listener, address).map_err(|error| {
-            let advice = match error.kind() {
-                io::ErrorKind::AddrInUse => format!(". Stop the program that uses it, or {flag}"),
-                io::ErrorKind::AddrNotAvailable => ". Check --ingress-bind-address".to_owned(),
-                _ => String::new(),
-            };
-            format!("The ingress cannot listen on port {port} of {}: {error}{advice}", address.ip())
+        let port = listen(state, listener, address).map_err(|error| BindError {
+            address,
+            kind: error.kind(),
+            reason: error.to_string(),
+            remedy,
         })?;
 
         let address = port.address;

@@ -40,6 +40,7 @@ use tokio::sync::watch;
 use self::access_log::AccessLog;
 pub(crate) use self::backend::{AddressGuard, ServiceEndpoints, SubrequestClient, SubrequestError};
 pub(crate) use self::counters::RouteMetrics;
+use self::listeners::BindError;
 use self::metrics::Metrics;
 use super::filters::FilterState;
 use super::options::IngressOptions;
@@ -56,8 +57,7 @@ pub(crate) struct Proxy {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Binding {
     pub listener: Listener,
-    /// The bound address, or a message for the user.
-    pub result: Result<SocketAddr, String>,
+    pub result: Result<SocketAddr, BindError>,
 }
 
 /// What all listeners and connections share.

@@ -156,7 +156,8 @@ impl Drop for RequestRecord {
         let route = self.route.as_deref();
         state.metrics.of_route(route).observe(self.status_code(), duration, self.response_bytes);
 
-        if let (Some(log), Some(request)) = (&state.access_log, &self.logged)
+        if let Some(log) = &state.access_log
+            && let Some(request) = &self.logged
             && !route.is_some_and(|route| route.filters.settings.skip_access_log)
         {
             log.append(request, self, duration);

@@ -43,7 +43,7 @@ pub(crate) use self::route::{
 };
 pub(crate) use self::router::Router;
 use self::secret::Certificate;
-pub(crate) use self::secret::{SecretData, SecretHandle, parse_certificate};
+pub(crate) use self::secret::{CertificateError, SecretData, SecretHandle, parse_certificate};
 use crate::stdx::sort::StableSort;
 
 /// The routes, certificates and listeners of all objects that a node serves.

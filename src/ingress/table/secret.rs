@@ -98,7 +98,7 @@ impl Certificate {
 }
 
 /// Why a Secret holds no usable certificate. The messages never quote its contents.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
     #[error("it has no {0}")]
     MissingEntry(&'static str),

@@ -120,7 +120,7 @@ impl NodeLogs {
         // Segments are removed whole, so some entries are stored beyond the retention.
         let times = selection.start.max(self.now() - self.0.options.limits().age)..selection.end;
         let mut query = Query::parse(&selection.query)
-            .map_err(Status::bad_request)?
+            .map_err(|error| Status::bad_request(error.to_string()))?
             .and(selection.access.query());
         let first_time = |fields: &Fields| selection.access.first_time(fields);
 

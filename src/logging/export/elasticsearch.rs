@@ -8,7 +8,7 @@ use jiff::fmt::strtime;
 use serde_json::json;
 use url::Url;
 
-use super::{ExportProtocol, entry_id};
+use super::{ExportProtocol, RetryReason, entry_id};
 use crate::client::telemetry::{Outcome, Response};
 use crate::logging::entry::Entry;
 use crate::object::{Value, meta};
@@ -114,14 +114,14 @@ impl ExportProtocol for Bulk {
     }
 
     /// The requests are always well-formed, so the failure of a whole one is never the entries' fault.
-    fn interpret(&self, response: &Response) -> Result<Outcome, String> {
+    fn interpret(&self, response: &Response) -> Result<Outcome, RetryReason> {
         if !response.status.is_success() {
-            return Err(response.describe());
+            return Err(RetryReason::Refused { response: response.describe() });
         }
 
         let result: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !result["errors"].is_boolean() && !result["items"].is_array() {
-            return Err(format!("not a response of the bulk API: {}", response.describe()));
+            return Err(RetryReason::NotBulkApi { response: response.describe() });
         }
 
         let items = result["items"].as_array().map_or(&[][..], Vec::as_slice);
@@ -133,7 +133,7 @@ impl ExportProtocol for Bulk {
             let Some(failure) = ItemFailure::of(item) else { continue };
             let reason = format!("{}: {}", failure.kind, failure.reason);
             if !failure.is_final(last_stored.is_some_and(|stored| stored > index)) {
-                return Err(format!("{} {reason}", failure.status));
+                return Err(RetryReason::DocumentFailed { status: failure.status, reason });
             }
             count += 1;
             first_reason.get_or_insert(reason);

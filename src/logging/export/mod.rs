@@ -38,13 +38,26 @@ const BATCH_DELAY: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 512 << 10;
 const REQUEST_ENTRIES_MAX: usize = 2000;
 
+/// Why a request must be sent again. `response` is its [description](Response::describe).
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum RetryReason {
+    #[error("{response}")]
+    Refused { response: String },
+    #[error("not a response of the bulk API: {response}")]
+    NotBulkApi { response: String },
+    #[error("not an OTLP response: {response}")]
+    NotOtlp { response: String },
+    /// One document was not stored, through no fault of its own.
+    #[error("{status} {reason}")]
+    DocumentFailed { status: u64, reason: String },
+}
+
 /// The format of requests and responses.
 trait ExportProtocol: Send + Sync {
     fn content_type(&self) -> &'static str;
     /// Builds an uncompressed request body.
     fn encode(&self, entries: &[Entry]) -> Vec<u8>;
-    /// Returns the final outcome, or the reason to retry.
-    fn interpret(&self, response: &Response) -> Result<Outcome, String>;
+    fn interpret(&self, response: &Response) -> Result<Outcome, RetryReason>;
 }
 
 /// How far the sending of some entries got.
@@ -200,7 +213,9 @@ impl Exporter {
                 StatusCode::PAYLOAD_TOO_LARGE => {
                     Ok(Some(Outcome::Rejected { count: 1, reason: response.describe() }))
                 }
-                _ => self.protocol.interpret(response).map(Some),
+                _ => {
+                    self.protocol.interpret(response).map(Some).map_err(|reason| reason.to_string())
+                }
             };
 
             match sender.attempt(&headers, body, interpret).await {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message;
 use url::Url;
 
-use super::{ExportProtocol, entry_id};
+use super::{ExportProtocol, RetryReason, entry_id};
 use crate::client::telemetry::{Outcome, Response};
 use crate::logging::entry::{Entry, Level};
 
@@ -193,17 +193,17 @@ impl ExportProtocol for Otlp {
 
     /// A collector reports data that it can never accept with 400 or 500. Beyond the specification, this
     /// retries 401, 403 and 404, which mean that the configuration is wrong.
-    fn interpret(&self, response: &Response) -> Result<Outcome, String> {
+    fn interpret(&self, response: &Response) -> Result<Outcome, RetryReason> {
         match response.status.as_u16() {
             200..=299 => {}
             400 | 422 | 500 => {
                 return Ok(Outcome::Rejected { count: u64::MAX, reason: response.describe() });
             }
-            _ => return Err(response.describe()),
+            _ => return Err(RetryReason::Refused { response: response.describe() }),
         }
 
         if response.body.starts_with(b"<") {
-            return Err(format!("not an OTLP response: {}", response.describe()));
+            return Err(RetryReason::NotOtlp { response: response.describe() });
         }
 
         let decoded = ExportLogsResponse::decode(response.body.as_slice()).unwrap_or_default();

@@ -199,7 +199,9 @@ impl Writer {
             self.segments.push(Arc::new(segment));
         }
 
-        if let (Some(file), Some(segment)) = (&self.open_file, self.segments.last_mut()) {
+        if let Some(file) = &self.open_file
+            && let Some(segment) = self.segments.last_mut()
+        {
             Arc::make_mut(segment).append(file, &self.head)?;
         }
 

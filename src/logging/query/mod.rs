@@ -4,6 +4,7 @@
 //! In each of them it is [reduced](Query::for_stream) by the fields of each stream. What remains is tested
 //! against the entries.
 
+mod error;
 mod line;
 mod parse;
 mod pattern;
@@ -13,6 +14,7 @@ pub(crate) mod text;
 
 use std::collections::BTreeSet;
 
+use error::QueryError;
 pub(crate) use line::Line;
 use line::{MessageField, ValueTest};
 use pattern::Pattern;
@@ -154,8 +156,7 @@ impl Condition {
 pub(crate) struct Query(Expression<Condition>);
 
 impl Query {
-    /// The error says what is wrong and how to write it.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, QueryError> {
         parse::parse(text).map(Self)
     }
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use super::error::QueryError;
 use super::line::{MessageField, ValueTest};
 use super::pattern::Pattern;
 use super::{Condition, EntryCondition, Expression};
@@ -17,11 +18,11 @@ const REGEX_BYTES_MAX: usize = 8 * MIB;
 const STREAM_FIELDS: [&str; 8] =
     ["source", "node", "namespace", "pod", "container", "stream", "restart", "uid"];
 
-type Parsed = Result<Expression<Condition>, String>;
+type Parsed = Result<Expression<Condition>, QueryError>;
 
 pub(super) fn parse(text: &str) -> Parsed {
     if text.len() > QUERY_BYTES_MAX {
-        return Err(format!("the query is longer than {QUERY_BYTES_MAX} bytes"));
+        return Err(QueryError::TooLong { bytes_max: QUERY_BYTES_MAX });
     }
     if text.trim().is_empty() {
         return Ok(Expression::constant(true));
@@ -67,10 +68,9 @@ impl<'a> Parser<'a> {
 
         if self.is_at_group_end() || ["OR", "AND"].iter().any(|it| self.after_keyword(it).is_some())
         {
-            let advice = "to search for AND, OR, NOT or a parenthesis, put it in double quotes";
             return Err(match self.rest {
-                "" => format!("a word is missing at the end; {advice}"),
-                rest => format!("a word is missing before {rest:?}; {advice}"),
+                "" => QueryError::MissingLastWord,
+                rest => QueryError::MissingWord { before: rest.to_owned() },
             });
         }
 
@@ -90,22 +90,21 @@ impl<'a> Parser<'a> {
 
     fn group(&mut self, field: Option<&'a str>) -> Parsed {
         self.rest = &self.rest[1..];
-        self.depth = self.depth + 1;
+        self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(format!("more than {DEPTH_MAX} parentheses are nested"));
+            return Err(QueryError::TooDeep { depth_max: DEPTH_MAX });
         }
 
         let inner = self.alternatives(field)?;
-        let unclosed = "a parenthesis is not closed; to search for one, put it in double quotes";
-        self.rest = self.rest.strip_prefix(')').ok_or(unclosed)?;
-        self.depth = self.depth - 1;
+        self.rest = self.rest.strip_prefix(')').ok_or(QueryError::UnclosedParenthesis)?;
+        self.depth -= 1;
         Ok(inner)
     }
 
     fn condition(&mut self, field: Option<&str>) -> Parsed {
         self.conditions += 1;
         if self.conditions > CONDITIONS_MAX {
-            return Err(format!("the query has more than {CONDITIONS_MAX} conditions"));
+            return Err(QueryError::TooManyConditions { conditions_max: CONDITIONS_MAX });
         }
 
         let pattern = if self.rest.starts_with('"') {
@@ -154,7 +153,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn take_quoted(&mut self) -> Result<String, String> {
+    fn take_quoted(&mut self) -> Result<String, QueryError> {
         let mut text = String::new();
         let mut characters = self.rest[1..].chars();
         while let Some(character) = characters.next() {
@@ -169,7 +168,7 @@ impl<'a> Parser<'a> {
                 _ => text.push(character),
             }
         }
-        Err("a double quote is not closed; inside quotes, write one as \\\"".to_owned())
+        Err(QueryError::UnclosedQuote)
     }
 
     /// Takes `/SOURCE/`. A path such as `/api/users` is not a regular expression.
@@ -206,14 +205,12 @@ impl<'a> Parser<'a> {
     }
 }
 
-fn comparison(name: &str, word: &str) -> Result<ValueTest, String> {
+fn comparison(name: &str, word: &str) -> Result<ValueTest, QueryError> {
     let order = if word.starts_with('<') { Ordering::Less } else { Ordering::Greater };
     let or_equal = word[1..].starts_with('=');
     match word[1 + usize::from(or_equal)..].parse() {
         Ok(bound) => Ok(ValueTest::Compare { order, or_equal, bound }),
-        Err(_) => Err(format!(
-            "{name}:{word} needs a number; to search for text, put it in double quotes"
-        )),
+        Err(_) => Err(QueryError::NotANumber { name: name.to_owned(), word: word.to_owned() }),
     }
 }
 
@@ -230,11 +227,8 @@ fn field_condition(name: &str, test: ValueTest) -> Parsed {
             ValueTest::Pattern(pattern) => pattern.literal().and_then(Level::parse),
             ValueTest::Compare { .. } => None,
         };
-        let unknown =
-            "level must be error, warn, info or debug; json.level is the message's own field";
-        return Ok(Expression::Leaf(Condition::Entry(EntryCondition::Level(
-            level.ok_or(unknown)?,
-        ))));
+        let level = level.ok_or(QueryError::UnknownLevel)?;
+        return Ok(Expression::Leaf(Condition::Entry(EntryCondition::Level(level))));
     }
 
     Ok(if let Some(path) = name.strip_prefix("json.").filter(|path| !path.is_empty()) {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use memchr::memmem::Finder;
 
+use super::error::QueryError;
 use super::text::{self, Term, is_word_character};
 use crate::stdx::budget::{Charge, KIB};
 use crate::stdx::regex::{self, Regex};
@@ -77,7 +78,7 @@ impl Pattern {
         Self::Pieces(pieces.iter().enumerate().map(piece).collect())
     }
 
-    pub(super) fn regex(source: &str, charge: &mut Charge) -> Result<Self, String> {
+    pub(super) fn regex(source: &str, charge: &mut Charge) -> Result<Self, QueryError> {
         let options = regex::Options {
             case_insensitive: true,
             cache_bytes: REGEX_CACHE_BYTES,
@@ -86,8 +87,8 @@ impl Pattern {
 
         match Regex::compile(source, options, charge) {
             Ok(regex) => Ok(Self::Regex(Arc::new(regex))),
-            Err(regex::Error::TooLarge(exceeded)) => Err(exceeded.to_string()),
-            Err(error) => Err(format!("/{source}/ is not a valid regular expression: {error}")),
+            Err(regex::Error::TooLarge(exceeded)) => Err(QueryError::RegexTooLarge(exceeded)),
+            Err(error) => Err(QueryError::InvalidRegex { pattern: source.to_owned(), error }),
         }
     }
 

@@ -139,7 +139,7 @@ fn errors_say_what_to_change() {
         (&"a ".repeat(100), "conditions"),
         (&"a".repeat(5000), "longer than"),
     ] {
-        let error = Query::parse(query).unwrap_err();
+        let error = Query::parse(query).unwrap_err().to_string();
         assert!(error.contains(expected), "{query}: {error}");
     }
 }
@@ -158,7 +158,7 @@ fn the_regular_expressions_of_a_query_share_one_budget() {
     assert!(Query::parse(one).is_ok());
 
     for query in [one.repeat(60), format!("/{}/", r"[\s\S]".repeat(600))] {
-        let error = Query::parse(&query).unwrap_err();
+        let error = Query::parse(&query).unwrap_err().to_string();
         assert!(error.contains("8 MiB of memory for regular expressions"), "{error}");
     }
 }

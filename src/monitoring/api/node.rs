@@ -113,9 +113,10 @@ impl NodeQueries {
         let StatusRequest { visibility, parameters, .. } = decode(body)?;
         let visible = |namespace: Option<&str>| visibility.contains(namespace.unwrap_or(""));
         encode(&match path {
-            protocol::RULES => {
-                self.rules.rules(&parameters, &visible).map_err(Status::bad_request)?
-            }
+            protocol::RULES => self
+                .rules
+                .rules(&parameters, &visible)
+                .map_err(|error| Status::bad_request(error.to_string()))?,
             protocol::ALERTS => self.rules.alerts(&visible),
             _ => self.rules.alertmanagers(),
         })

@@ -299,8 +299,9 @@ impl ClusterQuerier {
         scope: &Scope,
         timeout: Duration,
     ) -> Result<BTreeMap<String, i64>> {
-        let (true, Visibility::Only(names)) = (scope.is_confined, &scope.visibility) else {
-            return Ok(BTreeMap::new());
+        let names = match &scope.visibility {
+            Visibility::Only(names) if scope.is_confined => names,
+            _ => return Ok(BTreeMap::new()),
         };
 
         let namespaces = self.informers.of::<Namespace>();

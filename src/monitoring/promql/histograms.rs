@@ -44,9 +44,8 @@ fn observations(buckets: &[Bucket]) -> Option<f64> {
 
 /// Assumes that observations are spread evenly in a bucket, and that the first starts at zero.
 fn bucket_quantile(quantile: f64, buckets: &[Bucket]) -> f64 {
-    let (Some(total), [finite @ .., highest, _]) = (observations(buckets), buckets) else {
-        return f64::NAN;
-    };
+    let Some(total) = observations(buckets) else { return f64::NAN };
+    let [finite @ .., highest, _] = buckets else { return f64::NAN };
 
     let rank = quantile * total;
     let Some(index) = buckets[..=finite.len()].iter().position(|bucket| bucket.count >= rank)

@@ -162,16 +162,35 @@ fn is_close(a: f64, b: f64) -> bool {
         || (a - b).abs() / (a.abs() + b.abs()).min(f64::MAX) < TOLERANCE
 }
 
-fn compare(expected: &[Series], actual: &[Series]) -> std::result::Result<(), String> {
+/// How the result of a query differs from what its script expects.
+#[derive(Debug, thiserror::Error)]
+enum Mismatch {
+    #[error("expected {expected:?}\n     got {actual:?}")]
+    Series { expected: Vec<Series>, actual: Vec<Series> },
+    #[error("got {0:?}")]
+    Text(String),
+    #[error("{kind}: got {messages:?}")]
+    Messages { kind: &'static str, messages: Vec<String> },
+    #[error("not a matrix")]
+    NotMatrix,
+    #[error("as a range: {0}")]
+    AsRange(Box<Self>),
+    #[error("the query did not fail")]
+    Succeeded,
+    #[error(transparent)]
+    Failed(#[from] Error),
+}
+
+fn compare(expected: Vec<Series>, actual: Vec<Series>) -> std::result::Result<(), Mismatch> {
     let same_sample = |(a, b): (&Sample, &Sample)| a.time == b.time && is_close(a.value, b.value);
     let same = |(a, b): (&Series, &Series)| {
         a.labels == b.labels
             && a.samples.len() == b.samples.len()
             && a.samples.iter().zip(&b.samples).all(same_sample)
     };
-    match expected.len() == actual.len() && expected.iter().zip(actual).all(same) {
+    match expected.len() == actual.len() && expected.iter().zip(&actual).all(same) {
         true => Ok(()),
-        false => Err(format!("expected {expected:?}\n     got {actual:?}")),
+        false => Err(Mismatch::Series { expected, actual }),
     }
 }
 
@@ -211,7 +230,11 @@ impl<'a> Case<'a> {
         self.expected(kind).next().is_some()
     }
 
-    fn check_messages(&self, kind: &str, messages: &[String]) -> std::result::Result<(), String> {
+    fn check_messages(
+        &self,
+        kind: &'static str,
+        messages: &[String],
+    ) -> std::result::Result<(), Mismatch> {
         let matches = |expected: &str, message: &String| match expected.split_once(':') {
             Some(("msg", text)) => message == text.trim(),
             Some((_, pattern)) => Regex::new(pattern.trim()).unwrap().is_match(message),
@@ -221,7 +244,9 @@ impl<'a> Case<'a> {
         let all_found = self.expected(kind).all(|one| messages.iter().any(|got| matches(one, got)));
         let all_expected = !(self.expects(kind) || is_forbidden)
             || messages.iter().all(|got| self.expected(kind).any(|one| matches(one, got)));
-        (all_found && all_expected).then_some(()).ok_or_else(|| format!("{kind}: got {messages:?}"))
+        (all_found && all_expected)
+            .then_some(())
+            .ok_or_else(|| Mismatch::Messages { kind, messages: messages.to_vec() })
     }
 
     fn expected_series(&self) -> Vec<Series> {
@@ -241,7 +266,7 @@ impl<'a> Case<'a> {
         series.filter(|series| !series.samples.is_empty()).collect()
     }
 
-    fn check_value(&self, value: Value, is_ordered: bool) -> std::result::Result<(), String> {
+    fn check_value(&self, value: Value, is_ordered: bool) -> std::result::Result<(), Mismatch> {
         let single = |(labels, value)| Series {
             labels,
             samples: vec![Sample { time: self.steps.start, value }],
@@ -252,7 +277,7 @@ impl<'a> Case<'a> {
             Value::Matrix(matrix) => matrix,
             Value::String(text) => {
                 let expected = self.expected("string").map(|quoted| &quoted[1..quoted.len() - 1]);
-                return expected.eq([&text]).then_some(()).ok_or(format!("got {text:?}"));
+                return expected.eq([&text]).then_some(()).ok_or(Mismatch::Text(text));
             }
         };
         let mut expected = self.expected_series();
@@ -260,11 +285,11 @@ impl<'a> Case<'a> {
             expected.sort_by(|a, b| a.labels.cmp(&b.labels));
             actual.sort_by(|a, b| a.labels.cmp(&b.labels));
         }
-        compare(&expected, &actual)
+        compare(expected, actual)
     }
 
     /// Checks that an instant query gives the same values in the middle of a range query.
-    fn check_as_range(&self, query: &Query, data: &Dataset) -> std::result::Result<(), String> {
+    fn check_as_range(&self, query: &Query, data: &Dataset) -> std::result::Result<(), Mismatch> {
         let text = self.query.to_lowercase();
         let depends_on_steps =
             ["start()", "end()", "step()", "range()"].iter().any(|call| text.contains(call));
@@ -273,16 +298,15 @@ impl<'a> Case<'a> {
         }
         let time = self.steps.start;
         let steps = Steps { start: time - 60_000, end: time + 60_000, step: 60_000 };
-        let output =
-            data.evaluate(query, steps, &Visibility::All).map_err(|error| error.to_string())?;
-        let Value::Matrix(mut matrix) = output.value else { return Err("not a matrix".to_owned()) };
+        let output = data.evaluate(query, steps, &Visibility::All)?;
+        let Value::Matrix(mut matrix) = output.value else { return Err(Mismatch::NotMatrix) };
         matrix.iter_mut().for_each(|series| series.samples.retain(|sample| sample.time == time));
         matrix.retain(|series| !series.samples.is_empty());
         self.check_value(Value::Matrix(matrix), false)
-            .map_err(|error| format!("as a range: {error}"))
+            .map_err(|error| Mismatch::AsRange(Box::new(error)))
     }
 
-    fn run(&self, data: &Dataset) -> std::result::Result<Outcome, String> {
+    fn run(&self, data: &Dataset) -> std::result::Result<Outcome, Mismatch> {
         let result = parse(self.query).and_then(|query| {
             let is_skipped = data.reads_unstorable(&query, self.steps);
             let output = (!is_skipped).then(|| data.evaluate(&query, self.steps, &Visibility::All));
@@ -298,8 +322,8 @@ impl<'a> Case<'a> {
             Err(error) if self.expects("fail") => {
                 self.check_messages("fail", &[error.to_string()])?
             }
-            Err(error) => return Err(error.to_string()),
-            Ok(_) if self.expects("fail") => return Err("the query did not fail".to_owned()),
+            Err(error) => return Err(error.into()),
+            Ok(_) if self.expects("fail") => return Err(Mismatch::Succeeded),
             Ok((Some(output), query)) => {
                 self.check_messages("warn", &output.warnings)?;
                 self.check_messages("info", &output.infos)?;
@@ -322,7 +346,10 @@ pub(super) enum Outcome {
 
 /// Runs a script. Returns how often each outcome occurred, and the failures.
 pub(super) fn run(script: &str) -> (BTreeMap<Outcome, usize>, Vec<String>) {
-    let (mut data, mut counts, mut failures) = (Dataset::default(), BTreeMap::new(), Vec::new());
+    let mut data = Dataset::default();
+    let mut counts = BTreeMap::new();
+    let mut failures = Vec::new();
+
     let lines: Vec<&str> = script.lines().map(str::trim).collect();
     let is_blank = |line: &&str| line.is_empty() || line.starts_with('#');
     let mut next = 0;

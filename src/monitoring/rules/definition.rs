@@ -53,7 +53,7 @@ impl FileError {
     }
 }
 
-fn invalid(error: impl std::fmt::Display) -> FileError {
+pub(super) fn invalid(error: impl std::fmt::Display) -> FileError {
     FileError::Invalid(error.to_string())
 }
 
@@ -178,8 +178,8 @@ fn pairs(map: &Option<BTreeMap<String, Text>>) -> impl Iterator<Item = (&str, &s
 }
 
 /// Decodes the text of a rule file.
-pub(super) fn decode_file(text: &[u8], tokens_max: usize) -> Result<Value, String> {
-    decode::small_yaml_document(text, tokens_max)
+pub(super) fn decode_file(text: &[u8], tokens_max: usize) -> Result<Value, FileError> {
+    decode::small_yaml_document(text, tokens_max).map_err(FileError::Invalid)
 }
 
 /// Counts the rules and the empty groups of a file, whatever else is wrong with it.

@@ -297,7 +297,10 @@ impl Group {
         let error = error.as_deref().map(shorten);
 
         let rule = &self.definition.rules[index];
-        if let (Some(error), None, Ok(_)) = (&error, &state.report.error, &rule.compiled) {
+        if let Some(error) = &error
+            && state.report.error.is_none()
+            && rule.compiled.is_ok()
+        {
             tracing::info!(group = self.definition.key(), rule = rule.name, error, "a rule failed");
         }
 

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 
 use super::definition::{
-    FileError, GroupDefinition, Origin, count_rules, decode_file, default_alerts, parse_groups,
+    FileError, GroupDefinition, Origin, count_rules, decode_file, default_alerts, invalid,
+    parse_groups,
 };
 use crate::monitoring::compiler::{Compiler, shorten};
 use crate::monitoring::refusal::{RETRY_PERIOD, Refusal};
@@ -247,7 +248,7 @@ impl NamespacePass<'_> {
         file: &mut LoadedFile,
         rules_left: usize,
     ) -> Result<(), FileError> {
-        let value = source.decode(self.limits.tokens).map_err(FileError::Invalid)?;
+        let value = source.decode(self.limits.tokens)?;
         let count = count_rules(&value);
         if count > rules_left {
             return Err(FileError::TooManyRules(count));
@@ -351,9 +352,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    fn decode(self, tokens_max: usize) -> Result<Value, String> {
+    fn decode(self, tokens_max: usize) -> Result<Value, FileError> {
         match self {
-            Self::Rule(rule) => rule.spec.decode(tokens_max).map_err(|it| it.to_string()),
+            Self::Rule(rule) => rule.spec.decode(tokens_max).map_err(invalid),
             Self::Key { text, .. } => decode_file(text, tokens_max),
         }
     }

@@ -19,6 +19,15 @@ use crate::object::Value;
 /// Go's zero time, which stands for "never".
 pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
 
+/// A parameter of `/rules` that cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParameterError {
+    #[error("invalid parameter \"type\": {0:?} is neither alert nor record")]
+    UnknownType(String),
+    #[error("the parameter \"match[]\" is not supported for rules")]
+    UnsupportedMatch,
+}
+
 /// Tells whether the caller may see a namespace, or with `None`, the whole cluster.
 type Visible<'a> = &'a dyn Fn(Option<&str>) -> bool;
 
@@ -226,20 +235,18 @@ impl RuleStatus {
         self.reports.lock().upgrade().map(|reports| reports.all()).unwrap_or_default()
     }
 
-    /// Returns the `data` of `/rules`, or why a parameter is invalid.
+    /// Returns the `data` of `/rules`.
     pub(crate) fn rules(
         &self,
         parameters: &[(String, String)],
         visible: Visible<'_>,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, ParameterError> {
         let kind = lowercase_value(parameters, "type");
         if !["", "alert", "record"].contains(&kind.as_str()) {
-            return Err(format!(
-                "invalid parameter \"type\": {kind:?} is neither alert nor record"
-            ));
+            return Err(ParameterError::UnknownType(kind));
         }
         if !lowercase_value(parameters, "match[]").is_empty() {
-            return Err("the parameter \"match[]\" is not supported for rules".to_owned());
+            return Err(ParameterError::UnsupportedMatch);
         }
 
         let excludes_alerts =

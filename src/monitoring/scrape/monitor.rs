@@ -1,6 +1,7 @@
 //! Reads and validates the spec of a ServiceMonitor or PodMonitor.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::custom::TooManyValues;
 use super::duration::parse_duration;
 use super::fetch::BODY_BYTES_MAX;
 use super::ingest::IngestRules;
-use super::relabel::Rule;
+use super::relabel::{Rule, RuleError};
 use crate::monitoring::compiler::{Compiler, RegexError, shorten};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
@@ -28,10 +29,11 @@ const WARNINGS_MAX: usize = 20;
 /// The memory of an endpoint, without its texts and rules.
 const ENDPOINT_BYTES: usize = KIB;
 
+/// Why a monitor is not scraped.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MonitorError {
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(#[from] FieldError),
     #[error(transparent)]
     TooManyValues(#[from] TooManyValues),
     #[error("the namespace's other monitors take too long to read; this one is read later")]
@@ -40,24 +42,18 @@ pub(super) enum MonitorError {
     TooLarge(#[from] Exceeded),
 }
 
-impl From<String> for MonitorError {
-    fn from(message: String) -> Self {
-        Self::Invalid(shorten(&message))
-    }
+/// What is wrong with one field of a spec. The message is shortened, because it may quote a long value.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", shorten(&format!("{}: {}", self.path, self.reason)))]
+pub(super) struct FieldError {
+    /// Such as `spec.endpoints[0].interval`.
+    path: String,
+    reason: String,
 }
 
-impl From<&str> for MonitorError {
-    fn from(message: &str) -> Self {
-        Self::Invalid(shorten(message))
-    }
-}
-
-impl From<RegexError> for MonitorError {
-    fn from(error: RegexError) -> Self {
-        match error {
-            RegexError::TooLarge(exceeded) => Self::TooLarge(exceeded),
-            invalid => invalid.to_string().into(),
-        }
+impl FieldError {
+    fn new(path: &str, reason: impl Display) -> Self {
+        Self { path: path.to_owned(), reason: reason.to_string() }
     }
 }
 
@@ -107,31 +103,31 @@ struct Fields {
 }
 
 impl Fields {
-    fn new(path: String, value: Value) -> Result<Self, String> {
+    fn new(path: String, value: Value) -> Result<Self, FieldError> {
         let mut unread = match value {
             Value::Object(map) => map,
             Value::Null => Map::new(),
-            _ => return Err(format!("{path}: must be an object")),
+            _ => return Err(FieldError::new(&path, "must be an object")),
         };
 
         unread.retain(|_, value| !value.is_null());
         Ok(Self { path, unread })
     }
 
-    fn error(&self, name: &str, reason: impl std::fmt::Display) -> String {
-        format!("{}.{name}: {reason}", self.path)
+    fn error(&self, name: &str, reason: impl Display) -> FieldError {
+        FieldError::new(&format!("{}.{name}", self.path), reason)
     }
 
-    fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, String> {
+    fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, FieldError> {
         let value = self.unread.remove(name).map(serde_json::from_value).transpose();
         value.map(Option::unwrap_or_default).map_err(|error| self.error(name, error))
     }
 
-    fn object(&mut self, name: &str) -> Result<Self, String> {
+    fn object(&mut self, name: &str) -> Result<Self, FieldError> {
         Self::new(format!("{}.{name}", self.path), self.take(name)?)
     }
 
-    fn list(&mut self, name: &str, items_max: usize) -> Result<Vec<Self>, String> {
+    fn list(&mut self, name: &str, items_max: usize) -> Result<Vec<Self>, FieldError> {
         let items: Vec<Value> = self.take(name)?;
         if items.len() > items_max {
             return Err(self.error(name, format!("may have at most {items_max} items")));
@@ -142,11 +138,11 @@ impl Fields {
     }
 
     /// Reads a limit, of which 0 means none.
-    fn limit(&mut self, name: &str) -> Result<Option<usize>, String> {
+    fn limit(&mut self, name: &str) -> Result<Option<usize>, FieldError> {
         Ok(Some(self.take::<usize>(name)?).filter(|limit| *limit > 0))
     }
 
-    fn duration(&mut self, name: &str) -> Result<Option<Duration>, String> {
+    fn duration(&mut self, name: &str) -> Result<Option<Duration>, FieldError> {
         let text: String = self.take(name)?;
         let invalid =
             || self.error(name, format!("invalid duration {text:?}: use a form like 30s"));
@@ -157,17 +153,23 @@ impl Fields {
         let mut rules = Vec::new();
         for Self { path, unread } in self.list(name, RULES_MAX)? {
             let spec = serde_json::from_value(unread.into());
-            let spec = spec.map_err(|error| format!("{path}: {error}"))?;
+            let spec = spec.map_err(|error| FieldError::new(&path, error))?;
             match Rule::new(spec, compiler) {
                 Ok(rule) => rules.push(rule),
-                Err(MonitorError::Invalid(error)) => return Err(format!("{path}: {error}").into()),
-                Err(limit) => return Err(limit),
+                Err(RuleError::Regex(RegexError::TooLarge(exceeded))) => {
+                    return Err(exceeded.into());
+                }
+                Err(error) => return Err(FieldError::new(&path, error).into()),
             }
         }
         Ok(rules)
     }
 
-    fn key(&mut self, name: &str, resource: &'static str) -> Result<Option<KeyReference>, String> {
+    fn key(
+        &mut self,
+        name: &str,
+        resource: &'static str,
+    ) -> Result<Option<KeyReference>, FieldError> {
         let mut fields = self.object(name)?;
         let reference =
             KeyReference { resource, name: fields.take("name")?, key: fields.take("key")? };
@@ -178,12 +180,12 @@ impl Fields {
         }
     }
 
-    fn secret_or_config_map(&mut self, name: &str) -> Result<Option<KeyReference>, String> {
+    fn secret_or_config_map(&mut self, name: &str) -> Result<Option<KeyReference>, FieldError> {
         let mut fields = self.object(name)?;
         Ok(fields.key("secret", "secrets")?.or(fields.key("configMap", "configmaps")?))
     }
 
-    fn refuse(&self, names: &[&str], reason: &str) -> Result<(), String> {
+    fn refuse(&self, names: &[&str], reason: &str) -> Result<(), FieldError> {
         let is_set = |name: &str| self.unread.get(name).is_some_and(has_effect);
         names.iter().find(|name| is_set(name)).map_or(Ok(()), |name| Err(self.error(name, reason)))
     }
@@ -191,7 +193,7 @@ impl Fields {
     fn warn_about_unread(&self, warnings: &mut Vec<String>) {
         let set = self.unread.iter().filter(|(_, value)| has_effect(value));
         for (name, _) in set.take(WARNINGS_MAX.saturating_sub(warnings.len())) {
-            warnings.push(shorten(&self.error(name, "not supported and has no effect")));
+            warnings.push(self.error(name, "not supported and has no effect").to_string());
         }
     }
 }
@@ -218,7 +220,8 @@ impl Monitor {
     ) -> Result<Self, MonitorError> {
         let mut spec = Fields::new("spec".to_owned(), spec)?;
         let is_trusted = config.trusts(&key.namespace);
-        let selector = spec.unread.remove("selector").ok_or("spec.selector: is required")?;
+        let selector = spec.unread.remove("selector");
+        let selector = selector.ok_or_else(|| spec.error("selector", "is required"))?;
         let selector = Selector::from_label_selector(&selector);
 
         let mut monitor = Self {
@@ -277,7 +280,7 @@ impl Monitor {
         }
     }
 
-    fn read_namespaces(&mut self, mut fields: Fields, is_trusted: bool) -> Result<(), String> {
+    fn read_namespaces(&mut self, mut fields: Fields, is_trusted: bool) -> Result<(), FieldError> {
         let any: bool = fields.take("any")?;
         let names: Vec<String> = fields.take("matchNames")?;
 
@@ -308,8 +311,8 @@ impl Monitor {
             ..rules.clone()
         };
         if fields.take::<Option<bool>>("filterRunning")? == Some(false) {
-            self.warnings
-                .push(fields.error("filterRunning", "pods that have ended are never scraped"));
+            let warning = fields.error("filterRunning", "pods that have ended are never scraped");
+            self.warnings.push(warning.to_string());
         }
 
         let endpoint = Endpoint {
@@ -336,7 +339,7 @@ impl Monitor {
             return Err(fields.error("scheme", "must be http or https").into());
         }
         if endpoint.timeout.is_some_and(|timeout| timeout > super::TIMEOUT_MAX) {
-            self.warnings.push(fields.error("scrapeTimeout", "is limited to 2m"));
+            self.warnings.push(fields.error("scrapeTimeout", "is limited to 2m").to_string());
         }
         if endpoint.interval.is_some_and(|interval| interval < super::INTERVAL_MIN) {
             return Err(fields.error("interval", "must be at least 1s").into());
@@ -353,7 +356,7 @@ impl Monitor {
         Ok(endpoint)
     }
 
-    fn read_credentials(&mut self, fields: &mut Fields) -> Result<CredentialsSpec, String> {
+    fn read_credentials(&mut self, fields: &mut Fields) -> Result<CredentialsSpec, FieldError> {
         let no_files = |instead: &str| format!("files of the node are not read: use {instead}");
         fields.refuse(&["bearerTokenFile"], &no_files("authorization.credentials"))?;
 
@@ -379,7 +382,7 @@ impl Monitor {
     }
 }
 
-fn read_authorization(fields: &mut Fields) -> Result<Option<Authorization>, String> {
+fn read_authorization(fields: &mut Fields) -> Result<Option<Authorization>, FieldError> {
     let mut basic = fields.object("basicAuth")?;
     let mut custom = fields.object("authorization")?;
     let username = basic.key("username", "secrets")?;
@@ -399,14 +402,14 @@ fn read_authorization(fields: &mut Fields) -> Result<Option<Authorization>, Stri
     }
 
     if all.len() > 1 {
-        let names = "basicAuth, authorization and bearerTokenSecret";
-        return Err(format!("{}: set only one of {names}", fields.path));
+        let reason = "set only one of basicAuth, authorization and bearerTokenSecret";
+        return Err(FieldError::new(&fields.path, reason));
     }
     Ok(all.pop())
 }
 
 /// Reads a size such as `10MB` or `10MiB`. As in Prometheus, both are powers of two.
-fn read_body_size_limit(spec: &mut Fields) -> Result<usize, String> {
+fn read_body_size_limit(spec: &mut Fields) -> Result<usize, FieldError> {
     let text: String = spec.take("bodySizeLimit")?;
     let number = text.trim_end_matches('B').trim_end_matches('i');
     let suffix = if number.ends_with(char::is_alphabetic) { "i" } else { "" };

@@ -7,14 +7,14 @@ use md5::{Digest, Md5};
 use regex_automata::util::captures::Captures;
 use serde::Deserialize;
 
-use super::monitor::MonitorError;
-use crate::monitoring::compiler::{Compiler, captures};
+use crate::monitoring::compiler::{Compiler, RegexError, captures};
 use crate::monitoring::deadline::{Deadline, TooSlow};
 use crate::stdx::regex::Regex;
 
 /// Rules can multiply text, so a label set that grows past these limits is dropped.
 const EXPANDED_BYTES_MAX: usize = 16 * 1024;
 const LABELS_MAX: usize = 2048;
+const SOURCE_LABELS_MAX: usize = 64;
 const SOURCE_BYTES_MAX: usize = 1024 * 1024;
 const WRITTEN_BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -33,7 +33,7 @@ pub(super) struct RuleSpec {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Action {
+pub(super) enum Action {
     Replace,
     Keep,
     Drop,
@@ -45,6 +45,21 @@ enum Action {
     LabelMap,
     LabelKeep,
     LabelDrop,
+}
+
+/// Why a [`RuleSpec`] is not a rule.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RuleError {
+    #[error("unknown action {0:?}")]
+    UnknownAction(String),
+    #[error("the action hashmod needs a modulus")]
+    NoModulus,
+    #[error("the action {0:?} needs a targetLabel")]
+    NoTarget(Action),
+    #[error("a rule may have at most {SOURCE_LABELS_MAX} sourceLabels")]
+    TooManySources,
+    #[error(transparent)]
+    Regex(#[from] RegexError),
 }
 
 #[derive(Clone, Debug)]
@@ -61,30 +76,28 @@ impl PartialEq for Rule {
 }
 
 impl Rule {
-    pub(super) fn new(spec: RuleSpec, compiler: &mut Compiler) -> Result<Self, MonitorError> {
+    pub(super) fn new(spec: RuleSpec, compiler: &mut Compiler) -> Result<Self, RuleError> {
         let (action, needs_target) = match spec.action.to_ascii_lowercase().as_str() {
             "" | "replace" => (Action::Replace, true),
             "keep" => (Action::Keep, false),
             "drop" => (Action::Drop, false),
             "keepequal" => (Action::KeepEqual, true),
             "dropequal" => (Action::DropEqual, true),
-            "hashmod" if spec.modulus == 0 => {
-                return Err("the action hashmod needs a modulus".into());
-            }
+            "hashmod" if spec.modulus == 0 => return Err(RuleError::NoModulus),
             "hashmod" => (Action::HashMod, true),
             "lowercase" => (Action::Lowercase, true),
             "uppercase" => (Action::Uppercase, true),
             "labelmap" => (Action::LabelMap, false),
             "labelkeep" => (Action::LabelKeep, false),
             "labeldrop" => (Action::LabelDrop, false),
-            _ => return Err(format!("unknown action {:?}", spec.action).into()),
+            _ => return Err(RuleError::UnknownAction(spec.action)),
         };
 
         if needs_target && spec.target_label.is_empty() {
-            return Err(format!("the action {action:?} needs a targetLabel").into());
+            return Err(RuleError::NoTarget(action));
         }
-        if spec.source_labels.len() > 64 {
-            return Err("a rule may have at most 64 sourceLabels".into());
+        if spec.source_labels.len() > SOURCE_LABELS_MAX {
+            return Err(RuleError::TooManySources);
         }
 
         let regex = compiler.regex(if spec.regex.is_empty() { "(.*)" } else { &spec.regex })?;

@@ -255,7 +255,9 @@ impl Writer {
     }
 
     fn notify_observer(&mut self, time: i64, rows: &[RowInput]) {
-        let (Some(observer), Some(head)) = (self.shared.observer.get(), &self.head) else { return };
+        let Some(observer) = self.shared.observer.get() else { return };
+        let Some(head) = &self.head else { return };
+
         if self.observed_labels.len() < self.slots {
             head.frame.read().visit_series(self.observed_labels.len(), &mut |_, own| {
                 self.observed_labels.push(self.common.overlaid(own));

@@ -92,7 +92,9 @@ impl DescribeWriter {
         let mut writer = TabWriter::new(Vec::new()).minwidth(0).padding(2);
         // Writing to a `Vec` cannot fail.
         let written = writer.write_all(self.lines.as_bytes()).and_then(|()| writer.flush());
-        if let (Ok(()), Ok(bytes)) = (written, writer.into_inner()) {
+        if written.is_ok()
+            && let Ok(bytes) = writer.into_inner()
+        {
             self.aligned.push_str(&String::from_utf8_lossy(&bytes));
         }
         self.lines.clear();

@@ -91,7 +91,9 @@ impl Run {
         );
 
         self.create_pod(session, self.build_pod_manifest()?, attaches).await?;
-        if let (true, Some(port)) = (self.expose, self.port) {
+        if self.expose
+            && let Some(port) = self.port
+        {
             let labels = self.pod_labels()?;
             let port = json!({"port": port, "protocol": "TCP", "targetPort": port});
             if self.mutation.output == OutputFormat::Yaml {

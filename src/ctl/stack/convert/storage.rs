@@ -392,7 +392,7 @@ impl Converter<'_> {
                 }
                 Some((path, files)) => {
                     let reason = files.and_then(|files| files.as_ref().err());
-                    let reason = reason.map_or("it is not a file", String::as_str);
+                    let reason = reason.map_or("it is not a file".to_owned(), ToString::to_string);
                     let text = format!("cannot read {}: {reason}", path.display());
                     return self.refuse_at(location, &text);
                 }

@@ -76,6 +76,7 @@ fn an_override_may_fix_the_replicas_and_names_a_missing_path() {
     assert!(
         build("/spec/a/b")
             .unwrap_err()
+            .to_string()
             .starts_with("OverridePolicy east: cannot replace /spec/a/b")
     );
 }
@@ -87,8 +88,9 @@ fn overrides_cannot_multiply_an_object() {
     let doublings = Vec::from_iter((0..200).map(copy));
     let patches = Vec::from_iter(doublings.iter().map(|patch| ("east", &patch[..])));
 
-    let error =
-        Manifest::new(&resource("apps", "Deployment"), &deployment(6), &patches).unwrap_err();
+    let error = Manifest::new(&resource("apps", "Deployment"), &deployment(6), &patches)
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("OverridePolicy east: cannot copy /spec/"), "{error}");
 }
 

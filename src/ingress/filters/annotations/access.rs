@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use http::Method;
 
+use super::error::AnnotationError;
 use super::reader::{Reader, parse_choice, parse_number, split_list};
 use crate::ingress::filters::access::{AccessControl, AddressRanges};
 use crate::ingress::filters::basic_auth::{BasicAuth, SecretFormat};
 use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth};
 use crate::ingress::filters::headers;
 use crate::ingress::filters::rate_limit::{LimitId, Rate, RateLimit};
-use crate::ingress::filters::variables::{self, Template};
+use crate::ingress::filters::variables::{self, Template, TemplateError};
 use crate::ingress::table::{ObjectName, References};
 use crate::object::names;
 
@@ -58,10 +59,10 @@ pub(super) fn read_basic_auth_secret(
     let secret = reader.parse_or_deny("auth-secret", |text| {
         let (secret_namespace, name) = text.split_once('/').unwrap_or((namespace, text));
         if secret_namespace != namespace {
-            return Err("the Secret must be in the namespace of the Ingress".to_owned());
+            return Err(AnnotationError::ForeignSecret);
         }
         if !names::validate_dns_subdomain(name).is_empty() {
-            return Err("it is not the name of a Secret".to_owned());
+            return Err(AnnotationError::InvalidSecretName);
         }
         Ok(ObjectName::new(namespace, name))
     });
@@ -86,7 +87,7 @@ fn read_external_auth(
     let method = reader.parse_or_deny("auth-method", |text| {
         let methods = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"];
         let method = parse_choice(text, &methods.map(|method| (method, method)))?;
-        method.parse::<Method>().map_err(|error| error.to_string())
+        method.parse::<Method>().map_err(AnnotationError::Method)
     });
 
     let identity_headers = reader.parse_or_deny("auth-response-headers", |text| {
@@ -106,7 +107,7 @@ fn read_external_auth(
 }
 
 /// Adds the request's URL as the query parameter `parameter`, unless `url` already has it.
-fn parse_sign_in(url: &str, parameter: &str) -> Result<Template, String> {
+fn parse_sign_in(url: &str, parameter: &str) -> Result<Template, TemplateError> {
     let separator = match url.split_once('?') {
         Some((_, query)) if variables::find_parameter(query, parameter).is_some() => {
             return Template::parse(url);

@@ -1,5 +1,6 @@
 //! Reads the annotations that decide which backend and endpoint get a request, and how it is sent.
 
+use super::error::AnnotationError;
 use super::reader::{Reader, parse_bool, parse_choice, parse_number, parse_size, parse_timeout};
 use crate::ingress::filters::affinity::CookieAffinity;
 use crate::ingress::filters::canary::{Canary, HeaderCondition};
@@ -74,17 +75,17 @@ pub(super) fn read_cookie_affinity(reader: &mut Reader<'_>) -> Option<CookieAffi
     })
 }
 
-fn parse_cookie_name(text: &str) -> Result<String, String> {
+fn parse_cookie_name(text: &str) -> Result<String, AnnotationError> {
     // Cookies and headers have the same syntax for names.
     let name = headers::parse_name(text).map(|_| text.to_owned());
-    name.map_err(|_| format!("{text:?} is not a cookie name"))
+    name.map_err(|_| AnnotationError::malformed(text, "a cookie name"))
 }
 
-pub(super) fn parse_cookie_attribute(text: &str) -> Result<String, String> {
+pub(super) fn parse_cookie_attribute(text: &str) -> Result<String, AnnotationError> {
     if text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';') {
         return Ok(text.to_owned());
     }
-    Err(format!("{text:?} cannot be the path or domain of a cookie"))
+    Err(AnnotationError::InvalidCookieAttribute(text.to_owned()))
 }
 
 pub(super) fn read_canary(reader: &mut Reader<'_>) -> Option<Canary> {
@@ -96,7 +97,7 @@ pub(super) fn read_canary(reader: &mut Reader<'_>) -> Option<Canary> {
     let header = header.and_then(|name| Some((name, read_header_condition(reader)?)));
 
     let total = reader.parse("canary-weight-total", |text| match parse_number(text)? {
-        ..100 => Err("it must be at least 100".to_owned()),
+        ..100 => Err(AnnotationError::BelowMinimum(100)),
         total => Ok(total),
     });
 
@@ -123,8 +124,7 @@ fn read_header_condition(reader: &mut Reader<'_>) -> Option<HeaderCondition> {
         }
         None if has_pattern => reader.parse(HEADER_PATTERN, |pattern| {
             let mut charge = Charge::standalone(MEMORY, HEADER_PATTERN_BYTES);
-            let regex = Regex::compile(pattern, Options::default(), &mut charge);
-            regex.map(HeaderCondition::Pattern).map_err(|error| error.to_string())
+            Regex::compile(pattern, Options::default(), &mut charge).map(HeaderCondition::Pattern)
         }),
         None => Some(HeaderCondition::AlwaysOrNever),
     }

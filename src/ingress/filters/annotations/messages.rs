@@ -6,6 +6,7 @@ use http::header::HOST;
 use http::{HeaderName, HeaderValue, StatusCode};
 
 use super::backend::parse_cookie_attribute;
+use super::error::AnnotationError;
 use super::reader::{Reader, parse_bool, parse_number, split_list};
 use crate::ingress::filters::cors::{self, Cors, CorsDialect, OriginPattern};
 use crate::ingress::filters::response_rewrite::ResponseRewrite;
@@ -46,14 +47,17 @@ fn read_redirect_annotation(
     codes: RangeInclusive<u16>,
 ) -> Option<(Target, StatusCode)> {
     let url = reader.parse(name, |url| match is_absolute_url(url) {
-        true => Target::parse_without_query(url),
-        false => Err(format!("{url:?} does not start with http:// or https://")),
+        true => Ok(Target::parse_without_query(url)?),
+        false => Err(AnnotationError::RelativeUrl(url.to_owned())),
     })?;
 
     let status = reader.parse(&format!("{name}-code"), |text| {
         let status = text.parse::<StatusCode>().ok();
         let status = status.filter(|status| codes.contains(&status.as_u16()));
-        status.ok_or_else(|| format!("{text:?} is not a status from 300 to {}", codes.end()))
+        status.ok_or_else(|| AnnotationError::InvalidRedirectStatus {
+            text: text.to_owned(),
+            max: *codes.end(),
+        })
     });
     Some((url, status.unwrap_or(default)))
 }
@@ -62,9 +66,9 @@ fn read_redirect_annotation(
 pub(super) fn read_app_root(reader: &mut Reader<'_>) -> Option<Target> {
     reader.parse("app-root", |path| {
         if !path.starts_with('/') || path == "/" {
-            return Err(format!("{path:?} is not a path like /app"));
+            return Err(AnnotationError::malformed(path, "a path like /app"));
         }
-        Target::parse_without_query(&format!("$scheme://$http_host{path}"))
+        Ok(Target::parse_without_query(&format!("$scheme://$http_host{path}"))?)
     })
 }
 
@@ -101,9 +105,9 @@ pub(super) fn read_response_rewrite(reader: &mut Reader<'_>) -> Option<ResponseR
     let location = reader.parse("proxy-redirect-from", |from| match (from, to) {
         // `default` replaces the name of nginx's own upstream block, which no backend here can know.
         ("off" | "default", _) | (_, Some("off")) => Ok(None),
-        _ if from.starts_with('~') => Err("regular expressions are not supported".to_owned()),
+        _ if from.starts_with('~') => Err(AnnotationError::UnsupportedRegex),
         (_, Some(to)) => Ok(Some((Template::parse(from)?, Template::parse(to)?))),
-        (_, None) => Err("proxy-redirect-to is missing".to_owned()),
+        (_, None) => Err(AnnotationError::Requires("proxy-redirect-to")),
     });
     let location = location.flatten();
     if location.is_some() {
@@ -114,15 +118,13 @@ pub(super) fn read_response_rewrite(reader: &mut Reader<'_>) -> Option<ResponseR
     is_used.then_some(ResponseRewrite { location, cookie_domain, cookie_path })
 }
 
-fn parse_cookie_replacement(text: &str) -> Result<Option<(String, String)>, String> {
+fn parse_cookie_replacement(text: &str) -> Result<Option<(String, String)>, AnnotationError> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {
         ["off"] => Ok(None),
         [from, to] if !text.contains(['~', '$', '"']) => {
             Ok(Some((parse_cookie_attribute(from)?, parse_cookie_attribute(to)?)))
         }
-        _ => {
-            Err("it must be two words, without regular expressions, variables or quotes".to_owned())
-        }
+        _ => Err(AnnotationError::InvalidCookieReplacement),
     }
 }
 
@@ -135,7 +137,7 @@ pub(super) fn read_cors(reader: &mut Reader<'_>) -> Option<Cors> {
     for origin in split_list(reader.text("cors-allow-origin").unwrap_or("*")) {
         match OriginPattern::parse(origin) {
             Ok(origin) => origins.push(origin),
-            Err(problem) => reader.warn_entry("cors-allow-origin", &problem),
+            Err(problem) => reader.warn_entry("cors-allow-origin", &problem.to_string()),
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod access;
 mod backend;
+mod error;
 mod messages;
 mod reader;
 mod unsupported;
@@ -14,6 +15,7 @@ use std::sync::{Arc, LazyLock};
 use http::{HeaderName, StatusCode};
 use k8s_openapi::api::networking::v1::Ingress;
 
+use self::error::AnnotationError;
 use self::reader::{PREFIX, Reader};
 use super::access::AccessControl;
 use super::affinity::CookieAffinity;
@@ -151,10 +153,10 @@ fn read_main_ingress(
     let access = access::read_access_control(reader, name, references);
     let cookie_affinity = backend::read_cookie_affinity(reader);
     let hash_by = reader.parse("upstream-hash-by", |key| match cookie_affinity {
-        Some(_) => Err("affinity takes precedence".to_owned()),
-        None => Template::parse(key),
+        Some(_) => Err(AnnotationError::OverriddenBy("affinity")),
+        None => Ok(Template::parse(key)?),
     });
-    let parse_rewrite = |text: &str| Ok((text.to_owned(), Target::parse_rewrite(text)?));
+    let parse_rewrite = |text: &str| Target::parse_rewrite(text).map(|it| (text.to_owned(), it));
 
     ParsedAnnotations {
         server_aliases: messages::read_server_aliases(reader),

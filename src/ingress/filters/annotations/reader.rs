@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::error::AnnotationError;
 use crate::stdx::duration;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -33,23 +34,28 @@ impl<'a> Reader<'a> {
     }
 
     /// An invalid value is ignored with a warning.
-    pub(super) fn parse<T>(
+    pub(super) fn parse<T, E: Into<AnnotationError>>(
         &mut self,
         name: &str,
-        parse: impl FnOnce(&'a str) -> Result<T, String>,
+        parse: impl FnOnce(&'a str) -> Result<T, E>,
     ) -> Option<T> {
-        parse(self.text(name)?).inspect_err(|problem| self.warn(name, problem)).ok()
+        let parsed = parse(self.text(name)?).map_err(E::into);
+        parsed.inspect_err(|problem| self.warn(name, &problem.to_string())).ok()
     }
 
     /// An invalid or empty value makes the Ingress refuse all requests.
-    pub(super) fn parse_or_deny<T>(
+    pub(super) fn parse_or_deny<T, E: Into<AnnotationError>>(
         &mut self,
         name: &str,
-        parse: impl FnOnce(&'a str) -> Result<T, String>,
+        parse: impl FnOnce(&'a str) -> Result<T, E>,
     ) -> Option<T> {
         let value = self.unread.remove(name)?;
-        let parsed = if value.is_empty() { Err("it is empty".to_owned()) } else { parse(value) };
-        parsed.inspect_err(|problem| self.deny(name, problem)).ok()
+        let parsed = if value.is_empty() {
+            Err(AnnotationError::Empty)
+        } else {
+            parse(value).map_err(E::into)
+        };
+        parsed.inspect_err(|problem| self.deny(name, &problem.to_string())).ok()
     }
 
     /// Whether the annotation is present and true.
@@ -88,41 +94,45 @@ pub(super) fn format_denial(key: &str, problem: &str) -> String {
 }
 
 /// Accepts what Go's `strconv.ParseBool` accepts.
-pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
+pub(super) fn parse_bool(text: &str) -> Result<bool, AnnotationError> {
     match text {
         "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
         "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
-        _ => Err(format!("{text:?} is not \"true\" or \"false\"")),
+        _ => Err(AnnotationError::malformed(text, "\"true\" or \"false\"")),
     }
 }
 
-pub(super) fn parse_number(text: &str) -> Result<u32, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a whole number from 0 to {}", u32::MAX))
+pub(super) fn parse_number(text: &str) -> Result<u32, AnnotationError> {
+    text.parse().map_err(|_| AnnotationError::InvalidNumber(text.to_owned()))
 }
 
 /// Parses a number of seconds, or a duration with a unit.
-pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, AnnotationError> {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
     let timeout = duration::parse_flag(text).ok().filter(|timeout| !timeout.is_zero());
-    let timeout = timeout.ok_or_else(|| format!("{text:?} is not a positive number of seconds"))?;
+    let timeout =
+        timeout.ok_or_else(|| AnnotationError::malformed(text, "a positive number of seconds"))?;
     Ok(timeout.min(YEAR))
 }
 
 /// Parses a number of bytes with an optional suffix `k`, `m` or `g`, for powers of 1024.
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> Result<u64, AnnotationError> {
     let (number, unit) = duration::split_while(text, |character| character.is_ascii_digit());
     let exponent = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known));
     let exponent = exponent.or(unit.eq_ignore_ascii_case("b").then_some(0));
     let size = || number.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent?));
-    size().ok_or_else(|| format!("{text:?} is not a size like 512k or 8m"))
+    size().ok_or_else(|| AnnotationError::malformed(text, "a size like 512k or 8m"))
 }
 
 /// Finds `text` among `choices`, ignoring case.
-pub(super) fn parse_choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+pub(super) fn parse_choice<T: Copy>(
+    text: &str,
+    choices: &[(&'static str, T)],
+) -> Result<T, AnnotationError> {
     let choice = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
-    choice.map(|(_, value)| *value).ok_or_else(|| {
-        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        format!("{text:?} is not supported; use {}", names.join(" or "))
+    choice.map(|(_, value)| *value).ok_or_else(|| AnnotationError::UnknownChoice {
+        text: text.to_owned(),
+        choices: choices.iter().map(|(name, _)| *name).collect(),
     })
 }
 

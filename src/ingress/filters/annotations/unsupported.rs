@@ -120,7 +120,7 @@ pub(super) fn report_unread(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
 
 fn is_enabled(annotations: &BTreeMap<String, String>, name: &str) -> bool {
     let value = annotations.get(&format!("{PREFIX}{name}")).map(|value| value.trim());
-    value.is_some_and(|value| !value.is_empty() && parse_bool(value) != Ok(false))
+    value.is_some_and(|value| !value.is_empty() && !matches!(parse_bool(value), Ok(false)))
 }
 
 fn report_other_controllers(reader: &mut Reader<'_>, annotations: &BTreeMap<String, String>) {

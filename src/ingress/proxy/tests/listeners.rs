@@ -11,7 +11,7 @@ async fn an_occupied_port_is_reported_and_bound_once_it_is_free() {
     let options = IngressOptions { ingress_http_port: address.port(), ..Fixture::options() };
     let fixture = Fixture::with(&[&server], options, RouteSettings::default());
     fixture.address(Listener::HTTPS).await;
-    let message = fixture.proxy.bindings().borrow()[0].result.clone().unwrap_err();
+    let message = fixture.proxy.bindings().borrow()[0].result.clone().unwrap_err().to_string();
     assert!(message.contains(&format!("port {}", address.port())), "{message}");
     assert!(message.ends_with("--ingress-http-port"), "{message}");
     drop(occupant);

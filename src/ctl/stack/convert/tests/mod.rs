@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ctl::compose::from_text;
-use crate::ctl::stack::files::File;
+use crate::ctl::stack::files::{CopyError, File};
 use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTable, RESTART};
 
 mod colocation;
@@ -17,7 +17,7 @@ fn inputs() -> Inputs {
         files: Files::from([
             ("/project/file".into(), Ok(vec![file("")])),
             ("/project/dir".into(), Ok(vec![file("a"), file("sub/b")])),
-            ("/project/large".into(), Err("it is larger than 1 MiB".to_owned())),
+            ("/project/large".into(), Err(CopyError::TooLarge)),
         ]),
         volume_size: "1Gi".to_owned(),
         start_timeout: Duration::from_secs(120),
