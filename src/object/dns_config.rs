@@ -26,10 +26,41 @@ pub(crate) struct DnsConfig {
     pub(crate) hosts: Vec<(String, IpAddr)>,
 }
 
+/// What is wrong with the value of one key.
+#[derive(Debug, thiserror::Error)]
+enum ParseError {
+    #[error("must be JSON or YAML: {0}")]
+    Syntax(String),
+    #[error("must be a single YAML document")]
+    SeveralDocuments,
+    #[error(r#"must look like {{"corp.example": ["10.0.0.53"]}}"#)]
+    NotAMap,
+    #[error("needs at least one name server")]
+    NoServer,
+    #[error("may have at most {SERVERS_MAX} name servers")]
+    TooManyServers,
+    #[error("the name server {0} must be an IP address or IP:PORT")]
+    InvalidServer(Value),
+    #[error("the domain is listed twice")]
+    DuplicateDomain,
+    #[error("must be an IP address and names, as in \"10.0.0.5 db.example\"")]
+    InvalidHostsLine,
+    #[error("{0:?} is not a DNS name")]
+    InvalidName(String),
+    #[error("{domain}: {error}")]
+    InDomain { domain: String, error: Box<Self> },
+    #[error("line {line}: {error}")]
+    InLine { line: usize, error: Box<Self> },
+}
+
 impl DnsConfig {
     /// Parses one key of the ConfigMap into this configuration, which an error leaves unchanged. Other keys
     /// than [`KEYS`] are skipped.
     pub(crate) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        self.parse_key(key, text).map_err(|error| error.to_string())
+    }
+
+    fn parse_key(&mut self, key: &str, text: &str) -> Result<(), ParseError> {
         let text = text.trim_start_matches('\u{feff}');
         match key {
             "hosts" => self.hosts = parse_hosts(text)?,
@@ -41,48 +72,49 @@ impl DnsConfig {
     }
 }
 
-fn parse_yaml(text: &str) -> Result<Value, String> {
-    let mut documents = yaml_documents(text.as_bytes())
-        .map_err(|error| format!("must be JSON or YAML: {error}"))?;
+fn parse_yaml(text: &str) -> Result<Value, ParseError> {
+    let mut documents = yaml_documents(text.as_bytes()).map_err(ParseError::Syntax)?;
     match documents.len() {
         0 | 1 => Ok(documents.pop().unwrap_or_default()),
-        _ => Err("must be a single YAML document".to_owned()),
+        _ => Err(ParseError::SeveralDocuments),
     }
 }
 
-fn parse_stub_domains(value: &Value) -> Result<BTreeMap<String, Vec<SocketAddr>>, String> {
+fn parse_stub_domains(value: &Value) -> Result<BTreeMap<String, Vec<SocketAddr>>, ParseError> {
     if !value.is_object() && !value.is_null() {
-        return Err(r#"must look like {"corp.example": ["10.0.0.53"]}"#.to_owned());
+        return Err(ParseError::NotAMap);
     }
 
     let mut stub_domains = BTreeMap::new();
     for (domain, servers) in value.as_object().into_iter().flatten() {
-        let servers = parse_servers(servers).map_err(|error| format!("{domain}: {error}"))?;
+        let in_domain =
+            |error| ParseError::InDomain { domain: domain.clone(), error: Box::new(error) };
+        let servers = parse_servers(servers).map_err(in_domain)?;
         if servers.is_empty() {
-            return Err(format!("{domain}: needs at least one name server"));
+            return Err(in_domain(ParseError::NoServer));
         }
         if stub_domains.insert(parse_name(domain)?, servers).is_some() {
-            return Err(format!("{domain}: the domain is listed twice"));
+            return Err(in_domain(ParseError::DuplicateDomain));
         }
     }
     Ok(stub_domains)
 }
 
-fn parse_servers(value: &Value) -> Result<Vec<SocketAddr>, String> {
+fn parse_servers(value: &Value) -> Result<Vec<SocketAddr>, ParseError> {
     let items = match value {
         Value::Null => &[][..],
         Value::Array(items) => items,
         single => std::slice::from_ref(single),
     };
     if items.len() > SERVERS_MAX {
-        return Err(format!("may have at most {SERVERS_MAX} name servers"));
+        return Err(ParseError::TooManyServers);
     }
 
     items
         .iter()
         .map(|item| {
             let server = item.as_str().and_then(parse_server);
-            server.ok_or_else(|| format!("the name server {item} must be an IP address or IP:PORT"))
+            server.ok_or_else(|| ParseError::InvalidServer(item.clone()))
         })
         .collect()
 }
@@ -94,26 +126,24 @@ fn parse_server(text: &str) -> Option<SocketAddr> {
 }
 
 /// Parses the format of /etc/hosts.
-fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, String> {
+fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, ParseError> {
     let mut hosts = Vec::new();
     let mut seen = BTreeSet::new();
 
     for (index, line) in text.lines().enumerate() {
-        let invalid = |reason: String| format!("line {}: {reason}", index + 1);
+        let in_line = |error| ParseError::InLine { line: index + 1, error: Box::new(error) };
         let mut words = line.split('#').next().unwrap_or("").split_whitespace().peekable();
         let Some(first) = words.next() else { continue };
 
         let address = first.parse::<IpAddr>().ok().filter(|_| words.peek().is_some());
-        let address = address.ok_or_else(|| {
-            invalid("must be an IP address and names, as in \"10.0.0.5 db.example\"".to_owned())
-        })?;
+        let address = address.ok_or_else(|| in_line(ParseError::InvalidHostsLine))?;
 
         for word in words {
             let name = match word.strip_prefix("*.") {
                 Some(parent) => parse_name(parent).map(|parent| format!("*.{parent}")),
                 None => parse_name(word),
             };
-            let host = (name.map_err(invalid)?, address);
+            let host = (name.map_err(in_line)?, address);
             if seen.insert(host.clone()) {
                 hosts.push(host);
             }
@@ -122,7 +152,7 @@ fn parse_hosts(text: &str) -> Result<Vec<(String, IpAddr)>, String> {
     Ok(hosts)
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, ParseError> {
     let name = text.trim_matches('.').to_ascii_lowercase();
     let is_label = |label: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -130,7 +160,7 @@ fn parse_name(text: &str) -> Result<String, String> {
     };
     match name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err() {
         true => Ok(name),
-        false => Err(format!("{text:?} is not a DNS name")),
+        false => Err(ParseError::InvalidName(text.to_owned())),
     }
 }
 

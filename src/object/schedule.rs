@@ -99,7 +99,8 @@ impl Schedule {
         for (into, (field, (low, high, names))) in parsed.iter_mut().zip(fields.iter().zip(FIELDS))
         {
             for part in field.split(',').filter(|part| !part.is_empty()) {
-                let range = parse_cron_range(part, low, high, names)?;
+                let range =
+                    parse_cron_range(part, low, high, names).map_err(|error| error.to_string())?;
                 into.bits |= range.bits;
                 into.star |= range.star;
             }
@@ -154,25 +155,42 @@ fn parse_go_duration(text: &str) -> Option<Duration> {
     Some(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
 }
 
-fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<CronField, String> {
+/// Why one comma-separated part of a cron field is invalid.
+#[derive(Debug, thiserror::Error)]
+enum RangeError<'a> {
+    #[error("too many slashes: {part}")]
+    TooManySlashes { part: &'a str },
+    #[error("too many hyphens: {part}")]
+    TooManyHyphens { part: &'a str },
+    #[error("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: invalid syntax")]
+    NotANumber { text: &'a str },
+    #[error("beginning of range ({from}) below minimum ({low}): {part}")]
+    BelowMinimum { from: u32, low: u32, part: &'a str },
+    #[error("end of range ({to}) above maximum ({high}): {part}")]
+    AboveMaximum { to: u32, high: u32, part: &'a str },
+    #[error("beginning of range ({from}) beyond end of range ({to}): {part}")]
+    Reversed { from: u32, to: u32, part: &'a str },
+    #[error("step of range should be a positive number: {part}")]
+    ZeroStep { part: &'a str },
+}
+
+fn parse_cron_range<'a>(
+    part: &'a str,
+    low: u32,
+    high: u32,
+    names: &[&str],
+) -> Result<CronField, RangeError<'a>> {
     let (span, step) = match part.split_once('/') {
-        Some((_, step)) if step.contains('/') => {
-            return Err(format!("too many slashes: {part}"));
-        }
+        Some((_, step)) if step.contains('/') => return Err(RangeError::TooManySlashes { part }),
         Some((span, step)) => (span, Some(step)),
         None => (part, None),
     };
 
-    let number = |text: &str| {
+    let number = |text: &'a str| {
         let name = names.iter().position(|name| *name == text.to_lowercase());
         match name {
             Some(at) => Ok(low + u32::try_from(at).unwrap_or(0)),
-            None => text.parse::<u32>().map_err(|_| {
-                format!(
-                    "failed to parse int from {text}: strconv.Atoi: parsing {text:?}: invalid \
-                     syntax"
-                )
-            }),
+            None => text.parse::<u32>().map_err(|_| RangeError::NotANumber { text }),
         }
     };
 
@@ -180,7 +198,7 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
     let (from, to) = match span {
         _ if star => (low, high),
         _ => match span.split_once('-') {
-            Some((_, to)) if to.contains('-') => return Err(format!("too many hyphens: {part}")),
+            Some((_, to)) if to.contains('-') => return Err(RangeError::TooManyHyphens { part }),
             Some((from, to)) => (number(from)?, number(to)?),
             None => {
                 let one = number(span)?;
@@ -191,16 +209,16 @@ fn parse_cron_range(part: &str, low: u32, high: u32, names: &[&str]) -> Result<C
     let step = step.map_or(Ok(1), number)?;
 
     if from < low {
-        return Err(format!("beginning of range ({from}) below minimum ({low}): {part}"));
+        return Err(RangeError::BelowMinimum { from, low, part });
     }
     if to > high {
-        return Err(format!("end of range ({to}) above maximum ({high}): {part}"));
+        return Err(RangeError::AboveMaximum { to, high, part });
     }
     if from > to {
-        return Err(format!("beginning of range ({from}) beyond end of range ({to}): {part}"));
+        return Err(RangeError::Reversed { from, to, part });
     }
     if step == 0 {
-        return Err(format!("step of range should be a positive number: {part}"));
+        return Err(RangeError::ZeroStep { part });
     }
 
     let values = (from..=to).step_by(usize::try_from(step).unwrap_or(usize::MAX));

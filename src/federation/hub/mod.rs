@@ -105,9 +105,8 @@ fn digest(copy: &Value) -> String {
 pub(super) enum CopyError {
     #[error("an override may not change {}", path.join("."))]
     Changed { path: &'static [&'static str] },
-    /// The message of Pod Security admission.
-    #[error("{0}")]
-    PodSecurity(String),
+    #[error(transparent)]
+    PodSecurity(pod_security::NotAdmitted),
 }
 
 /// Refuses a copy that overrides have made a different object, or whose pods the hub's namespace would not

@@ -5,7 +5,7 @@ use ::cel::common::ast::{
 };
 
 use super::library::{self, Function};
-use super::parse::{ISSUES_MAX, format_error_at_offset, nesting_too_deep_message};
+use super::parse::{CompileError, ISSUES_MAX, format_error_at_offset, nesting_too_deep_message};
 use super::tree::{ExpressionKind, FieldSelectionKind, LiteralElement, Node, RegexLiteral};
 use super::{DEPTH_MAX, Env, Expression, Type, compile_go_regex};
 use crate::object::Value;
@@ -31,7 +31,7 @@ pub(super) fn type_check_expression(
     ast: &IdedExpr,
     positions: &SourceInfo,
     env: Env,
-) -> Result<Expression, String> {
+) -> Result<Expression, CompileError> {
     let mut checker = TypeChecker {
         env,
         locals: Vec::new(),
@@ -52,7 +52,7 @@ pub(super) fn type_check_expression(
         .issues
         .iter()
         .map(|(id, cause)| format_error_at_offset(&positions.source, offset(*id), cause));
-    Err(issues.collect::<Vec<_>>().join("\n"))
+    Err(CompileError::Issues(issues.collect()))
 }
 
 impl<'a> TypeChecker<'a> {

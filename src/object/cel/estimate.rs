@@ -258,7 +258,9 @@ impl<'a> CostEstimator<'a> {
             }
         };
 
-        if let ("_+_", [a, b]) = (function.name, args) {
+        if function.name == "_+_"
+            && let [a, b] = args
+        {
             it.item_size = a.item_size.zip(b.item_size).map(|(a, b)| a.max(b));
         }
         it.cost = saturating_sum(args.iter().map(|arg| arg.cost)).saturating_add(it.cost);

@@ -34,6 +34,7 @@ pub(crate) use library::regex::compile_go_regex;
 pub(crate) use types::{Type, is_identifier};
 pub(crate) use value::Val;
 
+use self::parse::CompileError;
 use super::Value;
 
 /// The cost limit for one evaluation of one expression.
@@ -105,14 +106,15 @@ impl Expression {
             check::type_check_expression(&ast, &positions, env)
         };
 
-        std::thread::scope(|scope| {
+        let compiled = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new()
                 .name("cel-compile".to_owned())
                 .stack_size(COMPILE_STACK_BYTES)
                 .spawn_scoped(scope, compile)
-                .map_err(|error| format!("cannot start a thread for the compiler: {error}"))?;
+                .map_err(CompileError::Thread)?;
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        });
+        compiled.map_err(|error| error.to_string())
     }
 
     /// Returns the expression's result type.

@@ -11,15 +11,34 @@ const SNIPPET_MAX: usize = 16_384;
 /// Maximum number of compile errors reported for one expression.
 pub(super) const ISSUES_MAX: usize = 20;
 
+/// Why an expression does not compile, in the words of cel-go.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CompileError {
+    #[error(
+        "ERROR: <input>:-1:0: expression code point size exceeds limit: size: {size}, limit \
+         {CODE_POINTS_MAX}"
+    )]
+    TooLong { size: usize },
+    /// Syntax or type errors, each with its position and its line of the source.
+    #[error("{}", .0.join("\n"))]
+    Issues(Vec<String>),
+    #[error("cannot start a thread for the compiler: {0}")]
+    Thread(std::io::Error),
+}
+
+impl CompileError {
+    fn at(source: &str, offset: usize, message: &str) -> Self {
+        Self::Issues(vec![format_error_at_offset(source, offset, message)])
+    }
+}
+
 /// Parses `source` into a syntax tree, leaving macros unexpanded.
 ///
 /// Uses the `cel` crate's generated parser, because its other parser returns no source positions.
-pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
+pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), CompileError> {
     let size = source.chars().count();
     if size > CODE_POINTS_MAX {
-        return Err(format!(
-            "ERROR: <input>:-1:0: expression code point size exceeds limit: size: {size}, limit {CODE_POINTS_MAX}"
-        ));
+        return Err(CompileError::TooLong { size });
     }
     check_tokens(source)?;
 
@@ -33,7 +52,7 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, SourceInfo), String> {
                 &error.msg,
             )
         });
-        issues.collect::<Vec<_>>().join("\n")
+        CompileError::Issues(issues.collect())
     })
 }
 
@@ -55,7 +74,7 @@ struct BracketDepth {
 
 /// Rejects deeply nested expressions before parsing. The parser builds `1 + 1 + ...` iteratively, but
 /// dropping the tree recurses and could overflow the stack.
-fn check_tokens(source: &str) -> Result<(), String> {
+fn check_tokens(source: &str) -> Result<(), CompileError> {
     use TokenKind::*;
     let mut lexer = Lexer::new(source);
     let mut outer = Vec::new();
@@ -71,7 +90,7 @@ fn check_tokens(source: &str) -> Result<(), String> {
             TokError if source.len() < DEPTH_MAX / 2 => return Ok(()),
             TokError => {
                 let cause = lexer.get_error().map_or("invalid token", |error| &error.message);
-                return Err(format_error_at_offset(
+                return Err(CompileError::at(
                     source,
                     token.start,
                     &format!("Syntax error: {cause}"),
@@ -113,7 +132,7 @@ fn check_tokens(source: &str) -> Result<(), String> {
         level.operand = level.operand.max(level.selections + level.inner);
         level.deepest = level.deepest.max(level.conditionals + level.operators + level.operand);
         if level.deepest + outer.len() > DEPTH_MAX {
-            return Err(format_error_at_offset(source, token.start, &nesting_too_deep_message()));
+            return Err(CompileError::at(source, token.start, &nesting_too_deep_message()));
         }
     }
 }

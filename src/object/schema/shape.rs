@@ -62,7 +62,9 @@ fn is_empty(field: &Field, value: &Value) -> bool {
 }
 
 fn preserve_old_zero_values(schemas: &Schemas, definition: &Struct, new: &mut Value, old: &Value) {
-    let (Value::Object(new), Value::Object(old)) = (new, old) else { return };
+    let Value::Object(new) = new else { return };
+    let Value::Object(old) = old else { return };
+
     let is_unset = |name: &str, value: &Value| {
         definition.field(name).is_some_and(|field| field.is_unset(value))
     };

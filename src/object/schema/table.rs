@@ -52,7 +52,8 @@ pub(super) fn parse(text: &'static str) -> Vec<Struct> {
             }
             Some(rest) => {
                 let parser = Parser { ids: &ids, package };
-                if let (Some(field), Some(definition)) = (parser.parse_field(rest), all.last_mut())
+                if let Some(field) = parser.parse_field(rest)
+                    && let Some(definition) = all.last_mut()
                 {
                     definition.fields.push(field);
                 }

@@ -82,7 +82,10 @@ fn fill_missing_defaults(schema: &Schema, value: &mut Value, added: &mut usize) 
         return;
     }
 
-    if let (Value::Null, false, Some(default)) = (&*value, schema.nullable, &schema.default) {
+    if value.is_null()
+        && !schema.nullable
+        && let Some(default) = &schema.default
+    {
         *added += min_json_size(default);
         *value = Value::clone(default);
     }

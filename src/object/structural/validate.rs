@@ -127,9 +127,8 @@ pub(super) struct OldItems<'a> {
 
 impl<'a> OldItems<'a> {
     pub(super) fn new(schema: &'a Schema, old: Option<&'a Value>) -> Self {
-        let (ListType::Map(keys), Some(Value::Array(items))) = (&schema.list_type, old) else {
-            return Self::default();
-        };
+        let ListType::Map(keys) = &schema.list_type else { return Self::default() };
+        let Some(Value::Array(items)) = old else { return Self::default() };
         Self {
             keys,
             by_key: items.iter().rev().map(|item| (list_map_key(keys, item), item)).collect(),

@@ -77,7 +77,7 @@ fn format_validation_errors(format: &str, text: &str) -> Vec<String> {
         "byte" => (!text.is_empty() && STANDARD.decode(text).is_ok(), "invalid base64"),
         "date" => (text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok(), "invalid date"),
         "datetime" => (time::parse_rfc3339_timestamp(text).is_some(), "invalid datetime"),
-        _ => return Vec::from_iter(Url::parse(text).err()),
+        _ => return Vec::from_iter(Url::parse(text).err().map(|error| error.to_string())),
     };
     Vec::from_iter((!valid).then(|| cause.to_owned()))
 }

@@ -56,9 +56,17 @@ pub(crate) struct Url {
     rest: String,
 }
 
+/// A text that is not a URL, in the words of Go's `url.Error`.
+#[derive(Debug, thiserror::Error)]
+#[error("parse {text:?}: {cause}")]
+pub(super) struct InvalidUrl<'a> {
+    text: &'a str,
+    cause: &'static str,
+}
+
 impl Url {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_url(text).map_err(|cause| format!("parse {text:?}: {cause}"))
+    pub(super) fn parse(text: &str) -> Result<Self, InvalidUrl<'_>> {
+        Self::parse_url(text).map_err(|cause| InvalidUrl { text, cause })
     }
 
     fn parse_url(text: &str) -> Result<Self, &'static str> {

@@ -409,8 +409,8 @@ impl<'s> SchemaWalker<'s> {
         let mut config_index = 0;
         let mut shared_index = 0;
         while live_index < live.len() || config_index < config.len() {
-            if let (Some((step, _)), Some((expected, value))) =
-                (live.get(live_index), config.get(config_index))
+            if let Some((step, _)) = live.get(live_index)
+                && let Some((expected, value)) = config.get(config_index)
             {
                 if step == expected {
                     out.extend(merge(expected, value));

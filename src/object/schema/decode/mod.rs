@@ -223,7 +223,9 @@ fn decode_object(
         })
     };
 
-    if let (Some(actual), Some(expected)) = (&actual, root.kind) {
+    if let Some(actual) = &actual
+        && let Some(expected) = root.kind
+    {
         check_kind(root.schemas, actual, expected).map_err(|error| match error {
             GvkMismatch::Kind(text) => cannot_handle(&text),
             GvkMismatch::Version(text) => Status::bad_request(text),
@@ -232,7 +234,9 @@ fn decode_object(
 
     let mut decoded =
         decode_typed(node, root, validation).map_err(|error| cannot_handle(&error.to_string()))?;
-    if let (Some(expected), Value::Object(map)) = (root.kind, &mut decoded.value) {
+    if let Some(expected) = root.kind
+        && let Value::Object(map) = &mut decoded.value
+    {
         map.insert("apiVersion".to_owned(), expected.api_version().into());
         map.insert("kind".to_owned(), expected.kind.clone().into());
     }
