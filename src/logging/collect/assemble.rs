@@ -172,7 +172,7 @@ impl Assembler {
         }
 
         self.entry.push_str(line);
-        self.lines = self.lines + 1;
+        self.lines += 1;
         self.last_time = time;
     }
 

@@ -241,7 +241,7 @@ impl<'a> Scan<'a> {
                 while found.len() > page.entries_max || (bytes > page.bytes_max && found.len() > 1)
                 {
                     let Some((key, last)) = found.pop_last() else { break };
-                    bytes = bytes - last.size();
+                    bytes -= last.size();
                     end = Some(key);
                 }
             }

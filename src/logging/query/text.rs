@@ -74,7 +74,7 @@ pub(crate) fn for_each_term(text: &str, mut emit: impl FnMut(Term)) {
         let separator = loop {
             while let Some(byte) = bytes.get(at).filter(|byte| IS_ASCII_WORD[usize::from(**byte)]) {
                 hash = add_to_hash(hash, (*byte).into());
-                at = at + 1;
+                at += 1;
             }
             if bytes.get(at).is_none_or(u8::is_ascii) {
                 break ' ';
@@ -84,7 +84,7 @@ pub(crate) fn for_each_term(text: &str, mut emit: impl FnMut(Term)) {
                 break character;
             }
             hash = add_to_hash(hash, character.into());
-            at = at + character.len_utf8();
+            at += character.len_utf8();
         };
 
         let previous = previous_unspaced.take().filter(|_| at == start);

@@ -297,7 +297,7 @@ fn scale_down(mut value: f64, base: f64, suffix: &str) -> String {
     let mut unit = String::new();
     for prefix in "kMGTPEZY".chars() {
         if value.is_finite() && value.abs() >= base {
-            value = value / base;
+            value /= base;
             unit = format!("{prefix}{suffix}");
         }
     }
@@ -312,7 +312,7 @@ fn humanize(mut value: f64) -> String {
     let mut unit = String::new();
     for prefix in "munpfazy".chars() {
         if value.abs() < 1.0 {
-            value = value * 1000.0;
+            value *= 1000.0;
             unit = prefix.to_string();
         }
     }

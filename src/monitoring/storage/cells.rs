@@ -106,8 +106,8 @@ fn shortest_decimal(value: f64) -> Option<(i64, u8)> {
     let mut scale = POWERS_OF_TEN.iter().rposition(fits)? as u8;
     let mut mantissa = exact_mantissa(value, scale)?;
     while scale > 0 && mantissa % 10 == 0 {
-        mantissa = mantissa / 10;
-        scale = scale - 1;
+        mantissa /= 10;
+        scale -= 1;
     }
     Some((mantissa, scale))
 }
