@@ -60,7 +60,7 @@ impl<T> CompileCache<T> {
             let source = (entry.key.clone(), entry.mod_revision);
             items.push(match known.get(&source) {
                 Some(item) => Arc::clone(item),
-                None => Arc::new(compile(&object_store::decode(&entry.value).unwrap_or_default())),
+                None => Arc::new(compile(&object_store::decode_or_log(&entry).unwrap_or_default())),
             });
             sources.push(source);
         }

@@ -60,6 +60,7 @@ type Text = Response<Bytes>;
 fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
     let state = warp::any().map(move || api.clone());
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
+
     let version = warp::path!("version").and(warp::get()).map(|| json_response(&version()));
     let health = warp::path::param::<String>()
         .and(warp::path::tail())
@@ -70,11 +71,13 @@ fn routes(api: Arc<Api>) -> BoxedFilter<(Text,)> {
     let metrics =
         warp::path!("metrics").and(warp::get()).and(query).and(state.clone()).map(serve_metrics);
     let slis = warp::path!("metrics" / "slis").and(warp::get()).and(state.clone()).map(serve_slis);
+
     let metrics = metrics.or(slis).unify();
     let index = |api: Arc<Api>| json_response(&list_root_paths(&api));
     let paths = warp::path::end().and(warp::get()).and(state).map(index);
     let not_found =
         warp::any().map(|| text_response(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()));
+
     version.or(metrics).unify().or(paths).unify().or(health).unify().or(not_found).unify().boxed()
 }
 
@@ -126,6 +129,7 @@ fn list_root_paths(api: &Api) -> Value {
             group => format!("/apis/{group}/{}", version.version),
         });
     }
+
     let rest = [
         "/healthz",
         "/livez",
@@ -139,6 +143,7 @@ fn list_root_paths(api: &Api) -> Value {
     paths.extend(rest.map(str::to_owned));
     paths.extend(api.documents.keys().cloned());
     paths.sort();
+
     json!({ "paths": paths })
 }
 
@@ -162,6 +167,40 @@ fn metrics_response(text: String) -> Text {
     reply
 }
 
+/// The result of one health check.
+struct CheckOutcome {
+    name: &'static str,
+    /// The reason, if the check failed.
+    failure: Option<String>,
+}
+
+impl CheckOutcome {
+    fn failed_if(name: &'static str, has_failed: bool, reason: &str) -> Self {
+        Self { name, failure: has_failed.then(|| reason.to_owned()) }
+    }
+}
+
+/// Runs the checks that belong to `route`.
+async fn run_health_checks(api: &Api, route: &str) -> Vec<CheckOutcome> {
+    let is_liveness = route == "livez";
+    let mut outcomes = vec![CheckOutcome { name: "ping", failure: None }];
+    for check in &api.checks {
+        if !is_liveness || check.for_liveness() {
+            outcomes.push(CheckOutcome { name: check.name(), failure: check.check().await.err() });
+        }
+    }
+
+    if !is_liveness {
+        let is_starting = api.is_holding_requests();
+        outcomes.push(CheckOutcome::failed_if("startup", is_starting, "the master is starting"));
+    }
+    if route == "readyz" {
+        let is_draining = api.is_draining();
+        outcomes.push(CheckOutcome::failed_if("shutdown", is_draining, "process is shutting down"));
+    }
+    outcomes
+}
+
 /// Serves `/healthz`, `/livez` and `/readyz`, and their subpaths for single checks.
 async fn serve_health_checks(
     route: String,
@@ -169,60 +208,40 @@ async fn serve_health_checks(
     query: String,
     api: Arc<Api>,
 ) -> Result<Text, warp::Rejection> {
-    let live = match route.as_str() {
-        "livez" => true,
-        "healthz" | "readyz" => false,
-        _ => return Err(warp::reject::not_found()),
-    };
+    if !matches!(route.as_str(), "livez" | "healthz" | "readyz") {
+        return Err(warp::reject::not_found());
+    }
+
     let query = Query::parse(&query);
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let mut lines: Vec<(String, Result<(), String>)> = vec![("ping".to_owned(), Ok(()))];
-    for check in &api.checks {
-        if !live || check.for_liveness() {
-            lines.push((check.name().to_owned(), check.check().await));
-        }
-    }
-    if route != "livez" {
-        let state = if api.is_holding_requests() {
-            Err("the master is starting".to_owned())
-        } else {
-            Ok(())
-        };
-        lines.push(("startup".to_owned(), state));
-    }
-    if route == "readyz" {
-        let draining = api.is_draining();
-        let state = if draining { Err("process is shutting down".to_owned()) } else { Ok(()) };
-        lines.push(("shutdown".to_owned(), state));
-    }
+    let mut outcomes = run_health_checks(&api, &route).await;
+
     let one = tail.as_str();
-    lines.retain(
-        |(name, _)| if one.is_empty() { !excluded.contains(&name.as_str()) } else { name == one },
-    );
-    log_failed_health_checks(&api, &route, &lines);
+    outcomes
+        .retain(|it| if one.is_empty() { !excluded.contains(&it.name) } else { it.name == one });
 
-    let metrics = &api.health_metrics;
-    for (check, state) in &lines {
-        metrics.record(&route, check, state.is_ok());
+    log_failed_health_checks(&api, &route, &outcomes);
+    for outcome in &outcomes {
+        api.health_metrics.record(&route, outcome.name, outcome.failure.is_none());
     }
 
-    if !one.is_empty() {
-        return match lines.first() {
-            Some((_, Ok(()))) => Ok(text_response(StatusCode::OK, "ok".to_owned())),
-            Some((_, Err(_))) => {
-                let message = "internal server error: reason withheld\n".to_owned();
-                Ok(text_response(StatusCode::INTERNAL_SERVER_ERROR, message))
-            }
-            None => Err(warp::reject::not_found()),
-        };
+    if one.is_empty() {
+        return Ok(health_check_response(&route, &outcomes, query.has("verbose")));
     }
-    Ok(health_check_response(&route, &lines, query.has("verbose")))
+    let outcome = outcomes.first().ok_or_else(warp::reject::not_found)?;
+    if outcome.failure.is_some() {
+        let message = "internal server error: reason withheld\n".to_owned();
+        return Ok(text_response(StatusCode::INTERNAL_SERVER_ERROR, message));
+    }
+    Ok(text_response(StatusCode::OK, "ok".to_owned()))
 }
 
 /// Logs why health checks failed. The response omits the reasons, because anonymous users can read it.
-fn log_failed_health_checks(api: &Api, route: &str, lines: &[(String, Result<(), String>)]) {
-    for (check, state) in lines {
-        let Err(reason) = state else { continue };
+fn log_failed_health_checks(api: &Api, route: &str, outcomes: &[CheckOutcome]) {
+    for outcome in outcomes {
+        let Some(reason) = &outcome.failure else { continue };
+        let check = outcome.name;
+
         // Probes are expected to fail during startup and shutdown.
         if check == "startup" || api.is_holding_requests() || api.is_draining() {
             tracing::debug!(route, check, reason, "health check failed");
@@ -232,26 +251,24 @@ fn log_failed_health_checks(api: &Api, route: &str, lines: &[(String, Result<(),
     }
 }
 
-fn health_check_response(
-    route: &str,
-    lines: &[(String, Result<(), String>)],
-    verbose: bool,
-) -> Text {
+fn health_check_response(route: &str, outcomes: &[CheckOutcome], verbose: bool) -> Text {
     let mut all = String::new();
     let mut healthy = true;
-    for (name, state) in lines {
-        match state {
-            Ok(()) => all.push_str(&format!("[+]{name} ok\n")),
-            Err(_) => {
+    for CheckOutcome { name, failure } in outcomes {
+        match failure {
+            None => all.push_str(&format!("[+]{name} ok\n")),
+            Some(_) => {
                 healthy = false;
                 all.push_str(&format!("[-]{name} failed: reason withheld\n"));
             }
         }
     }
+
     if !healthy {
         all.push_str(&format!("{route} check failed\n"));
         return text_response(StatusCode::INTERNAL_SERVER_ERROR, all);
     }
+
     if !verbose {
         return text_response(StatusCode::OK, "ok".to_owned());
     }
@@ -265,8 +282,10 @@ mod tests {
 
     #[test]
     fn a_failing_check_is_named_and_its_reason_is_not() {
-        let lines =
-            vec![("ping".to_owned(), Ok(())), ("store".to_owned(), Err("secret path".to_owned()))];
+        let lines = [
+            CheckOutcome { name: "ping", failure: None },
+            CheckOutcome::failed_if("store", true, "secret path"),
+        ];
         let reply = health_check_response("readyz", &lines, false);
         assert_eq!(reply.status(), StatusCode::INTERNAL_SERVER_ERROR);
         let body = String::from_utf8(reply.into_body().to_vec()).unwrap();

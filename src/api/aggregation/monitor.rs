@@ -231,5 +231,6 @@ async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, Str
     proxy::set_identity_headers(request.headers_mut(), &user).map_err(|status| status.message)?;
     let exchange = async { backend::read_json(api.backends.send(backend, request).await?).await };
     let result = tokio::time::timeout(CHECK_TIMEOUT, exchange).await;
+    let result = result.map(|result| result.map_err(|error| error.to_string()));
     result.unwrap_or_else(|_| Err(format!("no response within {CHECK_TIMEOUT:?}")))
 }

@@ -26,6 +26,17 @@ fn owner_store_value(owner: &OwningService) -> Value {
     Value::from(format!("{}/{}", owner.namespace, owner.name))
 }
 
+/// Why a node port cannot be reserved.
+#[derive(Debug, thiserror::Error)]
+enum ReserveError {
+    #[error("provided port is not in the valid range. The range of valid ports is {}-{}", RANGE.0, RANGE.1)]
+    OutOfRange,
+    #[error("provided port is already allocated")]
+    Taken,
+    #[error("range is full")]
+    Full,
+}
+
 /// Tracks the node ports that one write allocates.
 struct PortAllocator<'a> {
     view: &'a dyn Lookup,
@@ -42,21 +53,19 @@ impl PortAllocator<'_> {
             && self.view.get(&node_port_key(port)).is_none()
     }
 
-    fn reserve(&mut self, port: i64) -> std::result::Result<(), String> {
+    fn reserve(&mut self, port: i64) -> std::result::Result<(), ReserveError> {
         if !(RANGE.0..=RANGE.1).contains(&port) {
-            return Err(format!(
-                "provided port is not in the valid range. The range of valid ports is {}-{}",
-                RANGE.0, RANGE.1
-            ));
+            return Err(ReserveError::OutOfRange);
         }
         if !self.is_free(port) {
-            return Err("provided port is already allocated".to_owned());
+            return Err(ReserveError::Taken);
         }
+
         self.taken.insert(port);
         Ok(())
     }
 
-    fn reserve_any(&mut self) -> std::result::Result<i64, String> {
+    fn reserve_any(&mut self) -> std::result::Result<i64, ReserveError> {
         for (from, to) in [(DYNAMIC, RANGE.1), (RANGE.0, DYNAMIC - 1)] {
             let start = rand::rng().random_range(from..=to);
             let found = (start..=to).chain(from..start).find(|port| self.is_free(*port));
@@ -65,7 +74,7 @@ impl PortAllocator<'_> {
                 return Ok(port);
             }
         }
-        Err("range is full".to_owned())
+        Err(ReserveError::Full)
     }
 }
 
@@ -88,6 +97,7 @@ pub(super) fn allocate(
         health_port,
         taken: BTreeSet::new(),
     };
+
     let every_port = new.needs_node_ports();
     if new.uses_node_ports() {
         let ports = &mut new.ports;
@@ -96,6 +106,7 @@ pub(super) fn allocate(
             Some(_) => allocate_on_update(owner, ports, every_port, &mut allocator)?,
         }
     }
+
     let had_health_port = old.is_some_and(ServiceSpec::needs_health_port);
     // Numbers outside the TCP port range are left for validation to report.
     if new.needs_health_port() && !had_health_port && (0..=65_535).contains(&new.health_port) {
@@ -110,12 +121,14 @@ pub(super) fn allocate(
         };
         new.health_port = result.map_err(Status::internal)?;
     }
+
     changes.extend(
         allocator
             .taken
             .iter()
             .map(|port| create_key(node_port_key(*port), owner_store_value(owner))),
     );
+
     let retained = if new.uses_node_ports() { new.node_ports() } else { Vec::new() };
     let released: Vec<i64> =
         held.into_iter().filter(|port| retained.binary_search(port).is_err()).collect();
@@ -123,12 +136,12 @@ pub(super) fn allocate(
     Ok(())
 }
 
-fn invalid_port(owner: &OwningService, at: usize, port: i64, reason: String) -> Status {
-    let error = FieldError::invalid(format!("spec.ports[{at}].nodePort"), port, reason);
+fn invalid_port(owner: &OwningService, at: usize, port: i64, reason: ReserveError) -> Status {
+    let error = FieldError::invalid(format!("spec.ports[{at}].nodePort"), port, reason.to_string());
     Status::invalid("", "Service", &owner.name, &[error])
 }
 
-fn range_full_error(reason: String) -> Status {
+fn range_full_error(reason: ReserveError) -> Status {
     Status::internal(format!("failed to allocate a nodePort: {reason}"))
 }
 
@@ -143,11 +156,14 @@ fn allocate_on_create(
     let named = ports.iter().rev().filter(|port| port.node_port != 0);
     let first_requested: HashMap<i64, i64> =
         named.map(|port| (port.port, port.node_port)).collect();
+
     for (at, entry) in ports.iter_mut().enumerate() {
-        let (port, requested) = (entry.port, entry.node_port);
+        let port = entry.port;
+        let requested = entry.node_port;
         if requested == 0 && !every_port {
             continue;
         }
+
         match by_port.get(&port) {
             None => {
                 let number = match first_requested.get(&port).copied() {
@@ -187,6 +203,7 @@ fn allocate_on_update(
         if requested == 0 && !every_port {
             continue;
         }
+
         if requested == 0 {
             entry.node_port = allocator.reserve_any().map_err(range_full_error)?;
         } else if requested == allocator.health_port
@@ -196,7 +213,9 @@ fn allocate_on_update(
                 .reserve(requested)
                 .map_err(|reason| invalid_port(owner, at, requested, reason))?;
         }
-        let (number, protocol) = (entry.node_port, entry.protocol.clone());
+
+        let number = entry.node_port;
+        let protocol = &entry.protocol;
         if !seen.insert((number, protocol.clone())) {
             return Err(Status::internal(format!("duplicate nodePort: {{{protocol} {number}}}")));
         }

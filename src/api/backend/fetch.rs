@@ -8,7 +8,9 @@ use serde_json::json;
 use url::{Position, Url};
 
 use super::tls::Settings;
-use super::{Address, ClientConfig, HTTPS_PORT, ServicePortRef, read_json};
+use super::{
+    Address, BackendError, CallError, ClientConfig, HTTPS_PORT, ServicePortRef, read_json,
+};
 use crate::api::body;
 use crate::api::state::Api;
 use crate::object::Value;
@@ -30,23 +32,24 @@ impl JsonFetcher {
     }
 
     /// Fetches a document, following redirects. The caller sets the deadline.
-    pub(crate) async fn get(&self, api: &Api, url: &str) -> Result<Value, String> {
+    pub(crate) async fn get(&self, api: &Api, url: &str) -> Result<Value, CallError> {
         let result = self.follow_redirects(api, url).await;
-        result.map_err(|reason| format!("Get {url:?}: {reason}"))
+        result.map_err(|source| CallError { method: "Get", url: url.to_owned(), source })
     }
 
-    async fn follow_redirects(&self, api: &Api, url: &str) -> Result<Value, String> {
-        let mut url = Url::parse(url).map_err(|error| error.to_string())?;
+    async fn follow_redirects(&self, api: &Api, url: &str) -> Result<Value, BackendError> {
+        let mut url = Url::parse(url)?;
         for _ in 0..=REDIRECTS_MAX {
             if url.scheme() != "https" {
-                return Err(format!("{url} is not an https URL"));
+                return Err(BackendError::NotHttps(url.into()));
             }
+
             let request = Request::get(&url[Position::BeforePath..Position::AfterQuery])
                 .header(header::ACCEPT, "application/json, */*")
                 .header(header::USER_AGENT, "clusterd")
-                .body(body::full(""))
-                .map_err(|error| error.to_string())?;
+                .body(body::full(""))?;
             let response = api.backends.send(&self.client_config(&url), request).await?;
+
             let location = response.headers().get(header::LOCATION);
             let location = location.and_then(|it| url.join(it.to_str().ok()?).ok());
             match location.filter(|_| response.status().is_redirection()) {
@@ -54,7 +57,8 @@ impl JsonFetcher {
                 None => return read_json(response).await,
             }
         }
-        Err("too many redirects".to_owned())
+
+        Err(BackendError::TooManyRedirects)
     }
 
     fn client_config(&self, url: &Url) -> ClientConfig {
@@ -68,6 +72,7 @@ impl JsonFetcher {
                 port: url.port().unwrap_or(HTTPS_PORT),
             });
         }
+
         config.tls = Arc::new(Settings {
             server_name: host,
             ca_bundle: self.ca_bundle.clone(),

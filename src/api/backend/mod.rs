@@ -3,6 +3,7 @@
 //! A Service is reached at one of its ready endpoints, through the tunnel to that endpoint's node, so a
 //! master needs neither the pod network nor Service proxy rules.
 
+mod error;
 mod fetch;
 mod pool;
 mod resolve;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, Request, Uri, header};
 
+pub(crate) use self::error::{BackendError, CallError};
 pub(crate) use self::fetch::JsonFetcher;
 use self::pool::Pool;
 use self::resolve::Destination;
@@ -48,8 +50,8 @@ pub(crate) struct ClientConfig {
 enum Address {
     Host(String, u16),
     Service(ServicePortRef),
-    /// An invalid configuration that an earlier release stored without validation, with the reason.
-    Invalid(String),
+    /// An invalid configuration that an earlier release stored without validation.
+    Invalid,
 }
 
 impl ClientConfig {
@@ -80,17 +82,10 @@ impl ClientConfig {
                     let authority = &url[url::Position::BeforeHost..url::Position::AfterPort];
                     (address, host, authority.to_owned(), url.path().to_owned())
                 }
-                _ => {
-                    let reason = "clientConfig needs a service or a url like https://host[/path]";
-                    (
-                        Address::Invalid(reason.to_owned()),
-                        String::new(),
-                        String::new(),
-                        "/".to_owned(),
-                    )
-                }
+                _ => (Address::Invalid, String::new(), String::new(), "/".to_owned()),
             }
         };
+
         let tls = Settings {
             server_name,
             ca_bundle: meta::text(config, &["caBundle"]).to_owned(),
@@ -113,13 +108,13 @@ impl ClientConfig {
         format!("https://{}{path}", self.authority)
     }
 
-    fn resolve_destinations(&self, data: &ObjectStore) -> Result<Vec<Destination>, String> {
+    fn resolve_destinations(&self, data: &ObjectStore) -> Result<Vec<Destination>, BackendError> {
         match &self.address {
             Address::Host(host, port) => Ok(vec![Destination::Host(host.clone(), *port)]),
-            Address::Service(service) => {
-                service.resolve(&data.cached()).map_err(|reason| reason.message(service))
-            }
-            Address::Invalid(reason) => Err(reason.clone()),
+            Address::Service(service) => service.resolve(&data.cached()).map_err(|reason| {
+                BackendError::Unresolved { service: Box::new(service.clone()), reason }
+            }),
+            Address::Invalid => Err(BackendError::InvalidConfig),
         }
     }
 }
@@ -146,22 +141,28 @@ impl Backends {
         &self,
         config: &ClientConfig,
         mut request: Request<Body>,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, BackendError> {
         let destinations = config.resolve_destinations(&self.data)?;
-        let host = HeaderValue::from_str(&config.authority).map_err(|error| error.to_string())?;
+        let host = HeaderValue::from_str(&config.authority).map_err(http::Error::from)?;
         request.headers_mut().insert(header::HOST, host);
-        let mut failure = String::new();
-        for destination in destinations.into_iter().take(ENDPOINTS_TRIED_MAX) {
+
+        let mut destinations = destinations.into_iter().take(ENDPOINTS_TRIED_MAX).peekable();
+        while let Some(destination) = destinations.next() {
             let key = pool::ConnectionKey { destination, tls: config.tls.clone() };
-            match self.pool.send(key, request).await {
+            let failure = match self.pool.send(key, request).await {
                 Ok(response) => return Ok(response),
-                Err(pool::RequestFailure { reason, unsent: Some(unsent) }) => {
-                    (failure, request) = (reason, unsent)
-                }
-                Err(pool::RequestFailure { reason, unsent: None }) => return Err(reason),
+                Err(failure) => failure,
+            };
+
+            // A request that was sent in part may have had an effect, so it is not repeated.
+            match failure.unsent {
+                Some(unsent) if destinations.peek().is_some() => request = unsent,
+                _ => return Err(failure.reason),
             }
         }
-        Err(failure)
+
+        // Resolving returns at least one destination.
+        Err(BackendError::InvalidConfig)
     }
 
     /// Posts JSON to a webhook and returns the JSON of a successful response.
@@ -170,39 +171,41 @@ impl Backends {
         config: &ClientConfig,
         body: Vec<u8>,
         timeout: Duration,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, CallError> {
         let path = format!("{}?timeout={}s", config.path, timeout.as_secs());
         let exchange = Box::pin(async {
-            let uri: Uri = path.parse().map_err(|error| format!("invalid path: {error}"))?;
+            let uri: Uri = path.parse().map_err(BackendError::InvalidPath)?;
             let request = Request::post(uri)
                 .header(header::CONTENT_TYPE, "application/json")
                 .header(header::ACCEPT, "application/json, */*")
                 .header(header::USER_AGENT, "kube-apiserver-admission")
-                .body(body::full(body))
-                .map_err(|error| error.to_string())?;
+                .body(body::full(body))?;
             read_json(self.send(config, request).await?).await
         });
+
         let result = tokio::time::timeout(timeout, exchange).await;
-        let result = result.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-        result.map_err(|reason| format!("Post {:?}: {reason}", config.url(&path)))
+        let result = result.unwrap_or(Err(BackendError::Deadline));
+        result.map_err(|source| CallError { method: "Post", url: config.url(&path), source })
     }
 }
 
 /// The JSON body of a successful response.
-pub(crate) async fn read_json(response: Reply) -> Result<Value, String> {
+pub(crate) async fn read_json(response: Reply) -> Result<Value, BackendError> {
     let code = response.status();
     let bytes =
         body::read(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(
             |status| match status.code {
-                413 => format!("the response is larger than {RESPONSE_BYTES_MAX} bytes"),
-                _ => status.message,
+                413 => BackendError::TooLarge { limit: RESPONSE_BYTES_MAX },
+                _ => BackendError::Read(Box::new(status)),
             },
         )?;
+
     if !code.is_success() {
         let text: String = String::from_utf8_lossy(&bytes).chars().take(QUOTED_CHARS_MAX).collect();
-        return Err(format!("the server responded with {code}: {:?}", text.trim()));
+        return Err(BackendError::Unsuccessful { code, quoted: text.trim().to_owned() });
     }
-    serde_json::from_slice(&bytes).map_err(|error| format!("the response is not JSON: {error}"))
+
+    serde_json::from_slice(&bytes).map_err(BackendError::NotJson)
 }
 
 #[cfg(test)]
@@ -223,7 +226,7 @@ mod tests {
             assert_eq!((&*config.url(&config.path), &*config.tls.server_name), (url, name));
         }
         for config in [json!({"url": "http://a.test"}), json!({"url": "https://"}), Value::Null] {
-            assert!(matches!(ClientConfig::parse(&config).address, Address::Invalid(_)));
+            assert!(matches!(ClientConfig::parse(&config).address, Address::Invalid));
         }
     }
 }

@@ -4,7 +4,6 @@
 //! HTTP/1.1 serves all requests, including upgrades.
 
 use std::collections::HashMap;
-use std::error::Error as _;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::error::BackendError;
 use super::resolve::Destination;
 use super::tls::Settings;
 use crate::api::body::{Body, Reply};
@@ -40,7 +40,7 @@ pub(super) struct ConnectionKey {
 
 /// A failed request.
 pub(super) struct RequestFailure {
-    pub(super) reason: String,
+    pub(super) reason: BackendError,
     /// The request, if no part of it was sent, so that it can be retried.
     pub(super) unsent: Option<Request<Body>>,
 }
@@ -84,6 +84,7 @@ impl Pool {
                     Err(reason) => return Err(RequestFailure { reason, unsent: Some(request) }),
                 },
             };
+
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
                     self.return_connection(key, sender);
@@ -91,13 +92,12 @@ impl Pool {
                 }
                 Err(error) => error,
             };
+
             match error.take_message() {
                 // The backend had closed this connection while it was idle.
                 Some(unsent) if reused => request = unsent,
                 unsent => {
-                    let error = error.into_error();
-                    let reason =
-                        error.source().map_or_else(|| error.to_string(), ToString::to_string);
+                    let reason = BackendError::Exchange(error.into_error());
                     return Err(RequestFailure { reason, unsent });
                 }
             }
@@ -119,26 +119,28 @@ impl Pool {
             pooled.remove(0);
         }
         pooled.push((sender, Instant::now()));
+
         if !std::mem::replace(&mut state.expiring, true) {
-            let (state, stop) = (self.state.clone(), self.tasks.stop_token());
+            let state = self.state.clone();
+            let stop = self.tasks.stop_token();
             self.tasks.spawn_once("backend connection expiry", async move {
                 stop.run_until_cancelled(expire_idle_connections(&state)).await;
             });
         }
     }
 
-    async fn connect(&self, key: &ConnectionKey) -> Result<SendRequest<Body>, String> {
+    async fn connect(&self, key: &ConnectionKey) -> Result<SendRequest<Body>, BackendError> {
         let (config, name) = key.tls.handshake_settings(self.pki.get().map(Arc::as_ref))?;
+
         let opening = async {
             let stream = dial(self.nodes.as_ref(), &key.destination).await?;
-            connector::start_tls(config, name, stream)
-                .await
-                .map_err(|error| super::tls::describe_handshake_error(&error))
+            connector::start_tls(config, name, stream).await.map_err(BackendError::TlsHandshake)
         };
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
-        let stream = opened.map_err(|_| "dial tcp: i/o timeout".to_owned())??;
+        let stream = opened.map_err(|_| BackendError::DialTimeout)??;
+
         let handshake = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = handshake.map_err(|error| error.to_string())?;
+        let (sender, connection) = handshake.map_err(BackendError::HttpHandshake)?;
         let stop = self.tasks.stop_token();
         self.tasks.spawn_once("backend connection", async move {
             tokio::select! {
@@ -173,16 +175,21 @@ async fn expire_idle_connections(state: &Mutex<PoolState>) {
 async fn dial(
     nodes: Option<&SharedNodeStreams>,
     destination: &Destination,
-) -> Result<Connection, String> {
+) -> Result<Connection, BackendError> {
     let (host, port) = match (destination, nodes) {
         (Destination::Endpoint(address, node), Some(nodes)) if !node.is_empty() => {
             let stream = nodes.connect(node, *address).await;
-            return stream.map_err(|error| format!("dial tcp {address} on node {node}: {error}"));
+            return stream.map_err(|source| BackendError::DialOnNode {
+                address: *address,
+                node: node.clone(),
+                source,
+            });
         }
         (Destination::Endpoint(address, _), _) => (address.ip().to_string(), address.port()),
         (Destination::Host(host, port), _) => (host.clone(), *port),
     };
-    let failed = |error| format!("dial tcp {host}:{port}: {error}");
-    let stream = connector::dial((host.as_str(), port)).await.map_err(failed)?;
+
+    let stream = connector::dial((host.as_str(), port)).await;
+    let stream = stream.map_err(|source| BackendError::Dial { host, port, source })?;
     Ok(Box::new(stream))
 }

@@ -72,19 +72,22 @@ impl ServicePortRef {
     /// Returns the Service's destinations in random order. The list is never empty.
     pub(crate) fn resolve(&self, view: &View) -> Result<Vec<Destination>, ResolveError> {
         let entry = view.get(&storage::key("services", "", &self.namespace, &self.name));
-        let service = entry.and_then(|entry| object_store::decode(&entry.value).ok());
+        let service = entry.and_then(|entry| object_store::decode_or_log(&entry));
         let spec = &service.as_ref().ok_or(ResolveError::Service)?["spec"];
         if spec["type"] == "ExternalName" {
             let host = meta::text(spec, &["externalName"]).to_owned();
             return Ok(vec![Destination::Host(host, self.port)]);
         }
+
         let port = array_items(&spec["ports"])
             .find(|port| port_number(port) == Some(self.port) && port["protocol"] == "TCP");
         let port_name = meta::text(port.ok_or(ResolveError::Port)?, &["name"]);
+
         let slices = self.endpoint_slices(view);
         if slices.is_empty() {
             return Err(ResolveError::Slices);
         }
+
         let mut found =
             endpoint_destinations(&slices, port_name, &|conditions| conditions["ready"] != false);
         if found.is_empty() {
@@ -94,6 +97,7 @@ impl ServicePortRef {
                 conditions["serving"] == true && conditions["terminating"] == true
             });
         }
+
         found.shuffle(&mut rand::rng());
         if found.is_empty() {
             Err(ResolveError::Endpoints(port_name.to_owned()))
@@ -109,7 +113,7 @@ impl ServicePortRef {
         let quoted = format!("\"{}\"", self.name);
         view.range(&KeyRange::prefix(prefix), None)
             .filter(|entry| std::str::from_utf8(&entry.value).is_ok_and(|it| it.contains(&quoted)))
-            .filter_map(|entry| object_store::decode(&entry.value).ok())
+            .filter_map(|entry| object_store::decode_or_log(&entry))
             .filter(|slice| {
                 meta::text(slice, &["metadata", "labels", well_known::label::SERVICE_NAME])
                     == self.name
@@ -129,6 +133,7 @@ fn endpoint_destinations(
         let port =
             array_items(&slice["ports"]).find(|port| meta::text(port, &["name"]) == port_name);
         let Some(port) = port.and_then(port_number) else { continue };
+
         for endpoint in array_items(&slice["endpoints"]).filter(|it| usable(&it["conditions"])) {
             if let Some(ip) = endpoint["addresses"][0].as_str().and_then(|ip| ip.parse().ok()) {
                 let node = meta::text(endpoint, &["nodeName"]).to_owned();

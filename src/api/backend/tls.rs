@@ -5,8 +5,8 @@ use std::sync::{Arc, LazyLock};
 use base64::Engine;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{CertificateError, Error};
 
+use super::error::BackendError;
 use crate::api::pki::{Leaf, Pki};
 use crate::stdx::tls::{TrustedCertificates, system_roots, unverified_client_builder};
 
@@ -33,10 +33,10 @@ impl Settings {
     pub(super) fn handshake_settings(
         &self,
         pki: Option<&Pki>,
-    ) -> Result<(rustls::ClientConfig, ServerName<'static>), String> {
+    ) -> Result<(rustls::ClientConfig, ServerName<'static>), BackendError> {
         let name = ServerName::try_from(self.server_name.clone())
-            .map_err(|_| format!("{:?} is not a valid host name", self.server_name))?;
-        let config = self.client_config(pki).map_err(|error| error.to_string())?;
+            .map_err(|_| BackendError::InvalidHostName(self.server_name.clone()))?;
+        let config = self.client_config(pki).map_err(BackendError::TlsSettings)?;
         Ok((config, name))
     }
 
@@ -72,25 +72,5 @@ impl Settings {
             "unable to load root certificates: unable to parse caBundle as PEM block"
         );
         Ok(bundle)
-    }
-}
-
-/// Describes a handshake error, with Go's familiar message where there is one.
-pub(super) fn describe_handshake_error(error: &std::io::Error) -> String {
-    const PREFIX: &str = "tls: failed to verify certificate: x509:";
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => format!("{PREFIX} certificate signed by unknown authority"),
-        Some(Error::InvalidCertificate(
-            CertificateError::Expired
-            | CertificateError::ExpiredContext { .. }
-            | CertificateError::NotValidYet
-            | CertificateError::NotValidYetContext { .. },
-        )) => {
-            format!("{PREFIX} certificate has expired or is not yet valid")
-        }
-        Some(Error::InvalidCertificate(reason)) => format!("{PREFIX} {reason}"),
-        _ => format!("tls: {error}"),
     }
 }

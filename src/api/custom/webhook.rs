@@ -4,14 +4,52 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::api::backend::{Backends, ClientConfig};
+use crate::api::backend::{Backends, CallError, ClientConfig};
 use crate::api::body::to_bytes;
 use crate::api::{metadata, object_store};
+use crate::object::status::FieldError;
 use crate::object::{Status, Value, meta};
 use crate::stdx::ids;
 
 /// The timeout of one conversion webhook call, as upstream.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why a conversion webhook did not return converted objects.
+#[derive(Debug, thiserror::Error)]
+enum ReviewError {
+    #[error("no supported conversion review versions")]
+    NoVersion,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(
+        "expected webhook response of {expected}, Kind=ConversionReview, got {api_version}, Kind={kind}"
+    )]
+    WrongType { expected: String, api_version: String, kind: String },
+    #[error("no response provided")]
+    NoResponse,
+    #[error("expected response.uid={expected}, got {got}")]
+    WrongUid { expected: String, got: String },
+    #[error("response.result.status was '{status}', not 'Success'")]
+    NotSuccessful { status: String },
+    /// The webhook failed, and gave its own reason.
+    #[error("{message}")]
+    Refused { message: String },
+}
+
+/// Why an object that a conversion webhook returned is not accepted.
+#[derive(Debug, thiserror::Error)]
+enum InvalidObject {
+    #[error("invalid groupVersion (expected {expected}, received {got})")]
+    WrongVersion { expected: String, got: String },
+    #[error("must have the same {what}: {before} != {after}")]
+    IdentityChanged { what: &'static str, before: String, after: String },
+    #[error("metadata.{0} must be a map of strings")]
+    NotStrings(&'static str),
+    #[error("{0}")]
+    Metadata(Box<FieldError>),
+    #[error("exceeded max depth")]
+    TooDeep,
+}
 
 /// A CRD's conversion webhook (`spec.conversion.webhook`).
 pub(super) struct Webhook {
@@ -43,15 +81,19 @@ impl Webhook {
         let from = from.map(|gvk| gvk.to_string()).unwrap_or_default();
         let failure =
             |reason| Status::failure(500, "", format!("conversion webhook for {from} {reason}"));
+
         let request = json!({"uid": ids::uid(), "desiredAPIVersion": to, "objects": objects});
         let converted = self
             .call(backends, request)
             .await
             .map_err(|reason| failure(format!("failed: {reason}")))?;
-        let (got, expected) = (converted.len(), objects.len());
+
+        let got = converted.len();
+        let expected = objects.len();
         if got != expected {
             return Err(failure(format!("returned {got} objects, expected {expected}")));
         }
+
         for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
             **object = check_converted(object, converted, to).map_err(|reason| {
                 failure(format!("returned invalid converted object at index {index}: {reason}"))
@@ -60,32 +102,38 @@ impl Webhook {
         Ok(())
     }
 
-    async fn call(&self, backends: &Backends, request: Value) -> Result<Vec<Value>, String> {
+    async fn call(&self, backends: &Backends, request: Value) -> Result<Vec<Value>, ReviewError> {
         let version = self.review_version.as_deref();
-        let version = version.ok_or("no supported conversion review versions")?;
+        let version = version.ok_or(ReviewError::NoVersion)?;
         let api_version = format!("{}/{version}", super::GROUP);
         let uid = request["uid"].clone();
         let mut review = json!({"apiVersion": api_version, "kind": "ConversionReview"});
         review["request"] = request;
         review = backends.post(&self.client, to_bytes(&review), TIMEOUT).await?;
-        let got = (meta::text(&review, &["apiVersion"]), meta::text(&review, &["kind"]));
-        if version == "v1" && got != (api_version.as_str(), "ConversionReview") {
-            return Err(format!(
-                "expected webhook response of {api_version}, Kind=ConversionReview, got {}, Kind={}",
-                got.0, got.1
-            ));
+
+        let got_version = meta::text(&review, &["apiVersion"]);
+        let got_kind = meta::text(&review, &["kind"]);
+        if version == "v1" && (got_version != api_version || got_kind != "ConversionReview") {
+            return Err(ReviewError::WrongType {
+                expected: api_version,
+                api_version: got_version.to_owned(),
+                kind: got_kind.to_owned(),
+            });
         }
+
         let response = review.get_mut("response").filter(|response| response.is_object());
-        let response = response.ok_or("no response provided")?;
+        let response = response.ok_or(ReviewError::NoResponse)?;
         if version == "v1" && response["uid"] != uid {
-            return Err(format!("expected response.uid={uid}, got {}", response["uid"]));
+            return Err(ReviewError::WrongUid {
+                expected: uid.to_string(),
+                got: response["uid"].to_string(),
+            });
         }
+
         match ["status", "message"].map(|field| meta::text(response, &["result", field])) {
             ["Success", _] => {}
-            [status, ""] => {
-                return Err(format!("response.result.status was '{status}', not 'Success'"));
-            }
-            [_, message] => return Err(message.to_owned()),
+            [status, ""] => return Err(ReviewError::NotSuccessful { status: status.to_owned() }),
+            [_, message] => return Err(ReviewError::Refused { message: message.to_owned() }),
         }
         Ok(response["convertedObjects"].as_array_mut().map(std::mem::take).unwrap_or_default())
     }
@@ -93,11 +141,16 @@ impl Webhook {
 
 /// Checks an object returned by the webhook and restores its original metadata, except labels and
 /// annotations.
-fn check_converted(original: &Value, mut converted: Value, to: &str) -> Result<Value, String> {
+fn check_converted(
+    original: &Value,
+    mut converted: Value,
+    to: &str,
+) -> Result<Value, InvalidObject> {
     let got = meta::text(&converted, &["apiVersion"]);
     if got != to {
-        return Err(format!("invalid groupVersion (expected {to}, received {got})"));
+        return Err(InvalidObject::WrongVersion { expected: to.to_owned(), got: got.to_owned() });
     }
+
     let identity: [(&str, &[&str]); 4] = [
         ("kind", &["kind"]),
         ("name", &["metadata", "name"]),
@@ -105,11 +158,17 @@ fn check_converted(original: &Value, mut converted: Value, to: &str) -> Result<V
         ("UID", &["metadata", "uid"]),
     ];
     for (what, path) in identity {
-        let (before, after) = (meta::text(original, path), meta::text(&converted, path));
+        let before = meta::text(original, path);
+        let after = meta::text(&converted, path);
         if before != after {
-            return Err(format!("must have the same {what}: {before} != {after}"));
+            return Err(InvalidObject::IdentityChanged {
+                what,
+                before: before.to_owned(),
+                after: after.to_owned(),
+            });
         }
     }
+
     let mut returned = std::mem::replace(&mut converted["metadata"], original["metadata"].clone());
     for field in ["labels", "annotations"] {
         meta::remove(&mut converted, &["metadata", field]);
@@ -119,20 +178,22 @@ fn check_converted(original: &Value, mut converted: Value, to: &str) -> Result<V
             Some(Value::Object(map)) if map.values().all(Value::is_string) => {
                 meta::set(&mut converted, &["metadata", field], map);
             }
-            Some(_) => return Err(format!("metadata.{field} must be a map of strings")),
+            Some(_) => return Err(InvalidObject::NotStrings(field)),
         }
     }
+
     if converted["metadata"] != original["metadata"] {
         let errors = metadata::validate_update(&converted, original);
         let changeable = ["metadata.labels", "metadata.annotations"];
-        let mut errors = errors.iter();
+        let mut errors = errors.into_iter();
         if let Some(error) = errors.find(|it| changeable.iter().any(|at| it.field.starts_with(at)))
         {
-            return Err(error.to_string());
+            return Err(InvalidObject::Metadata(Box::new(error)));
         }
     }
+
     if object_store::is_unreadable(&converted) {
-        return Err("exceeded max depth".to_owned());
+        return Err(InvalidObject::TooDeep);
     }
     Ok(converted)
 }
@@ -152,12 +213,12 @@ mod tests {
         let expected = json!({"name": "n", "finalizers": ["a/b"], "labels": {"a": "b"}});
         assert_eq!(accepted["metadata"], expected);
         assert_eq!(
-            check_converted(json!({"name": "m"})).unwrap_err(),
+            check_converted(json!({"name": "m"})).unwrap_err().to_string(),
             "must have the same name: n != m"
         );
         for labels in [json!({"a": 1}), json!({"a": "no spaces"}), json!([])] {
             let error = check_converted(json!({"name": "n", "labels": labels})).unwrap_err();
-            assert!(error.starts_with("metadata.labels"), "{error}");
+            assert!(error.to_string().starts_with("metadata.labels"), "{error}");
         }
     }
 }

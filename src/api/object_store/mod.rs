@@ -225,9 +225,8 @@ fn changes_key(result: &OpResult) -> bool {
 /// where the store inserts the revision, or `None` if the value has no metadata.
 pub fn encode(value: &Value) -> (Bytes, Option<u32>) {
     let mut out = Vec::with_capacity(4096);
-    let (Some(object), Some(metadata)) =
-        (value.as_object(), value.get("metadata").and_then(Value::as_object))
-    else {
+    let metadata = value.get("metadata").and_then(Value::as_object);
+    let Some((object, metadata)) = value.as_object().zip(metadata) else {
         return (super::body::to_bytes(value).into(), None);
     };
 
@@ -296,6 +295,15 @@ fn write_json(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
 pub fn decode(bytes: &[u8]) -> Result<Value> {
     count_decode();
     serde_json::from_slice(bytes).or_else(|_| deep_json(bytes)).map_err(Status::internal)
+}
+
+/// Decodes an entry for a reader that goes on without it if it is corrupt, and logs that.
+pub(crate) fn decode_or_log(entry: &Entry) -> Option<Value> {
+    decode(&entry.value)
+        .inspect_err(|error| {
+            tracing::error!(key = ?entry.key, %error, "failed to decode a stored object");
+        })
+        .ok()
 }
 
 /// Returns whether an object is nested so deeply that it breaks a list or watch for clients, whose

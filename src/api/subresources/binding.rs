@@ -48,21 +48,24 @@ pub async fn bind(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     if meta::name(body) != name {
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
+
     let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
         .with_kind(super::body_kind(call)?);
     let body = admission.mutate(body.clone()).await?;
     validate_binding(&body)?;
     let body = admission.validate(body).await?;
+
     let now = call.api.clock.now();
     let bound = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
     let assign = |pod: &mut Value| assign_pod_to_node(pod, &body, now).is_ok();
     if !dry_run && partial::rewrite_fields(call, &ASSIGNED_FIELDS, &assign).await? {
         return Ok(bound());
     }
+
     write::rewrite_if_changed(call, name, dry_run, &|pod| {
         assign_pod_to_node(pod, &body, now).map(|()| true).map_err(|reason| {
             let gvr = Gvr::new("", "v1", "pods/binding");
-            Status::conflict(&gvr, name, &reason)
+            Status::conflict(&gvr, name, &reason.to_string())
         })
     })
     .await?;
@@ -84,32 +87,49 @@ fn validate_binding(binding: &Value) -> Result<()> {
     Err(Status::invalid("", "Binding", meta::name(binding), &errors))
 }
 
+/// Why a pod cannot be bound.
+#[derive(Debug, thiserror::Error)]
+enum BindError {
+    #[error("Precondition failed: {what} in precondition: {want}, {what} in object meta: {have}")]
+    Precondition { what: &'static str, want: String, have: String },
+    #[error("pod {pod} is being deleted, cannot be assigned to a host")]
+    Deleting { pod: String },
+    #[error("pod {pod} is already assigned to node {node:?}")]
+    AlreadyAssigned { pod: String, node: String },
+    #[error("pod {pod} has non-empty .spec.schedulingGates")]
+    Gated { pod: String },
+}
+
 fn assign_pod_to_node(
     pod: &mut Value,
     binding: &Value,
     now: Timestamp,
-) -> std::result::Result<(), String> {
-    let name = meta::name(pod).to_owned();
+) -> std::result::Result<(), BindError> {
+    let name = meta::name(pod);
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
         let want = meta::text(binding, &["metadata", field]);
         let have = meta::text(pod, &["metadata", field]);
         if !want.is_empty() && want != have {
-            return Err(format!(
-                "Precondition failed: {what} in precondition: {want}, {what} in object meta: {have}"
-            ));
+            return Err(BindError::Precondition {
+                what,
+                want: want.to_owned(),
+                have: have.to_owned(),
+            });
         }
     }
+
     if meta::is_deleting(pod) {
-        return Err(format!("pod {name} is being deleted, cannot be assigned to a host"));
+        return Err(BindError::Deleting { pod: name.to_owned() });
     }
     let node = meta::text(pod, &["spec", "nodeName"]);
     if !node.is_empty() {
-        return Err(format!("pod {name} is already assigned to node {node:?}"));
+        return Err(BindError::AlreadyAssigned { pod: name.to_owned(), node: node.to_owned() });
     }
     let gates = meta::at(pod, &["spec", "schedulingGates"]).and_then(Value::as_array);
     if gates.is_some_and(|gates| !gates.is_empty()) {
-        return Err(format!("pod {name} has non-empty .spec.schedulingGates"));
+        return Err(BindError::Gated { pod: name.to_owned() });
     }
+
     meta::set(pod, &["spec", "nodeName"], meta::text(binding, &["target", "name"]));
     meta::remove(pod, &["status", "nominatedNodeName"]);
     for field in ["annotations", "labels"] {
@@ -118,6 +138,7 @@ fn assign_pod_to_node(
             meta::set(pod, &["metadata", field, key], value.clone());
         }
     }
+
     set_condition(pod, json!({"type": "PodScheduled", "status": "True"}), now);
     Ok(())
 }
@@ -129,6 +150,7 @@ pub fn set_condition(pod: &mut Value, mut condition: Value, now: Timestamp) {
     }
     let list = meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut);
     let Some(list) = list else { return };
+
     let position = list.iter().position(|one| one["type"] == condition["type"]);
     let same = position.filter(|at| list[*at]["status"] == condition["status"]);
     let since = same.and_then(|at| list[at].get("lastTransitionTime").cloned());
@@ -151,7 +173,9 @@ mod tests {
             "status": {"conditions": [{"type": "PodScheduled", "status": "False"}]}});
         let mut binding = json!({"metadata": {"name": "p", "uid": "other",
             "annotations": {"a": "b"}}, "target": {"name": "n1"}});
-        assert!(assign_pod_to_node(&mut pod, &binding, now).unwrap_err().contains("UID"));
+        assert!(
+            assign_pod_to_node(&mut pod, &binding, now).unwrap_err().to_string().contains("UID")
+        );
         binding["metadata"]["uid"] = json!("u");
         assign_pod_to_node(&mut pod, &binding, now).unwrap();
         assert_eq!(pod["spec"]["nodeName"], "n1");
@@ -162,7 +186,7 @@ mod tests {
             (&json!("True"), &json!("2023-11-14T22:13:20Z"))
         );
         assert_eq!(
-            assign_pod_to_node(&mut pod, &binding, now).unwrap_err(),
+            assign_pod_to_node(&mut pod, &binding, now).unwrap_err().to_string(),
             "pod p is already assigned to node \"n1\""
         );
     }

@@ -146,7 +146,9 @@ impl Strategy for CertificateSigningRequest {
             stored if stored == certificate.str_or_empty() => {}
             "" => {
                 if let Err(detail) = check_certificate(certificate.str_or_empty()) {
-                    out.push(certificate.invalid_with_value("<certificate data>", detail));
+                    out.push(
+                        certificate.invalid_with_value("<certificate data>", detail.to_string()),
+                    );
                 }
             }
             _ => out
@@ -239,7 +241,7 @@ fn validate_csr(object: &Value, out: &mut Errors) {
     let usages = spec.get("usages");
 
     if let Err(detail) = check_request(request.str_or_empty()) {
-        out.push(request.invalid_omitting_value(detail));
+        out.push(request.invalid_omitting_value(detail.to_string()));
     }
 
     validate::require_non_empty(&usages, out);
@@ -308,28 +310,40 @@ fn conditions_of_type<'a>(object: &'a Value, kind: &'a str) -> impl Iterator<Ite
     list_at(object, &["status", "conditions"]).iter().filter(move |item| item["type"] == kind)
 }
 
+/// Why the PEM of a CSR's request or certificate is invalid.
+#[derive(Debug, thiserror::Error)]
+enum PemError {
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    NoRequest,
+    #[error("must contain at least one CERTIFICATE PEM block")]
+    NoCertificate,
+    #[error("only CERTIFICATE PEM blocks are allowed, found {label:?}")]
+    OtherBlock { label: String },
+    #[error(transparent)]
+    Der(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
+}
+
 /// Validates the encoding of a CSR's `spec.request` (base64 PEM). Its signature is verified later, by the
 /// signer.
-fn check_request(encoded: &str) -> Result<(), String> {
+fn check_request(encoded: &str) -> Result<(), PemError> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let block = Pem::iter_from_buffer(&bytes).next().and_then(Result::ok);
     let block = block.filter(|block| block.label == "CERTIFICATE REQUEST");
-    let block = block.ok_or("PEM block type must be CERTIFICATE REQUEST")?;
-    X509CertificationRequest::from_der(&block.contents).map(drop).map_err(|error| error.to_string())
+    let block = block.ok_or(PemError::NoRequest)?;
+
+    X509CertificationRequest::from_der(&block.contents)?;
+    Ok(())
 }
 
 /// Validates a base64-encoded PEM certificate chain.
-fn check_certificate(encoded: &str) -> Result<(), String> {
+fn check_certificate(encoded: &str) -> Result<(), PemError> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
-    let mut result = Err("must contain at least one CERTIFICATE PEM block".to_owned());
+    let mut result = Err(PemError::NoCertificate);
     for block in Pem::iter_from_buffer(&bytes).map_while(Result::ok) {
         if block.label != "CERTIFICATE" {
-            return Err(format!(
-                "only CERTIFICATE PEM blocks are allowed, found {:?}",
-                block.label
-            ));
+            return Err(PemError::OtherBlock { label: block.label });
         }
-        block.parse_x509().map_err(|error| error.to_string())?;
+        block.parse_x509()?;
         result = Ok(());
     }
     result

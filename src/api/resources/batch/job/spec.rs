@@ -346,9 +346,20 @@ fn validate_success_policy(spec: &Field, out: &mut Errors) {
     }
 }
 
+/// Why a list of completion indexes is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum IndexListError {
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NotIncreasing { previous: i64, current: i64 },
+}
+
 /// Counts the completion indexes in a list such as "1,3-5". They must be increasing and less than
 /// `total`.
-pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, String> {
+pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, IndexListError> {
     let mut count = 0;
     let mut last = -1;
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -357,10 +368,10 @@ pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, St
         let to = parse_index(to)?;
 
         if from >= total || to >= total {
-            return Err(format!("too large index: {part:?}"));
+            return Err(IndexListError::TooLarge(part.to_owned()));
         }
         if from <= last || to < from {
-            return Err(format!("non-increasing order, previous: {last}, current: {from}"));
+            return Err(IndexListError::NotIncreasing { previous: last, current: from });
         }
 
         count += to - from + 1;
@@ -369,8 +380,8 @@ pub(super) fn count_completion_indexes(text: &str, total: i64) -> Result<i64, St
     Ok(count)
 }
 
-fn parse_index(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))
+fn parse_index(text: &str) -> Result<i64, IndexListError> {
+    text.parse().map_err(|_| IndexListError::NotANumber(text.to_owned()))
 }
 
 /// Rejects changes to a Job's immutable fields.
