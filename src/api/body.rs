@@ -56,6 +56,7 @@ pub(crate) fn joined_with(
     append: AppendItem,
 ) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
+
     if size + head.len() + tail.len() <= CHUNK_BYTES {
         let mut all = head;
         all.reserve(size + tail.len());
@@ -68,6 +69,7 @@ pub(crate) fn joined_with(
         all.extend_from_slice(tail);
         return full(all);
     }
+
     joined_lazily(head, Box::new(items.into_iter()), tail, append)
 }
 

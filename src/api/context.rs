@@ -81,6 +81,7 @@ pub(crate) fn request_span(
     fn non_empty(text: &str) -> Option<&str> {
         (!text.is_empty()).then_some(text)
     }
+
     tracing::debug_span!(
         "request",
         verb,

@@ -33,6 +33,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     if !matches!(incoming.parts.method, http::Method::GET | http::Method::HEAD) {
         return None;
     }
+
     let registry = api.registry.load_full();
     let all = ServedResources {
         registry: &registry,
@@ -55,6 +56,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         _ => None,
     };
     let Some(value) = document else { return Some(Err(Status::no_such_path())) };
+
     let negotiated = negotiate::accepted(
         &incoming.parts.headers,
         incoming.query.flag("pretty"),
@@ -114,6 +116,7 @@ fn serve_aggregated_discovery(
             }
         }
     };
+
     let document = if named { &documents.named } else { &documents.core };
     let etag = format!("\"{}\"", document.etag);
     let known = incoming.parts.headers.get(header::IF_NONE_MATCH);
@@ -126,6 +129,7 @@ fn serve_aggregated_discovery(
         value["apiVersion"] = format!("apidiscovery.k8s.io/{version}").into();
         body::json(StatusCode::OK, &value)
     };
+
     let headers = reply.headers_mut();
     let content =
         format!("application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList");
@@ -201,9 +205,11 @@ impl ServedResources<'_> {
         for one in self.virtual_resources_in(group, version) {
             resources.push((one.resource.to_owned(), virtual_resource_entry(one)));
         }
+
         if resources.is_empty() {
             return None;
         }
+
         resources.sort_by(|a, b| a.0.cmp(&b.0));
         let resources: Vec<Value> = resources.into_iter().map(|(_, value)| value).collect();
         Some(json!({"kind": "APIResourceList", "apiVersion": "v1", "resources": resources,
@@ -227,6 +233,7 @@ impl ServedResources<'_> {
                     "versions": versions})
             })
             .collect();
+
         let value = json!({"kind": "APIGroupDiscoveryList", "metadata": {}, "items": items});
         let hash = Sha256::digest(body::to_bytes(&value));
         let etag = hash.iter().map(|byte| format!("{byte:02X}")).collect();
@@ -249,6 +256,7 @@ impl ServedResources<'_> {
             if !kind.categories.is_empty() {
                 one["categories"] = kind.categories.clone().into();
             }
+
             let mut subs: Vec<&Subresource> = kind.subresources.iter().collect();
             subs.sort_by_key(|sub| sub.name());
             let subs: Vec<Value> = subs
@@ -260,11 +268,13 @@ impl ServedResources<'_> {
                             "kind": gvk.kind}})
                 })
                 .collect();
+
             if !subs.is_empty() {
                 one["subresources"] = subs.into();
             }
             all.push((kind.resource.clone(), one));
         }
+
         for one in self.virtual_resources_in(group, version) {
             let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
             let verbs: Vec<String> = one.verbs.iter().map(|verb| (*verb).to_owned()).collect();
@@ -275,6 +285,7 @@ impl ServedResources<'_> {
             }
             all.push((one.resource.to_owned(), value));
         }
+
         all.sort_by(|a, b| a.0.cmp(&b.0));
         all.into_iter().map(|(_, value)| value).collect()
     }

@@ -288,6 +288,7 @@ pub(super) fn version_rank(version: &str) -> (u8, u32, u32) {
     let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     let major = rest[..digits].parse().unwrap_or(0);
+
     let minor = |text: &str| text.parse().unwrap_or(0);
     match &rest[digits..] {
         "" => (3, major, 0),

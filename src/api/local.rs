@@ -72,7 +72,8 @@ impl RequestScope {
         success_code: u16,
         handler: Pin<&mut (dyn Future<Output = Result<T>> + Send + '_)>,
     ) -> Result<T> {
-        let (record, started) = (self.record.as_ref(), Instant::now());
+        let record = self.record.as_ref();
+        let started = Instant::now();
         let handler = pin!(async move {
             match &self.account {
                 Some(account) => account.run(Paced::FirstPoll, handler).await,
@@ -80,6 +81,7 @@ impl RequestScope {
             }
         });
         let result = audit::with_record(record, handler).instrument(self.span.clone()).await;
+
         let code = result.as_ref().err().map_or(success_code, |status| status.code);
         IN_PROCESS.record(self.method, code, started.elapsed());
         if let Some(record) = record {
@@ -148,9 +150,11 @@ impl LocalClient {
             user_agent: self.agent.clone(),
             term: self.term,
         };
+
         let Attributes { gvr, subresource, namespace, name, .. } = &attributes;
         let span = request_span(&context.id, verb, gvr.as_ref(), subresource, namespace, name, "");
         span.record("user", self.user.name.as_str());
+
         let record = self.api.audit_log.get().map(|log| {
             let request = AuditedRequest {
                 audit_id: context.id.clone(),
@@ -171,6 +175,7 @@ impl LocalClient {
             record.record_authentication(Some(&*self.user));
             record
         });
+
         let account = self.api.flow_control.has_network_clients().then(|| self.account.clone());
         let scope = RequestScope { method: method_label(verb), span, record, account };
         (PendingLocalRequest { attributes, context }, scope)
@@ -189,6 +194,7 @@ impl LocalClient {
             attributes.label_selector.clone_from(&options.label_selector);
         }
         authorize(&self.api, &attributes).await?;
+
         let kind = custom::find_stored_kind(&self.api, &target.gvr).await;
         let kind = kind.ok_or_else(Status::no_such_path)?;
         let name = attributes.subresource.as_str();
@@ -251,6 +257,7 @@ impl Client for LocalClient {
                 let items = found.iter().map(|item| body::to_bytes(item).into()).collect();
                 return Ok(List { items, ..List::default() });
             }
+
             let call = self.authorize_call(target, request, Some(options)).await?;
             let page = list::list(&call, options).await?;
             Ok(List {
@@ -259,6 +266,7 @@ impl Client for LocalClient {
                 items: page.items,
             })
         });
+
         let list = scope.run(200, handler).await?;
         if let Some(record) = &scope.record {
             record.record_response_list(&list);
@@ -298,10 +306,12 @@ impl Client for LocalClient {
                         .await;
                 return made.map(|(_, value)| value);
             }
+
             let mut call = self.authorize_call(target, request, None).await?;
             if !target.subresource.is_empty() {
                 return subresources::post(&call, body, options.dry_run).await;
             }
+
             // As over HTTP, the attributes of a create have no object name, which is only in the body.
             call.attributes.name.clear();
             let body = check_against_schema(&call, body, options)?;

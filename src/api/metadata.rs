@@ -34,6 +34,7 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     {
         errors.push(FieldError::invalid("metadata.name", name, message));
     }
+
     let prefix = meta::text(object, &["metadata", "generateName"]);
     // `generateName` may be a maximum-length name plus a dash, so replace the last two characters with
     // one letter before validating it.
@@ -47,6 +48,7 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     {
         errors.push(FieldError::invalid("metadata.generateName", prefix, message));
     }
+
     let namespace = meta::namespace(object);
     if kind.namespaced {
         if namespace.is_empty() {
@@ -57,6 +59,7 @@ pub fn validate_create(kind: &Kind, object: &Value) -> Vec<FieldError> {
     } else if !namespace.is_empty() {
         errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"));
     }
+
     validate_common(object, &mut errors);
     validate_finalizers(kind, object, &mut errors);
     errors
@@ -78,6 +81,7 @@ pub(crate) fn validate_finalizers(kind: &Kind, object: &Value, errors: &mut Vec<
             | "scheduling.k8s.io"
             | "storage.k8s.io"
     ) && kind.gvk.kind != "Event";
+
     let finalizers = meta::finalizers(object);
     for (at, finalizer) in finalizers.iter().enumerate() {
         if needs_domain
@@ -95,6 +99,7 @@ pub(crate) fn validate_finalizers(kind: &Kind, object: &Value, errors: &mut Vec<
             errors.push(FieldError::invalid("metadata.finalizers", *finalizer, QUALIFIED_NAME));
         }
     }
+
     if finalizers.contains(&ORPHAN) && finalizers.contains(&FOREGROUND) {
         let reason = format!("finalizer {ORPHAN} and {FOREGROUND} cannot be both set");
         errors.push(FieldError::invalid("metadata.finalizers", to_json_array(&finalizers), reason));
@@ -134,15 +139,18 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
             errors.push(FieldError::forbidden("metadata.finalizers", reason));
         }
     }
+
     let fields = ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp"];
     for field in fields.into_iter().chain(["deletionGracePeriodSeconds"]) {
         let at = |object| meta::at(object, &["metadata", field]).cloned().unwrap_or(Value::Null);
-        let (after, before) = (at(new), at(old));
+        let after = at(new);
+        let before = at(old);
         if after != before {
             let path = format!("metadata.{field}");
             errors.push(FieldError::invalid(path, after, "field is immutable"));
         }
     }
+
     validate_common(new, &mut errors);
     errors
 }
@@ -161,6 +169,7 @@ fn validate_common(object: &Value, errors: &mut Vec<FieldError>) {
             errors.push(FieldError::invalid("metadata.labels", value, LABEL_VALUE));
         }
     }
+
     let mut size = 0;
     for (key, value) in meta::annotations(object).into_iter().flatten() {
         if !is_qualified_name(&key.to_lowercase()) {
@@ -172,6 +181,7 @@ fn validate_common(object: &Value, errors: &mut Vec<FieldError>) {
     if size > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long("metadata.annotations", ANNOTATIONS_BYTES_MAX));
     }
+
     validate_owner_references(object, errors);
 }
 
@@ -192,15 +202,18 @@ fn validate_owner_references(object: &Value, errors: &mut Vec<FieldError>) {
                 errors.push(FieldError::invalid(path, text(field), reason));
             }
         };
+
         let version = GroupVersion::parse(&text("apiVersion"));
         check("apiVersion", version.is_none(), "version must not be empty");
         check("kind", text("kind").is_empty(), "must not be empty");
         check("name", text("name").is_empty(), "must not be empty");
         check("uid", text("uid").is_empty(), "must not be empty");
+
         if text("kind") == "Event" && text("apiVersion") == "v1" {
             let reason = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(FieldError::invalid(PATH, owner.clone(), reason));
         }
+
         if !reported && owner.get("controller") == Some(&Value::Bool(true)) {
             let this = format!("{}/{}", text("kind"), text("name"));
             match &controller {
@@ -228,7 +241,9 @@ fn validate_owner_references(object: &Value, errors: &mut Vec<FieldError>) {
 pub fn dedup_owners(object: &mut Value) -> Vec<String> {
     let list = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("ownerReferences"));
     let Some(list) = list.and_then(Value::as_array_mut) else { return Vec::new() };
-    let (mut seen, mut repeated) = (HashSet::new(), Vec::new());
+
+    let mut seen = HashSet::new();
+    let mut repeated = Vec::new();
     if list.len() > 1 {
         list.retain(|owner| {
             let is_new = seen.insert(owner.to_string());

@@ -60,6 +60,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     let one = requested_resource(api, &attributes)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
     let negotiated = negotiate::accepted(&parts.headers, query.flag("pretty"), FORMATS)?;
+
     match attributes.verb.as_str() {
         "get" => {
             let it = read(api, &attributes, &context).await?;
@@ -94,6 +95,7 @@ fn reply_list(
             ("PartialObjectMetadataList".to_owned(), api_version, items.collect())
         }
     };
+
     let items: Vec<Value> =
         items.into_iter().map(super::handlers::list_item::without_type).collect();
     let list = json!({"kind": kind, "apiVersion": api_version, "metadata": {}, "items": items});
@@ -108,20 +110,16 @@ fn metrics_table(
     version: &str,
     items: Vec<Value>,
 ) -> Result<Reply> {
-    let column = |name: &str, format: &str| json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0});
     let include = table::Include::parse(query.get("includeObject"))?;
     let rows: Vec<Value> = items
         .into_iter()
         .map(|item| {
-            let used = |what: &str| {
-                let one = item.get("usage").into_iter();
-                let many = item.get("containers").and_then(Value::as_array).into_iter().flatten();
-                let all = one.chain(many.filter_map(|container| container.get("usage")));
-                let texts = all.map(|usage| meta::text(usage, &[what]));
-                let amounts = texts.filter_map(|text| Quantity::parse(text).ok());
-                amounts.fold(Quantity::ZERO, |sum, amount| sum.plus(&amount)).to_string()
-            };
-            let cells = json!([meta::name(&item), used("cpu"), used("memory"), item["window"]]);
+            let cells = json!([
+                meta::name(&item),
+                total_usage(&item, "cpu"),
+                total_usage(&item, "memory"),
+                item["window"]
+            ]);
             let mut row = json!({ "cells": cells });
             match include {
                 table::Include::Nothing => {}
@@ -131,16 +129,31 @@ fn metrics_table(
             row
         })
         .collect();
+
     let columns = [
-        column("Name", "name"),
-        column("cpu", "quantity"),
-        column("memory", "quantity"),
-        column("Window", "duration"),
+        string_column("Name", "name"),
+        string_column("cpu", "quantity"),
+        string_column("memory", "quantity"),
+        string_column("Window", "duration"),
     ];
     let table = json!({"kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"),
         "metadata": {}, "columnDefinitions": columns, "rows": rows});
     let full = NegotiatedFormat { shape: Shape::Whole, ..negotiated.clone() };
     encode::value(query, &full, StatusCode::OK, &Gvk::new("meta.k8s.io", version, "Table"), table)
+}
+
+fn string_column(name: &str, format: &str) -> Value {
+    json!({"name": name, "type": "string", "format": format, "description": "", "priority": 0})
+}
+
+/// Returns how much of a resource a node uses, or all containers of a pod together.
+fn total_usage(item: &Value, resource: &str) -> String {
+    let of_node = item.get("usage").into_iter();
+    let containers = item.get("containers").and_then(Value::as_array).into_iter().flatten();
+    let usages = of_node.chain(containers.filter_map(|container| container.get("usage")));
+
+    let amounts = usages.filter_map(|usage| Quantity::parse(meta::text(usage, &[resource])).ok());
+    amounts.fold(Quantity::ZERO, |sum, amount| sum.plus(&amount)).to_string()
 }
 
 /// Returns the metrics of one node or pod.
@@ -157,6 +170,7 @@ pub async fn read(
         };
         Status::not_found(&Gvr::new(GROUP, one.gvk.1, resource), &name)
     };
+
     let call = node_or_pod_call(api, attributes, context, &one)?;
     let object = match get::get(&call, "").await {
         Err(status) if status.is_not_found() => return Err(missing()),
@@ -202,12 +216,14 @@ async fn fetch_metrics(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Re
     let nodes = api.nodes.clone();
     let nodes =
         nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
+
     let node_of = |object: &Value| match one.namespaced {
         true => meta::text(object, &["spec", "nodeName"]).to_owned(),
         false => meta::name(object).to_owned(),
     };
     let names: BTreeSet<String> =
         objects.iter().map(node_of).filter(|name| !name.is_empty()).collect();
+
     let requests = futures::stream::iter(names).map(|name| {
         let nodes = nodes.clone();
         async move {
@@ -223,6 +239,7 @@ async fn fetch_metrics(api: &Arc<Api>, one: &Virtual, objects: Vec<Value>) -> Re
     });
     let summaries = requests.buffer_unordered(CONCURRENT_NODES_MAX).filter_map(std::future::ready);
     let summaries: HashMap<String, Value> = summaries.collect().await;
+
     let now = time::seconds(api.clock.now());
     let items = objects.iter().filter_map(|object| {
         let summary = summaries.get(&node_of(object))?;
@@ -267,6 +284,7 @@ fn metrics_object(
     if let Some(labels) = meta::labels(object) {
         metadata["labels"] = labels.clone().into();
     }
+
     let mut it = json!({
         "kind": one.gvk.2,
         "apiVersion": format!("{}/{}", one.gvk.0, one.gvk.1),
@@ -274,6 +292,7 @@ fn metrics_object(
         "timestamp": meta::text(found, &["cpu", "time"]),
         "window": sampling_window(summary),
     });
+
     if one.namespaced {
         let containers = found.get("containers")?.as_array()?.iter();
         let containers = containers.map(|container| {

@@ -116,6 +116,7 @@ pub fn accepted_in(
     if !headers.contains_key(ACCEPT) {
         return Ok(NegotiatedFormat { pretty, ..NegotiatedFormat::default() });
     }
+
     let mut fallback = None;
     for clause in clauses(headers) {
         let Some(shape) = requested_shape(&clause).filter(&has_shape) else { continue };
@@ -124,6 +125,7 @@ pub fn accepted_in(
             if has_no_encoding || !clause_accepts_format(&clause, format) {
                 continue;
             }
+
             let pretty = pretty || clause.param("pretty") == "1";
             let negotiated = NegotiatedFormat { format, shape: shape.clone(), pretty };
             if format == Format::Json || clause.kind != "application" || clause.subtype == "yaml" {
@@ -133,6 +135,7 @@ pub fn accepted_in(
             break;
         }
     }
+
     fallback.ok_or_else(|| not_acceptable(served))
 }
 

@@ -50,12 +50,14 @@ pub(crate) async fn run<T>(mut handler: Pin<&mut (dyn Future<Output = T> + Send 
             } else {
                 futures::poll!(handler.as_mut())
             };
+
             match polled {
                 Poll::Ready(output) => return output,
                 Poll::Pending => futures::pending!(),
             }
         }
     };
+
     LARGE.scope(Cell::new(false), driver).await
 }
 

@@ -61,6 +61,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
     if path == "/openapi/v3" {
         return Some(Ok(body::json(StatusCode::OK, &v3_discovery_index(api, &registry))));
     }
+
     let (name, hash) = if path == "/openapi/v2" {
         (V2, document_hash(api, &registry, None))
     } else {
@@ -74,6 +75,7 @@ pub fn handle(api: &Api, incoming: &Incoming) -> Option<Result<Reply>> {
         }
         (name, hash)
     };
+
     if name == V2 && prefers_protobuf(&incoming.parts.headers) {
         return Some(serve_document(api, &registry, V2_PROTOBUF, &format!("{hash}-pb"), incoming));
     }
@@ -180,6 +182,7 @@ fn path_entries(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<P
             verbs,
         };
         all.push(entry(kind.resource.clone(), kind.gvk.clone(), kind.verbs.clone()));
+
         for one in &kind.subresources {
             let gvk = match one {
                 Subresource::Status => kind.gvk.clone(),
@@ -192,6 +195,7 @@ fn path_entries(api: &Api, registry: &Registry, version: &GroupVersion) -> Vec<P
             all.push(entry(format!("{}/{}", kind.resource, one.name()), gvk, verbs));
         }
     }
+
     let virtuals = api.virtuals.iter();
     let here = |one: &&Virtual| (one.gvk.0, one.gvk.1) == (&version.group, &version.version);
     all.extend(virtuals.filter(here).map(|one| PathEntry {
@@ -233,7 +237,9 @@ fn build_document(api: &Api, registry: &Registry, name: &str) -> Value {
         }
         return document;
     }
-    let (mut paths, mut definitions) = (serde_json::Map::new(), openapi::v2_definitions());
+
+    let mut paths = serde_json::Map::new();
+    let mut definitions = openapi::v2_definitions();
     for version in served_group_versions(api, registry) {
         let prefix = format!("/{}", document_name(&version));
         let entries = path_entries(api, registry, &version);
@@ -248,6 +254,7 @@ fn build_document(api: &Api, registry: &Registry, name: &str) -> Value {
             );
         }
     }
+
     let mut document = json!({"swagger": "2.0", "info": {"title": "Kubernetes", "version": release},
         "securityDefinitions": {"BearerToken": {"type": "apiKey", "in": "header",
             "name": "authorization", "description": "Bearer Token authentication"}},
@@ -286,6 +293,7 @@ fn serve_document(
             body::reply(StatusCode::OK, content_type, uncompressed)
         }
     };
+
     let headers = reply.headers_mut();
     if let Ok(etag) = HeaderValue::from_str(&etag) {
         headers.insert(header::ETAG, etag);
@@ -301,12 +309,14 @@ fn cached_gzip_document(api: &Api, registry: &Registry, name: &str, hash: &str) 
     if let Some((_, bytes)) = cache.documents.lock().get(name).filter(|(of, _)| of == hash) {
         return Ok(bytes.clone());
     }
+
     let value = build_document(api, registry, name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     let uncompressed =
         if name == V2_PROTOBUF { encode_openapi_v2(&value) } else { body::to_bytes(&value) };
     encoder.write_all(&uncompressed).map_err(Status::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(Status::internal)?.into_boxed_slice());
+
     let mut documents = cache.documents.lock();
     let served = served_group_versions(api, registry);
     documents.retain(|name, _| {

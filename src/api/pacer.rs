@@ -102,9 +102,13 @@ pub(crate) enum Paced {
 impl Pacer {
     /// Creates a pacer, which delays nothing until it is started.
     pub(crate) fn new(clock: SharedClock) -> Arc<Self> {
-        let (has_waiters, has_internal_waiters) = (Notify::new(), Notify::new());
-        let (workers, backlog) = (AtomicU64::new(1), Mutex::default());
-        Arc::new(Self { clock, workers, backlog, has_waiters, has_internal_waiters })
+        Arc::new(Self {
+            clock,
+            workers: AtomicU64::new(1),
+            backlog: Mutex::default(),
+            has_waiters: Notify::new(),
+            has_internal_waiters: Notify::new(),
+        })
     }
 
     /// Starts a dispatcher for each worker thread. One serves only internal accounts, so that a flood
@@ -141,14 +145,13 @@ impl Pacer {
     }
 
     fn account(self: &Arc<Self>, class: Class) -> Arc<Account> {
-        let (paid_at_nanos, used_nanos, floods_until_nanos, rests_until_nanos) = Default::default();
         Arc::new(Account {
             pacer: self.clone(),
             class,
-            paid_at_nanos,
-            used_nanos,
-            floods_until_nanos,
-            rests_until_nanos,
+            paid_at_nanos: AtomicU64::new(0),
+            used_nanos: AtomicU64::new(0),
+            floods_until_nanos: AtomicU64::new(0),
+            rests_until_nanos: AtomicU64::new(0),
         })
     }
 
@@ -173,6 +176,7 @@ impl Pacer {
             if !only_internal {
                 backlog.usage_floor = used;
             }
+
             let (account, waiters) = &mut backlog.accounts[position];
             let batch = match account.class {
                 Class::Background => BACKGROUND_BATCH,
@@ -181,6 +185,7 @@ impl Pacer {
             };
             let next = waiters.drain(..batch.min(waiters.len()));
             let woken = next.filter_map(|waiter| waiter.send(()).ok()).count();
+
             if waiters.is_empty() {
                 backlog.accounts.swap_remove(position);
             }
@@ -294,11 +299,13 @@ impl Account {
         if !self.is_over_budget() {
             return None;
         }
+
         let (waiter, turn) = oneshot::channel();
         let mut backlog = self.pacer.backlog.lock();
         if backlog.dispatchers == 0 {
             return None;
         }
+
         match backlog.accounts.iter().position(|it| Arc::ptr_eq(&it.0, self)) {
             Some(position) => backlog.accounts[position].1.push_back(waiter),
             None => {
@@ -308,6 +315,7 @@ impl Account {
             }
         }
         drop(backlog);
+
         self.pacer.has_waiters.notify_one();
         if self.class == Class::Internal {
             self.pacer.has_internal_waiters.notify_one();
@@ -321,7 +329,8 @@ impl Account {
         paced: Paced,
         mut work: Pin<&mut (dyn Future<Output = T> + Send + '_)>,
     ) -> T {
-        let (mut turn, mut needs_turn): (Option<Turn>, bool) = (None, true);
+        let mut turn: Option<Turn> = None;
+        let mut needs_turn = true;
         let mut holds_lock = false;
         poll_fn(move |context| {
             if std::mem::take(&mut needs_turn) {
@@ -331,12 +340,14 @@ impl Account {
                 let _granted_or_stopped = ready!(Pin::new(waiting).poll(context));
                 turn = None;
             }
+
             let started = self.pacer.now_nanos();
             let is_heavy = self.paid_at_nanos.load(Ordering::Relaxed) > started + BURST_NANOS;
             let was_heavy = IS_HEAVY.replace(is_heavy && !holds_lock);
             SKIPS_NEXT_TURN.set(false);
             let polled: Poll<T> = work.as_mut().poll(context);
             IS_HEAVY.set(was_heavy);
+
             holds_lock = SKIPS_NEXT_TURN.get();
             needs_turn = paced == Paced::EveryPoll && !holds_lock;
             let now = self.pacer.now_nanos();

@@ -105,6 +105,7 @@ impl Query {
         if !errors.is_empty() {
             return Err(invalid_options_error(options, &errors));
         }
+
         Ok(WriteOptions {
             dry_run: self.parse_dry_run(options)?,
             field_manager: manager.to_owned(),
@@ -131,10 +132,11 @@ impl Query {
     }
 
     fn validate_list_options(&self, options: &ListOptions) -> Result<()> {
-        let (version, matching) =
-            (options.resource_version.as_str(), options.resource_version_match.as_str());
+        let version = options.resource_version.as_str();
+        let matching = options.resource_version_match.as_str();
         let watch = self.flag("watch");
         let forbidden = |reason: &str| FieldError::forbidden("resourceVersionMatch", reason);
+
         let mut errors = Vec::new();
         if self.has("sendInitialEvents") {
             if !watch {
@@ -170,6 +172,7 @@ impl Query {
                 ));
             }
         }
+
         if errors.is_empty() { Ok(()) } else { Err(invalid_options_error("ListOptions", &errors)) }
     }
 
@@ -187,6 +190,7 @@ impl Query {
                 dry_run: self.parse_dry_run("DeleteOptions")?,
             });
         };
+
         let precondition = |field| {
             let text = meta::text(body, &["preconditions", field]);
             (!text.is_empty()).then(|| text.to_owned())
@@ -197,6 +201,7 @@ impl Query {
             let error = FieldError::not_supported("dryRun", dry_run[0], &["All"]);
             return Err(invalid_options_error("DeleteOptions", &[error]));
         }
+
         Ok(DeleteOptions {
             grace_period_seconds: body.get("gracePeriodSeconds").and_then(Value::as_i64),
             propagation: parse_propagation_policy(
@@ -227,6 +232,7 @@ fn parse_propagation_policy(
         let error = FieldError::invalid("propagationPolicy", policy, reason);
         return Err(invalid_options_error("DeleteOptions", &[error]));
     }
+
     Ok(match (policy, orphan) {
         ("", None) => None,
         ("", Some(true)) | ("Orphan", _) => Some(Propagation::Orphan),

@@ -51,6 +51,7 @@ impl Registry {
             let at = (kind.gvk.group.clone(), kind.gvk.version.clone());
             this.groups.entry(at).or_default().push(kind);
         }
+
         for kinds in this.groups.values_mut() {
             kinds.sort_by(|a, b| a.resource.cmp(&b.resource));
         }
@@ -79,6 +80,7 @@ impl Registry {
         for (group, version) in self.groups.keys() {
             found.entry(group).or_default().push(version.clone());
         }
+
         let mut all: Vec<(String, Vec<String>)> =
             found.into_iter().map(|(group, versions)| (group.to_owned(), versions)).collect();
         for (_, versions) in &mut all {
@@ -152,6 +154,7 @@ impl Kind {
         if self.namespaced != at.namespace.is_empty() || (!self.namespaced && is_itself) {
             return Ok(());
         }
+
         let is_collection = self.namespaced && at.subresource.is_empty();
         match verb {
             "list" | "watch" if is_collection => Ok(()),

@@ -48,7 +48,9 @@ struct AuthReviewHandler {
 impl CreateOnly for AuthReviewHandler {
     async fn create(&self, hook_request: &HookRequest<'_>, object: Value) -> Result<Value> {
         let authorization = &*self.authorization;
-        let (user, namespace) = (&hook_request.attributes.user, &hook_request.attributes.namespace);
+        let user = &hook_request.attributes.user;
+        let namespace = &hook_request.attributes.namespace;
+
         match self.review {
             AuthReviewKind::Token => {
                 let accounts = self.authentication.service_accounts();
@@ -77,9 +79,11 @@ pub fn create_only(
     authorization: &Arc<Authorization>,
 ) -> HashMap<(String, String), Arc<dyn CreateOnly>> {
     let hook = |(group, resource, review): (&str, &str, AuthReviewKind)| {
-        let (authentication, authorization) = (authentication.clone(), authorization.clone());
-        let reviewer: Arc<dyn CreateOnly> =
-            Arc::new(AuthReviewHandler { review, authentication, authorization });
+        let reviewer: Arc<dyn CreateOnly> = Arc::new(AuthReviewHandler {
+            review,
+            authentication: authentication.clone(),
+            authorization: authorization.clone(),
+        });
         ((group.to_owned(), resource.to_owned()), reviewer)
     };
     REVIEWS.into_iter().map(hook).collect()
@@ -126,6 +130,7 @@ impl PostOnly for TokenRequestHandler {
             dry_run: hook_request.dry_run,
             warnings: Vec::new(),
         };
+
         // Run admission, so that NodeRestriction can deny a kubelet the tokens of pods on other nodes.
         for plugin in &self.admission {
             plugin.admit(&mut request).await?;
@@ -133,6 +138,7 @@ impl PostOnly for TokenRequestHandler {
         for plugin in &self.admission {
             plugin.validate(&request).await?;
         }
+
         let body = request.object.take().unwrap_or_default();
         self.accounts.request_token(meta::namespace(parent), meta::name(parent), body)
     }

@@ -39,10 +39,12 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
         _ => return other(),
     };
+
     let by_path = parts[0] == "watch" && parts.len() > 1;
     if by_path {
         parts = &parts[1..];
     }
+
     let mut route = Route { verb: verb_for_method(method).to_owned(), ..Route::default() };
     if parts[0] == "namespaces" && parts.len() > 1 {
         decode(parts[1]).clone_into(&mut route.namespace);
@@ -50,12 +52,14 @@ pub fn route(method: &Method, path: &str, watch: bool, named: Option<&str>) -> R
             parts = &parts[2..];
         }
     }
+
     route.gvr = Some(Gvr::new(group, version, parts[0]));
     route.name = parts.get(1).map(|part| decode(part)).unwrap_or_default();
     route.subresource = parts.get(2).map(|part| (*part).to_owned()).unwrap_or_default();
     if parts.len() >= 3 {
         path_after_segments(path, all - parts.len() + 3).clone_into(&mut route.rest);
     }
+
     if by_path {
         "watch".clone_into(&mut route.verb);
     } else if route.name.is_empty() {

@@ -18,6 +18,7 @@ pub(crate) fn render(api: &Api, job: &str) -> Option<String> {
     } else if parts.is_empty() {
         return None;
     }
+
     parts.iter().for_each(|part| part.write(&mut out));
     process::write(&mut out);
     Some(out)
@@ -29,24 +30,29 @@ fn write_api_server_metrics(api: &Api, out: &mut String) {
         log.write_metrics(out);
     }
     api.flow_control.write_metrics(out);
+
     let (reads, writes) = api.flow_control.running_requests();
     ScrapeTimeFamily::new("apiserver_current_inflight_requests", "Number of running requests.")
         .with_sample(&[("request_kind", "readOnly")], reads as f64)
         .with_sample(&[("request_kind", "mutating")], writes as f64)
         .write(out);
+
     ScrapeTimeFamily::new(
         "kubernetes_build_info",
         "The Kubernetes version. The value is always 1.",
     )
     .with_sample(&[("git_version", &git_version()), ("major", "1"), ("minor", MINOR)], 1.0)
     .write(out);
+
     write_object_counts(api, out);
 }
 
 fn write_object_counts(api: &Api, out: &mut String) {
-    let (registry, view) = (api.registry.load(), api.data.cached());
+    let registry = api.registry.load();
+    let view = api.data.cached();
     let prefixes: BTreeSet<String> =
         registry.all().map(|kind| storage::prefix(&kind.storage.0, &kind.storage.1)).collect();
+
     let mut family =
         ScrapeTimeFamily::new("apiserver_storage_objects", "Number of stored objects.");
     for prefix in prefixes {

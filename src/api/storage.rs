@@ -72,7 +72,8 @@ pub fn namespace_prefix(resource: &str, group: &str, namespace: &str) -> String 
 pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     let text = std::str::from_utf8(key).ok()?;
     let mut parts = text.rsplitn(3, '/');
-    let (name, namespace) = (parts.next()?, parts.next()?);
+    let name = parts.next()?;
+    let namespace = parts.next()?;
     parts.next()?;
     Some((namespace, name))
 }

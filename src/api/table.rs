@@ -103,6 +103,7 @@ pub fn table(
         Ok(row(kind, object, include, version, now))
     });
     let rows: Vec<Value> = rows.collect::<Result<_>>()?;
+
     Ok(json!({
         "kind": "Table",
         "apiVersion": format!("meta.k8s.io/{version}"),

@@ -32,14 +32,17 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
     if incoming.attributes.gvr.as_ref().is_some_and(|gvr| gvr.group == metrics::GROUP) {
         return metrics::handle(api, incoming).await;
     }
+
     let Incoming { parts, body, query, attributes, context, .. } = incoming;
     let one = find_virtual_resource(api, &attributes).ok_or_else(Status::no_such_path)?;
     let gvk = Gvk::new(one.gvk.0, one.gvk.1, one.gvk.2);
+
     // A create-only resource has no Table columns.
     let has_rows = one.verbs.contains(&"list");
     let has_shape = |shape: &Shape| has_rows || !matches!(shape, Shape::Table(_));
     let pretty = query.flag("pretty");
     let negotiated = negotiate::accepted_in(&parts.headers, pretty, FORMATS, has_shape)?;
+
     match attributes.verb.as_str() {
         verb if !one.verbs.contains(&verb) => {
             let gvr = attributes.gvr.clone().ok_or_else(Status::no_such_path)?;
@@ -55,6 +58,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
             let validation = options.field_validation.as_str();
             let (object, mut warnings) = handlers::decode_body(&bytes, format, &gvk, validation)?;
             super::audit::record_request_object(&object);
+
             let dry_run = options.dry_run;
             let object = admit_unstored(
                 &api.admission_context(),
@@ -65,6 +69,7 @@ pub async fn handle(api: &Arc<Api>, incoming: Incoming) -> Result<Reply> {
                 &mut warnings,
             )
             .await?;
+
             let (gvk, it) = create(api, &attributes, &context, object, dry_run).await?;
             let mut reply = encode::value(&query, &negotiated, StatusCode::CREATED, &gvk, it)?;
             handlers::add_warnings(&mut reply, &warnings);
@@ -117,6 +122,7 @@ pub async fn create(
         let status = binding::bind_by_name(api, attributes, request, object, dry_run).await?;
         return Ok((Gvk::new("", "v1", "Status"), status.to_value()));
     }
+
     let one = find_virtual_resource(api, attributes).ok_or_else(Status::no_such_path)?;
     let at = (gvr.group.clone(), gvr.resource.clone());
     let hook = api.create_only.get(&at).ok_or_else(|| {
@@ -126,8 +132,10 @@ pub async fn create(
             format!("no handler is registered for {}", gvr.group_resource()),
         )
     })?;
+
     if one.namespaced {
-        let (wanted, given) = (attributes.namespace.as_str(), meta::namespace(&object));
+        let wanted = attributes.namespace.as_str();
+        let given = meta::namespace(&object);
         if !given.is_empty() && given != wanted {
             return Err(Status::bad_request(
                 "the namespace of the provided object does not match the namespace sent on the \
@@ -136,6 +144,7 @@ pub async fn create(
         }
         meta::set(&mut object, &["metadata", "namespace"], wanted);
     }
+
     let view = StoreView(api.data.fresh().await?);
     let now = api.clock.now();
     let hook_request = HookRequest { attributes, request, view: &view, now, dry_run };

@@ -54,25 +54,30 @@ fn integer_to_ip(family: &str, number: u128) -> IpAddr {
 impl Range {
     fn parse(cidr: &str) -> Option<Self> {
         let (base, bits) = cidr.split_once('/')?;
-        let (base, bits) = (base.parse::<IpAddr>().ok()?, bits.parse::<u32>().ok()?);
+        let base = base.parse::<IpAddr>().ok()?;
+        let bits = bits.parse::<u32>().ok()?;
         let width = if base.is_ipv4() { 32 } else { 128 };
         let host_bits = width - Some(bits).filter(|bits| *bits <= width)?;
+
         let mask = 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
         let start = ip_to_integer(base) & !mask;
         let end = start | mask;
         let family = if base.is_ipv4() { "IPv4" } else { "IPv6" };
+
         // The network address and the IPv4 broadcast address are never allocated.
-        let (first, last) =
-            (start.checked_add(1)?, if base.is_ipv4() { end.checked_sub(1)? } else { end });
+        let first = start.checked_add(1)?;
+        let last = if base.is_ipv4() { end.checked_sub(1)? } else { end };
         if first > last {
             return None;
         }
+
         let size = mask.saturating_add(1);
         let band = if size <= STATIC_BAND_MIN {
             0
         } else {
             (size / STATIC_BAND_FRACTION).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX)
         };
+
         let dynamic = (first + band).min(last);
         Some(Self { family, first, last, dynamic, network: (start, end) })
     }
@@ -104,6 +109,27 @@ impl Range {
     }
 }
 
+/// A range of a ServiceCIDR.
+struct DeclaredRange {
+    range: Range,
+    /// Whether the ServiceCIDR is not the default one.
+    is_added: bool,
+    is_usable: bool,
+}
+
+fn declared_ranges(object: &Value) -> impl Iterator<Item = DeclaredRange> {
+    let conditions = meta::at(object, &["status", "conditions"]);
+    let is_not_ready = conditions.and_then(Value::as_array).is_some_and(|list| {
+        list.iter().any(|one| one["type"] == "Ready" && one["status"] == "False")
+    });
+    let is_usable = !meta::is_deleting(object) && !is_not_ready;
+    let is_added = meta::name(object) != DEFAULT_RANGE;
+
+    let cidrs = meta::at(object, &["spec", "cidrs"]).and_then(Value::as_array);
+    let cidrs = cidrs.into_iter().flatten().filter_map(Value::as_str);
+    cidrs.filter_map(Range::parse).map(move |range| DeclaredRange { range, is_added, is_usable })
+}
+
 /// The service CIDRs of the cluster.
 pub(super) struct ServiceCidrs {
     /// The ranges that new addresses come from, those of the default ServiceCIDR first.
@@ -114,29 +140,24 @@ pub(super) struct ServiceCidrs {
 impl ServiceCidrs {
     /// Reads the ServiceCIDRs. Those that are terminating or not ready provide no addresses.
     pub(super) fn read(view: &dyn Lookup) -> Self {
-        let mut all: Vec<(bool, bool, Range)> = Vec::new();
+        let mut all = Vec::new();
         view.scan(storage::prefix("servicecidrs", GROUP).as_bytes(), &mut |_, bytes| {
-            let Ok(object) = serde_json::from_slice::<Value>(bytes) else { return true };
-            let conditions = meta::at(&object, &["status", "conditions"]);
-            let is_not_ready = conditions.and_then(Value::as_array).is_some_and(|list| {
-                list.iter().any(|one| one["type"] == "Ready" && one["status"] == "False")
-            });
-            let is_usable = !meta::is_deleting(&object) && !is_not_ready;
-            let cidrs = meta::at(&object, &["spec", "cidrs"]).and_then(Value::as_array);
-            let cidrs = cidrs.into_iter().flatten().filter_map(Value::as_str);
-            let is_added = meta::name(&object) != DEFAULT_RANGE;
-            all.extend(cidrs.filter_map(Range::parse).map(|range| (is_added, is_usable, range)));
+            if let Ok(object) = serde_json::from_slice::<Value>(bytes) {
+                all.extend(declared_ranges(&object));
+            }
             true
         });
-        all.sort_by_key(|(is_added, ..)| *is_added);
+        all.sort_by_key(|declared| declared.is_added);
+
         // As upstream, an added ServiceCIDR does not make the cluster dual-stack.
-        let of_default = all.iter().filter(|(is_added, ..)| !is_added);
-        let mut families: Vec<_> = of_default.map(|(.., range)| range.family).collect();
+        let of_default = all.iter().filter(|declared| !declared.is_added);
+        let mut families: Vec<_> = of_default.map(|declared| declared.range.family).collect();
         if families.is_empty() {
             families.push("IPv4");
         }
-        let usable = all.into_iter().filter(|(_, is_usable, _)| *is_usable);
-        Self { ranges: usable.map(|(.., range)| range).collect(), families }
+
+        let usable = all.into_iter().filter(|declared| declared.is_usable);
+        Self { ranges: usable.map(|declared| declared.range).collect(), families }
     }
 
     /// Returns the configured IP families.
@@ -176,6 +197,7 @@ impl IpAllocator<'_> {
         changes: &mut Vec<Companion>,
     ) -> Result<()> {
         let held: Vec<String> = old.map(|old| old.addresses().to_vec()).unwrap_or_default();
+
         if !new.is_external_name() && !new.is_headless() {
             let families = new.families.clone();
             for (at, family) in families.iter().enumerate() {
@@ -183,12 +205,14 @@ impl IpAllocator<'_> {
                 if !requested.is_empty() && held.contains(&requested) {
                     continue;
                 }
+
                 let address = if requested.is_empty() {
                     self.pick_free(new, family)?
                 } else {
                     self.check_requested(new, &requested)?;
                     requested
                 };
+
                 changes.push(create_key(
                     ip_address_key(&canonical_ip(&address)),
                     self.ip_address_object(&address),
@@ -201,6 +225,7 @@ impl IpAllocator<'_> {
             }
             new.cluster_ip = new.cluster_ips.first().cloned().unwrap_or_default();
         }
+
         let retained = new.addresses();
         let released: Vec<String> =
             held.into_iter().filter(|one| !retained.contains(one)).collect();
@@ -236,15 +261,19 @@ impl IpAllocator<'_> {
                 &format!("failed to allocate IP {requested}: {reason}"),
             ))
         };
-        let (Ok(parsed), Some(family)) = (requested.parse::<IpAddr>(), family_of(requested)) else {
+
+        let Ok(parsed) = requested.parse::<IpAddr>() else {
             return Err(Status::internal(format!("failed to parse service IP {requested:?}")));
         };
+        let family = if parsed.is_ipv4() { "IPv4" } else { "IPv6" };
+
         let number = ip_to_integer(parsed);
         // The widest range decides: the first or last address of a narrower one may be usable in it.
         let ranges = self.ranges.ranges.iter().filter(|range| range.contains(family, number));
         let Some(range) = ranges.max_by_key(|range| range.last - range.first) else {
             return refused("the provided network does not match the current range");
         };
+
         if !(range.first..=range.last).contains(&number) {
             let bits = (range.network.1 - range.network.0).count_ones();
             let width = if family == "IPv4" { 32 } else { 128 };
@@ -255,6 +284,7 @@ impl IpAllocator<'_> {
                 width - bits
             ));
         }
+
         if !self.is_free(&parsed.to_string()) {
             return refused("provided IP is already allocated");
         }

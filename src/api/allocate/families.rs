@@ -33,6 +33,7 @@ pub(super) fn default_and_validate(
     if new.is_external_name() || old.is_some_and(|old| is_unchanged_prefer_dual_stack(new, old)) {
         return Ok(());
     }
+
     let headless_without_selector = new.cluster_ip == NONE && !new.has_selector;
     if new.policy.is_empty() {
         new.policy = match old.map(|old| old.policy.as_str()).unwrap_or("") {
@@ -42,9 +43,12 @@ pub(super) fn default_and_validate(
         }
         .to_owned();
     }
+
     fail_if_any(check_fields(new))?;
     fail_if_any(downgrade_to_single_stack(new, old))?;
     fail_if_any(add_families_of_addresses(new, ranges))?;
+
+    // Such a Service gets no address, so it may use families that the cluster does not have.
     if headless_without_selector {
         if new.families.is_empty() {
             new.families = vec![ranges.default_family().to_owned()];
@@ -54,6 +58,7 @@ pub(super) fn default_and_validate(
         }
         return Ok(());
     }
+
     let configured = ranges.families();
     let mut errors = Vec::new();
     if new.policy == REQUIRE && configured.len() < 2 {
@@ -71,6 +76,7 @@ pub(super) fn default_and_validate(
         }
     }
     fail_if_any(errors)?;
+
     if new.families.is_empty() {
         new.families = vec![ranges.default_family().to_owned()];
     }
@@ -98,6 +104,7 @@ fn is_unchanged_prefer_dual_stack(new: &ServiceSpec, old: &ServiceSpec) -> bool 
 fn downgrade_to_single_stack(new: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let policy = |detail: &str, policy: &str| FieldError::invalid(POLICY, policy, detail);
+
     if let Some(old) = old {
         if new.policy == SINGLE {
             if old.cluster_ips == new.cluster_ips {
@@ -118,6 +125,7 @@ fn downgrade_to_single_stack(new: &mut ServiceSpec, old: Option<&ServiceSpec>) -
             }
         }
     }
+
     if new.policy == SINGLE {
         for (count, what) in
             [(new.cluster_ips.len(), "cluster IPs"), (new.families.len(), "IP families")]
@@ -131,6 +139,7 @@ fn downgrade_to_single_stack(new: &mut ServiceSpec, old: Option<&ServiceSpec>) -
             }
         }
     }
+
     errors
 }
 
@@ -141,6 +150,7 @@ fn add_families_of_addresses(new: &mut ServiceSpec, ranges: &ServiceCidrs) -> Ve
         if at < new.families.len() {
             continue;
         }
+
         if ranges.families().contains(&family) {
             new.families.push(family.to_owned());
         } else {
@@ -171,6 +181,7 @@ fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
         }
         _ => {}
     }
+
     for (at, family) in new.families.iter().enumerate() {
         let field = format!("{FAMILIES}[{at}]");
         if !["IPv4", "IPv6"].contains(&family.as_str()) {
@@ -181,10 +192,12 @@ fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
             errors.push(FieldError::duplicate(field, family.as_str()));
         }
     }
+
     let policies = [SINGLE, PREFER, REQUIRE];
     if !policies.contains(&new.policy.as_str()) {
         errors.push(FieldError::not_supported(POLICY, new.policy.as_str(), &policies));
     }
+
     let before = errors.len();
     for (at, address) in new.cluster_ips.iter().enumerate() {
         if at == 0 && address == NONE {
@@ -197,12 +210,14 @@ fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
         }
     }
     let has_bad_addresses = errors.len() > before;
+
     if new.cluster_ips.len() > 2 {
         errors.push(ips("may only hold up to 2 values"));
     }
     if has_bad_addresses {
         return errors;
     }
+
     if let [one, two, ..] = new.cluster_ips.as_slice()
         && family_of(one) == family_of(two)
     {
@@ -223,6 +238,7 @@ pub(super) fn validate_update(new: &ServiceSpec, old: &ServiceSpec) -> Vec<Field
     if new.is_external_name() || old.is_external_name() {
         return errors;
     }
+
     if !(old.is_headless() && new.is_headless()) {
         validate_list_update(
             &mut errors,
@@ -233,6 +249,7 @@ pub(super) fn validate_update(new: &ServiceSpec, old: &ServiceSpec) -> Vec<Field
             new,
         );
     }
+
     if !old.is_headless() && !new.is_headless() {
         validate_list_update(&mut errors, FAMILIES, "ipFamily", &new.families, &old.families, new);
     }
@@ -251,6 +268,7 @@ fn validate_list_update(
         FieldError::invalid(format!("{field}[{at}]"), new.to_vec(), detail)
     };
     const FIXED: &str = "may not change once set";
+
     if new.len() == old.len() {
         for (at, (new, old)) in new.iter().zip(old).enumerate() {
             if new != old {
@@ -259,14 +277,15 @@ fn validate_list_update(
         }
         return;
     }
+
     if new.len() < old.len() && spec.cluster_ips.is_empty() {
         errors.push(invalid(0, &format!("primary {what} can not be unset")));
     }
-    if let (Some(new), Some(old)) = (new.first(), old.first())
-        && new != old
-    {
+
+    if new.first().zip(old.first()).is_some_and(|(new, old)| new != old) {
         errors.push(invalid(0, FIXED));
     }
+
     if new.len() < old.len() && new.len() == 1 && spec.policy != SINGLE {
         let detail = format!("must be set to 'SingleStack' when releasing the secondary {what}");
         errors.push(FieldError::invalid(POLICY, spec.policy.as_str(), detail));

@@ -55,24 +55,29 @@ pub fn companions(
 ) -> Result<Vec<Companion>> {
     let before = old.map(ServiceSpec::from_service);
     let mut changes = Vec::new();
+
     let Some(new) = new else {
-        if let (Some(object), Some(before)) = (old, &before) {
+        if let Some((object, before)) = old.zip(before.as_ref()) {
             let owner = OwningService::from_service(object);
             addresses::release(&owner, before.addresses(), view, &mut changes);
             ports::release(&owner, &before.node_ports(), view, &mut changes);
         }
         return Ok(changes);
     };
+
     let owner = OwningService::from_service(new);
     let mut after = ServiceSpec::from_service(new);
     let ranges = ServiceCidrs::read(view);
+
     after.normalize_cluster_ips(before.as_ref());
     let fields = |errors: &[FieldError]| Status::invalid("", "Service", &owner.name, errors);
     families::default_and_validate(&mut after, before.as_ref(), &ranges)
         .map_err(|list| fields(&list))?;
+
     let allocator = addresses::IpAllocator { owner: &owner, ranges: &ranges, view, now };
     allocator.allocate(&mut after, before.as_ref(), &mut changes)?;
     ports::allocate(&owner, &mut after, before.as_ref(), view, &mut changes)?;
+
     after.write_to_service(new);
     Ok(changes)
 }
@@ -85,8 +90,7 @@ struct OwningService {
 
 impl OwningService {
     fn from_service(object: &Value) -> Self {
-        let (namespace, name) = (meta::namespace(object), meta::name(object));
-        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+        Self { namespace: meta::namespace(object).to_owned(), name: meta::name(object).to_owned() }
     }
 }
 

@@ -74,7 +74,9 @@ pub fn companions(
     view: &dyn Lookup,
 ) -> Result<Vec<Companion>> {
     let name = new.or(old).map(meta::name).unwrap_or("");
-    let (wanted, held) = (node_pod_cidrs(new), node_pod_cidrs(old));
+    let wanted = node_pod_cidrs(new);
+    let held = node_pod_cidrs(old);
+
     let mut changes = Vec::new();
     for (at, range) in wanted.iter().enumerate() {
         if node_holding_cidr(range, view).is_some_and(|(holder, _)| holder == name) {
@@ -92,6 +94,7 @@ pub fn companions(
         }
         changes.push(create_key(cidr_store_key(range), Value::from(name)));
     }
+
     for range in held.iter().filter(|range| !wanted.contains(range)) {
         if let Some((holder, revision)) = node_holding_cidr(range, view)
             && holder == name
@@ -99,6 +102,7 @@ pub fn companions(
             changes.push(delete_key(cidr_store_key(range), revision));
         }
     }
+
     Ok(changes)
 }
 

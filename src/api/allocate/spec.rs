@@ -45,20 +45,26 @@ fn integer_at_path(object: &Value, path: &[&str]) -> i64 {
     meta::at(object, path).and_then(Value::as_i64).unwrap_or(0)
 }
 
-impl ServiceSpec {
-    pub(super) fn from_service(object: &Value) -> Self {
-        let text = |field: &str| meta::text(object, &["spec", field]).to_owned();
-        let ports = meta::at(object, &["spec", "ports"]).and_then(Value::as_array);
-        let port = |value: &Value| Port {
+impl Port {
+    fn from_json(value: &Value) -> Self {
+        Self {
             name: meta::text(value, &["name"]).to_owned(),
             protocol: meta::text(value, &["protocol"]).to_owned(),
             port: integer_at_path(value, &["port"]),
             node_port: integer_at_path(value, &["nodePort"]),
-        };
+        }
+    }
+}
+
+impl ServiceSpec {
+    pub(super) fn from_service(object: &Value) -> Self {
+        let text = |field: &str| meta::text(object, &["spec", field]).to_owned();
+        let ports = meta::at(object, &["spec", "ports"]).and_then(Value::as_array);
         let kind = match text("type").as_str() {
             "" => "ClusterIP".to_owned(),
             kind => kind.to_owned(),
         };
+
         Self {
             kind,
             cluster_ip: text("clusterIP"),
@@ -68,7 +74,7 @@ impl ServiceSpec {
             has_selector: meta::at(object, &["spec", "selector"])
                 .and_then(Value::as_object)
                 .is_some_and(|selector| !selector.is_empty()),
-            ports: ports.into_iter().flatten().map(port).collect(),
+            ports: ports.into_iter().flatten().map(Port::from_json).collect(),
             allocates_for_balancer: meta::at(object, &["spec", "allocateLoadBalancerNodePorts"])
                 .and_then(Value::as_bool),
             traffic_policy: text("externalTrafficPolicy"),
@@ -85,6 +91,7 @@ impl ServiceSpec {
             *spec = Value::Object(Map::new());
         }
         let Some(spec) = spec.as_object_mut() else { return };
+
         let list = |texts: &[String]| (!texts.is_empty()).then(|| Value::from(texts.to_vec()));
         let text = |text: &str| (!text.is_empty()).then(|| Value::from(text));
         for (field, value) in [
@@ -109,6 +116,7 @@ impl ServiceSpec {
                 None => spec.remove(field),
             };
         }
+
         let ports = spec.get_mut("ports").and_then(Value::as_array_mut);
         for (value, port) in ports.into_iter().flatten().zip(&self.ports) {
             let Some(value) = value.as_object_mut() else { continue };
@@ -180,6 +188,7 @@ impl ServiceSpec {
                 self.cluster_ips.clone_from(&old.cluster_ips);
             }
         }
+
         if old.needs_node_ports() && self.needs_node_ports() {
             let kept: HashSet<i64> = self.ports.iter().map(|port| port.node_port).collect();
             // If several ports have the same name, the last one wins, as in upstream's map.
@@ -192,6 +201,7 @@ impl ServiceSpec {
                 }
             }
         }
+
         if old.needs_health_port() && self.needs_health_port() && self.health_port == 0 {
             self.health_port = old.health_port;
         }
@@ -230,6 +240,7 @@ impl ServiceSpec {
                 self.policy.clear();
             }
         }
+
         if old.uses_node_ports() && !self.uses_node_ports() {
             let numbers: HashSet<i64> = old.ports.iter().map(|port| port.node_port).collect();
             let all_old = |port: &Port| port.node_port == 0 || numbers.contains(&port.node_port);
@@ -237,10 +248,12 @@ impl ServiceSpec {
                 self.ports.iter_mut().for_each(|port| port.node_port = 0);
             }
         }
+
         let same_health = old.health_port == self.health_port;
         if old.needs_health_port() && !self.needs_health_port() && same_health {
             self.health_port = 0;
         }
+
         if old.kind == "LoadBalancer" && self.kind != "LoadBalancer" {
             if old.allocates_for_balancer == self.allocates_for_balancer {
                 self.allocates_for_balancer = None;
@@ -249,6 +262,7 @@ impl ServiceSpec {
                 self.balancer_class.clear();
             }
         }
+
         if old.is_externally_accessible()
             && !self.is_externally_accessible()
             && old.traffic_policy == self.traffic_policy

@@ -37,9 +37,11 @@ pub(super) fn begin(
     long_running: bool,
 ) -> Option<Arc<AuditRecord>> {
     let log = api.audit_log.get()?;
+
     let agent = request.headers().get(header::USER_AGENT);
     let agent = String::from_utf8_lossy(agent.map_or(&[][..], |value| value.as_bytes()));
     let uri = request.uri().path_and_query().map_or("", |uri| uri.as_str());
+
     let request = AuditedRequest {
         audit_id: audit_id.to_owned(),
         uri: truncate(uri, URI_CHARS_MAX),

@@ -37,6 +37,7 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
     if has_credentials {
         return authenticate(api, &credentials).await;
     }
+
     Ok(User {
         name: ANONYMOUS.to_owned(),
         groups: vec![UNAUTHENTICATED.to_owned()],
@@ -64,6 +65,7 @@ pub(super) async fn identify_session(
     let Some((token, sessions)) = token.zip(api.sessions()) else { return Ok(None) };
     let Session { user, credential } =
         sessions.find(&token).await?.ok_or_else(Status::unauthorized)?;
+
     // A session ends with the certificate or token that created it.
     let certificates = credential.certificates.into_iter().map(Into::into).collect();
     let credentials = Credentials { certificates, bearer: credential.bearer };
@@ -73,6 +75,7 @@ pub(super) async fn identify_session(
 async fn authenticate(api: &Api, credentials: &Credentials) -> Result<User> {
     let revision = api.data.cached().revision();
     let mut found = api.authenticator.authenticate(credentials).await;
+
     // The token's bound object may have just been created through another master.
     if !matches!(found, Ok(Some(_)))
         && credentials.bearer.is_some()
@@ -80,6 +83,7 @@ async fn authenticate(api: &Api, credentials: &Credentials) -> Result<User> {
     {
         found = api.authenticator.authenticate(credentials).await;
     }
+
     let mut user = found?.ok_or_else(Status::unauthorized)?;
     add_group(&mut user, AUTHENTICATED);
     Ok(user)
@@ -121,6 +125,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
     for name in names {
         headers.remove(name);
     }
+
     let others = offered_protocols(headers).filter(|name| !name.starts_with(TOKEN_PROTOCOL));
     let others = others.collect::<Vec<_>>().join(", ");
     headers.remove(header::SEC_WEBSOCKET_PROTOCOL);

@@ -58,6 +58,7 @@ fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
     if !headers.keys().any(|name| is_impersonation(name.as_str())) {
         return Ok(None);
     }
+
     let first = |name: &str| headers.get(name).map_or_else(|| Ok(String::new()), header_to_string);
     let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
@@ -65,6 +66,7 @@ fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
             extra.entry(percent_decode(key, false)).or_default().push(header_to_string(value)?);
         }
     }
+
     let groups =
         headers.get_all(GROUPS).into_iter().map(header_to_string).collect::<Result<_>>()?;
     let user = User { name: first(USER)?, uid: first(UID)?, groups, extra };
@@ -72,6 +74,7 @@ fn requested_user(headers: &HeaderMap) -> Result<Option<User>> {
         let text = "requested impersonation without impersonating a user";
         return Err(Status::bad_request(text));
     }
+
     Ok(Some(user))
 }
 
@@ -93,6 +96,7 @@ fn required_permissions(requester: &Arc<User>, wanted: &User) -> Vec<Attributes>
         field_selector: String::new(),
         label_selector: String::new(),
     };
+
     let account = wanted.name.strip_prefix(SERVICE_ACCOUNT).and_then(|rest| rest.split_once(':'));
     let mut all = vec![match account {
         Some((namespace, name)) => Attributes {
@@ -101,6 +105,7 @@ fn required_permissions(requester: &Arc<User>, wanted: &User) -> Vec<Attributes>
         },
         None => permission("", "users", "", &wanted.name),
     }];
+
     if !wanted.uid.is_empty() {
         all.push(permission(GROUP, "uids", "", &wanted.uid));
     }

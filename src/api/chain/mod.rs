@@ -158,6 +158,7 @@ fn add_headers(
     if needs_sandbox {
         headers.append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     }
+
     headers.insert(REVISION, HeaderValue::from(api.data.cached().revision()));
     let cache = HeaderValue::from_static("no-cache, private");
     headers.entry(header::CACHE_CONTROL).or_insert(cache);

@@ -61,7 +61,8 @@ impl<'a> ServiceRoute<'a> {
         mut parts: Parts,
         body: Body,
     ) -> Result<Reply> {
-        let (is_anonymous, is_long_running) = (user.name == ANONYMOUS, self.is_long_running());
+        let is_anonymous = user.name == ANONYMOUS;
+        let is_long_running = self.is_long_running();
         if is_anonymous && !self.mounted.service.is_public(self.path) {
             return Err(Status::unauthorized());
         }
@@ -88,12 +89,14 @@ impl<'a> ServiceRoute<'a> {
             body,
             caller: Caller { user: Arc::new(user), access: self.services.access.clone() },
         };
+
         let mut reply = with_timeout(self.mounted.service.handle(request)).await?;
         let no_sniffing = HeaderValue::from_static("nosniff");
         reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, no_sniffing);
         if !is_long_running {
             return Ok(reply);
         }
+
         let stop = api.tasks.stop_token();
         let end = async move {
             let _permit = permit;

@@ -69,7 +69,11 @@ impl Version {
     ) -> Result<Vec<Bytes>> {
         let count = stored.len();
         let mut out = Vec::with_capacity(count);
-        let (mut indices, mut batch, mut size) = (Vec::new(), Vec::new(), 0);
+        // The objects that await conversion, their positions in `out`, and their stored size.
+        let mut batch = Vec::new();
+        let mut indices = Vec::new();
+        let mut size = 0;
+
         for (bytes, revision) in stored {
             if !needs_no_conversion(&self.spec, &bytes, revision, &self.api_version) {
                 indices.push(out.len());
@@ -78,6 +82,7 @@ impl Version {
                 tokio::task::coop::consume_budget().await;
             }
             out.push(bytes);
+
             if size >= BATCH_BYTES || (size > 0 && out.len() == count) {
                 Box::pin(convert(backends, &self.spec, &mut batch, &self.api_version)).await?;
                 for (index, object) in indices.drain(..).zip(batch.drain(..)) {
@@ -86,6 +91,7 @@ impl Version {
                 size = 0;
             }
         }
+
         Ok(out)
     }
 

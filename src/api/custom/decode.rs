@@ -25,20 +25,25 @@ impl Version {
                 return Err(negotiate::unsupported(&supported));
             }
         };
-        let (kind, version) = (&self.gvk.kind, &self.gvk.version);
+
+        let kind = &self.gvk.kind;
+        let version = &self.gvk.version;
         if meta::text(&decoded.value, &["kind"]).is_empty() {
             return Err(Status::bad_request(format!(
                 "the object provided is unrecognized (must be of type {kind}): Object 'Kind' is \
                  missing"
             )));
         }
-        let (given, expected) = (meta::text(&decoded.value, &["apiVersion"]), &self.api_version);
+
+        let given = meta::text(&decoded.value, &["apiVersion"]);
+        let expected = &self.api_version;
         if given != expected {
             return Err(Status::bad_request(format!(
                 "the API version in the data ({given}) does not match the expected API version \
                  ({expected})"
             )));
         }
+
         self.prune(decoded, how).map_err(|reason| {
             let text =
                 format!("{kind} in version {version:?} cannot be handled as a {kind}: {reason}");
@@ -57,6 +62,7 @@ impl Version {
         if !value.is_object() {
             return Err(format!("expected an object, got {}", decode::json_type_name(&value)));
         }
+
         if let Some(metadata) = value.get_mut("metadata")
             && let Some(root) = schema::builtin().root_by_name(schema::custom::OBJECT_META)
         {
@@ -69,11 +75,13 @@ impl Version {
             let findings = checked.warnings.iter();
             warnings.extend(findings.map(|text| text.replacen('"', "\"metadata.", 1)));
         }
+
         let unknown = self.spec.prune(&mut value);
         let unknown = unknown.iter().take(FINDINGS_MAX.saturating_sub(warnings.len()));
         if how != Validation::Ignore {
             warnings.extend(unknown.map(|path| format!("unknown field {path:?}")));
         }
+
         if how == Validation::Strict && !warnings.is_empty() {
             return Err(format!("strict decoding error: {}", warnings.join(", ")));
         }

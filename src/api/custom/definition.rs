@@ -135,23 +135,33 @@ impl Definition {
             tracing::error!(key = ?entry.key, %error, "failed to decode a CustomResourceDefinition");
             DefinitionSummary::default()
         });
-        let (revision, created) = (entry.mod_revision, entry.create_revision);
+
         let shadowed = is_shadowed(&summary.spec);
-        let mut this = Self { revision, created, summary, shadowed, spec: None, kinds: Vec::new() };
+        let mut this = Self {
+            revision: entry.mod_revision,
+            created: entry.create_revision,
+            summary,
+            shadowed,
+            spec: None,
+            kinds: Vec::new(),
+        };
         if shadowed || !this.summary.status.is_established() {
             return this;
         }
+
         let identity = this.spec_cache_key();
         if let Some(before) = before
             && let Some(spec) = before.spec.as_ref().filter(|spec| spec.identity == identity)
         {
             spec.source.lock().clone_from(&entry.value);
-            (this.spec, this.kinds) = (Some(spec.clone()), before.kinds.clone());
+            this.spec = Some(spec.clone());
+            this.kinds.clone_from(&before.kinds);
         } else if let Some(spec) = EstablishedSpec::new(&this.summary, entry, identity) {
             let spec = Arc::new(spec);
             this.kinds = version::kinds_for_versions(&this.summary, &spec);
             this.spec = Some(spec);
         }
+
         this
     }
 

@@ -60,12 +60,14 @@ pub(crate) async fn find_stored_kind(api: &Api, gvr: &Gvr) -> Option<Arc<Kind>> 
         {
             return None;
         }
+
         let applied = refresh_registry(api).resource(gvr).cloned();
         return match applied {
             Some(kind) => Some(kind),
             None => sync_registry_with_leader(api).await.resource(gvr).cloned(),
         };
     };
+
     let Some(version) = known.crd_version() else { return Some(known) };
     let definition = applied_definition(api, &version.spec.key)?;
     definition.served_kinds().find(|kind| kind.gvk.version == gvr.version).cloned()

@@ -41,13 +41,16 @@ fn schema_ref(style: OpenApiVersion, name: &str) -> Value {
 /// Adds body schemas to a custom kind's OpenAPI v3 operations, and removes the strategic merge patch
 /// media type.
 pub(crate) fn complete_v3_operations(paths: &mut Value, kind: &Kind) {
-    let (Some(version), Some(paths)) = (kind.crd_version(), paths.as_object_mut()) else { return };
+    let Some(version) = kind.crd_version() else { return };
+    let Some(paths) = paths.as_object_mut() else { return };
+
     let gvk = &kind.gvk;
     let body = |name: &str| json!({"application/json": {"schema": schema_ref(OpenApiVersion::V3, &model_name(gvk, name))}});
     for operation in paths.values_mut().filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
         if operation[KINDS]["kind"] != gvk.kind || operation[KINDS]["group"] != gvk.group {
             continue;
         }
+
         let mut response = &gvk.kind;
         match meta::text(operation, &["x-kubernetes-action"]) {
             "delete" | "deletecollection" => continue,
@@ -68,12 +71,15 @@ pub(crate) fn add_schemas(schemas: &mut Value, kind: &Kind, style: OpenApiVersio
     let Some(version) = kind.crd_version() else { return };
     let type_meta = schemas[format!("{META}.Status")]["properties"].clone();
     let writer = SchemaConverter { style, type_meta };
-    let (gvk, list_kind) = (&kind.gvk, &version.list_kind);
+
+    let gvk = &kind.gvk;
+    let list_kind = &version.list_kind;
     let items = json!({"type": "array", "items": schema_ref(style, &model_name(gvk, &gvk.kind)),
         "description": format!("List of {}. {CONVENTIONS}", kind.resource)});
     let mut list = json!({"type": "object", "required": ["items"], "properties": {"items": items},
         "description": format!("{list_kind} is a list of {}", gvk.kind)});
     writer.add_metadata(&mut list, "ListMeta");
+
     for (name, mut schema) in [(&gvk.kind, writer.convert_root_schema(version)), (list_kind, list)]
     {
         schema[KINDS] = json!([{"group": gvk.group, "version": gvk.version, "kind": name}]);
@@ -127,6 +133,7 @@ impl SchemaConverter {
         if !is_v3 {
             loosen_for_v2(&mut declared);
         }
+
         let mut out = json!({});
         let Value::Object(keywords) = declared else { return out };
         for (name, value) in keywords {
@@ -151,12 +158,14 @@ impl SchemaConverter {
             };
             out[name] = value;
         }
+
         if out["type"] == "array" && out["items"].is_null() {
             meta::remove(&mut out, &["type"]);
         }
         if is_v3 && out["x-kubernetes-int-or-string"] == true && out["anyOf"].is_null() {
             out["anyOf"] = json!([{"type": "integer"}, {"type": "string"}]);
         }
+
         if out["x-kubernetes-embedded-resource"] == true && (is_v3 || out[PRESERVE] != true) {
             self.add_metadata(&mut out, "ObjectMeta");
             let mut required = out["required"].as_array().cloned().unwrap_or_default();
@@ -164,6 +173,7 @@ impl SchemaConverter {
             required.extend(["kind", "apiVersion"].map(Value::from));
             out["required"] = required.into();
         }
+
         out
     }
 }
@@ -171,7 +181,8 @@ impl SchemaConverter {
 /// Relaxes a schema for OpenAPI v2, which supports neither `nullable` nor
 /// `x-kubernetes-preserve-unknown-fields`, so that client-side validation does not reject valid objects.
 fn loosen_for_v2(schema: &mut Value) {
-    let (nullable, preserves) = (schema["nullable"] == true, schema[PRESERVE] == true);
+    let nullable = schema["nullable"] == true;
+    let preserves = schema[PRESERVE] == true;
     if nullable || preserves {
         meta::remove(schema, &["items"]);
         meta::remove(schema, &["properties"]);
@@ -179,6 +190,7 @@ fn loosen_for_v2(schema: &mut Value) {
     if nullable || (preserves && schema["type"] == "object") {
         meta::remove(schema, &["type"]);
     }
+
     if let Some(Value::Array(mut required)) = meta::remove(schema, &["required"]) {
         required.retain(|it| schema["properties"][it.as_str().unwrap_or("")]["nullable"] != true);
         if !required.is_empty() && schema["additionalProperties"]["nullable"] != true {

@@ -43,6 +43,7 @@ pub(super) fn kinds_for_versions(
     let DeclaredSpec { group, names, versions, scope, .. } = &summary.spec;
     let accepted = &summary.status.accepted_names;
     let storage = spec.storage.rsplit('/').next().unwrap_or("");
+
     let kind = |declared: &DeclaredVersion| {
         let version = Version::new(summary, declared, spec.clone());
         let mut subresources = Vec::new();
@@ -54,6 +55,7 @@ pub(super) fn kinds_for_versions(
             // `Version::scale_paths`.
             subresources.push(Subresource::Scale { spec: &[], status: &[], selector: &[] });
         }
+
         Arc::new(Kind {
             gvk: version.gvk.clone(),
             resource: names.plural.clone(),
@@ -101,6 +103,7 @@ impl Version {
             "" => &summary.spec.names.list_kind,
             accepted => accepted,
         };
+
         Self {
             spec,
             api_version: gvk.api_version(),

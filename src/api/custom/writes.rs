@@ -32,6 +32,7 @@ impl Version {
     ) -> Result<Companion> {
         let definition = self.check_writable(call, creates)?;
         let spec = definition.spec.as_ref().ok_or_else(Status::no_such_path)?;
+
         if object["apiVersion"] != spec.storage {
             Box::pin(convert(
                 &call.api.backends,
@@ -44,7 +45,11 @@ impl Version {
             spec.prune(object);
         }
         spec.apply_defaults(object);
-        let (key, expected) = (spec.key.clone(), definition.revision);
-        Ok(Companion { key, expected, change: CompanionChange::Keep })
+
+        Ok(Companion {
+            key: spec.key.clone(),
+            expected: definition.revision,
+            change: CompanionChange::Keep,
+        })
     }
 }

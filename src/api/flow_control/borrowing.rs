@@ -85,9 +85,13 @@ pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
     let sum = |is_exempt: bool, seats: &dyn Fn(&Claim) -> f64| -> f64 {
         claims.iter().filter(|claim| claim.is_exempt == is_exempt).map(seats).sum()
     };
+
     let total: f64 = claims.iter().map(|claim| claim.nominal).sum();
     let available = total - sum(true, &Claim::reserved);
-    let (lower, reserved) = (sum(false, &|claim| claim.lower), sum(false, &Claim::reserved));
+    let lower = sum(false, &|claim| claim.lower);
+    let reserved = sum(false, &Claim::reserved);
+
+    // Bisect for the largest fraction at which the levels fit into the server's seats.
     let mut fraction = 0.0;
     if available > reserved {
         let mut too_much = total / TARGET_MIN;
@@ -100,6 +104,7 @@ pub(super) fn allocate(claims: &[Claim]) -> (Vec<u32>, f64) {
             }
         }
     }
+
     let seats = claims.iter().map(|claim| {
         if claim.is_exempt {
             claim.reserved()

@@ -74,37 +74,45 @@ impl Config {
         old: Option<&Self>,
         clock: &SharedClock,
     ) -> Self {
-        let (old_levels, old_schemas) = old.map(|it| (&it.levels[..], &it.schemas[..])).unzip();
-        let (old_levels, old_schemas) =
-            (old_levels.unwrap_or_default(), old_schemas.unwrap_or_default());
-        let mandatory = (defaults::mandatory_levels(), defaults::mandatory_schemas());
-        let objects = with_mandatory(levels, &mandatory.0);
+        let old_levels = old.map_or(&[][..], |it| &it.levels);
+        let old_schemas = old.map_or(&[][..], |it| &it.schemas);
+        let mandatory_levels = defaults::mandatory_levels();
+        let mandatory_schemas = defaults::mandatory_schemas();
+
+        let objects = with_mandatory(levels, &mandatory_levels);
         let all_shares: f64 = objects.iter().map(|object| level::shares(object)).sum();
         let mut levels = Vec::new();
         for object in &objects {
             let name = meta::name(object);
             let level =
                 old_levels.iter().find(|it| it.name == name).cloned().unwrap_or_else(|| {
-                    let (name, clock) = (name.to_owned(), clock.clone());
-                    Arc::new(Level { name, clock, state: Mutex::default() })
+                    Arc::new(Level {
+                        name: name.to_owned(),
+                        clock: clock.clone(),
+                        state: Mutex::default(),
+                    })
                 });
             level.state.lock().configure(object, all_shares);
             levels.push(level);
         }
+
         let compile = |object: &Value| {
             let wanted = meta::text(object, &["spec", "priorityLevelConfiguration", "name"]);
             let position = levels.iter().position(|level| level.name == wanted)?;
             Some(compile_schema(object, &levels[position], objects[position], old_schemas))
         };
         let mut schemas: Vec<_> =
-            with_mandatory(schemas, &mandatory.1).into_iter().filter_map(compile).collect();
+            with_mandatory(schemas, &mandatory_schemas).into_iter().filter_map(compile).collect();
         // An older release has accepted any spec for `catch-all`, even one without a level.
         if schemas.iter().all(|schema| schema.name != defaults::CATCH_ALL) {
-            schemas.extend(compile(&mandatory.1[1]));
+            schemas.extend(compile(&mandatory_schemas[1]));
         }
+
         schemas.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
         let catch_all = schemas.iter().position(|schema| schema.name == defaults::CATCH_ALL);
         let catch_all = schemas[catch_all.unwrap_or(0)].clone();
+
+        // A deleted level stays until its requests have finished.
         for old in old_levels {
             let mut state = old.state.lock();
             if levels.iter().all(|it| it.name != old.name) && !state.queue_set.requests.is_empty() {
@@ -113,6 +121,7 @@ impl Config {
             }
         }
         levels.sort_by(|a, b| a.name.cmp(&b.name));
+
         Self { schemas, levels, catch_all }
     }
 
@@ -134,6 +143,7 @@ fn compile_schema(
     let old = old.iter().find(|it| it.name == name && it.level.name == level.name);
     let uid =
         |of: &Value| HeaderValue::from_str(meta::uid(of)).unwrap_or(HeaderValue::from_static(""));
+
     Arc::new(Schema {
         name: name.to_owned(),
         level: level.clone(),

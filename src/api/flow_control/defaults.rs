@@ -59,11 +59,12 @@ pub(crate) fn levels() -> Vec<Value> {
 /// Returns all default FlowSchemas.
 pub(crate) fn schemas() -> Vec<Value> {
     let user = |name: &str| json!({"kind": "User", "user": {"name": name}});
-    let (manager, scheduler) =
-        (user("system:kube-controller-manager"), user("system:kube-scheduler"));
+    let manager = user("system:kube-controller-manager");
+    let scheduler = user("system:kube-scheduler");
     let system = json!({"kind": "ServiceAccount",
         "serviceAccount": {"namespace": "kube-system", "name": "*"}});
     let nodes = [group("system:nodes")];
+
     let leases = |verbs: &[&str]| {
         json!({"verbs": verbs, "apiGroups": ["coordination.k8s.io"], "resources": ["leases"],
             "namespaces": ["*"]})
@@ -74,10 +75,12 @@ pub(crate) fn schemas() -> Vec<Value> {
         "resourceRules": [leases(&["get", "create", "update"])]});
     let heartbeats = json!({"subjects": nodes,
         "resourceRules": [resource_rule("", &["nodes", "nodes/status"]), leases(&["*"])]});
+
     let control_plane = |name: &str, precedence: u32, subject: Value| {
         schema(name, "workload-high", precedence, "ByNamespace", all_requests(&[subject]))
     };
     let service_accounts = all_requests(&[group("system:serviceaccounts")]);
+
     let mut all = Vec::from(mandatory_schemas());
     all.extend([
         schema("probes", EXEMPT, 2, "", probes),

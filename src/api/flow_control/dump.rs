@@ -48,6 +48,7 @@ impl FlowControl {
             }
             _ => return None,
         };
+
         let mut table = TabWriter::new(Vec::new()).minwidth(8).padding(1);
         writeln!(table, "{}", rows.join("\n")).ok()?;
         String::from_utf8(table.into_inner().ok()?).ok()
@@ -58,8 +59,10 @@ impl FlowControl {
             true => header(&format!("{REQUEST_COLUMNS} {DETAIL_COLUMNS}")),
             false => header(REQUEST_COLUMNS),
         }];
+
         let origin = self.clock.now() - self.clock.monotonic();
         let time = |at: Duration| (origin + at).to_string();
+
         for level in &config.levels {
             let state = level.state.lock();
             let mut requests: Vec<_> = state.queue_set.requests.iter().collect();
@@ -67,6 +70,7 @@ impl FlowControl {
             for (id, Request { info, seats, queue, arrived, started, .. }) in requests {
                 let waiting = queue.and_then(|index| state.queue_set.queues.get(&index));
                 let position = waiting.and_then(|queue| queue.waiting.binary_search(id).ok());
+
                 let route = &info.route;
                 let mut line = row(&[
                     &level.name,
@@ -80,6 +84,7 @@ impl FlowControl {
                     &"0s",
                     &started.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time),
                 ]);
+
                 if has_details {
                     let gvr = route.gvr.as_ref();
                     let version =
@@ -100,6 +105,7 @@ impl FlowControl {
                 rows.push(line);
             }
         }
+
         rows
     }
 }
@@ -107,16 +113,21 @@ impl FlowControl {
 fn level_rows(config: &Config) -> Vec<String> {
     let mut rows = vec![header(LEVEL_COLUMNS)];
     for level in &config.levels {
-        let (mut dispatched, mut rejected, mut cancelled) = (0, 0, 0);
+        let mut dispatched = 0;
+        let mut rejected = 0;
+        let mut cancelled = 0;
         for schema in config.schemas.iter().filter(|schema| schema.level.name == level.name) {
             let counts = schema.stats.rejected.each_ref().map(|it| it.load(Ordering::Relaxed));
             dispatched += schema.stats.dispatched.load(Ordering::Relaxed);
             rejected += counts.iter().sum::<u64>();
             cancelled += counts[Rejection::TimeOut as usize];
         }
+
         let state = level.state.lock();
         let lengths = state.queue_set.queues.values().map(|queue| queue.waiting.len());
-        let (waiting, all) = (lengths.clone().sum::<usize>(), state.queue_set.requests.len());
+        let waiting: usize = lengths.clone().sum();
+        let all = state.queue_set.requests.len();
+
         // As upstream, a request that has waited for too long counts as cancelled.
         rows.push(row(&[
             &level.name,
@@ -131,17 +142,21 @@ fn level_rows(config: &Config) -> Vec<String> {
             &cancelled,
         ]));
     }
+
     rows
 }
 
 fn queue_rows(config: &Config) -> Vec<String> {
-    let (mut rows, idle) = (vec![header(QUEUE_COLUMNS)], Queue::default());
+    let mut rows = vec![header(QUEUE_COLUMNS)];
+    let idle = Queue::default();
+
     for level in &config.levels {
         let state = level.state.lock();
         let listed = match state.response {
             LimitResponse::Queue { queues, .. } => queues.min(IDLE_QUEUES_MAX),
             _ => 0,
         };
+
         let active = &state.queue_set.queues;
         for index in (0..listed).chain(active.range(listed..).map(|(index, _)| *index)) {
             let queue = active.get(&index).unwrap_or(&idle);
@@ -158,5 +173,6 @@ fn queue_rows(config: &Config) -> Vec<String> {
             ]));
         }
     }
+
     rows
 }

@@ -61,6 +61,7 @@ impl LevelState {
                 length_limit: number("queueLengthLimit"),
             },
         };
+
         let nominal = (SERVER_SEATS * shares(object) / all_shares.max(1.0)).ceil();
         let seats = |field: &str| Some((nominal * limits[field].as_f64()? / 100.0).round());
         self.claim = Claim {
@@ -70,6 +71,7 @@ impl LevelState {
             upper: nominal + seats("borrowingLimitPercent").unwrap_or(SERVER_SEATS),
             demand: self.claim.demand,
         };
+
         self.request_seats_max = match self.response {
             LimitResponse::Queue { hand_size, .. } => {
                 ((nominal * 0.15).ceil() as u32).min(nominal as u32 / hand_size).max(1)

@@ -65,7 +65,8 @@ fn family(name: &str, help: &str) -> ScrapeTimeFamily {
 impl FlowControl {
     /// Returns the numbers of running reads and writes, without watches.
     pub(crate) fn running_requests(&self) -> (usize, usize) {
-        let (mut reads, mut writes) = (0, 0);
+        let mut reads = 0;
+        let mut writes = 0;
         for level in &self.config.load().levels {
             let state = level.state.lock();
             for request in state.queue_set.requests.values().filter(|it| it.started.is_some()) {
@@ -81,6 +82,7 @@ impl FlowControl {
 
     pub(crate) fn write_metrics(&self, out: &mut String) {
         self.write_schema_metrics(out);
+
         let config = self.config.load();
         for (name, help, value) in LEVEL_GAUGES {
             let mut family = family(name, help);
@@ -89,6 +91,7 @@ impl FlowControl {
             }
             family.write(out);
         }
+
         family("seat_fair_frac", "Fraction of its target that each level gets.")
             .with_sample(&[], self.adjustment.lock().fair_fraction)
             .write(out);
@@ -106,6 +109,7 @@ impl FlowControl {
             family("current_executing_requests", "Number of running requests."),
             family("current_executing_seats", "Seats of the running requests."),
         ];
+
         for schema in &self.config.load().schemas {
             let stats = &schema.stats;
             let labels = [("flow_schema", &*schema.name), ("priority_level", &*schema.level.name)];
@@ -114,12 +118,15 @@ impl FlowControl {
                     rejected.add_extended_sample(&labels, &[("reason", reason)], count as f64);
                 }
             }
+
             for (execute, of) in [("true", &stats.waits), ("false", &stats.waits_without_start)] {
                 let snapshot = of.snapshot();
                 if snapshot.count > 0 {
                     waits.add_histogram(&[("execute", execute), labels[0], labels[1]], snapshot);
                 }
             }
+
+            // In the order of `gauges`.
             let mut current = [0_u32; 4];
             for request in schema.level.state.lock().queue_set.requests.values() {
                 if request.info.schema.name == schema.name {
@@ -128,6 +135,7 @@ impl FlowControl {
                     current[first + 1] += request.seats;
                 }
             }
+
             let started = stats.dispatched.load(Ordering::Relaxed);
             if started > 0 || current[0] > 0 {
                 dispatched.add_sample(&labels, started as f64);
@@ -137,6 +145,7 @@ impl FlowControl {
                 }
             }
         }
+
         for family in [dispatched, rejected, waits, executions].into_iter().chain(gauges) {
             family.write(out);
         }

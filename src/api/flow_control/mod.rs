@@ -146,6 +146,7 @@ impl FlowControl {
             is_maintained: AtomicBool::new(false),
             needs_maintenance: Notify::new(),
         };
+
         this.adjust(&this.config.load(), &mut this.adjustment.lock());
         Arc::new(this)
     }
@@ -153,10 +154,13 @@ impl FlowControl {
     /// Starts the pacer, and follows the stored objects.
     pub(crate) fn start(self: &Arc<Self>, data: &ObjectStore, tasks: &Tasks) {
         self.pacer.start(tasks);
-        let (this, data) = (self.clone(), data.clone());
+
+        let this = self.clone();
+        let data = data.clone();
         tasks.spawn_loop("flow control configuration", RESTART, move || {
             this.clone().follow_objects(data.clone())
         });
+
         let this = self.clone();
         tasks.spawn_loop("flow control", RESTART, move || this.clone().maintain_while_used());
     }
@@ -164,14 +168,18 @@ impl FlowControl {
     async fn follow_objects(self: Arc<Self>, data: ObjectStore) -> anyhow::Result<()> {
         let range = |resource: &str| KeyRange::prefix(storage::prefix(resource, GROUP));
         let decode_all = |resource: &str| -> Vec<Value> {
-            let (view, range) = (data.cached(), range(resource));
+            let view = data.cached();
+            let range = range(resource);
             let entries = view.range(&range, None);
-            entries.filter_map(|entry| object_store::decode(&entry.value).ok()).collect()
+            entries.filter_map(|entry| object_store::decode_or_log(&entry)).collect()
         };
+
         loop {
+            // The watches start before the read, so that no change is missed.
             let mut levels = data.watch(range(LEVELS), 0)?;
             let mut schemas = data.watch(range(SCHEMAS), 0)?;
             self.configure(&decode_all(LEVELS), &decode_all(SCHEMAS));
+
             let change = tokio::select! {
                 change = levels.next() => change,
                 change = schemas.next() => change,
@@ -201,6 +209,7 @@ impl FlowControl {
             state.claim.demand = state.queue_set.demand.take(state.claim.demand);
             claims.push(state.claim);
         }
+
         let (limits, fair_fraction) = borrowing::allocate(&claims);
         for (level, limit) in levels().zip(limits) {
             let state = &mut *level.state.lock();
@@ -224,7 +233,9 @@ impl FlowControl {
     /// Does all that depends on time passing, and returns whether there are requests.
     fn maintain(&self) -> bool {
         let mut adjustment = self.adjustment.lock();
-        let (config, now) = (self.config.load(), self.clock.monotonic());
+        let config = self.config.load();
+        let now = self.clock.monotonic();
+
         let mut has_requests = false;
         for level in &config.levels {
             let mut state = level.state.lock();
@@ -233,6 +244,7 @@ impl FlowControl {
             state.accounts.retain(|_, it| Arc::strong_count(it) > 1 || !it.is_settled());
             has_requests |= !state.queue_set.requests.is_empty();
         }
+
         if now >= adjustment.at + ADJUSTMENT_PERIOD {
             self.adjust(&config, &mut adjustment);
         }
@@ -251,10 +263,12 @@ impl FlowControl {
         seats: u32,
         wait_max: Duration,
     ) -> Result<Permit, Rejected> {
-        let (schema, now) = (info.schema.clone(), self.clock.monotonic());
+        let schema = info.schema.clone();
+        let now = self.clock.monotonic();
         let hasher = FixedState::default();
         let flow = hasher.hash_one((&schema.name, schema.distinguisher(&info.user, &info.route)));
         let user = hasher.hash_one(&info.user.name);
+
         let (added, account) = {
             let mut state = schema.level.state.lock();
             let seats = seats.min(state.request_seats_max);
@@ -266,10 +280,12 @@ impl FlowControl {
                 |id| state.queue_set.requests.get(&id).is_some_and(|it| it.started.is_some());
             (added.map(|id| (id, has_started(id))), account)
         };
+
         if !self.is_maintained.load(Ordering::SeqCst) {
             self.needs_maintenance.notify_one();
         }
         let is_paced = self.record_client(user, now);
+
         let mut delay = None;
         match added {
             Ok((id, has_started)) => {
@@ -284,6 +300,7 @@ impl FlowControl {
                 delay = rejection_delay(&account, wait_max);
             }
         }
+
         let seconds = schema.level.state.lock().retry_after.reject(self.clock.monotonic());
         let status =
             Status::too_many_requests("Too many requests, please try again later.", seconds);
@@ -309,7 +326,9 @@ impl FlowControl {
     /// Records a request, and returns whether its user shares the server. Pacing a client that is alone
     /// would only cost throughput.
     fn record_client(&self, user: u64, now: Duration) -> bool {
-        let (now, until) = (now.as_secs(), (now + PRESENCE).as_secs());
+        let until = (now + PRESENCE).as_secs();
+        let now = now.as_secs();
+
         let had_client = self.any_client_until.swap(until, Ordering::Relaxed) > now;
         if self.last_user.swap(user, Ordering::Relaxed) != user && had_client {
             self.several_clients_until.store(until, Ordering::Relaxed);

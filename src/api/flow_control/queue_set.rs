@@ -90,7 +90,8 @@ pub(super) struct QueueSet {
 
 /// Deals a flow `hand_size` different queues out of `queues`.
 fn deal(mut hash: u64, queues: u32, hand_size: usize) -> [u32; HAND_SIZE_MAX] {
-    let (mut picks, mut hand) = ([0; HAND_SIZE_MAX], [0; HAND_SIZE_MAX]);
+    let mut picks = [0; HAND_SIZE_MAX];
+    let mut hand = [0; HAND_SIZE_MAX];
     for position in 0..hand_size {
         let remaining = u64::from(queues) - position as u64;
         picks[position] = (hash % remaining) as u32;
@@ -118,7 +119,8 @@ impl QueueSet {
     /// Changes the configuration. Requests stay in the queues that they are in.
     pub(super) fn configure(&mut self, now: Duration, response: LimitResponse, limit: u32) {
         self.advance(now);
-        (self.response, self.limit) = (response, limit);
+        self.response = response;
+        self.limit = limit;
         self.dispatch(now);
     }
 
@@ -138,8 +140,10 @@ impl QueueSet {
         self.advance(now);
         self.last_id += 1;
         let id = self.last_id;
+
         let has_room = self.waiting_seats == 0 && self.has_room(seats);
-        let (mut queue, mut has_extra_seats) = (None, false);
+        let mut queue = None;
+        let mut has_extra_seats = false;
         let may_start = match self.response {
             LimitResponse::Exempt => true,
             LimitResponse::Reject if has_room => true,
@@ -162,6 +166,7 @@ impl QueueSet {
                 (has_room && self.limit > 0) || has_extra_seats
             }
         };
+
         let mut request = Request {
             info,
             seats,
@@ -185,6 +190,7 @@ impl QueueSet {
                 self.waiting_seats += seats;
             }
         }
+
         if may_start {
             self.start(now, &mut request);
         }
@@ -197,6 +203,7 @@ impl QueueSet {
     pub(super) fn remove(&mut self, now: Duration, id: u64) -> Option<Request> {
         self.advance(now);
         let request = self.take(id)?;
+
         let stats = &request.info.schema.stats;
         match request.started {
             None => stats.waits_without_start.observe(now.saturating_sub(request.arrived), 1),
@@ -212,6 +219,7 @@ impl QueueSet {
                 }
             }
         }
+
         if let Some(index) = request.queue
             && self.queues.get(&index).is_some_and(|it| it.running == 0 && it.waiting.is_empty())
         {
@@ -225,6 +233,7 @@ impl QueueSet {
     pub(super) fn keep_one_seat(&mut self, now: Duration, id: u64, expires: Duration) {
         self.advance(now);
         let Some(mut request) = self.requests.remove(&id) else { return };
+
         let freed = std::mem::replace(&mut request.seats, 1) - 1;
         request.expires = expires;
         *self.seats_of(&request) -= freed;
@@ -233,6 +242,7 @@ impl QueueSet {
             queue.running_seats -= freed;
             queue.next_round += f64::from(freed) * (seconds - ESTIMATED_SECONDS);
         }
+
         self.requests.insert(id, request);
         self.dispatch(now);
     }
@@ -255,18 +265,21 @@ impl QueueSet {
         if self.waiting_seats == 0 {
             return;
         }
+
         let is_old = |since: Duration| now.saturating_sub(since) >= STALLED_AFTER;
         let stalled = self.requests.values().filter(|it| it.started.is_some_and(is_old));
         let stalled_seats: u32 = stalled.clone().map(|request| request.seats).sum();
         if stalled_seats == 0 || 2 * stalled_seats < self.used_seats {
             return;
         }
+
         let actions: HashSet<_> = stalled.map(|request| request.info.action()).collect();
         let others = self.requests.iter().filter(|(_, it)| {
             it.started.is_none() && is_old(it.arrived) && !actions.contains(&it.info.action())
         });
         let mut others: Vec<u64> = others.map(|(id, _)| *id).collect();
         others.sort_unstable();
+
         let step = self.limit.max(1);
         let extra_seats_max = (self.extra_seats + step).min(4 * step);
         self.advance(now);
@@ -332,7 +345,8 @@ impl QueueSet {
     }
 
     fn start(&mut self, now: Duration, request: &mut Request) {
-        (request.started, request.expires) = (Some(now), now + REQUEST_TIMEOUT);
+        request.started = Some(now);
+        request.expires = now + REQUEST_TIMEOUT;
         *self.seats_of(request) += request.seats;
         if let Some(queue) = request.queue.and_then(|index| self.queues.get_mut(&index)) {
             queue.running += 1;
@@ -340,6 +354,7 @@ impl QueueSet {
             queue.next_round = queue.next_round.max(request.arrival_round)
                 + f64::from(request.seats) * ESTIMATED_SECONDS;
         }
+
         let stats = &request.info.schema.stats;
         stats.dispatched.fetch_add(1, Ordering::Relaxed);
         stats.waits.observe(now.saturating_sub(request.arrived), 1);

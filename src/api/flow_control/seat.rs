@@ -78,12 +78,14 @@ impl Permit {
         if let Some(account) = &account {
             reply.extensions_mut().insert(account.clone());
         }
+
         if let Some(length) = reply.body().size_hint().exact() {
             if let Some(account) = account {
                 account.charge(Duration::from_nanos(length * NANOS_PER_BYTE));
             }
             return reply;
         }
+
         let now = seat.level.clock.monotonic();
         seat.level.state.lock().queue_set.keep_one_seat(now, seat.id, now + BODY_SEAT_TIME_MAX);
         let seat = Some(seat);
@@ -113,11 +115,13 @@ impl http_body::Body for PacedBody {
             let _granted_or_stopped = ready!(Pin::new(turn).poll(context));
             this.turn = None;
         }
+
         let polled = Pin::new(&mut this.body).poll_frame(context);
         let Poll::Ready(Some(Ok(frame))) = &polled else {
             this.seat = None;
             return polled;
         };
+
         if let Some(account) = &this.account {
             this.unpaid += frame.data_ref().map_or(0, Bytes::len);
             if this.unpaid >= TURN_BYTES {

@@ -71,14 +71,21 @@ pub(crate) struct Throttled<S> {
     throttle: Arc<Throttle>,
     /// When the requests that throttled connections have read so far are paid for.
     paid_at: Arc<Mutex<Instant>>,
-    /// While throttled: the earliest end, and the time of the next read.
-    pause: Option<(Instant, Pin<Box<Sleep>>)>,
+    pause: Option<Pause>,
+}
+
+/// The state of a connection while it is throttled.
+struct Pause {
+    /// The earliest end.
+    end: Instant,
+    next_read: Pin<Box<Sleep>>,
 }
 
 impl FlowControl {
     /// Wraps the stream of a new connection.
     pub(crate) fn throttle<S>(&self, stream: S) -> (Throttled<S>, Arc<Throttle>) {
-        let (throttle, paid_at) = (Arc::<Throttle>::default(), self.throttle_paid_at.clone());
+        let throttle = Arc::<Throttle>::default();
+        let paid_at = self.throttle_paid_at.clone();
         (Throttled { stream, throttle: throttle.clone(), paid_at, pause: None }, throttle)
     }
 }
@@ -94,17 +101,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
             let now = Instant::now();
             let start = || {
                 throttle.requests.store(0, Ordering::Relaxed);
-                (now, Box::pin(tokio::time::sleep_until(now)))
+                Pause { end: now, next_read: Box::pin(tokio::time::sleep_until(now)) }
             };
-            pause.get_or_insert_with(start).0 = now + THROTTLE_TIME;
+            pause.get_or_insert_with(start).end = now + THROTTLE_TIME;
         }
-        let Some((end, next_read)) = pause else {
+
+        let Some(Pause { end, next_read }) = pause else {
             return Pin::new(stream).poll_read(context, buffer);
         };
         ready!(next_read.as_mut().poll(context));
+
         let mut bytes = [0; READ_BYTES];
         let mut piece = ReadBuf::new(&mut bytes[..READ_BYTES.min(buffer.remaining())]);
-        let (polled, now) = (Pin::new(stream).poll_read(context, &mut piece), Instant::now());
+        let polled = Pin::new(stream).poll_read(context, &mut piece);
+        let now = Instant::now();
+
         if polled.is_ready() {
             buffer.put_slice(piece.filled());
             // These are the requests of the previous piece, which have been parsed by now.

@@ -38,6 +38,7 @@ pub(crate) fn collection_seats(
         _ => storage::namespace_prefix(resource, group, namespace),
     });
     let limit = query.get("limit").parse::<usize>().ok().filter(|limit| *limit > 0);
+
     let mut bytes = 0;
     for entry in view.range(&range, None).take(limit.unwrap_or(usize::MAX)) {
         bytes += entry.value.len();

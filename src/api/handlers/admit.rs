@@ -34,6 +34,7 @@ impl<'a> Admission<'a> {
         if attributes.namespace.is_empty() && call.kind.resource == "namespaces" {
             name.clone_into(&mut attributes.namespace);
         }
+
         let request = Request {
             attributes,
             operation,
@@ -78,12 +79,14 @@ impl<'a> Admission<'a> {
         let scaled = self.set_request_object(object)?;
         let patched = self.run_mutating().await?;
         let mut object = self.request.object.take().unwrap_or_default();
+
         if let Some(mut scaled) = scaled {
             if patched {
                 scale::set_replicas(self.call, &mut scaled, &object)?;
             }
             return Ok(scaled);
         }
+
         if patched && self.request.gvk == self.call.kind.gvk {
             // A mutating webhook or policy is subject to the same metadata restrictions as the client.
             prepare::check_name_and_namespace(self.call, &mut object)?;
@@ -105,11 +108,13 @@ impl<'a> Admission<'a> {
     /// Sets the object of the admission request. For a write to `/scale`, admission sees a Scale, and the
     /// parent object is returned.
     fn set_request_object(&mut self, object: Value) -> Result<Option<Value>> {
-        let (call, request) = (self.call, &mut self.request);
+        let call = self.call;
+        let request = &mut self.request;
         if call.attributes.subresource != "scale" {
             request.object = Some(object);
             return Ok(None);
         }
+
         if request.gvk != scale::gvk() {
             request.gvk = scale::gvk();
             request.old =

@@ -19,6 +19,7 @@ pub(super) fn decode_apply_configuration(
     let Decoded { value, warnings: duplicates } = decode::json(bytes, None, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, None, Validation::Warn))
         .map_err(|error| Status::bad_request(format!("error decoding YAML: {}", error.message)))?;
+
     if how != Validation::Ignore && !duplicates.is_empty() {
         let duplicates = add_line_numbers(&String::from_utf8_lossy(bytes), duplicates);
         if how == Validation::Strict {
@@ -30,10 +31,12 @@ pub(super) fn decode_apply_configuration(
         }
         duplicates.into_iter().for_each(|text| call.warn(text));
     }
+
     let root = schema::builtin().root(&call.kind.gvk);
     if root.is_none() || meta::gvk(&value).as_ref() != Some(&call.kind.gvk) {
         return Ok(value);
     }
+
     // YAML 1.1 scalars such as `yes` and `0644` are resolved by the type of their field.
     let typed = decode::json(bytes, root, Validation::Warn)
         .or_else(|_| decode::yaml(bytes, root, Validation::Warn));
@@ -56,6 +59,7 @@ fn add_line_numbers(text: &str, findings: Vec<String>) -> Vec<String> {
         let Some((key, _)) = content.split_once(':').filter(|_| !content.starts_with('#')) else {
             continue;
         };
+
         let column = line.len() - content.len();
         // A YAML list item (`-`) starts a new mapping, so its keys are not duplicates of the previous
         // item's.
@@ -64,6 +68,7 @@ fn add_line_numbers(text: &str, findings: Vec<String>) -> Vec<String> {
         if maps.last().is_none_or(|(indent, _)| *indent < column) {
             maps.push((column, HashSet::new()));
         }
+
         let key = key.trim_matches(['"', '\'']);
         if maps.last_mut().is_some_and(|(_, keys)| !keys.insert(key)) {
             let finding = findings.get(found.len());
@@ -73,6 +78,7 @@ fn add_line_numbers(text: &str, findings: Vec<String>) -> Vec<String> {
             found.push(format!("line {number}: key {key:?} already set in map"));
         }
     }
+
     if found.len() == findings.len() { found } else { findings }
 }
 

@@ -18,6 +18,7 @@ const WARNINGS_MAX: usize = 16;
 pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -> Result<Page> {
     let page = list::list(call, which).await?;
     let kind = &call.kind;
+
     stream::iter(page.items.iter().map(Ok))
         .try_for_each_concurrent(CONCURRENT_DELETES_MAX, |bytes| async move {
             let object = crate::api::object_store::decode(bytes)?;
@@ -26,6 +27,7 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
                 meta::namespace(&object).clone_into(&mut item_call.attributes.namespace);
             }
             let deleted = delete::delete(&item_call, options).await;
+
             // Cap the warnings, because admission webhooks may add some for every deleted object.
             let remaining = WARNINGS_MAX.saturating_sub(call.warnings.lock().len());
             item_call
@@ -34,6 +36,7 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
                 .into_iter()
                 .take(remaining)
                 .for_each(|text| call.warn(text));
+
             match deleted {
                 Ok(_) => Ok(()),
                 Err(status) if status.is_not_found() => Ok(()),
@@ -41,5 +44,6 @@ pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -
             }
         })
         .await?;
+
     Ok(page)
 }

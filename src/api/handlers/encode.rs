@@ -141,6 +141,7 @@ pub fn value(
                 Include::Metadata => row["object"] = table::metadata(it, version),
                 Include::Object => row["object"] = it,
             }
+
             let column = |name, kind, format| {
                 json!({"name": name, "type": kind, "format": format, "description": "",
                     "priority": 0})
@@ -230,6 +231,7 @@ pub(super) fn long_page(
 ) -> Result<Reply> {
     let is_long = !further.is_empty();
     let mut items = page.items.into_iter().chain(further.into_iter().map(|entry| entry.value()));
+
     let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
     if !page.continue_token.is_empty() {
         metadata["continue"] = page.continue_token.into();
@@ -237,6 +239,7 @@ pub(super) fn long_page(
     if let Some(count) = page.remaining {
         metadata["remainingItemCount"] = count.into();
     }
+
     if negotiated.format == Format::Protobuf {
         return protobuf_list_response(
             &response_gvk(&call.kind.gvk, &negotiated.shape),
@@ -244,6 +247,7 @@ pub(super) fn long_page(
             &mut items,
         );
     }
+
     let gvk = &call.kind.gvk;
     let is_custom = call.kind.crd_version().is_some();
     let to_item = if is_custom { std::convert::identity } else { list_item::without_type };
@@ -252,8 +256,10 @@ pub(super) fn long_page(
             let head = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
                 "metadata": metadata});
             let mut head = body::to_bytes(&head);
+            // Reopen the object, so that the stored items are appended without being decoded.
             head.pop();
             head.extend_from_slice(b",\"items\":[");
+
             let mut reply = body::reply(StatusCode::OK, Format::Json.content_type(), Bytes::new());
             let append =
                 if is_custom { body::append_whole } else { list_item::append_without_type };
@@ -407,14 +413,17 @@ impl WatchEncoder {
             }
         });
         self.is_first = false;
+
         let (name, object) = match encoded {
             Ok(encoded) => encoded,
             Err(status) => ("ERROR", self.value(&status_gvk(), &status.to_value())?),
         };
+
         if self.format == Format::Protobuf {
             out.extend_from_slice(&encode::encode_watch_frame(name, &object));
             return Ok(());
         }
+
         out.reserve(object.len() + 40);
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(name.as_bytes());
@@ -432,11 +441,19 @@ impl WatchEncoder {
             Shape::Metadata(version) => Some(version),
             // A table depends on the time, so it is not shared.
             Shape::Table(version) => {
-                let (kind, now) = (&self.fan_out.kind, self.clock.now());
-                let table = table_of_one(kind, &json, self.include, version, now, self.is_first)?;
+                let now = self.clock.now();
+                let table = table_of_one(
+                    &self.fan_out.kind,
+                    &json,
+                    self.include,
+                    version,
+                    now,
+                    self.is_first,
+                )?;
                 return self.value(&self.gvk, &table);
             }
         };
+
         let step = Step::Encode { is_protobuf, metadata_version: metadata_version.cloned() };
         self.fan_out.once(&json, step, &|| {
             let object = object_store::decode(&json)?;
@@ -461,6 +478,7 @@ fn bookmark_object(gvk: &Gvk, shape: &Shape, revision: u64, initial_events_end: 
     if initial_events_end {
         metadata["annotations"] = json!({ well_known::annotation::INITIAL_EVENTS_END: "true" });
     }
+
     match shape {
         Shape::Whole => {
             json!({"kind": gvk.kind, "apiVersion": gvk.api_version(), "metadata": metadata})

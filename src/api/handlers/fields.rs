@@ -22,6 +22,7 @@ pub(super) fn request_field_manager(call: &Call, options: &WriteOptions) -> Mana
     } else {
         options.field_manager.clone()
     };
+
     let splits = call.kind.has_status() && call.kind.strategy.splits_status();
     let reset = match call.attributes.subresource.as_str() {
         // The spec of a CertificateSigningRequest is immutable, so no field manager owns it.
@@ -31,6 +32,7 @@ pub(super) fn request_field_manager(call: &Call, options: &WriteOptions) -> Mana
         "status" => vec![vec!["spec"]],
         _ => Vec::new(),
     };
+
     Manager {
         name,
         api_version: call.kind.gvk.api_version(),
@@ -60,6 +62,7 @@ pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Resul
     let track = |_: Option<&Value>, new: Value| Ok(new);
     let create = call.attributes.subresource.is_empty();
     let rules = Rules { create, track: &track, options };
+
     let next = |old: Option<&Value>| {
         let object = apply::apply(root, old, config, &who, options.force)?;
         if meta::name(&object).is_empty() {
@@ -68,11 +71,13 @@ pub async fn apply(call: &Call, config: &Value, options: &WriteOptions) -> Resul
                 call.attributes.name
             )));
         }
+
         let Some(version) = call.kind.crd_version() else { return Ok(object) };
         Ok(version
             .check_metadata_and_prune(object, Validation::Ignore)
             .map_err(Status::bad_request)?
             .value)
     };
+
     write::update(call, &rules, &next).await
 }

@@ -54,6 +54,7 @@ impl Filter {
         let mut fields = parse_fields(&options.field_selector).map_err(Status::bad_request)?;
         check_selectable_fields(&kind, &fields)?;
         restrict_to_name(&mut fields, &call.attributes.name)?;
+
         let (resource, group) = &kind.storage;
         let namespace = if kind.namespaced { call.attributes.namespace.as_str() } else { "" };
         let wanted = |field: &str| {
@@ -62,6 +63,7 @@ impl Filter {
         let selected =
             wanted("metadata.namespace").filter(|_| kind.namespaced && namespace.is_empty());
         let namespace = selected.map_or(namespace, String::as_str).to_owned();
+
         let mut is_single_key = false;
         let range = if kind.namespaced && namespace.is_empty() {
             KeyRange::prefix(storage::prefix(resource, group))
@@ -71,6 +73,7 @@ impl Filter {
         } else {
             KeyRange::prefix(storage::namespace_prefix(resource, group, &namespace))
         };
+
         // A watch keeps its filter.
         fields.shrink_to_fit();
         Ok(Self { range, kind, labels, fields, is_single_key })
@@ -123,17 +126,20 @@ impl Filter {
         if self.is_single_key || version.is_some_and(custom::Version::has_conversion_webhook) {
             return None;
         }
+
         let fields = self.required_fields().filter(|(field, _)| *field != NAMESPACE);
         // The node's name is the most selective field.
         let field = fields.min_by_key(|(field, _)| *field != NODE_NAME);
         if let Some((field, value)) = field.filter(|_| version.is_none()) {
-            let (kind, name) = (self.kind.clone(), field.to_owned());
+            let kind = self.kind.clone();
+            let name = field.to_owned();
             let extract: Extract = Box::new(move |entry: &Entry| {
                 let object = Selectable::extract(&kind, entry, Fields::needed_for(&name))?;
                 Some(object.field(&name).to_owned())
             });
             return Some((format!("field {field} of {}", self.kind.gvk), extract, value));
         }
+
         let (key, value) = self.required_labels().next()?;
         let label = key.to_owned();
         let extract: Extract = Box::new(move |entry: &Entry| partial::label(&entry.value, &label));
@@ -180,23 +186,28 @@ impl Filter {
         if entries.len() >= BATCH_OBJECTS {
             tokio::task::yield_now().await;
         }
+
         if let Some(version) = self.kind.crd_version() {
             let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
             return self.filter_custom_objects(api, version, stored).await;
         }
+
         let text = self.required_text().filter(|_| !all_match).map(|it| Box::new(Finder::new(it)));
         let decodes = !all_match || !self.kind.is_stored();
-        let (mut matching, mut examined) = (Vec::with_capacity(entries.len()), 0_usize);
+        let mut matching = Vec::with_capacity(entries.len());
+        let mut examined = 0_usize;
         for entry in entries {
             if text.as_ref().is_some_and(|text| text.find(&entry.value).is_none()) {
                 matching.push(None);
                 continue;
             }
+
             let matches = all_match
                 || Selectable::extract(&self.kind, entry, self.needed_fields())
                     .is_some_and(|object| self.matches(&object));
             let bytes = || versions::built_in_bytes(&self.kind, &entry.value);
             matching.push(matches.then(bytes).transpose()?);
+
             examined += 1;
             if decodes && examined.is_multiple_of(DECODES_PER_TURN) {
                 tokio::task::yield_now().await;
@@ -259,8 +270,11 @@ fn restrict_to_name(fields: &mut Vec<FieldRequirement>, name: &str) -> Result<()
         let text = "fieldSelector metadata.name doesn't match requested name";
         return Err(Status::bad_request(text));
     }
-    let (field, value) = (NAME.to_owned(), name.to_owned());
-    fields.push(FieldRequirement { field, value, negated: false });
+    fields.push(FieldRequirement {
+        field: NAME.to_owned(),
+        value: name.to_owned(),
+        negated: false,
+    });
     Ok(())
 }
 
@@ -274,6 +288,7 @@ fn check_selectable_fields(kind: &Kind, fields: &[FieldRequirement]) -> Result<(
         if kind.crd_version().is_some_and(|version| version.selectable.contains(&one.field)) {
             continue;
         }
+
         return Err(Status::bad_request(if special.is_empty() && kind.crd_version().is_none() {
             format!(
                 "{field:?} is not a known field selector: only \"metadata.name\", \

@@ -72,11 +72,13 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
     if !allowed || !fits {
         return Err(Status::method_not_supported(&call.kind.gvr(), verb));
     }
+
     let negotiated = request.negotiate(if call.kind.crd_version().is_some() {
         TEXT_FORMATS
     } else {
         FORMATS
     })?;
+
     match verb {
         "get" => {
             let bytes = get::get(call, request.query.get("resourceVersion")).await?;
@@ -199,6 +201,7 @@ impl Request {
             }
             None => decode_body(&bytes, format, gvk, validation)?,
         };
+
         for text in warnings {
             call.warn(text);
         }
@@ -212,6 +215,7 @@ impl Request {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let table = schema::builtin();
         let root = table.root_by_name("meta.v1.DeleteOptions");
         let value = match negotiate::content(&self.parts.headers)? {
@@ -223,6 +227,7 @@ impl Request {
             }
             Format::Protobuf => decode::protobuf(&bytes, &|_| root).map(|(_, value)| value),
         }?;
+
         audit::record_request_options(|| value.clone());
         Ok(Some(value))
     }
@@ -247,6 +252,7 @@ pub fn decode_body(
     let table = schema::builtin();
     let root = table.root(gvk);
     let how = validation_of(validation);
+
     let decoded = match format {
         Format::Json => decode::json(bytes, root, how)?,
         Format::Yaml => decode::yaml(bytes, root, how)?,
@@ -260,6 +266,7 @@ pub fn decode_body(
             decode::Decoded { value, warnings: Vec::new() }
         }
     };
+
     let mut value = decoded.value;
     if let Some(map) = value.as_object_mut() {
         map.insert("apiVersion".to_owned(), gvk.api_version().into());
@@ -269,7 +276,8 @@ pub fn decode_body(
 }
 
 fn wrong_kind_error(declared: &Gvk, expected: &Gvk) -> Status {
-    let (have, want) = (declared.api_version(), expected.api_version());
+    let have = declared.api_version();
+    let want = expected.api_version();
     if have == want {
         return Status::bad_request(format!(
             "{} in version {:?} cannot be handled as a {}: converting ({have}.{}) to ({want}.{}): \

@@ -26,12 +26,15 @@ pub(super) async fn serve(
         return Ok(None);
     }
     let Some(projection) = Projection::of(&call.kind.gvr()) else { return Ok(None) };
-    let (options, attributes) = (query.list()?, &call.attributes);
+
+    let options = query.list()?;
+    let attributes = &call.attributes;
     let filters =
         [&attributes.namespace, &attributes.name, &options.label_selector, &options.field_selector];
     if !options.allow_bookmarks || filters.iter().any(|filter| !filter.is_empty()) {
         return Ok(None);
     }
+
     let version = options.resource_version.as_str();
     let start = match version.parse::<u64>() {
         _ if options.send_initial_events => {
@@ -40,14 +43,17 @@ pub(super) async fn serve(
         Ok(revision @ 1..) => Start::After(revision),
         _ => return Ok(None),
     };
+
     let api = &call.api;
     let feed =
         api.watches.node_feeds.get_or_start(projection, &call.kind.storage, &api.data, &api.tasks);
+
     let timeout = match options.timeout_seconds {
         0 => WATCH_TIMEOUT_MIN.mul_f64(rand::rng().random_range(1.0..2.0)),
         seconds => Duration::from_secs(seconds.min(24 * 60 * 60)),
     };
     let end = tokio::time::timeout(timeout, call.api.tasks.stop_token().cancelled_owned());
+
     let mut reply = Reply::new(body::stream(feed.subscribe(start).take_until(end)));
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
     Ok(Some(reply))

@@ -41,10 +41,12 @@ fn decode_patch(
             validation_of(&options.field_validation),
         );
     }
+
     if options.force {
         let error = FieldError::forbidden("force", "may not be specified for non-apply patch");
         return Err(Status::invalid("meta.k8s.io", "PatchOptions", "", &[error]));
     }
+
     match kind {
         PatchKind::Json => serde_json::from_slice(bytes)
             .map_err(|error| Status::bad_request(format!("error decoding patch: {error}"))),
@@ -88,6 +90,7 @@ pub(super) async fn patch_whole(
     if kind == PatchKind::Apply {
         return fields::apply(call, body, options).await;
     }
+
     let track = fields::update(call, options);
     let rules = Rules { create: false, track: &track, options };
     let next = |old: Option<&Value>| match old {
@@ -119,6 +122,7 @@ pub fn changed(
         }
         _ => patch::merge::apply(old, body),
     };
+
     check_patched(call, root, new, body, options)
 }
 
@@ -134,10 +138,12 @@ fn check_patched(
         Some(root) => decode::value(new, root, how),
         None => check_and_prune(&call.kind, new, how),
     };
+
     let decoded = decoded.map_err(|reason| {
         let error = FieldError::invalid("patch", patch::go_print(body), reason);
         Status::invalid("", "", "", &[error])
     })?;
+
     decoded.warnings.into_iter().for_each(|text| call.warn(text));
     Ok(decoded.value)
 }

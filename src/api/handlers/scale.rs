@@ -36,12 +36,14 @@ fn scale_field_paths(call: &Call) -> Result<[Vec<&str>; 3]> {
 pub fn of(call: &Call, object: &Value) -> Result<Value> {
     let [spec, status, selector] = &scale_field_paths(call)?;
     let number = |path: &[&str]| meta::at(object, path).and_then(Value::as_i64).unwrap_or(0);
+
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = meta::at(object, &["metadata", field]) {
             metadata[field] = value.clone();
         }
     }
+
     let mut scale = json!({
         "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata,
         "spec": {}, "status": {"replicas": number(status)},
@@ -49,6 +51,7 @@ pub fn of(call: &Call, object: &Value) -> Result<Value> {
     if number(spec) != 0 {
         scale["spec"]["replicas"] = number(spec).into();
     }
+
     let text = meta::at(object, selector).map(selector_text).unwrap_or_default();
     if !text.is_empty() {
         scale["status"]["selector"] = text.into();
@@ -78,9 +81,11 @@ pub async fn write(
 ) -> Result<Value> {
     let track = fields::update(call, options);
     let rules = Rules { create: false, track: &track, options };
+
     let scaled = |old: Option<&Value>| {
         let old = old.ok_or_else(|| Status::not_found(&call.kind.gvr(), &call.attributes.name))?;
         let scale = next(&of(call, old)?)?;
+
         let mut new = old.clone();
         set_replicas(call, &mut new, &scale)?;
         for field in ["resourceVersion", "uid"] {
@@ -91,6 +96,7 @@ pub async fn write(
         }
         Ok(new)
     };
+
     let written: Written = write::update(call, &rules, &scaled).await?;
     of(call, &written.value)
 }
@@ -141,6 +147,7 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
             patch_scale(call, kind, &body, &options).await?
         }
     };
+
     encode::value(&request.query, &negotiated, StatusCode::OK, &gvk(), scale)
 }
 

@@ -117,10 +117,13 @@ pub fn init_restored(
     old: Option<&str>,
 ) -> anyhow::Result<(u64, String)> {
     write_secret(&dir.join(SETTINGS), &settings.to_string())?;
-    let (current, known) = (read_secret(&data.join(CLUSTER))?, former_clusters(data)?);
+
+    let current = read_secret(&data.join(CLUSTER))?;
+    let known = former_clusters(data)?;
     for id in known.iter().map(String::as_str).chain(current.as_deref()).chain(old) {
         add_former_cluster(dir, id)?;
     }
+
     Ok((member_id(dir)?, cluster_id(dir)?))
 }
 

@@ -74,12 +74,15 @@ async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> 
     let mut inner = permission::authorize_inner_request(api, outer).await?;
     let is_stream = inner.route.verb == "watch" || inner.query.flag("follow");
     let permit = member.take_permit(&inner.attributes.user, is_stream)?;
+
     // The member would describe the hub's service account.
     if permission::is_self_review(&inner.route) {
         return Box::pin(virtual_resources::handle(api, inner)).await;
     }
+
     let client = inner.parts.extensions.remove::<OnUpgrade>();
     let request = member_request(inner, client.is_some()).await?;
+
     let key = storage::key(CLUSTERS, GROUP, "", cluster);
     let read_cluster = || decode(&api.data.cached().get(&key)?.value).ok();
     let sent = tokio::select! {
@@ -90,6 +93,7 @@ async fn serve(api: &Arc<Api>, cluster: &str, outer: Incoming) -> Result<Reply> 
         bad_gateway(cluster, &format!("cannot be reached from the hub: {message}"))
     })?;
     check_response(cluster, response.status(), response.headers())?;
+
     let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let mut reply = Response::new(body::full(""));
     *reply.status_mut() = response.status();

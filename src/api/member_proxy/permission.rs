@@ -30,6 +30,7 @@ pub(super) async fn authorize_inner_request(api: &Arc<Api>, outer: Incoming) -> 
         let text = "a member's dashboard is not served through the hub: use the hub's dashboard";
         return Err(Status::bad_request(text));
     }
+
     let named = query.selected_name();
     let route = router::route(&parts.method, &decoded, query.flag("watch"), named.as_deref());
     let attributes = Attributes {
@@ -43,17 +44,20 @@ pub(super) async fn authorize_inner_request(api: &Arc<Api>, outer: Incoming) -> 
         label_selector: query.get("labelSelector").to_owned(),
         user: attributes.user,
     };
+
     let decision = check(api, &route, &attributes).await;
     audit::annotate("federation.clusterd.io/decision", || {
         if decision.is_ok() { "allow" } else { "forbid" }.to_owned()
     });
     decision?;
+
     let mut request = Request { parts, body: None, query, rest: String::new() };
     if let Some(pods) = route.gvr.as_ref().filter(|_| is_pod_stream(&route)) {
         let kind = custom::find_stored_kind(api, pods).await.ok_or_else(Status::no_such_path)?;
         let call = Call::new(api.clone(), kind, attributes.clone(), context.clone())?;
         subresources::admit_stream(&call, &mut request).await?;
     }
+
     let Request { parts, query, .. } = request;
     Ok(Incoming { parts, body, query, route, attributes, context })
 }
@@ -73,10 +77,12 @@ async fn check(api: &Api, route: &Route, attributes: &Attributes) -> Result<()> 
     if authorize(api, &everything).await.is_ok() {
         return Ok(());
     }
+
     if is_ambiguous(&attributes.path) {
         let text = "the path may not contain '.', '..' or empty segments, or an encoded '/' or '%'";
         return Err(Status::bad_request(text));
     }
+
     authorize(api, attributes).await?;
     if needs_administrator(route, &attributes.path) {
         let reason = "in a member cluster, only the hub's administrators may do more than read, \

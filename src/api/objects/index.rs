@@ -87,18 +87,21 @@ impl State {
     }
 
     fn apply(&mut self, event: &Event, extract: &Extract) {
-        let (key, revision) = (&event.entry.key, event.revision);
+        let key = &event.entry.key;
+        let revision = event.revision;
         let updates_keys = self.listed_at.is_some_and(|listed_at| revision > listed_at);
         let (old, new) = match event.kind {
             EventKind::Put => (event.prev.as_ref(), extract(&event.entry)),
             EventKind::Delete => (Some(&event.entry), None),
         };
+
         // Most updates keep the value, which the keys show without a look at the old object.
         let bucket = new.as_ref().filter(|_| updates_keys).and_then(|new| self.buckets.get(new));
         let old = match bucket.is_some_and(|bucket| bucket.keys.contains(key)) {
             true => new.clone(),
             false => old.and_then(|old| extract(old)),
         };
+
         let stays = old == new;
         let left = old.filter(|_| !stays).map(|value| (value, true, false));
         for (value, before, after) in left.into_iter().chain(new.map(|it| (it, stays, true))) {
@@ -157,17 +160,20 @@ impl Index {
         range: KeyRange,
         extract: Extract,
     ) -> Result<Self, Error> {
-        let (snapshots, view) = (store.installed_snapshots(), store.view(KEYSPACE));
+        let snapshots = store.installed_snapshots();
+        let view = store.view(KEYSPACE);
         let mut buckets = HashMap::<String, Bucket>::default();
         for entry in view.range(&range, None) {
             if let Some(value) = extract(&entry) {
                 buckets.entry(value).or_default().keys.insert(entry.key.clone());
             }
         }
+
         let since = store.oldest_revision(KEYSPACE).min(view.revision());
         let index = Self::of_events(store, range, extract, since)?;
         let mut state = index.state.lock();
-        (state.buckets, state.listed_at) = (buckets, Some(view.revision()));
+        state.buckets = buckets;
+        state.listed_at = Some(view.revision());
         state.snapshots = snapshots;
         index.catch_up(&mut state, view.revision());
         drop(state);
@@ -179,6 +185,7 @@ impl Index {
         if state.end.is_some() {
             return false;
         }
+
         let events = match state.watcher.take_up_to(BATCH_EVENTS) {
             Ok(events) => events,
             Err(error) => {
@@ -188,12 +195,15 @@ impl Index {
         };
         events.iter().for_each(|event| state.apply(event, &self.extract));
         state.revision = state.watcher.progress();
+
         state.events_since_sweep += events.len();
         if state.events_since_sweep >= state.buckets.len().max(SWEEP_EVENTS_MIN) {
             let compacted = self.store.oldest_revision(KEYSPACE);
             state.buckets.retain(|_, bucket| bucket.sweep(compacted));
-            (state.since, state.events_since_sweep) = (state.since.max(compacted), 0);
+            state.since = state.since.max(compacted);
+            state.events_since_sweep = 0;
         }
+
         // A snapshot can repair corrupt objects without an event, which invalidates the keys.
         let is_stale =
             state.listed_at.is_some() && state.snapshots != self.store.installed_snapshots();

@@ -42,10 +42,13 @@ async fn index_pods(
 ) -> anyhow::Result<()> {
     loop {
         current.send_replace(None);
-        let (store, pods) = (store.clone(), KeyRange::prefix(storage::prefix("pods", "")));
+
+        let store = store.clone();
+        let pods = KeyRange::prefix(storage::prefix("pods", ""));
         let extract: Extract = Box::new(|pod: &Entry| partial::node_name(pod));
         let build = move || Index::of_objects(store, pods, extract);
         let index = Arc::new(tokio::task::spawn_blocking(build).await??);
+
         current.send_replace(Some(index.clone()));
         index.follow().await;
         if index.is_store_closed() {
@@ -87,10 +90,13 @@ impl Indexes {
         if let Some(shared) = indexes.get(&key).filter(|shared| shared.index.covers(after)) {
             return Ok(shared);
         }
+
         let index = Arc::new(Index::of_events(store.clone(), range, extract, after)?);
-        let (unused, stop, followed) =
-            (CancellationToken::new(), tasks.stop_token(), index.clone());
+        let followed = index.clone();
+        let unused = CancellationToken::new();
         let shared = SharedIndex { index, _stop: unused.clone().drop_guard() };
+
+        let stop = tasks.stop_token();
         tasks.spawn_once("watch index", async move {
             tokio::select! {
                 () = followed.follow() => {}
@@ -98,6 +104,7 @@ impl Indexes {
                 () = stop.cancelled() => {}
             }
         });
+
         Ok(indexes.insert(key, shared))
     }
 }

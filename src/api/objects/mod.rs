@@ -100,13 +100,17 @@ impl StoreObjects {
         {
             return Some(value.clone());
         }
-        let (value, size) = (decode(entry)?, entry.value.len());
+
+        let value = decode(entry)?;
+        let size = entry.value.len();
+
         let mut decoded = self.decoded.write();
         let is_full = decoded.bytes + size > DECODED_BYTES_MAX;
         let evicted = is_full.then(|| std::mem::take(&mut *decoded));
         let cached = (entry.mod_revision, size, value.clone());
         let replaced = decoded.by_key.insert(entry.key.clone(), cached);
         decoded.bytes = decoded.bytes + size - replaced.map_or(0, |(_, size, _)| size);
+
         // Freeing the evicted objects takes milliseconds, so the lock is released first.
         drop(decoded);
         drop(evicted);
@@ -157,8 +161,10 @@ impl Objects for StoreObjects {
             "" => storage::prefix(resource, group),
             _ => storage::namespace_prefix(resource, group, namespace),
         };
-        let (view, range) = (self.store.view(Keyspace::Kubernetes), KeyRange::prefix(prefix));
+        let view = self.store.view(Keyspace::Kubernetes);
+        let range = KeyRange::prefix(prefix);
         let entries: Vec<_> = view.range(&range, None).collect();
+
         let is_short = entries.len() <= CACHED_LIST_OBJECTS_MAX;
         let decoded =
             |entry: &Arc<Entry>| if is_short { self.decode_cached(entry) } else { decode(entry) };
@@ -199,6 +205,7 @@ impl ResourceWatch {
                 self.reset_revision = revision;
                 return Some(vec![Change::Reset(all)]);
             };
+
             match watcher.next().await? {
                 Ok(events) => {
                     let new = events.iter().filter(|event| event.revision > self.reset_revision);
@@ -290,11 +297,13 @@ impl Objects for MemoryObjects {
 
     fn follow(&self, resource: &str, group: &str) -> BoxStream<'static, Change> {
         let prefix = storage::prefix(resource, group);
+
         // Subscribe under the lock, so that no change is lost between the list and the watch.
         let guard = self.state.read();
         let changes = BroadcastStream::new(self.changes.subscribe());
         let first = Change::Reset(objects_with_key_prefix(&guard, &prefix));
         drop(guard);
+
         let state = self.state.clone();
         let rest = changes.filter_map(move |change| {
             let change = match change {

@@ -27,7 +27,8 @@ pub(crate) fn decode_paths(json: &[u8], paths: &[&str]) -> (Value, usize) {
 }
 
 fn decode_members(json: &[u8], paths: &[&str]) -> (Value, usize) {
-    let (mut object, mut members) = (Map::new(), raw_json::members(json));
+    let mut object = Map::new();
+    let mut members = raw_json::members(json);
     for (key, text) in members.by_ref() {
         let Ok(key) = std::str::from_utf8(key) else { continue };
         let inner: Vec<&str> =
@@ -38,6 +39,7 @@ fn decode_members(json: &[u8], paths: &[&str]) -> (Value, usize) {
             object.insert(key.to_owned(), decode_members(text, &inner).0);
         }
     }
+
     (Value::Object(object), members.depth())
 }
 
@@ -51,12 +53,15 @@ pub(crate) fn label(json: &[u8], key: &str) -> Option<String> {
 /// Returns a pod's node, which is "" until it is bound, or `None` if clients cannot decode the pod.
 pub(super) fn node_name(pod: &Entry) -> Option<String> {
     count_decode();
-    let (mut members, mut name) = (raw_json::members(&pod.value), None);
+
+    let mut members = raw_json::members(&pod.value);
+    let mut name = None;
     for (key, text) in members.by_ref() {
         if key == b"spec" {
             name = raw_json::member(text, "nodeName");
         }
     }
+
     let name = name.and_then(|name| serde_json::from_slice(name).ok()).unwrap_or_default();
     is_readable(pod, members.depth()).then_some(name)
 }

@@ -44,6 +44,7 @@ impl Write<'_> {
         let mut hasher = DefaultHasher::new();
         (data.store().member_id(), self.namespace).hash(&mut hasher);
         let _guard = QUEUES[hasher.finish() as usize % QUEUES.len()].lock().await;
+
         for _ in 0..ATTEMPTS_MAX {
             let view = data.cached();
             let revision = |key: &[u8]| view.get(key).map_or(0, |entry| entry.mod_revision);
@@ -54,6 +55,7 @@ impl Write<'_> {
             if change.companions.iter().any(|other| revision(&other.key) != other.expected) {
                 break;
             }
+
             let mut companions = self.companions(&StoreView(view))?;
             companions.extend_from_slice(&change.companions);
             match data.commit(Change { companions, ..change }).await? {
@@ -61,6 +63,7 @@ impl Write<'_> {
                 outcome => return Ok(outcome),
             }
         }
+
         Ok(Outcome::Taken)
     }
 }

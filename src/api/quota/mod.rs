@@ -60,9 +60,8 @@ impl Write<'_> {
     }
 
     fn object_quota_usage(&self, quota: &Value, object: Option<&Value>) -> Amounts {
-        let (group, resource) = (self.group, self.resource);
-        match object.filter(|object| in_scope(quota, group, resource, object)) {
-            Some(object) => usage(group, resource, object),
+        match object.filter(|object| in_scope(quota, self.group, self.resource, object)) {
+            Some(object) => usage(self.group, self.resource, object),
             None => Amounts::new(),
         }
     }
@@ -70,42 +69,34 @@ impl Write<'_> {
     /// Returns a quota's usage after the write, or `None` if it is unchanged.
     fn usage_after_write(&self, quota: &Value) -> Result<Option<Amounts>> {
         let hard = amounts(meta::at(quota, &["status", "hard"]));
-        let (group, resource) = (self.group, self.resource);
         let limited: BTreeSet<&str> = hard
             .keys()
             .map(String::as_str)
-            .filter(|name| consumes_quota_resource(group, resource, name))
+            .filter(|name| consumes_quota_resource(self.group, self.resource, name))
             .collect();
         if limited.is_empty() {
             return Ok(None);
         }
-        let (after, before) =
-            (self.object_quota_usage(quota, self.new), self.object_quota_usage(quota, self.old));
+
+        let after = self.object_quota_usage(quota, self.new);
+        let before = self.object_quota_usage(quota, self.old);
         let mut used = amounts(meta::at(quota, &["status", "used"]));
-        let (name, enters_scope) = (meta::name(quota), before.is_empty() && !after.is_empty());
+        let name = meta::name(quota);
+        let enters_scope = before.is_empty() && !after.is_empty();
         if enters_scope && self.subresource != "status" {
-            if let Some(pod) = self.new.filter(|_| group.is_empty() && resource == "pods") {
-                let missing = crate::object::quota::missing_resources(pod, &limited);
-                if !missing.is_empty() {
-                    let why = format!("failed quota: {name}: must specify {missing}");
-                    return Err(self.forbidden_error(&why));
-                }
-            }
-            if limited.iter().any(|one| !used.contains_key(*one)) {
-                let names: Vec<&str> = limited.iter().copied().collect();
-                let names = names.join(",");
-                let why = format!("status unknown for quota: {name}, resources: {names}");
-                return Err(self.forbidden_error(&why));
-            }
+            self.check_chargeable(name, &limited, &used)?;
         }
-        let (mut requested, mut exceeded, mut changed) =
-            (Amounts::new(), Vec::new(), Amounts::new());
+
+        let mut requested = Amounts::new();
+        let mut exceeded = Vec::new();
+        let mut changed = Amounts::new();
         for one in limited {
             let amount = |of: &Amounts| of.get(one).copied().unwrap_or(Quantity::ZERO);
             let delta = amount(&after).minus(&amount(&before));
             if delta.is_zero() {
                 continue;
             }
+
             let sum = amount(&used).plus(&delta).max(Quantity::ZERO);
             if !delta.is_negative() && sum > amount(&hard) {
                 exceeded.push(one);
@@ -113,14 +104,16 @@ impl Write<'_> {
             requested.insert(one.to_owned(), delta);
             changed.insert(one.to_owned(), sum);
         }
+
         if !exceeded.is_empty() && self.subresource != "status" {
-            let (requested, have) =
-                (format_amounts(&requested, &exceeded), format_amounts(&used, &exceeded));
+            let requested = format_amounts(&requested, &exceeded);
+            let have = format_amounts(&used, &exceeded);
             let limits = format_amounts(&hard, &exceeded);
             return Err(self.forbidden_error(&format!(
                 "exceeded quota: {name}, requested: {requested}, used: {have}, limited: {limits}"
             )));
         }
+
         if changed.is_empty() {
             return Ok(None);
         }
@@ -128,11 +121,32 @@ impl Write<'_> {
         Ok(Some(used))
     }
 
+    /// Fails unless both the object's amount and the usage of quota `name` are known for all `limited`
+    /// resources.
+    fn check_chargeable(&self, name: &str, limited: &BTreeSet<&str>, used: &Amounts) -> Result<()> {
+        if let Some(pod) = self.new.filter(|_| self.group.is_empty() && self.resource == "pods") {
+            let missing = crate::object::quota::missing_resources(pod, limited);
+            if !missing.is_empty() {
+                let why = format!("failed quota: {name}: must specify {missing}");
+                return Err(self.forbidden_error(&why));
+            }
+        }
+
+        if limited.iter().any(|one| !used.contains_key(*one)) {
+            let names: Vec<&str> = limited.iter().copied().collect();
+            let names = names.join(",");
+            let why = format!("status unknown for quota: {name}, resources: {names}");
+            return Err(self.forbidden_error(&why));
+        }
+        Ok(())
+    }
+
     /// Returns the ResourceQuota updates to commit with the write, or a 403 if a quota is exceeded.
     pub fn companions(&self, view: &dyn Lookup) -> Result<Vec<Companion>> {
         if self.namespace.is_empty() || EXEMPT_RESOURCES.contains(&self.resource) {
             return Ok(Vec::new());
         }
+
         let prefix = storage::namespace_prefix("resourcequotas", "", self.namespace);
         let mut keys = Vec::new();
         view.scan(prefix.as_bytes(), &mut |key, _| {
@@ -141,6 +155,7 @@ impl Write<'_> {
             }
             true
         });
+
         let mut companions = Vec::new();
         for key in keys {
             let Some((bytes, expected)) = view.get(&key) else { continue };

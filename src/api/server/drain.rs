@@ -65,6 +65,7 @@ impl RequestBodyDrainer {
         if self.is_http2 && !is_rejection {
             return;
         }
+
         let timeout = if is_rejection { REJECTION_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
         let mut body = Limited::new(body, REQUEST_BODY_BYTES_MAX);
         let drain = async move {
@@ -75,6 +76,7 @@ impl RequestBodyDrainer {
             }
             true
         };
+
         let is_drained =
             !self.expects_continue && tokio::time::timeout(timeout, drain).await == Ok(true);
         if !is_drained && !self.is_http2 {

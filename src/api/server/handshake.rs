@@ -71,6 +71,7 @@ impl Acceptor {
         };
         // Tunnels are less urgent than heartbeats. The few Raft peers stay within their budget.
         let other = || class(pacer.new_background_account(), RESERVED_CONNECTIONS);
+
         Self {
             tls,
             connections: Arc::new(Semaphore::new(connections_max)),
@@ -88,6 +89,7 @@ impl Acceptor {
         stream: TcpStream,
     ) -> io::Result<(Box<TlsStream<TcpStream>>, ConnectionPermit)> {
         let any = self.connections.clone().try_acquire_owned().map_err(|_| self.limit_error())?;
+
         let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
         let is_offered = |name: &[u8]| {
             start.client_hello().alpn().is_some_and(|mut all| all.any(|offered| offered == name))
@@ -95,11 +97,14 @@ impl Acceptor {
         let class = self.protocols.iter().find(|(name, _)| is_offered(name));
         let http = if is_offered(AGENT_ALPN) { &self.agents } else { &self.http };
         let class = class.map_or(http, |(_, class)| class);
+
+        // The last connections are kept for the protocols other than HTTP.
         let mut reserved = None;
         if self.connections.available_permits() < RESERVED_CONNECTIONS * self.protocols.len() {
             let permit = class.reserved.clone().try_acquire_owned();
             reserved = Some(permit.map_err(|_| self.limit_error())?);
         }
+
         let handshake = pin!(async move { start.into_stream(self.tls.clone()).await });
         let stream = class.account.run(Paced::FirstPoll, handshake).await?;
         Ok((Box::new(stream), ConnectionPermit { _any: any, _reserved: reserved }))

@@ -109,13 +109,17 @@ pub fn serve(api: &Arc<Api>, listener: Listener) {
     if let Err(error) = rustix::net::listen(&listener.socket, BACKLOG) {
         tracing::warn!(%error, "failed to enlarge the listen backlog");
     }
+
     let names: Vec<_> = listener.protocols.iter().map(|protocol| protocol.name()).collect();
     let pacer = &api.flow_control.pacer;
     let acceptor = Arc::new(Acceptor::new(listener.tls, &names, connections_max(), pacer));
     let protocols: Arc<[Arc<dyn Protocol>]> = listener.protocols.into();
+
     let served = api.clone();
     accept("api listener", listener.socket, &api.tasks, move |stream, from| {
-        let (api, acceptor, protocols) = (served.clone(), acceptor.clone(), protocols.clone());
+        let api = served.clone();
+        let acceptor = acceptor.clone();
+        let protocols = protocols.clone();
         async move { serve_tls_connection(api, &acceptor, &protocols, stream, from).await }
     });
 }
@@ -135,6 +139,7 @@ async fn serve_tls_connection(
             return;
         }
     };
+
     let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certificates: Vec<_> = presented.iter().map(|one| one.clone().into_owned()).collect();
     let alpn = stream.get_ref().1.alpn_protocol();
@@ -150,7 +155,9 @@ async fn serve_tls_connection(
         }
         return;
     }
-    let (address, is_node) = (Some(from.ip()), |user: User| node_of(&user).is_some());
+
+    let address = Some(from.ip());
+    let is_node = |user: User| node_of(&user).is_some();
     // Boxed, so that the connections of other protocols do not reserve their memory.
     if alpn == Some(b"h2")
         && certificate_user(&api, certificates.clone()).await.is_some_and(is_node)
@@ -175,12 +182,14 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
     // The token is polled whenever the connection wakes, and a child token has a lock of its own.
     let mut stopped = Box::pin(api.tasks.stop_token().child_token().cancelled_owned()).fuse();
     let address = peer.address;
+
     let service =
         service_fn(move |request| respond(api.clone(), peer.clone(), None, None, request));
     let mut running = with_http2_limits!(http2::Builder::new(TokioExecutor::new()))
         // Each entry of the table would keep alive the 4 KiB buffer that it was decoded into.
         .header_table_size(0)
         .serve_connection(TokioIo::new(stream), service);
+
     Box::pin(poll_fn(move |context| {
         if stopped.poll_unpin(context).is_ready() {
             Pin::new(&mut running).graceful_shutdown();
@@ -201,17 +210,20 @@ pub async fn connection(
 ) {
     let peer = Arc::new(Peer { address, certificates });
     let stop = api.tasks.stop_token();
+
     // An upgraded request, such as exec, is audited as complete when its stream is dropped.
     let upgraded = Arc::new(OnceLock::<Arc<AuditRecord>>::new());
     let owned_by_stream = upgraded.clone();
     let stream = InspectReader::new(stream, move |_: &[u8]| {
         let _record = &owned_by_stream;
     });
+
     let (stream, throttle) = api.flow_control.throttle(stream);
     let service = service_fn(move |request| {
         throttle.count_request();
         respond(api.clone(), peer.clone(), Some(upgraded.clone()), Some(throttle.clone()), request)
     });
+
     let builder = http_server_builder();
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     if let Err(error) = serve_until_shutdown(running, &stop).await {
@@ -233,22 +245,27 @@ fn respond(
         let drain = RequestBodyDrainer::track(&mut request);
         let is_http2 = request.version() == http::Version::HTTP_2;
         let is_head = request.method() == http::Method::HEAD;
+
         let mut reply = chain::handle(api, peer, request).await;
         if is_head && is_http2 {
             omit_body(&mut reply);
         }
+
         if let Some(throttle) = throttle {
             throttle.record_reply(&mut reply);
         }
         let delay = reply.extensions().get::<RejectionDelay>();
         let due = delay.map(|delay| tokio::time::Instant::now() + delay.0);
+
         if is_http2 {
             exclude_from_header_table(reply.headers_mut());
         }
+
         let record = reply.extensions_mut().remove::<Arc<AuditRecord>>();
         if let Some((upgraded, record)) = upgraded.zip(record) {
             upgraded.get_or_init(|| record);
         }
+
         if let Some(drain) = drain {
             drain.discard_unread_body(&mut reply).await;
         }

@@ -62,7 +62,13 @@ pub async fn handle(endpoint: &dyn Endpoint, incoming: Incoming) -> Result<Reply
             Status::bad_request(format!("the request body is not valid JSON: {error}"))
         })?,
     };
-    let (method, source) = (parts.method, context.source);
-    let request = EndpointRequest { method, user: attributes.user, source, query, body };
+
+    let request = EndpointRequest {
+        method: parts.method,
+        user: attributes.user,
+        source: context.source,
+        query,
+        body,
+    };
     endpoint.reply(request).await
 }

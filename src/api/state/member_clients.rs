@@ -66,6 +66,7 @@ impl MemberClients {
         if view.get(&cluster_key).is_none() || view.get(&secret_key).is_none() {
             view = data.fresh().await?;
         }
+
         let missing = || Status::not_found(&federation::resource(CLUSTERS), cluster);
         let stored = view.get(&cluster_key).ok_or_else(missing)?;
         let unusable = |reason: String| {
@@ -79,24 +80,32 @@ impl MemberClients {
             }
             return Err(unusable(format!("Secret {SECRET_NAMESPACE}/{secret_name} is missing")));
         };
+
         let connect = || {
             let access = member::access(&decode(&secret.value)?).map_err(unusable)?;
             Http::new(&access, USER_AGENT, tasks.clone())
                 .map_err(|error| unusable(format!("{error:#}")))
         };
-        let (revision, used) = (secret.mod_revision, Instant::now());
+
+        let revision = secret.mod_revision;
+        let used = Instant::now();
         let mut clients = self.0.lock();
         if let Some(client) = clients.get_mut(cluster) {
             if client.revision != revision {
-                (client.http, client.revision) = (connect()?, revision);
+                client.http = connect()?;
+                client.revision = revision;
             }
             client.used = used;
             return Ok(client.clone());
         }
+
         let slots = Arc::new(Slots::new(REQUESTS_MAX, STREAMS_MAX));
         let client = MemberClient { http: connect()?, revision, used, slots };
         clients.insert(cluster.to_owned(), client.clone());
-        let (this, cluster, stop) = (self.clone(), cluster.to_owned(), tasks.stop_token());
+
+        let this = self.clone();
+        let cluster = cluster.to_owned();
+        let stop = tasks.stop_token();
         tasks.spawn_once("member proxy expiry", async move {
             stop.run_until_cancelled(this.remove_when_idle(&cluster)).await;
         });

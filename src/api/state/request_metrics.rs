@@ -55,12 +55,15 @@ impl Default for RequestMetrics {
         let durations = Family::new_with_constructor(histogram);
         let help = "Number of requests, by verb, resource and response code";
         registry.register("apiserver_request", help, totals.clone());
+
         let help = "Latency of requests that are not long-running";
         registry.register("apiserver_request_duration_seconds", help, durations.clone());
+
         let histogram: fn() -> Histogram = || Histogram::new(SLI_BUCKETS);
         let sli_durations = Family::new_with_constructor(histogram);
         let help = "Latency of resource requests, with the buckets of the service level objectives";
         registry.register("apiserver_request_sli_duration_seconds", help, sli_durations.clone());
+
         Self { registry, totals, durations, sli_durations, series_created: AtomicUsize::new(0) }
     }
 }
@@ -82,6 +85,7 @@ impl RequestMetrics {
             labels.1 =
                 labels_for_route(&Route { verb: route.verb.clone(), ..Route::default() }, None);
         }
+
         self.totals.get_or_create(&labels).inc();
         if let Some(latency) = latency {
             self.durations.get_or_create(&labels.1).observe(latency.as_secs_f64());
@@ -112,6 +116,7 @@ fn labels_for_route(route: &Route, known: Option<&'static str>) -> RequestMetric
         "update" | "put" => "put",
         _ => "other",
     };
+
     RequestMetricLabels {
         verb: method.to_uppercase(),
         group: gvr.map(|gvr| gvr.group.clone()).unwrap_or_default(),

@@ -20,10 +20,12 @@ pub(super) async fn admit_connect_request(call: &Call, request: &mut Request) ->
     let mut options = parse_connect_options(&call.attributes.subresource, request)?;
     options["apiVersion"] = gvk.api_version().into();
     options["kind"] = gvk.kind.as_str().into();
+
     let name = &call.attributes.name;
     let mut admission = Admission::new(call, Operation::Connect, name, None, false).with_kind(gvk);
     let admitted = admission.mutate(options.clone()).await?;
     let admitted = admission.validate(admitted).await?;
+
     if admitted["path"] != options["path"] {
         let segments = meta::text(&admitted, &["path"]).trim_start_matches('/').split('/');
         request.rest = format!("/{}", segments.map(escape).collect::<Vec<_>>().join("/"));
@@ -53,6 +55,7 @@ fn parse_connect_options(subresource: &str, request: &Request) -> Result<Value> 
                 "container": query.get("container"), "command": command.collect::<Vec<_>>()})
         }
     };
+
     if let Some(fields) = options.as_object_mut() {
         fields.retain(|_, value| ![json!(false), json!(""), json!([])].contains(value));
     }

@@ -36,15 +36,18 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
     if meta::name(body) != name {
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
+
     let dry_run = dry_run || Query::default().delete(body.get("deleteOptions"))?.dry_run;
     let mut admission = Admission::new(call, Operation::Create, name, None, dry_run)
         .with_kind(super::body_kind(call)?);
     let body = admission.mutate(body.clone()).await?;
     let body = admission.validate(body).await?;
+
     let mut options = Query::default().delete(body.get("deleteOptions"))?;
     options.dry_run |= dry_run;
     let no_client_precondition = options.resource_version.is_none();
     let success = || Status { status: "Success".to_owned(), code: 201, ..Status::default() };
+
     let mut attempts = ATTEMPTS_MAX;
     let pod = loop {
         let pod = object_store::decode(&get::get(call, "").await?)?;
@@ -52,6 +55,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             break pod;
         }
         attempts -= 1;
+
         // A Pending pod may start running before it is deleted, and then its PodDisruptionBudget applies.
         let is_pending =
             meta::text(&pod, &["status", "phase"]) == "Pending" && !meta::is_deleting(&pod);
@@ -62,6 +66,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             other => return other.map(|()| success()),
         }
     };
+
     let budgets = budgets_matching_pod(call, &pod)?;
     let exempt = match budgets.as_slice() {
         [] => false,
@@ -76,6 +81,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
             return Err(Status::failure(500, "", text));
         }
     };
+
     match remove(call, name, with_version_precondition(&options, exempt.then_some(&pod))).await {
         Err(status) if status.is_conflict() && exempt && no_client_precondition => {
             Err(budget_violation_error(budgets.first().map_or("", meta::name)))
@@ -87,7 +93,7 @@ pub async fn evict(call: &Call, body: &Value, dry_run: bool) -> Result<Status> {
 /// Adds the resourceVersion of `pod` as a precondition, unless the client has set one.
 fn with_version_precondition(options: &DeleteOptions, pod: Option<&Value>) -> DeleteOptions {
     let mut options = options.clone();
-    if let (None, Some(pod)) = (&options.resource_version, pod) {
+    if let Some(pod) = pod.filter(|_| options.resource_version.is_none()) {
         options.resource_version = Some(meta::resource_version(pod).to_owned());
     }
     options
@@ -98,7 +104,8 @@ async fn remove(call: &Call, name: &str, mut options: DeleteOptions) -> Result<(
         let now = call.api.clock.now();
         let condition = json!({"type": "DisruptionTarget", "status": "True",
             "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting"});
-        let (wanted, uid) = (options.resource_version.clone(), options.uid.clone());
+        let wanted = options.resource_version.clone();
+        let uid = options.uid.clone();
         let marked = write::rewrite(call, name, false, &|pod| {
             for (what, want, have) in [
                 ("UID", &uid, meta::uid(pod)),
@@ -112,14 +119,17 @@ async fn remove(call: &Call, name: &str, mut options: DeleteOptions) -> Result<(
                     return Err(Status::conflict(&call.kind.gvr(), name, &reason));
                 }
             }
+
             set_condition(pod, condition.clone(), now);
             Ok(())
         })
         .await?;
+
         if options.resource_version.is_some() {
             options.resource_version = Some(meta::resource_version(&marked).to_owned());
         }
     }
+
     delete::delete(call, &options).await.map(drop)
 }
 
@@ -178,6 +188,7 @@ async fn consume_allowed_disruption(
         ..call.attributes.clone()
     };
     let budgets = Call::new(call.api.clone(), kind, attributes, call.request.clone())?;
+
     let now = time::seconds(call.api.clock.now());
     write::rewrite(&budgets, &name, dry_run, &|budget| decrement_budget(budget, pod, &now)).await?;
     Ok(())
@@ -190,6 +201,7 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
     if number(&["status", "observedGeneration"]) < meta::generation(budget) {
         return Err(budget_violation_error(&name));
     }
+
     let forbidden = |reason: &str| {
         Err(Status::forbidden(&Gvr::new("policy", "v1", "poddisruptionbudget"), &name, reason))
     };
@@ -202,6 +214,7 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
         );
     }
+
     if allowed == 0 {
         let text = "Cannot evict pod as it would violate the pod's disruption budget.";
         let mut status = Status::too_many_requests(text, 0);
@@ -210,6 +223,7 @@ fn decrement_budget(budget: &mut Value, pod: &str, now: &str) -> Result<()> {
         status.details.get_or_insert_with(Box::default).causes.push(cause);
         return Err(status);
     }
+
     meta::set(budget, &["status", "disruptionsAllowed"], allowed - 1);
     meta::set(budget, &["status", "disruptedPods", pod], now);
     if allowed == 1 {
@@ -227,10 +241,13 @@ fn disruption_allowed_condition(budget: &Value) -> Option<&Value> {
 fn denial_message(budget: &Value) -> String {
     let name = meta::name(budget);
     let number = |field| meta::at(budget, &["status", field]).and_then(Value::as_i64).unwrap_or(0);
-    let (desired, healthy) = (number("desiredHealthy"), number("currentHealthy"));
+    let desired = number("desiredHealthy");
+    let healthy = number("currentHealthy");
     let condition = disruption_allowed_condition(budget).filter(|it| it["status"] == "False");
     let text = |field| condition.map_or("", |it| meta::text(it, &[field]));
-    let (reason, message) = (text("reason"), text("message"));
+    let reason = text("reason");
+    let message = text("message");
+
     let begin = format!("The disruption budget {name}");
     if reason == "SyncFailed" && !message.is_empty() {
         format!("{begin} does not allow evicting pods currently because it failed sync: {message}")
@@ -251,6 +268,7 @@ fn mark_disruption_disallowed(budget: &mut Value, now: &str) {
     let condition = json!({"type": "DisruptionAllowed", "status": "False", "message": "",
         "reason": "InsufficientPods", "lastTransitionTime": since,
         "observedGeneration": generation});
+
     let conditions = meta::at(budget, &["status", "conditions"]).and_then(Value::as_array);
     let mut conditions = conditions.cloned().unwrap_or_default();
     match conditions.iter_mut().find(|it| it["type"] == "DisruptionAllowed") {

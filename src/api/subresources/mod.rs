@@ -87,38 +87,44 @@ pub async fn post(call: &Call, mut body: Value, dry_run: bool) -> Result<Value> 
     match call.attributes.subresource.as_str() {
         "binding" => Ok(binding::bind(call, &body, dry_run).await?.to_value()),
         "eviction" => Ok(eviction::evict(call, &body, dry_run).await?.to_value()),
-        name => {
-            let (resource, group) = &call.kind.storage;
-            let at = (group.clone(), resource.clone(), name.to_owned());
-            let hook = call.api.post_only.get(&at).ok_or_else(|| {
-                Status::failure(
-                    501,
-                    "NotImplemented",
-                    format!("no handler is registered for {resource}/{name}"),
-                )
-            })?;
-            let parent = super::object_store::decode(&get::get(call, "").await?)?;
-            let (gvk, mut warnings) = (body_kind(call)?, Vec::new());
-            let admitted = admit_unstored(
-                &call.api.admission_context(),
-                &call.attributes,
-                gvk,
-                body,
-                dry_run,
-                &mut warnings,
-            )
-            .await;
-            warnings.into_iter().for_each(|text| call.warn(text));
-            let body = admitted?;
-            let view = StoreView(call.api.data.fresh().await?);
-            let hook_request = HookRequest {
-                attributes: &call.attributes,
-                request: &call.request,
-                view: &view,
-                now: call.api.clock.now(),
-                dry_run,
-            };
-            hook.post(&hook_request, &parent, body).await
-        }
+        name => post_to_hook(call, name, body, dry_run).await,
     }
+}
+
+/// Admits a posted object, and passes it to the handler that is registered for the subresource `name`.
+async fn post_to_hook(call: &Call, name: &str, body: Value, dry_run: bool) -> Result<Value> {
+    let (resource, group) = &call.kind.storage;
+    let at = (group.clone(), resource.clone(), name.to_owned());
+    let hook = call.api.post_only.get(&at).ok_or_else(|| {
+        Status::failure(
+            501,
+            "NotImplemented",
+            format!("no handler is registered for {resource}/{name}"),
+        )
+    })?;
+    let parent = super::object_store::decode(&get::get(call, "").await?)?;
+
+    let gvk = body_kind(call)?;
+    let mut warnings = Vec::new();
+    let admitted = admit_unstored(
+        &call.api.admission_context(),
+        &call.attributes,
+        gvk,
+        body,
+        dry_run,
+        &mut warnings,
+    )
+    .await;
+    warnings.into_iter().for_each(|text| call.warn(text));
+    let body = admitted?;
+
+    let view = StoreView(call.api.data.fresh().await?);
+    let hook_request = HookRequest {
+        attributes: &call.attributes,
+        request: &call.request,
+        view: &view,
+        now: call.api.clock.now(),
+        dry_run,
+    };
+    hook.post(&hook_request, &parent, body).await
 }

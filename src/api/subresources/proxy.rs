@@ -63,12 +63,13 @@ fn pod_node_name(pod: &Value) -> String {
 pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     let name = call.attributes.name.clone();
     super::connect::admit_connect_request(call, request).await?;
+
     if call.kind.resource == "nodes" {
         // A node trusts the permissions that are stated in a request to one of its services.
         if request.rest.starts_with(crate::client::fan_out::NODE_SERVICE_PREFIX) {
             return Err(Status::no_such_path());
         }
-        let (_, node, _) = parse_target_name(&name, "node")?;
+        let node = parse_target_name(&name, "node")?.name;
         object_store::decode(&get::get(&call.for_name(&node), "").await?)?;
         let path = append_request_query(
             request,
@@ -76,10 +77,12 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
         );
         return forward_to_node(call, request, &node, &path).await;
     }
+
     let reads = matches!(request.parts.method, http::Method::GET | http::Method::HEAD);
     if request.rest.is_empty() && reads {
         return Ok(redirect_to_trailing_slash(request));
     }
+
     let target = match call.kind.resource.as_str() {
         "pods" => pod_target(call, &name).await?,
         _ => service_target(call, &name).await?,
@@ -105,8 +108,15 @@ fn redirect_to_trailing_slash(request: &Request) -> Reply {
     reply
 }
 
-/// Parses a proxy target `[scheme:]name[:port]` into (is HTTPS, name, port).
-fn parse_target_name(id: &str, what: &str) -> Result<(bool, String, String)> {
+/// A proxy target as it is written in the URL: `[scheme:]name[:port]`.
+struct TargetName {
+    https: bool,
+    name: String,
+    /// A number or a name, or "" for the default port.
+    port: String,
+}
+
+fn parse_target_name(id: &str, what: &str) -> Result<TargetName> {
     let parts: Vec<&str> = id.split(':').collect();
     let (scheme, name, port) = match parts.as_slice() {
         [name] => ("", *name, ""),
@@ -117,12 +127,13 @@ fn parse_target_name(id: &str, what: &str) -> Result<(bool, String, String)> {
     if name.is_empty() || !["", "http", "https"].contains(&scheme) {
         return Err(Status::bad_request(format!("invalid {what} request {id:?}")));
     }
-    Ok((scheme == "https", name.to_owned(), port.to_owned()))
+    Ok(TargetName { https: scheme == "https", name: name.to_owned(), port: port.to_owned() })
 }
 
 async fn pod_target(call: &Call, id: &str) -> Result<ProxyTarget> {
-    let (https, name, mut port) = parse_target_name(id, "pod")?;
+    let TargetName { https, name, mut port } = parse_target_name(id, "pod")?;
     let pod = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
+
     if port.is_empty() {
         let containers = meta::at(&pod, &["spec", "containers"]).and_then(Value::as_array);
         let first = containers
@@ -132,6 +143,7 @@ async fn pod_target(call: &Call, id: &str) -> Result<ProxyTarget> {
             .next();
         port = first.unwrap_or(if https { 443 } else { 80 }).to_string();
     }
+
     let port =
         port.parse().map_err(|_| Status::bad_request(format!("invalid pod request {id:?}")))?;
     Ok(ProxyTarget { https, at: SocketAddr::new(pod_ip(&pod)?, port), node: pod_node_name(&pod) })
@@ -159,7 +171,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
 }
 
 async fn service_target(call: &Call, id: &str) -> Result<ProxyTarget> {
-    let (https, name, mut port) = parse_target_name(id, "service")?;
+    let TargetName { https, name, mut port } = parse_target_name(id, "service")?;
     if let Ok(number) = port.parse::<u64>() {
         let service = object_store::decode(&get::get(&call.for_name(&name), "").await?)?;
         let ports = meta::at(&service, &["spec", "ports"]).and_then(Value::as_array);
@@ -170,10 +182,12 @@ async fn service_target(call: &Call, id: &str) -> Result<ProxyTarget> {
         })?;
         meta::text(found, &["name"]).clone_into(&mut port);
     }
+
     let key = storage::key("endpoints", "", &call.attributes.namespace, &name);
     let view = call.api.data.fresh().await?;
     let none = |of: &str| Status::unavailable(format!("no endpoints available for service {of:?}"));
     let endpoints = object_store::decode(&view.get(&key).ok_or_else(|| none(&name))?.value)?;
+
     let mut found: Vec<(SocketAddr, String)> = Vec::new();
     let subsets = endpoints.get("subsets").and_then(Value::as_array);
     for subset in subsets.into_iter().flatten() {
@@ -191,6 +205,7 @@ async fn service_target(call: &Call, id: &str) -> Result<ProxyTarget> {
             }
         }
     }
+
     if found.is_empty() {
         return Err(none(id));
     }
@@ -228,6 +243,7 @@ async fn forward_to_pod(call: &Call, request: &mut Request, target: &ProxyTarget
         Ok(stream) => stream.map_err(|error| unreachable(&error))?,
         Err(elapsed) => return Err(unreachable(&elapsed)),
     };
+
     let client = request.parts.extensions.remove::<OnUpgrade>();
     let outgoing = build_upstream_request(request, target)?;
     let response = if target.https {
@@ -241,13 +257,15 @@ async fn forward_to_pod(call: &Call, request: &mut Request, target: &ProxyTarget
         send_upstream_request(call, stream, outgoing).await
     };
     let mut response = response.map_err(|error| unreachable(&error))?;
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = response.extensions_mut().remove::<OnUpgrade>();
-        if let (Some(client), Some(server)) = (client, server) {
+        if let Some((client, server)) = client.zip(server) {
             copy_upgraded_streams(&call.api, client, server);
         }
         return Ok(response.map(|_| body::full("")));
     }
+
     let host = request.parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let at = target.at.to_string();
     let path = request.parts.uri.path();
@@ -274,6 +292,7 @@ fn build_upstream_request(
     let mut outgoing = HttpRequest::new(body);
     *outgoing.method_mut() = request.parts.method.clone();
     *outgoing.uri_mut() = path.parse::<Uri>().map_err(|e| Status::bad_request(e.to_string()))?;
+
     let headers = outgoing.headers_mut();
     for (name, value) in &request.parts.headers {
         if !HOP_BY_HOP.contains(&name.as_str()) {
@@ -284,6 +303,7 @@ fn build_upstream_request(
     if !headers.contains_key(header::UPGRADE) {
         headers.remove(header::CONNECTION);
     }
+
     let host = headers.remove(header::HOST);
     let uri = request.parts.uri.path().to_owned();
     let mut add = |name: &'static str, value: &str| {
@@ -332,6 +352,7 @@ async fn rewrite_response(response: Reply, context: &LinkRewriteContext<'_>) -> 
     for name in HOP_BY_HOP.into_iter().chain(["connection"]) {
         parts.headers.remove(name);
     }
+
     let text = |name: HeaderName| {
         parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("").to_owned()
     };
@@ -342,12 +363,14 @@ async fn rewrite_response(response: Reply, context: &LinkRewriteContext<'_>) -> 
         }
         return Ok(Reply::from_parts(parts, body));
     }
+
     let kind = text(header::CONTENT_TYPE);
     let encoding = text(header::CONTENT_ENCODING);
     let is_page = kind.split(';').next().unwrap_or("").trim() == "text/html";
     if !is_page || !["", "gzip"].contains(&encoding.as_str()) {
         return Ok(Reply::from_parts(parts, body));
     }
+
     let bad = |what: String| Status::failure(502, "", what);
     let bytes = body::read(body, PAGE_BYTES_MAX).await.map_err(|status| bad(status.message))?;
     let mut decoded = Vec::new();
@@ -360,6 +383,7 @@ async fn rewrite_response(response: Reply, context: &LinkRewriteContext<'_>) -> 
     } else {
         decoded.extend_from_slice(&bytes);
     }
+
     let page = match String::from_utf8(decoded) {
         Ok(text) => rewrite::page(&text, context).into_bytes(),
         Err(other) => other.into_bytes(),
@@ -376,7 +400,8 @@ mod tests {
 
     #[test]
     fn ids_have_scheme_name_and_port() {
-        let read = |id: &str| parse_target_name(id, "pod").ok();
+        let read =
+            |id: &str| parse_target_name(id, "pod").ok().map(|it| (it.https, it.name, it.port));
         assert_eq!(read("a"), Some((false, "a".to_owned(), String::new())));
         assert_eq!(read("a:80"), Some((false, "a".to_owned(), "80".to_owned())));
         assert_eq!(read("https:a:x"), Some((true, "a".to_owned(), "x".to_owned())));

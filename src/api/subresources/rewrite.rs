@@ -106,6 +106,7 @@ fn rewrite_tag_links(text: &str, context: &LinkRewriteContext<'_>) -> String {
     let Some((_, links)) = LINKS.iter().find(|(tag, _)| *tag == name) else {
         return text.to_owned();
     };
+
     let mut out = text[..name_end].to_owned();
     let mut rest = &text[name_end..];
     while let Some(equals) = rest.find('=') {
@@ -113,17 +114,20 @@ fn rewrite_tag_links(text: &str, context: &LinkRewriteContext<'_>) -> String {
         let attribute = before.rsplit(|c: char| c.is_whitespace() || c == '/').next();
         let attribute = attribute.unwrap_or("").to_ascii_lowercase();
         let known = links.contains(&attribute.as_str());
+
         out.push_str(&rest[..=equals]);
         rest = &rest[equals + 1..];
         let spaces = rest.len() - rest.trim_start().len();
         out.push_str(&rest[..spaces]);
         rest = &rest[spaces..];
+
         let (open, value, after) = split_attribute_value(rest);
         let quote = open.map(String::from).unwrap_or_default();
         let rewritten = if known { address(context, value) } else { value.to_owned() };
         out.push_str(&format!("{quote}{rewritten}{quote}"));
         rest = after;
     }
+
     out.push_str(rest);
     out
 }

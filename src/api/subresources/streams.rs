@@ -22,8 +22,10 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
     if subresource != "log" {
         admit_stream(call, request).await?;
     }
+
     let pod = object_store::decode(&get::get(call, "").await?)?;
-    let (namespace, name) = (meta::namespace(&pod), meta::name(&pod));
+    let namespace = meta::namespace(&pod);
+    let name = meta::name(&pod);
     let query = &request.query;
     let path = match subresource {
         "log" => {
@@ -45,6 +47,7 @@ pub async fn handle(call: &Call, request: &mut Request) -> Result<Reply> {
             format!("/{subresource}/{namespace}/{name}/{container}?{}", kubelet_stream_query(query))
         }
     };
+
     let node = meta::text(&pod, &["spec", "nodeName"]);
     if node.is_empty() {
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
@@ -71,6 +74,7 @@ pub async fn forward_to_node(
     let nodes =
         nodes.ok_or_else(|| Status::unavailable("this server has no connection to the nodes"))?;
     let uri: Uri = path.trim_end_matches('?').parse().map_err(Status::internal)?;
+
     let body = request.body.take().unwrap_or_else(|| body::full(""));
     let mut forwarded = HttpRequest::new(body);
     *forwarded.method_mut() = request.parts.method.clone();
@@ -82,6 +86,7 @@ pub async fn forward_to_node(
         forwarded.headers_mut().remove(name);
     }
     *forwarded.extensions_mut() = std::mem::take(&mut request.parts.extensions);
+
     nodes.call(node, forwarded).await
 }
 
@@ -94,9 +99,10 @@ fn container_names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
 /// Error messages match upstream.
 fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
     let containers = container_names(pod, "containers");
-    let (init, ephemeral) =
-        (container_names(pod, "initContainers"), container_names(pod, "ephemeralContainers"));
+    let init = container_names(pod, "initContainers");
+    let ephemeral = container_names(pod, "ephemeralContainers");
     let pod_name = meta::name(pod);
+
     if !requested.is_empty() {
         let known =
             [&containers, &init, &ephemeral].into_iter().flatten().any(|one| *one == requested);
@@ -109,6 +115,7 @@ fn resolve_container_name(pod: &Value, requested: &str) -> Result<String> {
     if let [only] = containers.as_slice() {
         return Ok((*only).to_owned());
     }
+
     let mut text = format!("a container name must be specified for pod {pod_name}");
     if !containers.is_empty() {
         text.push_str(&format!(", choose one of: [{}]", containers.join(" ")));
@@ -164,6 +171,7 @@ fn check_log_options(pod: &str, query: &Query) -> Result<()> {
             errors.push(FieldError::invalid(name, number, reason));
         }
     }
+
     if query.has("sinceSeconds") && query.has("sinceTime") {
         let reason = "at most one of `sinceTime` or `sinceSeconds` may be specified";
         errors.push(FieldError::forbidden("", reason));
@@ -172,6 +180,7 @@ fn check_log_options(pod: &str, query: &Query) -> Result<()> {
     if !["", "All", "Stdout", "Stderr"].contains(&stream) {
         errors.push(FieldError::not_supported("stream", stream, &["All", "Stdout", "Stderr"]));
     }
+
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "PodLogOptions", pod, &errors)) }
 }
 

@@ -61,6 +61,7 @@ async fn signal_groups(history: impl Fn() -> (u64, u64), groups: &[Arc<Notify>])
         if !is_leaving_history(sent, oldest, newest) {
             continue;
         }
+
         sent = newest;
         for group in groups.iter().filter(|group| Arc::strong_count(group) > 1) {
             group.notify_waiters();

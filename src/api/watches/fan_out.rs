@@ -57,9 +57,12 @@ impl<V> Cache<V> {
         if let Some((_, slot)) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
             return slot.clone();
         }
+
         if self.bytes >= (users * BYTES_PER_USER).min(BYTES_MAX) {
-            (self.previous, self.bytes) = (std::mem::take(&mut self.current), 0);
+            self.previous = std::mem::take(&mut self.current);
+            self.bytes = 0;
         }
+
         let slot = Arc::new(OnceLock::new());
         self.bytes += input.len() + RESULT_OVERHEAD_BYTES;
         self.current.insert(key, (input.clone(), slot.clone()));

@@ -66,6 +66,7 @@ impl IdenticalWatches {
             None => return None,
         };
         let offset = hash(&[client]) % WINDOW_MICROS_MAX;
+
         let request = hash(&[
             user,
             &kind.gvk.group,
@@ -87,6 +88,7 @@ impl Pacing {
         if watches < WATCHES_MIN {
             return;
         }
+
         let window = (watches * WINDOW_MICROS_PER_WATCH).next_power_of_two().min(WINDOW_MICROS_MAX);
         let now = Instant::now();
         let is_busy = self.last_turn.is_some_and(|at| now < at + Duration::from_micros(2 * window));

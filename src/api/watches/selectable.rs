@@ -52,12 +52,14 @@ impl Selectable {
             let levels = depth(&object);
             (object, levels)
         };
+
         let mut fields = match wanted {
             Fields::All => kind.strategy.selectable_fields(&object),
             _ => Vec::new(),
         };
         fields.push((NAME, meta::name(&object).to_owned()));
         fields.push((NAMESPACE, meta::namespace(&object).to_owned()));
+
         let is_usable = wanted == Fields::None || partial::is_readable(entry, levels);
         is_usable.then(|| Self { labels: meta::labels(&object).cloned(), fields })
     }

@@ -33,15 +33,18 @@ pub fn defaults_of_changed(
     let Some(root) = schema::builtin().root(&call.kind.gvk) else {
         return apply_defaults(call, new);
     };
+
     // Keep zero values in `status`, because controllers compare their computed status with the stored
     // one.
     if call.attributes.subresource == "status" {
         root.default(new);
         return call.kind.strategy.default(new);
     }
+
     let status = meta::remove(new, &["status"]);
     apply_defaults(call, new);
     set_or_remove_field(new, "status", status);
+
     if new.get("spec").is_some_and(|spec| Some(spec) == old.get("spec")) {
         return;
     }
@@ -73,6 +76,7 @@ pub(crate) fn validate_update(call: &Call, new: &Value, old: &Value) -> Vec<Fiel
         }
         errors
     };
+
     let mut errors = errors_of(new, true);
     if !errors.is_empty() {
         // Custom resources have ratcheting rules of their own.
@@ -114,10 +118,12 @@ pub fn set_system_fields(call: &Call, object: &mut Value) {
 
 /// Checks that name and namespace are those of the URL, and fills the namespace in.
 pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
-    let (kind, at) = (&call.kind, &call.attributes);
+    let kind = &call.kind;
+    let at = &call.attributes;
     if meta::at(object, &["metadata"]).is_none_or(|metadata| !metadata.is_object()) {
         meta::set(object, &["metadata"], Map::new());
     }
+
     let wanted = if kind.namespaced { at.namespace.as_str() } else { "" };
     let given = meta::namespace(object);
     if kind.namespaced && !given.is_empty() && given != wanted {
@@ -137,6 +143,7 @@ pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
     } else {
         meta::set(object, &["metadata", "namespace"], wanted);
     }
+
     if at.name.is_empty() {
         return Ok(());
     }
@@ -153,6 +160,7 @@ pub fn check_name_and_namespace(call: &Call, object: &mut Value) -> Result<()> {
             at.name
         )));
     }
+
     if name.is_empty() {
         meta::set(object, &["metadata", "name"], at.name.as_str());
     } else if name != at.name {
@@ -191,28 +199,19 @@ fn keep_unwritable_fields(kind: &Kind, subresource: &str, new: &mut Value, old: 
             let metadata = new.get("metadata").cloned();
             new.clone_from(old);
             set_or_remove_field(new, "metadata", metadata);
-            match written {
-                Some(list) => meta::set(new, &["spec", "finalizers"], list),
-                None => drop(meta::remove(new, &["spec", "finalizers"])),
-            }
+            set_or_remove_path(new, &["spec", "finalizers"], written);
         }
         "approval" => {
             let metadata = new.get("metadata").cloned();
             let conditions = meta::at(new, &["status", "conditions"]).cloned();
             new.clone_from(old);
             set_or_remove_field(new, "metadata", metadata);
-            match conditions {
-                Some(list) => meta::set(new, &["status", "conditions"], list),
-                None => drop(meta::remove(new, &["status", "conditions"])),
-            }
+            set_or_remove_path(new, &["status", "conditions"], conditions);
         }
         "ephemeralcontainers" => {
             let written = meta::at(new, &["spec", "ephemeralContainers"]).cloned();
             new.clone_from(old);
-            match written {
-                Some(list) => meta::set(new, &["spec", "ephemeralContainers"], list),
-                None => drop(meta::remove(new, &["spec", "ephemeralContainers"])),
-            }
+            set_or_remove_path(new, &["spec", "ephemeralContainers"], written);
         }
         // The Pod strategy discards the spec changes that a resize may not make.
         "resize" => {
@@ -229,7 +228,9 @@ fn restore_content(new: &mut Value, old: &Value) {
     if !new.is_object() {
         *new = Value::Object(Map::new());
     }
-    let (Value::Object(new), Value::Object(old)) = (new, old) else { return };
+    let Value::Object(new) = new else { return };
+    let Value::Object(old) = old else { return };
+
     let is_written = |name: &str| matches!(name, "metadata" | "status");
     new.retain(|name, _| is_written(name) || old.contains_key(name));
     for (name, value) in old {
@@ -267,6 +268,13 @@ fn set_or_remove_field(object: &mut Value, field: &str, with: Option<Value>) {
     }
 }
 
+fn set_or_remove_path(object: &mut Value, path: &[&str], with: Option<Value>) {
+    match with {
+        Some(value) => meta::set(object, path, value),
+        None => drop(meta::remove(object, path)),
+    }
+}
+
 fn restore_field(new: &mut Value, old: &Value, path: &[&str]) {
     match meta::at(old, path) {
         Some(value) if meta::at(new, path) == Some(value) => {}
@@ -278,11 +286,14 @@ fn restore_field(new: &mut Value, old: &Value, path: &[&str]) {
 /// Runs the strategy's update hook, and increments the generation if needed.
 pub fn update(call: &Call, new: &mut Value, old: &Value) {
     restore_protected_fields(call, new, old);
-    let (kind, write) = (&call.kind, call.write());
+
+    let kind = &call.kind;
+    let write = call.write();
     if call.attributes.subresource == "status" {
         kind.strategy.prepare_status(&write, new, old);
         return;
     }
+
     kind.strategy.prepare_update(&write, new, old);
     if kind.strategy.counts_generation() && changes_generation(new, old) {
         let generation = meta::generation(old) + 1;
@@ -292,7 +303,7 @@ pub fn update(call: &Call, new: &mut Value, old: &Value) {
 
 /// Whether anything but metadata and status changed.
 fn changes_generation(new: &Value, old: &Value) -> bool {
-    let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return true };
+    let Some((new, old)) = new.as_object().zip(old.as_object()) else { return true };
     let counted = |name: &&String| !matches!(name.as_str(), "metadata" | "status");
     new.keys().chain(old.keys()).filter(counted).any(|name| new.get(name) != old.get(name))
 }
@@ -300,10 +311,12 @@ fn changes_generation(new: &Value, old: &Value) -> bool {
 /// Keeps the old managedFields if only their timestamps changed, so that the write is a no-op.
 pub fn keep_times_of_unchanged(new: &mut Value, old: &Value) {
     const PATH: [&str; 2] = ["metadata", "managedFields"];
-    let (Some(after), Some(before)) = (meta::at(new, &PATH), meta::at(old, &PATH)) else { return };
+    let Some(after) = meta::at(new, &PATH) else { return };
+    let Some(before) = meta::at(old, &PATH) else { return };
     if after == before || !equal_ignoring_times(after, before) {
         return;
     }
+
     let before = before.clone();
     let after = std::mem::take(&mut new["metadata"]["managedFields"]);
     new["metadata"]["managedFields"] = before;
@@ -314,7 +327,7 @@ pub fn keep_times_of_unchanged(new: &mut Value, old: &Value) {
 
 /// Compares two managedFields lists, ignoring timestamps and order (entries are sorted by timestamp).
 fn equal_ignoring_times(a: &Value, b: &Value) -> bool {
-    let (Some(a), Some(b)) = (a.as_array(), b.as_array()) else { return false };
+    let Some((a, b)) = a.as_array().zip(b.as_array()) else { return false };
     let fields = ["manager", "operation", "apiVersion", "subresource", "fieldsType", "fieldsV1"];
     let same = |a: &Value, b: &Value| fields.iter().all(|field| a.get(field) == b.get(field));
     a.len() == b.len() && a.iter().all(|a| b.iter().any(|b| same(a, b)))

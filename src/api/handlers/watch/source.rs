@@ -73,10 +73,13 @@ impl Source {
         if std::mem::take(&mut self.was_full) {
             tokio::task::yield_now().await;
         }
+
         loop {
             if let Some(pacing) = &mut self.pacing {
                 pacing.wait_for_turn().await;
             }
+
+            // Subscribed before taking, so that an event in between is not missed.
             let changed = self.changed();
             match self.take() {
                 Ok(events) if events.is_empty() => {}
@@ -85,6 +88,7 @@ impl Source {
             if self.is_closed() {
                 return None;
             }
+
             changed.await;
             if let Some(pacing) = &mut self.pacing {
                 pacing.schedule_turn();

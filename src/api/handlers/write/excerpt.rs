@@ -51,7 +51,9 @@ impl<'a> Members<'a> {
     /// Returns the object's text, and the offset of the value of the member `key`.
     fn encode(&self, key: &str) -> (Vec<u8>, usize) {
         let size: usize = self.0.iter().map(|(name, text)| name.len() + text.len() + 4).sum();
-        let (mut out, mut offset) = (Vec::with_capacity(size + 1), 0);
+        let mut out = Vec::with_capacity(size + 1);
+        let mut offset = 0;
+
         out.push(b'{');
         for (name, text) in &self.0 {
             out.extend_from_slice(if out.len() == 1 { b"\"" } else { b",\"" });

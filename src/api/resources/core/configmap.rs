@@ -51,6 +51,7 @@ impl Strategy for ConfigMap {
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
         let name = dns_config::NAME;
         let known = dns_config::KEYS;
+
         match (meta::namespace(new), meta::name(new)) {
             (dns_config::NAMESPACE, dns_config::NAME) => {
                 let keys =

@@ -144,7 +144,7 @@ fn validate_ratios(limit: &Field, out: &mut Errors) {
         if ratio < Quantity::from_units(1) {
             out.push(field.invalid(format!("ratio {ratio} is less than 1")));
         }
-        if let (Some(min), Some(max)) = (amount("min", name), amount("max", name)) {
+        if let Some((min, max)) = amount("min", name).zip(amount("max", name)) {
             let max_ratio = max.millis() as f64 / min.millis() as f64;
             if ratio.millis() as f64 / 1000.0 > max_ratio {
                 out.push(
@@ -156,8 +156,8 @@ fn validate_ratios(limit: &Field, out: &mut Errors) {
     }
 
     for (name, field) in limit.get("defaultRequest").entries() {
-        if let (Some(default), Some(request)) =
-            (amount("default", name), validate::parse_quantity(field.value()))
+        if let Some(default) = amount("default", name)
+            && let Some(request) = validate::parse_quantity(field.value())
             && default != request
             && !may_overcommit(name)
         {

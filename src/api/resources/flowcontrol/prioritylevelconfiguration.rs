@@ -76,6 +76,7 @@ fn set_defaults(object: &mut Value) {
 fn validate_priority_level(spec: &Field, out: &mut Errors) {
     let limited = spec.get("limited");
     let exempt = spec.get("exempt");
+
     match spec.get("type").str_or_empty() {
         "Exempt" if limited.is_set() => {
             out.push(limited.forbidden("must be nil if the type is not Limited"));
@@ -130,8 +131,8 @@ fn validate_limits(limited: &Field, out: &mut Errors) {
             if hand.as_integer().unwrap_or(0) > queues.as_integer().unwrap_or(0).max(0) {
                 let count = queues.as_integer().unwrap_or(0);
                 out.push(hand.invalid(format!("should not be greater than queues ({count})")));
-            } else if let (Some(queues @ 1..), Some(size)) =
-                (queues.as_integer(), hand.as_integer())
+            } else if let Some(queues @ 1..) = queues.as_integer()
+                && let Some(size) = hand.as_integer()
                 && (queues as f64).log2() * size as f64 > HASH_BITS_MAX
             {
                 out.push(hand.invalid(format!(

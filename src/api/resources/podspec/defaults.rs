@@ -87,7 +87,8 @@ fn default_host_ports(container: &mut Value) {
     let Some(container) = container.as_object_mut() else { return };
     for port in list_items_mut(container, "ports") {
         let number = port.get("containerPort").cloned();
-        if let (Some(port), Some(number)) = (port.as_object_mut(), number)
+        if let Some(number) = number
+            && let Some(port) = port.as_object_mut()
             && port.get("hostPort").and_then(Value::as_i64).unwrap_or(0) == 0
         {
             port.insert("hostPort".to_owned(), number);

@@ -70,7 +70,8 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     let sums = aggregate_containers(spec.value(), ResourceField::Requests);
     for (name, amount) in requests.entries() {
         let value = validate::parse_quantity(amount.value());
-        if let (Some(sum), Some(value)) = (sums.get(name), value)
+        if let Some(sum) = sums.get(name)
+            && let Some(value) = value
             && *sum > value
         {
             out.push(amount.invalid_with_value(
@@ -83,7 +84,8 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
     for container in field.named_child("containers", spec.get("containers").value()).items() {
         for (name, amount) in container.get("resources").get("limits").entries() {
             let limit = validate::parse_quantity(limits.map_entry(name).value());
-            if let (Some(limit), Some(value)) = (limit, validate::parse_quantity(amount.value()))
+            if let Some(limit) = limit
+                && let Some(value) = validate::parse_quantity(amount.value())
                 && value > limit
             {
                 let detail = format!("must be less than or equal to pod limits of {limit}");

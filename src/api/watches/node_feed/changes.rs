@@ -38,7 +38,9 @@ impl FrameLog {
     pub(super) fn frames_after(&self, revision: u64, bytes_max: usize) -> Option<(u64, Bytes)> {
         let first = self.frames.partition_point(|(end, _)| *end <= revision);
         let (mut end, frame) = self.frames.get(first).map(|(end, frame)| (*end, frame))?;
-        let (mut joined, mut bytes) = (vec![&frame[..]], frame.len());
+
+        let mut joined = vec![&frame[..]];
+        let mut bytes = frame.len();
         for (next_end, next) in self.frames.range(first + 1..) {
             bytes += next.len();
             if bytes > bytes_max {
@@ -47,6 +49,7 @@ impl FrameLog {
             joined.push(&next[..]);
             end = *next_end;
         }
+
         Some((end, if joined.len() == 1 { frame.clone() } else { joined.concat().into() }))
     }
 
@@ -73,6 +76,7 @@ impl Feed {
         let start = self.data.store().oldest_revision(Keyspace::Kubernetes).max(1);
         let mut watcher = self.data.watch(self.range.clone(), start)?;
         self.log.send_replace(FrameLog { start, ..FrameLog::default() });
+
         let mut bookmark_at = Instant::now() + WATCH_BOOKMARK_INTERVAL;
         loop {
             let mut batch = match tokio::time::timeout(CHECK_INTERVAL, watcher.next()).await {
@@ -82,17 +86,21 @@ impl Feed {
                 Err(_) => Vec::new(),
             };
             self.drop_unused_snapshot();
+
             let mut events = Vec::new();
             while !batch.is_empty() {
                 events.append(&mut batch);
                 batch = watcher.take()?;
             }
-            let (feed, revision) = (self.clone(), watcher.progress());
+
+            let feed = self.clone();
+            let revision = watcher.progress();
             let mut frames = Vec::new();
             if !events.is_empty() {
                 let encode = move || feed.encode_changes(&events, revision);
                 frames = tokio::task::spawn_blocking(encode).await??;
             }
+
             let oldest = self.data.store().oldest_revision(Keyspace::Kubernetes);
             let is_due = Instant::now() >= bookmark_at
                 || is_leaving_history(self.log.borrow().end(), oldest, revision);
@@ -106,6 +114,7 @@ impl Feed {
                 }
                 frames.push((revision, frame::encode(Kind::Changes, revision, &[])?));
             }
+
             self.log.send_modify(|log| frames.into_iter().for_each(|(end, it)| log.push(end, it)));
             tokio::time::sleep(self.interval() / BATCHES_PER_INTERVAL).await;
         }
@@ -113,13 +122,15 @@ impl Feed {
 
     /// Encodes all events up to `revision`. Returns no frame if none changes a field that nodes read.
     fn encode_changes(&self, events: &[Event], revision: u64) -> io::Result<Vec<(u64, Bytes)>> {
-        let (mut frames, mut lines) = (Vec::new(), String::new());
+        let mut frames = Vec::new();
+        let mut lines = String::new();
         for transaction in events.chunk_by(|a, b| a.revision == b.revision) {
             if lines.len() >= RECORDS_BYTES_TARGET {
                 let end = transaction[0].revision - 1;
                 frames.push((end, frame::encode(Kind::Changes, end, lines.as_bytes())?));
                 lines.clear();
             }
+
             for event in transaction {
                 let entries = match event.kind {
                     EventKind::Put => [event.prev.as_ref(), Some(&event.entry)],
@@ -138,6 +149,7 @@ impl Feed {
                 }
             }
         }
+
         if !lines.is_empty() {
             frames.push((revision, frame::encode(Kind::Changes, revision, lines.as_bytes())?));
         }

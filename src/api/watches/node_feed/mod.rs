@@ -88,10 +88,18 @@ impl Feed {
         projection: Projection,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let (log, snapshot) = (watch::Sender::new(FrameLog::default()), Arc::default());
-        let feed = Arc::new(Self { data, range, projection, log, turn: Notify::new(), snapshot });
-        let (publisher, waker) = (feed.clone(), feed.clone());
+        let feed = Arc::new(Self {
+            data,
+            range,
+            projection,
+            log: watch::Sender::new(FrameLog::default()),
+            turn: Notify::new(),
+            snapshot: Arc::default(),
+        });
+
+        let publisher = feed.clone();
         tasks.spawn_loop("node feed", RESTART, move || publisher.clone().publish_changes());
+        let waker = feed.clone();
         tasks.spawn_loop("node feed turns", RESTART, move || waker.clone().give_turns());
         feed
     }
@@ -110,7 +118,8 @@ impl Feed {
     async fn give_turns(self: Arc<Self>) -> anyhow::Result<()> {
         let mut log = self.log.subscribe();
         loop {
-            let (nodes, interval) = (self.nodes(), self.interval());
+            let nodes = self.nodes();
+            let interval = self.interval();
             for first in (0..nodes).step_by(NODES_PER_TURN as usize) {
                 let count = NODES_PER_TURN.min(nodes - first);
                 (0..count).for_each(|_| self.turn.notify_one());
@@ -158,8 +167,10 @@ impl Subscriber {
             if let Some(frame) = self.initial.next() {
                 return Ok(Some(frame));
             }
+
             // An idle watch holds no buffer.
             self.initial = Vec::new().into_iter();
+
             let cursor = match self.position {
                 None => return Ok(None),
                 Some(Start::After(cursor)) => cursor,
@@ -170,6 +181,7 @@ impl Subscriber {
                     continue;
                 }
             };
+
             // The watch joins the queue first, so that it has a turn after any later change.
             let mut turn = pin!(self.feed.turn.notified());
             turn.as_mut().enable();

@@ -45,6 +45,7 @@ impl Feed {
             let build = move || feed.build(&mut snapshot).map(|()| snapshot);
             snapshot = tokio::task::spawn_blocking(build).await??;
         }
+
         let mut frames = snapshot.frames.clone();
         frames.push(frame::encode(Kind::InitialEnd, snapshot.revision, &[])?);
         Ok((snapshot.revision, frames))
@@ -60,9 +61,12 @@ impl Feed {
     }
 
     fn build(&self, snapshot: &mut Snapshot) -> io::Result<()> {
-        let (started, view) = (Instant::now(), self.data.cached());
+        let started = Instant::now();
+        let view = self.data.cached();
         let Snapshot { mut frames, records: mut known, .. } = std::mem::take(snapshot);
-        let (mut current, mut has_changed) = (Vec::with_capacity(known.len()), false);
+
+        let mut current = Vec::with_capacity(known.len());
+        let mut has_changed = false;
         for entry in view.range(&self.range, None) {
             let kept = known.remove(&entry.key).filter(|(at, _)| *at == entry.mod_revision);
             let record = kept.unwrap_or_else(|| {
@@ -76,6 +80,8 @@ impl Feed {
             });
             current.push((entry.key.clone(), record));
         }
+
+        // What is left in `known` has been deleted.
         if has_changed || !known.is_empty() {
             frames.clear();
             let mut lines = String::new();
@@ -87,6 +93,7 @@ impl Feed {
                 }
             }
         }
+
         let records = current.into_iter().collect();
         let pause = (started.elapsed() * PAUSE_PER_BUILD_TIME).min(PAUSE_MAX);
         let next_build = Some(Instant::now() + pause);

@@ -44,12 +44,14 @@ impl Body<'_> {
     /// Returns the only top-level field that the write changes, if [`write_section`] supports it. For these
     /// kinds, its defaults, validation and built-in admission read no other field but [`spec_for_status`].
     fn section(self, call: &Call) -> Option<&'static str> {
-        let (kind, subresource) = (&call.kind, call.attributes.subresource.as_str());
+        let kind = &call.kind;
+        let subresource = call.attributes.subresource.as_str();
         let section = match (kind.gvk.group.as_str(), kind.resource.as_str(), subresource) {
             ("", "pods", "status") | ("apps", "replicasets" | "deployments", "status") => "status",
             ("coordination.k8s.io", "leases", "") => "spec",
             _ => return None,
         };
+
         let is_precondition = |key: &String| key == "uid" || key == "resourceVersion";
         let is_plain = |(key, value): (&String, &Value)| match (key.as_str(), value) {
             ("metadata", Value::Object(metadata)) => metadata.keys().all(is_precondition),
@@ -74,6 +76,7 @@ pub(in crate::api::handlers) async fn write_section(
     options: &WriteOptions,
 ) -> Result<Option<Bytes>> {
     let Some(section) = body.section(call).filter(|_| !options.dry_run) else { return Ok(None) };
+
     let entry = {
         let view = call.api.data.cached();
         let quotas = || storage::namespace_prefix("resourcequotas", "", &call.attributes.namespace);
@@ -83,6 +86,7 @@ pub(in crate::api::handlers) async fn write_section(
         view.get(&call.key(&call.attributes.name)).filter(|_| !may_be_charged)
     };
     let Some(entry) = entry else { return Ok(None) };
+
     match plan_section(call, &entry, section, body, options).await {
         Some(encoded) => commit(call, &entry, encoded).await,
         None => Ok(None),
@@ -102,9 +106,11 @@ async fn plan_section(
     body: Body<'_>,
     options: &WriteOptions,
 ) -> Option<Encoded> {
-    let (kind, root) = (&call.kind, schema::builtin().root(&call.kind.gvk)?);
+    let kind = &call.kind;
+    let root = schema::builtin().root(&kind.gvk)?;
     let mut stored = Excerpt::of(&entry.value)?;
     let is_status = section == "status";
+
     let mut old = stored.top.decode(&|key| key == section)?;
     let mut new = match body {
         Body::Patch(patch_kind, patch) => {
@@ -120,6 +126,7 @@ async fn plan_section(
             Value::from_iter([("metadata", Value::Object(metadata)), ("status", status)])
         }
     };
+
     match is_status {
         true => root.default(&mut new),
         false => prepare::defaults_of_changed(call, &mut new, &old, &mut None),
@@ -127,9 +134,11 @@ async fn plan_section(
     if new["metadata"] != old["metadata"] || prepare::completes_deletion(call, &new, &old) {
         return None;
     }
+
     let managed = ManagedFields::of(stored.metadata.stored("managedFields"))?;
     let writer = fields::request_field_manager(call, options);
     let entries = apply::track_detached(root, &old, &mut new, managed.decode(is_status)?, &writer);
+
     if is_status {
         old["spec"] = spec_for_status(call, &stored)?;
     }
@@ -140,6 +149,7 @@ async fn plan_section(
         return None;
     }
     let mut new = admission.mutate(new).await.ok()?;
+
     match is_status {
         true => kind.strategy.prepare_status(&call.write(), &mut new, &old),
         false => kind.strategy.prepare_update(&call.write(), &mut new, &old),
@@ -150,6 +160,7 @@ async fn plan_section(
         return None;
     }
     let new = admission.validate(new).await.ok()?;
+
     let entries = entries.as_ref().and_then(Value::as_array);
     stored.metadata.set("managedFields", entries.map(|entries| managed.encode(entries)));
     stored.top.set(section, Some(to_bytes(new.get(section)?)));
@@ -194,12 +205,14 @@ fn plan_rewrite(
 ) -> Option<Encoded> {
     let mut stored = Excerpt::of(stored)?;
     let mut spec = stored.spec()?;
+
     let mut object = stored.top.decode(&|key| key == "status")?;
     object["metadata"] = stored.metadata.decode(&|key| selection.metadata.contains(&key))?;
     object["spec"] = spec.decode(&|key| selection.spec.contains(&key))?;
     if !change(&mut object) {
         return None;
     }
+
     let text = |path: &[&str]| meta::at(&object, path).map(to_bytes);
     for &key in selection.metadata {
         stored.metadata.set(key, text(&["metadata", key]));

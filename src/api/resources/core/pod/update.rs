@@ -61,6 +61,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
 fn validate_deadline_update(spec: &Field, old_spec: &Field, out: &mut Errors) -> bool {
     let new = spec.get("activeDeadlineSeconds");
     let old = old_spec.get("activeDeadlineSeconds");
+
     match (new.as_integer(), old.as_integer()) {
         (Some(seconds), _) if !(0..=i64::from(i32::MAX)).contains(&seconds) => {
             let max = i32::MAX;
@@ -317,7 +318,7 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     for condition in conditions.into_iter().flatten() {
         let generation = before.get_mut(meta::text(condition, &["type"])).and_then(Vec::pop);
         let unset = condition.get("observedGeneration").and_then(Value::as_i64).unwrap_or(0) == 0;
-        if let (true, Some(generation)) = (unset, generation) {
+        if unset && let Some(generation) = generation {
             meta::set(condition, &["observedGeneration"], generation.clone());
         }
     }

@@ -243,7 +243,7 @@ fn default_port(port: &mut Map) {
     let target = port.get("targetPort");
     let unset =
         target.is_none_or(|target| target.is_null() || target == "" || target.as_i64() == Some(0));
-    if let (true, Some(number)) = (unset, number) {
+    if unset && let Some(number) = number {
         port.insert("targetPort".to_owned(), number);
     }
 }

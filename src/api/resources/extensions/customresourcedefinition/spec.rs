@@ -212,6 +212,7 @@ fn check_scale(scale: &Field, out: &mut Errors) {
     if !scale.is_set() {
         return;
     }
+
     for (name, parents) in [
         ("specReplicasPath", &[".spec"][..]),
         ("statusReplicasPath", &[".status"]),
