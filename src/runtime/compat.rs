@@ -1,62 +1,80 @@
 //! Adapters that keep the released API working.
 //!
 //! Several released functions take a [`Host`], which has neither flags nor managers. They run with a
-//! kubelet that has the default flags.
+//! kubelet that has the default flags, and managers that last as long as the host. Others return the text
+//! of an error that is typed inside the crate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use http::{Request, Response};
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::engine::{self, Container, ContainerSpec, SharedEngine};
-use super::kubelet::{Dependencies, Settings};
+use super::engine::{self, Container, ContainerSpec, EngineInfo, Image, Security, SharedEngine};
+use super::kubelet::{Dependencies, Managers, Settings};
 use super::node::cached::cached_node;
 use super::options::KubeletOptions;
 use super::pod::admission::check_fit;
-use super::pod::config_cache::{ConfigCache, SourceKind};
+use super::pod::config_cache::{ConfigCache, ConfigMapsAndSecrets, SourceKind};
 use super::pod::container_spec::{ContainerInputs, build_container};
-use super::pod::env::DownwardNodeInfo;
+use super::pod::env::{self, DownwardNodeInfo, Snapshot};
 use super::pod::model::{PodContainer, PodModel};
+use super::pod::security::{self, Identity};
+use super::server::streaming::{forward, netns};
 use super::server::{self, LocalNode};
 use super::stats::sample::{SampleWithCpuRates, Sampler};
-use super::volumes::state::Manager;
 use super::worker::probes::ThresholdTracker;
-use super::worker::registry::PodRegistry;
 use super::worker::start_limiter::StartPermit;
 use super::worker::{Mailbox, Worker};
 use super::{Host, Kubelet, Node, NodeConfig, SharedHost, SharedKubelet, node, stats, volumes};
 use crate::client::SharedClient;
 use crate::client::node::{NodeBody, SharedPodNetwork};
-use crate::object::Status;
+use crate::object::status;
 use crate::reconcile::{CacheEntry, EventType, Informer, Informers, Object};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
-/// The kubelets of the hosts that callers have built themselves. The workers of one host must share their
-/// managers, and [`Host`] cannot get a field for them.
-static KUBELETS: Mutex<Vec<Weak<Kubelet>>> = Mutex::new(Vec::new());
-
-fn find_kubelet(kubelets: &[Weak<Kubelet>], host: &Host) -> Option<SharedKubelet> {
-    kubelets.iter().filter_map(Weak::upgrade).find(|kubelet| std::ptr::eq(&*kubelet.host, host))
+/// The managers of a host that a caller has built. [`Host`] cannot get a field for them.
+struct HostManagers {
+    /// The [`ConfigCache::identity`] of the host's cache. Unlike a pointer to the host, it survives a move
+    /// and leaves `Arc::get_mut` working.
+    owner: Weak<()>,
+    managers: Managers,
 }
 
-/// Returns the host's kubelet, which lives for as long as a worker or another task uses it.
+/// The entry of a dropped host is removed when another entry is added.
+static HOST_MANAGERS: Mutex<Vec<HostManagers>> = Mutex::new(Vec::new());
+
+fn find_managers(known: &[HostManagers], host: &Host) -> Option<Managers> {
+    let owner = host.sources.identity();
+    known.iter().find(|entry| entry.owner.ptr_eq(&owner)).map(|entry| entry.managers.clone())
+}
+
+fn new_managers(host: &Host) -> Managers {
+    Managers::new(host, host.config.data_dir.join(volumes::STORAGE))
+}
+
+/// Returns the host's managers for reading: empty ones if nothing has used them yet.
+fn current_managers(host: &Host) -> Managers {
+    let found = find_managers(&HOST_MANAGERS.lock(), host);
+    found.unwrap_or_else(|| new_managers(host))
+}
+
+/// Returns a kubelet that shares its managers with all others of this host.
 fn kubelet_of(host: &SharedHost) -> SharedKubelet {
-    let mut kubelets = KUBELETS.lock();
-    if let Some(kubelet) = find_kubelet(&kubelets, host) {
-        return kubelet;
-    }
+    let mut known = HOST_MANAGERS.lock();
+    let managers = find_managers(&known, host).unwrap_or_else(|| {
+        let managers = new_managers(host);
+        known.retain(|entry| entry.owner.strong_count() > 0);
+        known.push(HostManagers { owner: host.sources.identity(), managers: managers.clone() });
+        managers
+    });
 
-    let storage_dir = host.config.data_dir.join(volumes::STORAGE);
-    let options = KubeletOptions::default();
-    let kubelet = Arc::new(Kubelet::new(host.clone(), options, storage_dir, Informer::detached()));
-
-    kubelets.retain(|known| known.strong_count() > 0);
-    kubelets.push(Arc::downgrade(&kubelet));
-    kubelet
+    Arc::new(Kubelet::new(host.clone(), KubeletOptions::default(), managers, Informer::detached()))
 }
 
 impl Node {
@@ -99,7 +117,7 @@ impl LocalNode {
 pub async fn handle(
     host: &SharedHost,
     request: Request<NodeBody>,
-) -> Result<Response<NodeBody>, Status> {
+) -> status::Result<Response<NodeBody>> {
     server::route(&kubelet_of(host), request).await
 }
 
@@ -115,11 +133,7 @@ pub fn start_heartbeats(host: &SharedHost, health: watch::Receiver<Result<(), St
 
 /// Returns the reason and message if the node must reject the pod.
 pub fn check_pod_admission(host: &Host, pod: &core::Pod) -> Option<(String, String)> {
-    let kubelet = find_kubelet(&KUBELETS.lock(), host);
-    let mut others = match kubelet {
-        Some(kubelet) => kubelet.workers.active_pods(),
-        None => PodRegistry::new(host.pods.clone(), host.clock.clone()).active_pods(),
-    };
+    let mut others = current_managers(host).workers.active_pods();
     others.retain(|other| other.uid() != pod.uid());
 
     let rejection =
@@ -134,11 +148,60 @@ pub fn container(
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
 ) -> Result<ContainerSpec, String> {
-    let kubelet = find_kubelet(&KUBELETS.lock(), host);
-    match kubelet {
-        Some(kubelet) => build_container(host, &kubelet.volumes, model, unit, inputs),
-        None => build_container(host, &Manager::default(), model, unit, inputs),
-    }
+    build_container(host, &current_managers(host).volumes, model, unit, inputs)
+        .map_err(|error| error.to_string())
+}
+
+/// Returns a container's environment variables, sorted by name. Errors use upstream's messages.
+pub fn environment(
+    model: &PodModel,
+    unit: &PodContainer,
+    snapshot: &Snapshot,
+) -> Result<BTreeMap<String, String>, String> {
+    env::resolve_environment(model, unit, snapshot).map_err(|error| error.to_string())
+}
+
+/// Resolves a downward API `fieldRef`.
+pub fn pod_field(model: &PodModel, path: &str, snapshot: &Snapshot) -> Result<String, String> {
+    env::resolve_pod_field(model, path, snapshot).map_err(|error| error.to_string())
+}
+
+/// Resolves a `resourceFieldRef`. An unset limit defaults to the pod-level limit, or else to the node's
+/// allocatable amount.
+pub fn resource_field(
+    model: &PodModel,
+    unit: &PodContainer,
+    field: &core::ResourceFieldSelector,
+    node: &DownwardNodeInfo,
+) -> Result<String, String> {
+    env::resolve_resource_field(model, unit, field, node).map_err(|error| error.to_string())
+}
+
+/// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
+pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
+    security::resolve_identity(model, unit, image).map_err(|error| error.to_string())
+}
+
+/// Returns the container's capabilities and its seccomp, AppArmor and SELinux settings.
+pub fn security_options(
+    model: &PodModel,
+    unit: &PodContainer,
+    engine: &EngineInfo,
+    seccomp_dir: &Path,
+) -> Result<Security, String> {
+    security::resolve_security_options(model, unit, engine, seccomp_dir)
+        .map_err(|error| error.to_string())
+}
+
+/// Connects to a loopback port in the network namespace of `pid`, trying IPv4 and then IPv6. The error
+/// message matches that of upstream's container runtime.
+pub async fn connect(pid: i64, port: u16) -> Result<TcpStream, String> {
+    netns::connect_loopback(pid, port).await.map_err(|error| error.to_string())
+}
+
+/// Parses a port number, with upstream's error messages.
+pub fn parse_port(text: &str) -> Result<u16, String> {
+    forward::port_number(text).map_err(|error| error.to_string())
 }
 
 impl Host {
@@ -178,6 +241,16 @@ impl Host {
 }
 
 impl ConfigCache {
+    /// Returns the given ConfigMaps and Secrets from the cache, waiting for their watches to sync. They
+    /// must be registered first.
+    pub async fn read(
+        &self,
+        namespace: &str,
+        wanted: &BTreeSet<(SourceKind, String)>,
+    ) -> Result<ConfigMapsAndSecrets, String> {
+        self.read_synced(namespace, wanted).await.map_err(|error| error.to_string())
+    }
+
     #[doc(hidden)]
     #[deprecated(since = "0.2.0", note = "use `register`")]
     pub fn hold(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
@@ -222,5 +295,26 @@ impl StartPermit<'_> {
     #[deprecated(since = "0.2.0", note = "use `run`")]
     pub async fn spend<T>(self, work: impl Future<Output = T>) -> T {
         self.run(work).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::tests::Fixture;
+
+    #[tokio::test]
+    async fn the_managers_of_a_host_outlive_each_call_and_do_not_keep_it_alive() {
+        let fixture = Fixture::new();
+        let tasks = Tasks::new();
+        let host = fixture.unstarted_kubelet_host(&tasks).host.clone();
+        let other = fixture.unstarted_kubelet_host(&tasks).host.clone();
+
+        let volumes = Arc::downgrade(&kubelet_of(&host).volumes);
+        assert!(!volumes.ptr_eq(&Arc::downgrade(&kubelet_of(&other).volumes)));
+
+        let moved = Arc::new(Arc::into_inner(host).unwrap());
+        assert!(volumes.ptr_eq(&Arc::downgrade(&kubelet_of(&moved).volumes)));
+        tasks.shutdown().await;
     }
 }

@@ -68,15 +68,11 @@ impl Host {
         name: &str,
     ) -> engine::Result<Vec<Container>> {
         let mut found = self.engine.list(labels::POD_UID, pod.uid()).await?;
-        found.retain(|one| {
-            let is_named = one.labels.get(labels::CONTAINER).is_some_and(|label| label == name);
-            is_named
-                && match &one.state {
-                    State::Created => false,
-                    State::Running { .. } => true,
-                    State::Exited { started_at, .. } => started_at.is_some(),
-                }
+        found.retain(|container| {
+            container.labels.get(labels::CONTAINER).is_some_and(|label| label == name)
+                && has_started(container)
         });
+
         found.sort_stable_by_key(attempt_of);
         Ok(found)
     }
@@ -91,6 +87,7 @@ impl Host {
             uid: Some(name.clone()),
             ..Default::default()
         };
+
         self.recorder.event(&regarding, kind, reason, message);
     }
 
@@ -109,6 +106,14 @@ impl Host {
         message: String,
     ) {
         self.recorder.event(&pod_object_reference(model, Some(unit)), kind, reason, message);
+    }
+}
+
+fn has_started(container: &Container) -> bool {
+    match &container.state {
+        State::Created => false,
+        State::Running { .. } => true,
+        State::Exited { started_at, .. } => started_at.is_some(),
     }
 }
 

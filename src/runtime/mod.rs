@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`kubelet`] | the sync loop: dispatches pod updates and engine events to workers |
+//! | [`kubelet`] | the private `Kubelet`: a [`Host`], flags and managers; the sync loop that feeds workers |
 //! | [`worker`] | one worker per pod: plans and runs operations, probes and hooks; reports status |
 //! | [`pod`] | pod admission, and the translation of a pod spec into container specs |
 //! | [`engine`] | the container engine trait, with Docker and fake implementations |
@@ -14,6 +14,7 @@
 //! | [`node`] | the Node object and its Lease, log files for collectors, host cleanup |
 //! | [`server`] | the kubelet API: logs, exec, attach, port-forward |
 //! | [`stats`] | resource usage and metrics |
+//! | `compat` | adapters for the released functions that take a [`Host`] or return errors as text |
 //!
 //! No essential state lives only in memory. Container [`labels`] record the pod and attempt, so a
 //! restarted process adopts running containers.

@@ -10,7 +10,7 @@ use crate::model::container_logs::ContainerLogs;
 use crate::runtime::engine::{Container, EngineEvent};
 use crate::runtime::images::embedded;
 use crate::runtime::node::log_links::{self, LogLinks};
-use crate::runtime::{Kubelet, labels};
+use crate::runtime::{SharedKubelet, labels};
 
 /// Interval between full lists of the engine's containers, in case an event was lost.
 pub(in crate::runtime) const RELIST_INTERVAL: Duration = Duration::from_secs(300);
@@ -24,79 +24,99 @@ pub(super) enum EngineUpdate {
     Event(EngineEvent),
 }
 
-/// Forwards engine events and periodic relists until the connection fails.
-pub(super) async fn watch_engine(
-    kubelet: &Kubelet,
-    health_sender: &watch::Sender<Result<(), String>>,
-    sender: &mpsc::Sender<EngineUpdate>,
-    links: Option<&(LogLinks, ContainerLogs)>,
-) -> anyhow::Result<()> {
-    let forward = |message| async move {
-        anyhow::Ok(sender.send(publish_log_files(kubelet, links, message).await?).await?)
-    };
-    let result = async {
-        let info = kubelet.engine.info().await?;
-        kubelet.set_engine_features(kubelet.engine.features().await?);
-        *kubelet.engine_info.write() = info;
-        embedded::ensure_pause_image(kubelet.engine.as_ref()).await?;
-        let name = &kubelet.config.name;
-        let mut events = kubelet.engine.events(labels::NODE, name).await?;
+/// The places where a node publishes its containers' log files.
+#[derive(Clone)]
+pub(super) struct LogFiles {
+    /// The symlinks under `/var/log`.
+    pub links: LogLinks,
+    /// The list that the log collector reads.
+    pub logs: ContainerLogs,
+}
+
+impl LogFiles {
+    /// Blocks on the file system.
+    fn publish(&self, engine_root: &Path, update: &EngineUpdate) {
+        match update {
+            EngineUpdate::Listed(all) => {
+                self.links.sync(engine_root, all);
+                log_links::publish_containers(&self.logs, engine_root, all);
+            }
+            EngineUpdate::Event(event) => {
+                self.links.apply_container_event(engine_root, event);
+                log_links::publish_container_event(&self.logs, engine_root, event);
+            }
+        }
+    }
+}
+
+/// Follows the container engine for one kubelet.
+pub(super) struct EngineWatcher {
+    pub kubelet: SharedKubelet,
+    /// Whether the engine is reachable. The error is the message of the Node's Ready condition.
+    pub health: watch::Sender<Result<(), String>>,
+    pub updates: mpsc::Sender<EngineUpdate>,
+    pub log_files: Option<LogFiles>,
+}
+
+impl EngineWatcher {
+    /// Forwards engine events and periodic relists until the connection fails.
+    pub(super) async fn run(&self) -> anyhow::Result<()> {
+        self.follow_engine().await.inspect_err(|error| {
+            let _ = self.health.send_replace(Err(format!("container runtime is down: {error:#}")));
+        })
+    }
+
+    async fn follow_engine(&self) -> anyhow::Result<()> {
+        let engine = &self.kubelet.engine;
+        let info = engine.info().await?;
+        self.kubelet.set_engine_features(engine.features().await?);
+        *self.kubelet.engine_info.write() = info;
+        embedded::ensure_pause_image(engine.as_ref()).await?;
+
         // List after subscribing, so that no change between the two is missed.
-        forward(EngineUpdate::Listed(kubelet.engine.list(labels::NODE, name).await?)).await?;
-        let _ = health_sender.send_if_modified(|state| std::mem::replace(state, Ok(())).is_err());
-        let mut relist = tokio::time::interval_at(
-            tokio::time::Instant::now() + RELIST_INTERVAL,
-            RELIST_INTERVAL,
-        );
+        let mut events = engine.events(labels::NODE, &self.kubelet.config.name).await?;
+        self.relist().await?;
+        self.health.send_if_modified(|state| std::mem::replace(state, Ok(())).is_err());
+
+        let first_relist = tokio::time::Instant::now() + RELIST_INTERVAL;
+        let mut relists = tokio::time::interval_at(first_relist, RELIST_INTERVAL);
         loop {
             tokio::select! {
                 event = events.next() => match event {
-                    Some(event) => forward(EngineUpdate::Event(event?)).await?,
+                    Some(event) => self.forward(EngineUpdate::Event(event?)).await?,
                     None => anyhow::bail!("the engine's event stream ended"),
                 },
-                _ = relist.tick() => {
-                    let all = kubelet.engine.list(labels::NODE, name).await?;
-                    forward(EngineUpdate::Listed(all)).await?;
-                }
+                _ = relists.tick() => self.relist().await?,
             }
-        }
-    };
-    let end: anyhow::Result<()> = result.await;
-    if let Err(error) = &end {
-        let _ = health_sender.send_replace(Err(format!("container runtime is down: {error:#}")));
-    }
-    end
-}
-
-/// Updates the container log symlinks under `/var/log` and informs the log collector, before a container
-/// event or relist is passed on and can lead to a container's removal.
-async fn publish_log_files(
-    kubelet: &Kubelet,
-    links: Option<&(LogLinks, ContainerLogs)>,
-    message: EngineUpdate,
-) -> anyhow::Result<EngineUpdate> {
-    let Some((links, logs)) = links.cloned() else { return Ok(message) };
-    if let Some(cri_logs) = kubelet.cri_logs() {
-        match &message {
-            EngineUpdate::Listed(all) => cri_logs.observe_containers(all),
-            EngineUpdate::Event(event) => cri_logs.observe_event(event),
         }
     }
 
-    let docker = kubelet.engine_info.read().root.clone();
-    let update = move || {
-        let docker = Path::new(&docker);
-        match &message {
-            EngineUpdate::Listed(all) => {
-                links.sync(docker, all);
-                log_links::publish_containers(&logs, docker, all);
-            }
-            EngineUpdate::Event(event) => {
-                links.apply_container_event(docker, event);
-                log_links::publish_container_event(&logs, docker, event);
+    async fn relist(&self) -> anyhow::Result<()> {
+        let all = self.kubelet.engine.list(labels::NODE, &self.kubelet.config.name).await?;
+        self.forward(EngineUpdate::Listed(all)).await
+    }
+
+    async fn forward(&self, update: EngineUpdate) -> anyhow::Result<()> {
+        // Publish first, because the update can lead to a container's removal.
+        let update = self.publish_log_files(update).await?;
+        Ok(self.updates.send(update).await?)
+    }
+
+    async fn publish_log_files(&self, update: EngineUpdate) -> anyhow::Result<EngineUpdate> {
+        let Some(log_files) = self.log_files.clone() else { return Ok(update) };
+
+        if let Some(cri_logs) = self.kubelet.cri_logs() {
+            match &update {
+                EngineUpdate::Listed(all) => cri_logs.observe_containers(all),
+                EngineUpdate::Event(event) => cri_logs.observe_event(event),
             }
         }
-        message
-    };
-    Ok(tokio::task::spawn_blocking(update).await?)
+
+        let engine_root = self.kubelet.engine_info.read().root.clone();
+        let published = tokio::task::spawn_blocking(move || {
+            log_files.publish(Path::new(&engine_root), &update);
+            update
+        });
+        Ok(published.await?)
+    }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{mpsc, watch};
 
-use self::engine_watch::watch_engine;
+use self::engine_watch::{EngineWatcher, LogFiles};
 use self::state::JobMetrics;
 use self::sync_loop::{SyncLoop, Workers};
 use super::engine::SharedEngine;
@@ -39,7 +39,7 @@ use crate::stdx::tasks::{Policy, Tasks};
 
 #[cfg(test)]
 pub(super) use engine_watch::RELIST_INTERVAL;
-pub(super) use state::{Kubelet, SharedKubelet};
+pub(super) use state::{Kubelet, Managers, SharedKubelet};
 
 /// Capacity of the channel from the engine watcher to the sync loop.
 const ENGINE_EVENTS_MAX: usize = 4096;
@@ -133,7 +133,9 @@ impl Node {
             recorder,
             machine,
         };
-        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, storage_dir, informers.of()));
+
+        let managers = Managers::new(&host, storage_dir);
+        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, managers, informers.of()));
         static_pods::merge_pod_sources(&kubelet, &api_pods);
 
         let container_logs = ContainerLogs::new(kubelet.pods.clone());
@@ -198,16 +200,16 @@ impl Node {
 
         let (health_sender, health) =
             watch::channel(Err("container runtime status check may not have completed yet".into()));
-        let (sender, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
-        let health_sender = Arc::new(health_sender);
-        let links = self.log_links.map(|links| (links, self.container_logs));
-        let shared = kubelet.clone();
+        let (updates, engine_updates) = mpsc::channel(ENGINE_EVENTS_MAX);
+        let watcher = Arc::new(EngineWatcher {
+            kubelet: kubelet.clone(),
+            health: health_sender,
+            updates,
+            log_files: self.log_links.map(|links| LogFiles { links, logs: self.container_logs }),
+        });
         kubelet.tasks.spawn_loop("container engine", ENGINE_RETRY, move || {
-            let kubelet = shared.clone();
-            let health_sender = health_sender.clone();
-            let sender = sender.clone();
-            let links = links.clone();
-            async move { watch_engine(&kubelet, &health_sender, &sender, links.as_ref()).await }
+            let watcher = watcher.clone();
+            async move { watcher.run().await }
         });
 
         super::devices::start(&kubelet);

@@ -21,6 +21,7 @@ pub(super) async fn list_pod_uids(host: &Host) -> Result<Vec<String>, Status> {
         ..ListOptions::default()
     };
     let list = host.client.list(&Target::all(&core::Pod::gvr(), ""), &options).await?;
+
     let pods = list.items.iter().map(|item| serde_json::from_slice::<Value>(item));
     let uids = pods.map(|pod| pod.map(|pod| meta::uid(&pod).to_owned()));
     uids.collect::<Result<_, _>>().map_err(Status::internal)
@@ -30,7 +31,7 @@ pub(super) async fn list_pod_uids(host: &Host) -> Result<Vec<String>, Status> {
 /// are collected before the pods are listed from the API, so a pod that starts during the cleanup is
 /// never affected.
 pub(super) struct CleanupCandidates {
-    pub(super) containers: Vec<Container>,
+    containers: Vec<Container>,
     /// Uids of pods that have a network attached.
     networks: Vec<String>,
     /// Uids of pods that have a directory.
@@ -47,6 +48,7 @@ impl CleanupCandidates {
                 tracing::warn!(%error, "failed to list pod directories");
                 Vec::new()
             });
+
         Self { containers, networks, directories, cgroups: kubelet.cgroups.pod_uids().await }
     }
 
@@ -66,6 +68,7 @@ impl CleanupCandidates {
             remove_orphaned_container(kubelet, container).instrument(span)
         });
         futures::future::join_all(removals).await;
+
         for uid in &self.networks {
             detach_orphaned_network(kubelet, uid).instrument(orphan_span(uid)).await;
         }
@@ -81,12 +84,14 @@ impl CleanupCandidates {
 async fn remove_orphaned_container(host: &Host, container: &Container) {
     let grace = container.labels.get(labels::GRACE).and_then(|text| text.parse().ok());
     let grace = Duration::from_secs(grace.unwrap_or(30));
+
     tracing::info!(container = %container.id, "removing orphaned container");
     let stopped = match host.engine.stop(&container.id, grace).await {
         // The pod worker has removed the container since it was listed.
         Err(EngineError::NotFound(_)) => Ok(()),
         stopped => stopped,
     };
+
     if let Err(error) = stopped.and(host.engine.remove(&container.id).await) {
         tracing::warn!(container = %container.id, %error, "failed to remove orphaned container");
     }
@@ -104,6 +109,7 @@ async fn remove_orphaned_directory(kubelet: &Kubelet, uid: &str) {
         tracing::debug!(%error, "failed to unmount orphaned pod volumes");
         return;
     }
+
     let dir = kubelet.config.pod_dir(uid);
     let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&dir)).await;
     if let Ok(Err(error)) = cleaned {
@@ -113,7 +119,9 @@ async fn remove_orphaned_directory(kubelet: &Kubelet, uid: &str) {
 
 /// Returns the entry names of a directory.
 async fn dir_entry_names(dir: &Path) -> std::io::Result<Vec<String>> {
-    let (mut dir, mut names) = (tokio::fs::read_dir(dir).await?, Vec::new());
+    let mut dir = tokio::fs::read_dir(dir).await?;
+
+    let mut names = Vec::new();
     while let Some(entry) = dir.next_entry().await? {
         names.push(entry.file_name().to_string_lossy().into_owned());
     }

@@ -23,7 +23,7 @@ use crate::runtime::pod::env::DownwardNodeInfo;
 use crate::runtime::shutdown::ShutdownState;
 use crate::runtime::static_pods::StaticPods;
 use crate::runtime::stats::ephemeral_cache::EphemeralUsageCache;
-use crate::runtime::volumes::state::Manager;
+use crate::runtime::volumes::state::Manager as VolumeManager;
 use crate::runtime::worker::registry::PodRegistry;
 use crate::runtime::{Host, SharedHost};
 
@@ -31,6 +31,41 @@ use crate::runtime::{Host, SharedHost};
 pub(in crate::runtime) struct JobMetrics {
     pub job: &'static str,
     pub write: Box<dyn Fn(&mut String) + Send + Sync>,
+}
+
+/// The state that a node keeps about its pods. A clone shares it.
+///
+/// It does not refer to the [`Host`], so it can be kept for a host without keeping that host alive.
+#[derive(Clone)]
+pub(in crate::runtime) struct Managers {
+    cgroups: Arc<CgroupManager>,
+    devices: Arc<DeviceManager>,
+    eviction: Arc<EvictionManager>,
+    shutdown: Arc<ShutdownState>,
+    static_pods: Arc<StaticPods>,
+    pub volumes: Arc<VolumeManager>,
+    pub workers: Arc<PodRegistry>,
+    ephemeral_usage: Arc<EphemeralUsageCache>,
+    node_status_changed: Arc<Notify>,
+}
+
+impl Managers {
+    /// Creates the managers and starts no task. `storage_dir` holds the `local-path` volumes.
+    pub fn new(host: &Host, storage_dir: PathBuf) -> Self {
+        let node_status_changed = Arc::new(Notify::new());
+
+        Self {
+            cgroups: Arc::default(),
+            devices: Arc::new(DeviceManager::new(node_status_changed.clone())),
+            eviction: Arc::default(),
+            shutdown: Arc::default(),
+            static_pods: Arc::default(),
+            volumes: Arc::new(VolumeManager::new(storage_dir)),
+            workers: Arc::new(PodRegistry::new(host.pods.clone(), host.clock.clone())),
+            ephemeral_usage: Arc::default(),
+            node_status_changed,
+        }
+    }
 }
 
 /// A kubelet's host, flags and node-wide managers.
@@ -41,12 +76,12 @@ pub(in crate::runtime) struct Kubelet {
     pub host: SharedHost,
     pub options: KubeletOptions,
 
-    pub cgroups: CgroupManager,
-    pub devices: DeviceManager,
-    pub eviction: EvictionManager,
-    pub shutdown: ShutdownState,
-    pub static_pods: StaticPods,
-    pub volumes: Manager,
+    pub cgroups: Arc<CgroupManager>,
+    pub devices: Arc<DeviceManager>,
+    pub eviction: Arc<EvictionManager>,
+    pub shutdown: Arc<ShutdownState>,
+    pub static_pods: Arc<StaticPods>,
+    pub volumes: Arc<VolumeManager>,
     /// The pods that have a worker.
     pub workers: Arc<PodRegistry>,
 
@@ -54,7 +89,7 @@ pub(in crate::runtime) struct Kubelet {
     pub cluster_nodes: Informer<core::Node>,
     /// The engine's configuration, read when the kubelet last connected to it.
     pub engine_features: Mutex<EngineFeatures>,
-    pub ephemeral_usage: EphemeralUsageCache,
+    pub ephemeral_usage: Arc<EphemeralUsageCache>,
     /// Each appends the metrics of another component of the node to `/metrics`.
     pub other_metrics: Mutex<Vec<JobMetrics>>,
     cri_logs: OnceLock<CriLogs>,
@@ -72,31 +107,28 @@ impl Deref for Kubelet {
 }
 
 impl Kubelet {
-    /// Creates the managers and starts no task. `storage_dir` holds the `local-path` volumes.
     pub fn new(
         host: SharedHost,
         options: KubeletOptions,
-        storage_dir: PathBuf,
+        managers: Managers,
         cluster_nodes: Informer<core::Node>,
     ) -> Self {
-        let node_status_changed = Arc::new(Notify::new());
-
         Self {
+            host,
             options,
-            cgroups: CgroupManager::default(),
-            devices: DeviceManager::new(node_status_changed.clone()),
-            eviction: EvictionManager::default(),
-            shutdown: ShutdownState::default(),
-            static_pods: StaticPods::default(),
-            volumes: Manager::new(storage_dir),
-            workers: Arc::new(PodRegistry::new(host.pods.clone(), host.clock.clone())),
+            cgroups: managers.cgroups,
+            devices: managers.devices,
+            eviction: managers.eviction,
+            shutdown: managers.shutdown,
+            static_pods: managers.static_pods,
+            volumes: managers.volumes,
+            workers: managers.workers,
             cluster_nodes,
             engine_features: Mutex::default(),
-            ephemeral_usage: EphemeralUsageCache::default(),
+            ephemeral_usage: managers.ephemeral_usage,
             other_metrics: Mutex::default(),
             cri_logs: OnceLock::new(),
-            node_status_changed,
-            host,
+            node_status_changed: managers.node_status_changed,
         }
     }
 

@@ -52,6 +52,7 @@ impl SyncLoop {
     pub(super) async fn run(mut self, mut engine_updates: mpsc::Receiver<EngineUpdate>) {
         // Do not wait for the pods from the API: static pods run without a master.
         let mut changes = self.kubelet.pods.changes();
+
         loop {
             tokio::select! {
                 update = engine_updates.recv() => match update {
@@ -61,10 +62,11 @@ impl SyncLoop {
                 },
                 changed = changes.changed() => if changed.is_err() { return },
             }
+
             if self.kubelet.pods.progress().synced
                 && self.retry_orphans.swap(false, Ordering::AcqRel)
             {
-                self.remove_orphans(&self.containers.clone().unwrap_or_default());
+                self.remove_orphans();
             }
             self.sync_workers();
         }
@@ -85,6 +87,7 @@ impl SyncLoop {
             let uid = container.labels.get(labels::POD_UID).cloned().unwrap_or_default();
             by_pod.entry(uid).or_default().push(container);
         }
+
         // This container list may be stale, so each pod worker lists its own containers again.
         self.workers.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
         self.retry_orphans.store(true, Ordering::Release);
@@ -95,12 +98,14 @@ impl SyncLoop {
     /// Sends pod updates to workers, starts missing workers and drops finished ones.
     fn sync_workers(&mut self) {
         let Some(containers) = &mut self.containers else { return };
+
         let mut pods = self.kubelet.pods.entries();
         // Start the workers of older pods first, because pods are admitted in the order of worker
         // creation.
         pods.sort_stable_by_key(|pod| {
             pod.object.metadata.creation_timestamp.as_ref().map(|time| time.0)
         });
+
         let mut workers = self.workers.lock();
         let present: BTreeSet<&str> = pods.iter().map(|pod| pod.object.uid()).collect();
         for (uid, mailbox) in workers.iter() {
@@ -108,6 +113,7 @@ impl SyncLoop {
                 mailbox.send(Event::Gone);
             }
         }
+
         workers.retain(|uid, mailbox| {
             let retain = !mailbox.is_closed() || present.contains(uid.as_str());
             if !retain {
@@ -116,13 +122,16 @@ impl SyncLoop {
             }
             retain
         });
+
         for pod in &pods {
             let uid = pod.object.uid().to_owned();
             let last_sent = self.sent_revisions.insert(uid.clone(), pod.at);
+
             // Restart a finished pod worker only if a snapshot restore brought its pod back, or if a
             // static pod's manifest has returned.
             let is_restored = static_pods::is_static(&pod.object)
                 || (!pod.object.is_deleting() && pod.is_listed_after(last_sent.unwrap_or(0)));
+
             match workers.get(&uid) {
                 Some(mailbox) if mailbox.is_finished() && !is_restored => {}
                 Some(mailbox) if !mailbox.is_finished() && !mailbox.is_closed() => {
@@ -135,6 +144,7 @@ impl SyncLoop {
                     // queries the engine itself.
                     let is_first = previous.is_none() && !self.outdated.remove(&uid);
                     let existing = is_first.then(|| containers.remove(&uid).unwrap_or_default());
+
                     let (mailbox, worker) =
                         Worker::for_pod(self.kubelet.clone(), pod.clone(), existing);
                     workers.insert(uid, mailbox);
@@ -146,11 +156,15 @@ impl SyncLoop {
     }
 
     /// Removes the containers, networks, directories and cgroups of pods that no longer exist.
-    fn remove_orphans(&self, by_pod: &BTreeMap<String, Vec<Container>>) {
+    fn remove_orphans(&self) {
         let mut alive: BTreeSet<String> =
             self.kubelet.pods.list("").iter().map(|pod| pod.uid().to_owned()).collect();
-        let containers: Vec<Container> = by_pod.values().flatten().cloned().collect();
-        let (kubelet, workers) = (self.kubelet.clone(), self.workers.clone());
+        let containers: Vec<Container> =
+            self.containers.iter().flat_map(BTreeMap::values).flatten().cloned().collect();
+
+        let kubelet = self.kubelet.clone();
+        let workers = self.workers.clone();
+
         let retry_orphans = self.retry_orphans.clone();
         self.kubelet.tasks.spawn_once("orphans", async move {
             let mut found = CleanupCandidates::find(&kubelet, containers).await;

@@ -66,6 +66,7 @@ pub(in crate::runtime) fn check_fit(
     node: &core::Node,
 ) -> Result<(), Rejection> {
     check_operating_system(pod)?;
+
     let shortages = find_shortages(pod, others, node);
     let failed = failed_predicate(pod, others, node);
     let first =
@@ -102,11 +103,13 @@ fn failed_predicate(
     if !node_affinity_matches(pod, node) {
         return Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
     }
+
     let ports = host_ports(pod);
     let mut used_ports = others.iter().flat_map(|other| host_ports(other));
     if used_ports.any(|used| ports.iter().any(|port| port.conflicts(&used))) {
         return Some(("NodePorts", "node(s) didn't have free ports for the requested pod ports"));
     }
+
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
     let is_tainted = untolerated(taints, tolerations.unwrap_or_default(), &["NoExecute"]).is_some();
@@ -130,12 +133,14 @@ pub(in crate::runtime) fn find_shortages(
 ) -> Vec<Shortage> {
     let allocatable = amounts(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
     let others: Vec<Amounts> = others.iter().map(|other| requests_with_count(other)).collect();
+
     let mut shortages = Vec::new();
     for (resource, requested) in requests_with_count(pod) {
         let capacity = allocatable.get(&resource).copied();
         if requested == 0 || (capacity.is_none() && resource.contains('/')) {
             continue;
         }
+
         let used = others.iter().filter_map(|other| other.get(&resource));
         let used = used.fold(0, |sum: i64, more| sum.saturating_add(*more));
         let shortage = Shortage { resource, requested, used, capacity: capacity.unwrap_or(0) };
@@ -143,6 +148,7 @@ pub(in crate::runtime) fn find_shortages(
             shortages.push(shortage);
         }
     }
+
     let position = |name: &str| STANDARD_RESOURCES.iter().position(|known| *known == name);
     shortages.sort_stable_by_key(|shortage| position(&shortage.resource).unwrap_or(usize::MAX));
     shortages

@@ -39,10 +39,11 @@ impl Allocation {
     pub(in crate::runtime) fn from_status(pod: &core::Pod) -> Self {
         let mut allocation = Self::from_spec(pod);
         let Some(status) = &pod.status else { return allocation };
+
         let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
         for reported in statuses.flatten().filter(|one| one.container_id.is_some()) {
-            if let (Some(own), Some(resources)) =
-                (allocation.containers.get_mut(&reported.name), &reported.resources)
+            if let Some(own) = allocation.containers.get_mut(&reported.name)
+                && let Some(resources) = &reported.resources
             {
                 *own = normalized(Some(resources));
                 allocation.pod = normalized(status.resources.as_ref());
@@ -56,6 +57,7 @@ impl Allocation {
         if *self == Self::from_spec(pod) {
             return pod.clone();
         }
+
         let mut pod = (**pod).clone();
         if let Some(spec) = &mut pod.spec {
             spec.resources = Some(self.pod.clone()).filter(|own| *own != Default::default());

@@ -7,7 +7,7 @@
 //! It is therefore read when a pod starts or renews its token, and watched only if it differs from the CA.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -44,6 +44,14 @@ type Key = (SourceKind, String, String);
 /// A callback that receives a pod's uid when a ConfigMap or Secret that the pod refers to changes.
 pub type OnChange = Arc<dyn Fn(&str) + Send + Sync>;
 
+/// The watch of an object did not deliver its first list in time.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to sync {kind} cache: timed out waiting for the condition")]
+pub(in crate::runtime) struct SyncTimeout {
+    kind: &'static str,
+}
+
+#[derive(Clone)]
 enum ObjectInformer {
     ConfigMap(Informer<core::ConfigMap>),
     Secret(Informer<core::Secret>),
@@ -66,12 +74,25 @@ pub struct ConfigCache {
     watches: Mutex<BTreeMap<Key, Watch>>,
     /// The expected content of [`ROOT_CA`].
     root_ca: Option<Arc<core::ConfigMap>>,
+    identity: Arc<()>,
 }
 
 impl ConfigCache {
     /// Creates an empty cache.
     pub fn new(client: SharedClient, tasks: Tasks, on_change: OnChange) -> Self {
-        Self { client, tasks, on_change, watches: Mutex::default(), root_ca: None }
+        Self {
+            client,
+            tasks,
+            on_change,
+            watches: Mutex::default(),
+            root_ca: None,
+            identity: Arc::default(),
+        }
+    }
+
+    /// Returns a pointer that is unique to this cache, and dangles once the cache is dropped.
+    pub(in crate::runtime) fn identity(&self) -> Weak<()> {
+        Arc::downgrade(&self.identity)
     }
 
     /// Sets the certificate that `kube-root-ca.crt` normally has.
@@ -83,6 +104,7 @@ impl ConfigCache {
     pub fn register(&self, uid: &str, namespace: &str, wanted: &BTreeSet<(SourceKind, String)>) {
         let key = |(kind, name): &(SourceKind, String)| (*kind, namespace.to_owned(), name.clone());
         let wanted: BTreeSet<Key> = wanted.iter().map(key).collect();
+
         let mut watches = self.watches.lock();
         for key in &wanted {
             if !watches.contains_key(key) {
@@ -92,6 +114,7 @@ impl ConfigCache {
                 watch.users.lock().insert(uid.to_owned());
             }
         }
+
         let mut unused = Vec::new();
         watches.retain(|key, watch| {
             if wanted.contains(key) {
@@ -105,6 +128,7 @@ impl ConfigCache {
             !users.is_empty()
         });
         drop(watches);
+
         unused.iter().for_each(|tasks| tasks.stop_token().cancel());
     }
 
@@ -116,11 +140,14 @@ impl ConfigCache {
     fn start_watch(&self, (kind, namespace, name): &Key) -> Watch {
         let tasks = self.tasks.child();
         let users: Arc<Mutex<BTreeSet<String>>> = Arc::default();
-        let (pods, on_change) = (users.clone(), self.on_change.clone());
+        let pods = users.clone();
+        let on_change = self.on_change.clone();
         let notify = move || {
+            // Copy the uids, so that the callback runs without the lock.
             let users: Vec<String> = pods.lock().iter().cloned().collect();
             users.iter().for_each(|uid| on_change(uid));
         };
+
         let field = format!("metadata.name={name}");
         let client = self.client.clone();
         let is_deferred =
@@ -140,6 +167,7 @@ impl ConfigCache {
                 (ObjectInformer::Secret(informer), subscription)
             }
         };
+
         let next_read = is_deferred.then(Instant::now);
         Watch { informer, tasks, users, _subscription: subscription, next_read }
     }
@@ -151,7 +179,9 @@ impl ConfigCache {
         if Instant::now() < next_read {
             return Some(expected);
         }
-        let (gvr, (_, namespace, name)) = (core::ConfigMap::gvr(), key);
+
+        let (_, namespace, name) = key;
+        let gvr = core::ConfigMap::gvr();
         let target = Target::object(&gvr, namespace, name);
         let is_usable = match tokio::time::timeout(ROOT_CA_TIMEOUT, self.client.get(&target)).await
         {
@@ -161,6 +191,7 @@ impl ConfigCache {
             Ok(Err(status)) => is_retryable(&status),
             Err(_) => true,
         };
+
         let mut watches = self.watches.lock();
         let watch = watches.get_mut(key).filter(|watch| watch.next_read.is_some())?;
         watch.next_read = is_usable.then(|| Instant::now() + ROOT_CA_AGE_MAX);
@@ -169,16 +200,17 @@ impl ConfigCache {
             let scope = Scope { field_selector, ..Scope::all(Target::all(&gvr, namespace)) };
             reflector::start(&watch.tasks, self.client.clone(), scope, Arc::new(informer.clone()));
         }
+
         is_usable.then_some(expected)
     }
 
     /// Returns the given ConfigMaps and Secrets from the cache, waiting for their watches to sync. They
     /// must be registered first.
-    pub async fn read(
+    pub(in crate::runtime) async fn read_synced(
         &self,
         namespace: &str,
         wanted: &BTreeSet<(SourceKind, String)>,
-    ) -> Result<ConfigMapsAndSecrets, String> {
+    ) -> Result<ConfigMapsAndSecrets, SyncTimeout> {
         let mut found = ConfigMapsAndSecrets::default();
         for (kind, name) in wanted {
             let key = (*kind, namespace.to_owned(), name.clone());
@@ -186,29 +218,23 @@ impl ConfigCache {
                 found.config_maps.insert(name.clone(), root_ca);
                 continue;
             }
-            let informer = match self.watches.lock().get(&key).map(|watch| &watch.informer) {
-                Some(ObjectInformer::ConfigMap(informer)) => {
-                    ObjectInformer::ConfigMap(informer.clone())
-                }
-                Some(ObjectInformer::Secret(informer)) => ObjectInformer::Secret(informer.clone()),
-                None => continue,
-            };
-            let timeout_error = |kind: &str| {
-                format!("failed to sync {kind} cache: timed out waiting for the condition")
-            };
+
+            let informer = self.watches.lock().get(&key).map(|watch| watch.informer.clone());
+            let Some(informer) = informer else { continue };
             match informer {
                 ObjectInformer::ConfigMap(informer) => {
-                    wait_for_sync(&informer).await.ok_or_else(|| timeout_error("configmap"))?;
+                    wait_for_sync(&informer, "configmap").await?;
                     let object = informer.get(namespace, name);
                     found.config_maps.extend(object.map(|object| (name.clone(), object)));
                 }
                 ObjectInformer::Secret(informer) => {
-                    wait_for_sync(&informer).await.ok_or_else(|| timeout_error("secret"))?;
+                    wait_for_sync(&informer, "secret").await?;
                     let object = informer.get(namespace, name);
                     found.secrets.extend(object.map(|object| (name.clone(), object)));
                 }
             }
         }
+
         Ok(found)
     }
 }
@@ -218,8 +244,8 @@ fn root_ca_config_map(pem: String) -> Arc<core::ConfigMap> {
     Arc::new(core::ConfigMap { data, ..Default::default() })
 }
 
-async fn wait_for_sync(informer: &impl CacheSync) -> Option<()> {
-    tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.ok()
+async fn wait_for_sync(informer: &impl CacheSync, kind: &'static str) -> Result<(), SyncTimeout> {
+    tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.map_err(|_| SyncTimeout { kind })
 }
 
 /// The existing ConfigMaps and Secrets that a pod refers to.
@@ -239,6 +265,7 @@ pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
             names.insert((kind, name.to_owned()));
         }
     };
+
     for unit in &model.units {
         for source in unit.spec.env_from.iter().flatten() {
             source.config_map_ref.iter().for_each(|from| add(SourceKind::ConfigMap, &from.name));
@@ -251,9 +278,11 @@ pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
             key.into_iter().for_each(|from| add(SourceKind::Secret, &from.name));
         }
     }
+
     for secret in model.spec().image_pull_secrets.iter().flatten() {
         add(SourceKind::Secret, &secret.name);
     }
+
     for volume in model.spec().volumes.iter().flatten() {
         if let Some(from) = &volume.config_map {
             add(SourceKind::ConfigMap, &from.name);
@@ -267,6 +296,7 @@ pub fn referenced_objects(model: &PodModel) -> BTreeSet<(SourceKind, String)> {
             source.secret.iter().for_each(|from| add(SourceKind::Secret, &from.name));
         }
     }
+
     names
 }
 

@@ -4,11 +4,13 @@
 //! is easy to check that nothing is missing.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::env::{self, Snapshot};
-use super::expansion::Expansion;
+use super::env::{self, EnvError, Snapshot};
+use super::expansion::{Expansion, TooLarge};
 use super::model::{ContainerKind, PodContainer, PodModel};
+use super::nested_mounts::{MountPointError, create_missing_mount_points};
+use super::security::{NonRootError, ProfileError};
 use super::{etc_files, resources, security};
 use crate::object::pod_support::{self, Effect};
 use crate::reconcile::Object;
@@ -27,6 +29,31 @@ pub const TERMINATION_LOG: &str = "/dev/termination-log";
 /// The sandbox's `oom_score_adj`. As upstream, the OOM killer picks the sandbox after the pod's
 /// containers.
 const SANDBOX_OOM_SCORE: i64 = -998;
+
+/// A container's spec cannot be built. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum SpecError {
+    #[error(transparent)]
+    Environment(#[from] EnvError),
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+    #[error(transparent)]
+    NonRoot(#[from] NonRootError),
+    #[error(transparent)]
+    Profile(#[from] ProfileError),
+    #[error("no command specified")]
+    NoCommand,
+    #[error("cannot find volume {volume:?} to mount into container {container:?}")]
+    UnknownVolume { volume: String, container: String },
+    #[error("missing value for {0:?}")]
+    UndefinedSubPathVariable(String),
+    #[error(transparent)]
+    SubPath(#[from] host::HostError),
+    #[error(transparent)]
+    MountPoint(#[from] MountPointError),
+    #[error("cannot create {}: {source}", path.display())]
+    TerminationFile { path: PathBuf, source: std::io::Error },
+}
 
 /// Returns the path of the first pod field that this node does not support; such a pod is rejected.
 pub fn unsupported(model: &PodModel) -> Option<String> {
@@ -69,10 +96,7 @@ pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> Cont
         .into_iter()
         .flatten()
         .map(|one| (super::sysctls::normalize(&one.name), one.value.clone()));
-    let namespace_for = |host: Option<bool>| match host {
-        Some(true) => Namespace::Host,
-        _ => Namespace::Shared,
-    };
+
     ContainerSpec {
         name: container_name(model, labels::SANDBOX_NAME, attempt),
         image: image.to_owned(),
@@ -82,7 +106,7 @@ pub fn sandbox(host: &Host, model: &PodModel, attempt: u32, image: &str) -> Cont
             false => etc_files::kernel_hostname(model, &host.config.cluster_domain),
         },
         network: if host_network { Namespace::Host } else { Namespace::Own },
-        ipc: namespace_for(spec.host_ipc),
+        ipc: if spec.host_ipc == Some(true) { Namespace::Host } else { Namespace::Shared },
         pid: if spec.host_pid == Some(true) { Namespace::Host } else { Namespace::Own },
         sysctls: sysctls.collect(),
         resources: Resources {
@@ -111,32 +135,35 @@ pub struct ContainerInputs<'a> {
     pub target: Option<&'a str>,
 }
 
-/// Builds the spec of one container. Errors use upstream's messages.
+/// Builds the spec of one container.
 pub(in crate::runtime) fn build_container(
     host: &Host,
     volume_manager: &Manager,
     model: &PodModel,
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
-) -> Result<ContainerSpec, String> {
+) -> Result<ContainerSpec, SpecError> {
     let spec = &unit.spec;
-    let variables = env::environment(model, unit, inputs.snapshot)?;
+    let variables = env::resolve_environment(model, unit, inputs.snapshot)?;
+
     let lookup = |name: &str| variables.get(name).map(String::as_str);
     let mut budget = Expansion::new("the command");
     let command = budget.expand_all(spec.command.as_deref(), lookup)?;
     let args = budget.expand_all(spec.args.as_deref(), lookup)?;
-    let identity = security::identity(model, unit, inputs.image)?;
-    let engine = host.engine_info.read().clone();
-    let seccomp_dir = host.config.data_dir.join("seccomp");
+
+    let identity = security::resolve_identity(model, unit, inputs.image)?;
     if command.is_empty() && args.is_empty() && !inputs.image.has_command {
-        return Err("no command specified".to_owned());
+        return Err(SpecError::NoCommand);
     }
+
     let mut all_labels = base_labels(host, model, unit.name(), inputs.attempt);
     all_labels.insert(labels::SANDBOX_ID.to_owned(), inputs.sandbox.to_owned());
     all_labels.insert(labels::HASH.to_owned(), unit.hash());
     let image_ref = inputs.image.digests.first().unwrap_or(&inputs.image.id).clone();
     all_labels.insert(labels::IMAGE.to_owned(), image_ref);
-    let shared = pid_namespace(model, inputs.sandbox);
+
+    let engine = host.engine_info.read().clone();
+    let seccomp_dir = host.config.data_dir.join("seccomp");
     Ok(ContainerSpec {
         name: container_name(model, unit.name(), inputs.attempt),
         image: inputs.image.id.clone(),
@@ -161,12 +188,12 @@ pub(in crate::runtime) fn build_container(
         },
         pid: match inputs.target {
             Some(id) => Namespace::Of(id.to_owned()),
-            None => shared,
+            None => pid_namespace(model, inputs.sandbox),
         },
         sysctls: BTreeMap::new(),
         mounts: build_container_mounts(host, volume_manager, model, unit, inputs, &variables)?,
         resources: resources::container_cgroup_settings(model, unit, &host.machine),
-        security: security::security_options(model, unit, &engine, &seccomp_dir)?,
+        security: security::resolve_security_options(model, unit, &engine, &seccomp_dir)?,
         stop_signal: spec
             .lifecycle
             .as_ref()
@@ -186,7 +213,7 @@ fn pid_namespace(model: &PodModel, sandbox: &str) -> Namespace {
 }
 
 /// Returns the host path of a container's termination message file.
-pub fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> std::path::PathBuf {
+pub fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
     pod_dir.join("containers").join(container).join(attempt.to_string())
 }
 
@@ -197,17 +224,17 @@ fn build_container_mounts(
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
     variables: &BTreeMap<String, String>,
-) -> Result<Vec<Mount>, String> {
+) -> Result<Vec<Mount>, SpecError> {
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let mut mounts = Vec::new();
     for (position, mount) in unit.spec.volume_mounts.iter().flatten().enumerate() {
         let Some(volume) = inputs.volumes.get(&mount.name) else {
-            return Err(format!(
-                "cannot find volume {:?} to mount into container {:?}",
-                mount.name,
-                unit.name()
-            ));
+            return Err(SpecError::UnknownVolume {
+                volume: mount.name.clone(),
+                container: unit.name().to_owned(),
+            });
         };
+
         let sub = match mount.sub_path_expr.as_deref().filter(|text| !text.is_empty()) {
             Some(text) => expand_sub_path_expr(text, variables)?,
             None => mount.sub_path.clone().unwrap_or_default(),
@@ -217,10 +244,11 @@ fn build_container_mounts(
             false => {
                 let dir = pod_dir.join("volume-subpaths").join(&mount.name).join(unit.name());
                 let target = dir.join(position.to_string());
-                host::sub_path(volume, &sub, &target)?;
+                host::mount_sub_path(volume, &sub, &target)?;
                 target
             }
         };
+
         let read_only = volume_manager.is_read_only(model, &mount.name);
         mounts.push(Mount {
             source: source.display().to_string(),
@@ -233,8 +261,9 @@ fn build_container_mounts(
             },
         });
     }
+
     add_managed_mounts(unit, inputs, &pod_dir, &mut mounts)?;
-    super::nested_mounts::create_missing_mount_points(model, inputs.volumes, &mounts)?;
+    create_missing_mount_points(model, inputs.volumes, &mounts)?;
     Ok(mounts)
 }
 
@@ -273,16 +302,17 @@ fn to_absolute_path(path: &str) -> String {
 fn expand_sub_path_expr(
     text: &str,
     variables: &BTreeMap<String, String>,
-) -> Result<String, String> {
+) -> Result<String, SpecError> {
     let missing = std::cell::Cell::new(false);
     let expanded = Expansion::new("subPathExpr").expand(text, |name| {
         let found = variables.get(name).map(String::as_str);
         missing.set(missing.get() || found.is_none());
         found
     })?;
+
     match missing.get() {
         false => Ok(expanded),
-        true => Err(format!("missing value for {text:?}")),
+        true => Err(SpecError::UndefinedSubPathVariable(text.to_owned())),
     }
 }
 
@@ -292,7 +322,7 @@ fn add_managed_mounts(
     inputs: &ContainerInputs<'_>,
     pod_dir: &Path,
     mounts: &mut Vec<Mount>,
-) -> Result<(), String> {
+) -> Result<(), SpecError> {
     let mut add = |source: &Path, target: &str| {
         if !mounts.iter().any(|mount| mount.target == target) {
             let source = source.display().to_string();
@@ -300,11 +330,13 @@ fn add_managed_mounts(
             mounts.push(Mount { source, target, ..Mount::default() });
         }
     };
+
     add(&pod_dir.join("etc-hosts"), "/etc/hosts");
     add(&pod_dir.join("resolv.conf"), "/etc/resolv.conf");
+
     let message_file = termination_file(pod_dir, unit.name(), inputs.attempt);
     create_termination_file(&message_file)
-        .map_err(|error| format!("cannot create {}: {error}", message_file.display()))?;
+        .map_err(|source| SpecError::TerminationFile { path: message_file.clone(), source })?;
     let path = unit.spec.termination_message_path.as_deref().filter(|path| !path.is_empty());
     add(&message_file, path.unwrap_or(TERMINATION_LOG));
     Ok(())

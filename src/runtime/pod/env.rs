@@ -9,11 +9,34 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::expansion::{self, Expansion};
+use super::expansion::{self, Expansion, TooLarge};
 use super::model::{PodContainer, PodModel};
 use super::resources;
 use crate::object::quantity::Quantity;
 use crate::reconcile::Object;
+
+pub use crate::runtime::compat::{environment, pod_field, resource_field};
+
+/// A variable or a downward API field cannot be resolved. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum EnvError {
+    #[error("configmap {0:?} not found")]
+    ConfigMapNotFound(String),
+    #[error("secret {0:?} not found")]
+    SecretNotFound(String),
+    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    KeyNotFound { kind: &'static str, namespace: String, name: String, key: String },
+    #[error("container {0} not found")]
+    ContainerNotFound(String),
+    #[error("the valueFrom source of an environment variable is not supported by this node")]
+    UnsupportedSource,
+    #[error("unsupported fieldPath: {0}")]
+    UnsupportedFieldPath(String),
+    #[error("unsupported container resource : {0}")]
+    UnsupportedResource(String),
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+}
 
 /// The node values that the downward API exposes.
 #[derive(Clone, Debug, Default)]
@@ -41,12 +64,12 @@ pub struct Snapshot {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Returns a container's environment variables, sorted by name. Errors use upstream's messages.
-pub fn environment(
+/// Returns a container's environment variables, sorted by name.
+pub(in crate::runtime) fn resolve_environment(
     model: &PodModel,
     unit: &PodContainer,
     snapshot: &Snapshot,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, EnvError> {
     let mut budget = Expansion::new("the environment");
     let services = service_variables(model, snapshot, &mut budget)?;
 
@@ -78,22 +101,19 @@ pub fn environment(
     Ok(variables)
 }
 
-fn not_found_message(kind: &str, name: &str) -> String {
-    format!("{kind} {name:?} not found")
-}
-
 fn add_env_from_source(
     source: &core::EnvFromSource,
     snapshot: &Snapshot,
     variables: &mut BTreeMap<String, String>,
     budget: &mut Expansion,
-) -> Result<(), String> {
+) -> Result<(), EnvError> {
     let prefix = source.prefix.as_deref().unwrap_or("");
+
     if let Some(reference) = &source.config_map_ref {
         let Some(map) = snapshot.config_maps.get(&reference.name) else {
             return match reference.optional {
                 Some(true) => Ok(()),
-                _ => Err(not_found_message("configmap", &reference.name)),
+                _ => Err(EnvError::ConfigMapNotFound(reference.name.clone())),
             };
         };
         for (key, value) in map.data.iter().flatten() {
@@ -101,11 +121,12 @@ fn add_env_from_source(
             variables.insert(format!("{prefix}{key}"), value.clone());
         }
     }
+
     if let Some(reference) = &source.secret_ref {
         let Some(secret) = snapshot.secrets.get(&reference.name) else {
             return match reference.optional {
                 Some(true) => Ok(()),
-                _ => Err(not_found_message("secret", &reference.name)),
+                _ => Err(EnvError::SecretNotFound(reference.name.clone())),
             };
         };
         for (key, value) in secret.data.iter().flatten() {
@@ -114,6 +135,7 @@ fn add_env_from_source(
             variables.insert(format!("{prefix}{key}"), value);
         }
     }
+
     Ok(())
 }
 
@@ -123,58 +145,84 @@ fn resolve_value_from(
     unit: &PodContainer,
     from: &core::EnvVarSource,
     snapshot: &Snapshot,
-) -> Result<Option<String>, String> {
-    let namespace = model.pod.namespace();
+) -> Result<Option<String>, EnvError> {
     if let Some(field) = &from.field_ref {
-        return pod_field(model, &field.field_path, snapshot).map(Some);
+        return resolve_pod_field(model, &field.field_path, snapshot).map(Some);
     }
     if let Some(field) = &from.resource_field_ref {
-        return resource_field(model, unit, field, &snapshot.node).map(Some);
+        return resolve_resource_field(model, unit, field, &snapshot.node).map(Some);
     }
-    if let Some(reference) = &from.config_map_key_ref {
-        let optional = reference.optional == Some(true);
-        let (name, key) = (&reference.name, &reference.key);
-        let Some(map) = snapshot.config_maps.get(name) else {
-            return if optional { Ok(None) } else { Err(not_found_message("configmap", name)) };
-        };
-        let value = map.data.as_ref().and_then(|data| data.get(key)).cloned();
-        return match value {
-            None if !optional => {
-                Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}"))
-            }
-            value => Ok(value),
-        };
+
+    let namespace = model.pod.namespace();
+    let (value, optional) = if let Some(selector) = &from.config_map_key_ref {
+        (config_map_value(selector, namespace, snapshot), selector.optional)
+    } else if let Some(selector) = &from.secret_key_ref {
+        (secret_value(selector, namespace, snapshot), selector.optional)
+    } else {
+        return Err(EnvError::UnsupportedSource);
+    };
+
+    match value {
+        Err(_) if optional == Some(true) => Ok(None),
+        value => value.map(Some),
     }
-    if let Some(reference) = &from.secret_key_ref {
-        let optional = reference.optional == Some(true);
-        let (name, key) = (&reference.name, &reference.key);
-        let Some(secret) = snapshot.secrets.get(name) else {
-            return if optional { Ok(None) } else { Err(not_found_message("secret", name)) };
-        };
-        let value = secret.data.as_ref().and_then(|data| data.get(key));
-        return match value.map(|value| String::from_utf8_lossy(&value.0).into_owned()) {
-            None if !optional => {
-                Err(format!("couldn't find key {key} in Secret {namespace}/{name}"))
-            }
-            value => Ok(value),
-        };
+}
+
+fn config_map_value(
+    selector: &core::ConfigMapKeySelector,
+    namespace: &str,
+    snapshot: &Snapshot,
+) -> Result<String, EnvError> {
+    let core::ConfigMapKeySelector { name, key, .. } = selector;
+    let map =
+        snapshot.config_maps.get(name).ok_or_else(|| EnvError::ConfigMapNotFound(name.clone()))?;
+
+    let value = map.data.as_ref().and_then(|data| data.get(key));
+    value.cloned().ok_or_else(|| key_not_found("ConfigMap", namespace, name, key))
+}
+
+fn secret_value(
+    selector: &core::SecretKeySelector,
+    namespace: &str,
+    snapshot: &Snapshot,
+) -> Result<String, EnvError> {
+    let core::SecretKeySelector { name, key, .. } = selector;
+    let secret =
+        snapshot.secrets.get(name).ok_or_else(|| EnvError::SecretNotFound(name.clone()))?;
+
+    let value = secret.data.as_ref().and_then(|data| data.get(key));
+    let value = value.ok_or_else(|| key_not_found("Secret", namespace, name, key))?;
+    Ok(String::from_utf8_lossy(&value.0).into_owned())
+}
+
+fn key_not_found(kind: &'static str, namespace: &str, name: &str, key: &str) -> EnvError {
+    EnvError::KeyNotFound {
+        kind,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        key: key.to_owned(),
     }
-    Err("the valueFrom source of an environment variable is not supported by this node".to_owned())
+}
+
+/// Returns the key in a path of the form `map['key']`.
+fn subscript<'a>(path: &'a str, map: &str) -> Option<&'a str> {
+    path.strip_prefix(map)?.strip_prefix("['")?.strip_suffix("']")
 }
 
 /// Resolves a downward API `fieldRef`.
-pub fn pod_field(model: &PodModel, path: &str, snapshot: &Snapshot) -> Result<String, String> {
+pub(in crate::runtime) fn resolve_pod_field(
+    model: &PodModel,
+    path: &str,
+    snapshot: &Snapshot,
+) -> Result<String, EnvError> {
     let pod = &model.pod;
-    let map_key = |list: &str| {
-        let inner = path.strip_prefix(list)?.strip_prefix("['")?.strip_suffix("']")?;
-        Some(inner.to_owned())
-    };
-    if let Some(key) = map_key("metadata.labels") {
-        return Ok(pod.label(&key).unwrap_or("").to_owned());
+    if let Some(key) = subscript(path, "metadata.labels") {
+        return Ok(pod.label(key).unwrap_or("").to_owned());
     }
-    if let Some(key) = map_key("metadata.annotations") {
-        return Ok(pod.annotation(&key).unwrap_or("").to_owned());
+    if let Some(key) = subscript(path, "metadata.annotations") {
+        return Ok(pod.annotation(key).unwrap_or("").to_owned());
     }
+
     let own: Vec<String> = match model.host_network() {
         true => vec![snapshot.node.ip.clone()],
         false => snapshot.addresses.iter().map(ToString::to_string).collect(),
@@ -190,7 +238,7 @@ pub fn pod_field(model: &PodModel, path: &str, snapshot: &Snapshot) -> Result<St
         "status.hostIP" | "status.hostIPs" => snapshot.node.ip.clone(),
         "status.podIP" => own.first().cloned().unwrap_or_default(),
         "status.podIPs" => own.join(","),
-        other => return Err(format!("unsupported fieldPath: {other}")),
+        other => return Err(EnvError::UnsupportedFieldPath(other.to_owned())),
     })
 }
 
@@ -219,19 +267,22 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 
 /// Resolves a `resourceFieldRef`. An unset limit defaults to the pod-level limit, or else to the node's
 /// allocatable amount.
-pub fn resource_field(
+pub(in crate::runtime) fn resolve_resource_field(
     model: &PodModel,
     unit: &PodContainer,
     field: &core::ResourceFieldSelector,
     node: &DownwardNodeInfo,
-) -> Result<String, String> {
+) -> Result<String, EnvError> {
     let unit = match field.container_name.as_deref().filter(|name| !name.is_empty()) {
-        Some(name) => model.unit(name).ok_or_else(|| format!("container {name} not found"))?,
+        Some(name) => {
+            model.unit(name).ok_or_else(|| EnvError::ContainerNotFound(name.to_owned()))?
+        }
         None => unit,
     };
     let Some((list, name)) = field.resource.split_once('.') else {
-        return Err(format!("unsupported container resource : {}", field.resource));
+        return Err(EnvError::UnsupportedResource(field.resource.clone()));
     };
+
     let resources = unit.spec.resources.as_ref();
     let found = match list {
         "limits" => resources::quantity(resources.and_then(|all| all.limits.as_ref()), name)
@@ -239,9 +290,10 @@ pub fn resource_field(
             .or_else(|| resources::quantity(model.spec().resources.as_ref()?.limits.as_ref(), name))
             .or_else(|| node.allocatable.get(name).copied()),
         "requests" => resources::quantity(resources.and_then(|all| all.requests.as_ref()), name),
-        _ => return Err(format!("unsupported container resource : {}", field.resource)),
+        _ => return Err(EnvError::UnsupportedResource(field.resource.clone())),
     };
     let value = found.unwrap_or(Quantity::ZERO);
+
     let divisor = field.divisor.as_ref().and_then(|text| Quantity::parse(&text.0).ok());
     let divisor = divisor.filter(|divisor| !divisor.is_zero());
     Ok(match name {
@@ -272,13 +324,14 @@ fn service_variables(
     model: &PodModel,
     snapshot: &Snapshot,
     budget: &mut Expansion,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, TooLarge> {
     let mut variables = BTreeMap::new();
     let links = model.spec().enable_service_links.unwrap_or(true);
     let namespace = model.pod.namespace();
     let is_master = |service: &core::Service| {
         service.namespace() == "default" && service.name() == "kubernetes"
     };
+
     // The `kubernetes` Service comes last, so it overrides a Service of the same name.
     let own = snapshot
         .services
@@ -322,19 +375,23 @@ fn add_service_variables(
     let mut set = |suffix: String, value: String| {
         variables.insert(format!("{name}_{suffix}"), value);
     };
+
     set("SERVICE_HOST".to_owned(), address.to_owned());
     if let Some(first) = ports.first() {
         set("SERVICE_PORT".to_owned(), first.port.to_string());
     }
+
     for (position, port) in ports.iter().enumerate() {
         if let Some(label) = port.name.as_deref().filter(|label| !label.is_empty()) {
             set(format!("SERVICE_PORT_{}", variable_name(label)), port.port.to_string());
         }
+
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let url = format!("{}://{host}:{}", protocol.to_lowercase(), port.port);
         if position == 0 {
             set("PORT".to_owned(), url.clone());
         }
+
         let prefix = format!("PORT_{}_{}", port.port, protocol.to_uppercase());
         set(prefix.clone(), url);
         set(format!("{prefix}_PROTO"), protocol.to_lowercase());

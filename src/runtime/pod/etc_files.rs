@@ -23,6 +23,7 @@ pub fn hostname(model: &PodModel, cluster_domain: &str) -> (String, String) {
     if let Some(name) = &spec.hostname_override {
         return (truncate_hostname(name), String::new());
     }
+
     let own = spec.hostname.as_deref().filter(|name| !name.is_empty());
     let name = truncate_hostname(own.unwrap_or(model.pod.name()));
     let domain = match spec.subdomain.as_deref().filter(|name| !name.is_empty()) {
@@ -66,6 +67,7 @@ pub fn hosts(model: &PodModel, cluster_domain: &str, addresses: &[IpAddr], host:
             }
         }
     }
+
     if let Some(aliases) = model.spec().host_aliases.as_ref().filter(|list| !list.is_empty()) {
         text.push_str("\n# Entries added by HostAliases.\n");
         for alias in aliases {
@@ -120,6 +122,7 @@ impl Resolver {
     fn merge_dns_config(&mut self, config: &core::PodDNSConfig) {
         self.servers.extend(config.nameservers.iter().flatten().cloned());
         self.searches.extend(config.searches.iter().flatten().cloned());
+
         for option in config.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or("");
             let is_same = |known: &String| known.split(':').next() == Some(name);
@@ -139,6 +142,7 @@ impl Resolver {
         dedup(&mut self.searches);
         self.servers.truncate(SERVERS_MAX);
         self.searches.truncate(SEARCHES_MAX);
+
         let mut text = String::new();
         if !self.searches.is_empty() {
             text.push_str(&format!("search {}\n", self.searches.join(" ")));
@@ -172,11 +176,12 @@ pub fn resolv_conf(
         "ClusterFirst" => !model.host_network(),
         _ => false,
     };
+
     let mut resolver = match policy {
         "None" => Resolver::default(),
         _ => Resolver::parse(host),
     };
-    if let (true, Some(server)) = (uses_cluster_dns, cluster_dns) {
+    if uses_cluster_dns && let Some(server) = cluster_dns {
         resolver.servers = vec![server.to_string()];
         let namespace = model.pod.namespace();
         let mut searches = vec![
@@ -188,6 +193,7 @@ pub fn resolv_conf(
         resolver.searches = searches;
         resolver.options = vec!["ndots:5".to_owned()];
     }
+
     if let Some(config) = &spec.dns_config {
         resolver.merge_dns_config(config);
     }

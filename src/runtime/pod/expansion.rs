@@ -1,7 +1,7 @@
 //! Expands `$(NAME)` references within a budget. Each variable can double the one before it, so a
 //! kilobyte of them would otherwise need more memory than any node has.
 
-use crate::stdx::budget::{Charge, MIB, Resource};
+use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// Twice what Linux passes to a program, as arguments and environment together, with its default stack.
 const BYTES_MAX: usize = 4 * MIB;
@@ -41,6 +41,14 @@ pub(super) fn parts(text: &str) -> impl Iterator<Item = Part<'_>> {
     })
 }
 
+/// The strings for one program exceed their budget.
+#[derive(Debug, thiserror::Error)]
+#[error("{subject} is too large: {source}")]
+pub(in crate::runtime) struct TooLarge {
+    subject: &'static str,
+    source: Exceeded,
+}
+
 /// The budget for the strings that are passed to one program.
 pub(in crate::runtime) struct Expansion {
     subject: &'static str,
@@ -54,9 +62,9 @@ impl Expansion {
     }
 
     /// Charges for a string of this length.
-    pub(super) fn add_string(&mut self, length: usize) -> Result<(), String> {
+    pub(super) fn add_string(&mut self, length: usize) -> Result<(), TooLarge> {
         let added = self.charge.add(STRING_BYTES + length);
-        added.map_err(|exceeded| format!("{} is too large: {exceeded}", self.subject))
+        added.map_err(|source| TooLarge { subject: self.subject, source })
     }
 
     /// Replaces `$(NAME)` with its value and `$$` with `$`. Undefined references are left unchanged.
@@ -64,7 +72,7 @@ impl Expansion {
         &mut self,
         text: &str,
         lookup: impl Fn(&str) -> Option<&'v str>,
-    ) -> Result<String, String> {
+    ) -> Result<String, TooLarge> {
         let mut expanded = String::new();
         for part in parts(text) {
             let piece = part.name.and_then(&lookup).unwrap_or(part.text);
@@ -80,7 +88,7 @@ impl Expansion {
         &mut self,
         words: Option<&[String]>,
         lookup: impl Fn(&str) -> Option<&'v str>,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, TooLarge> {
         words.into_iter().flatten().map(|word| self.expand(word, &lookup)).collect()
     }
 }
@@ -99,7 +107,7 @@ mod tests {
             (") $($$", ") $($"),
         ] {
             let expanded = Expansion::new("it").expand(text, |name| (name == "A").then_some("1"));
-            assert_eq!(expanded.as_deref(), Ok(expected), "{text}");
+            assert_eq!(expanded.unwrap(), expected, "{text}");
         }
     }
 
@@ -110,6 +118,6 @@ mod tests {
 
         let expanded =
             Expansion::new("the command").expand_all(Some(&words), |_| Some(value.as_str()));
-        assert!(expanded.unwrap_err().starts_with("the command is too large"));
+        assert!(expanded.unwrap_err().to_string().starts_with("the command is too large"));
     }
 }

@@ -91,6 +91,7 @@ impl PodModel {
                 let kind = if is_sidecar { ContainerKind::Sidecar } else { ContainerKind::Init };
                 units.push(PodContainer { kind, spec: container.clone(), target: None });
             }
+
             let regular = |container: &core::Container| {
                 let mut spec = container.clone();
                 if pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
@@ -99,6 +100,7 @@ impl PodModel {
                 PodContainer { kind: ContainerKind::Regular, spec, target: None }
             };
             units.extend(spec.containers.iter().map(regular));
+
             units.extend(
                 spec.ephemeral_containers.iter().flatten().filter_map(from_ephemeral_container),
             );
@@ -119,17 +121,7 @@ impl PodModel {
     pub fn host_ports(&self) -> Vec<PortMapping> {
         let units = self.units.iter().filter(|unit| unit.kind != ContainerKind::Init);
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
-        let mapping = |port: &core::ContainerPort| {
-            let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
-            let host_ip = port.host_ip.as_deref().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
-            Some(PortMapping {
-                host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
-                protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
-                host_port: number(port.host_port?)?,
-                pod_port: number(port.container_port)?,
-            })
-        };
-        ports.filter_map(mapping).collect()
+        ports.filter_map(port_mapping).collect()
     }
 
     /// Returns "name_namespace(uid)", the pod's name in upstream's messages.
@@ -172,6 +164,7 @@ impl PodModel {
             ContainerKind::Sidecar => return true,
             ContainerKind::Init | ContainerKind::Regular => {}
         }
+
         let policy = match &unit.spec.restart_policy {
             Some(own) => {
                 for rule in unit.spec.restart_policy_rules.iter().flatten() {
@@ -183,6 +176,7 @@ impl PodModel {
             }
             None => self.restart_policy(),
         };
+
         match policy {
             "Never" => false,
             "OnFailure" => code != 0,
@@ -226,6 +220,19 @@ impl PodModel {
         let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
         matches!(phase, Some("Succeeded" | "Failed"))
     }
+}
+
+/// Returns `None` for a port that is not published on the host.
+fn port_mapping(port: &core::ContainerPort) -> Option<PortMapping> {
+    let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
+    let host_ip = port.host_ip.as_deref().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
+
+    Some(PortMapping {
+        host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
+        protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
+        host_port: number(port.host_port?)?,
+        pod_port: number(port.container_port)?,
+    })
 }
 
 fn restart_rule_matches(rule: &core::ContainerRestartRule, code: i32) -> bool {

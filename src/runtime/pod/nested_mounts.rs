@@ -12,12 +12,20 @@ use super::model::PodModel;
 use crate::runtime::engine::Mount;
 use crate::runtime::volumes::Volumes;
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot create mount point {target:?} in the volume at {outer:?}: {source}")]
+pub(in crate::runtime) struct MountPointError {
+    target: PathBuf,
+    outer: PathBuf,
+    source: std::io::Error,
+}
+
 /// Creates the missing mount points for the mounts of one container.
 pub(super) fn create_missing_mount_points(
     model: &PodModel,
     volumes: &Volumes,
     mounts: &[Mount],
-) -> Result<(), String> {
+) -> Result<(), MountPointError> {
     let read_only = model.spec().volumes.iter().flatten().filter(|volume| {
         volume.config_map.is_some()
             || volume.secret.is_some()
@@ -26,21 +34,25 @@ pub(super) fn create_missing_mount_points(
     });
     let read_only: BTreeSet<&Path> =
         read_only.filter_map(|volume| volumes.get(&volume.name)).map(PathBuf::as_path).collect();
+
     let sources: BTreeMap<PathBuf, &Path> = mounts
         .iter()
         .map(|mount| (normalize_mount_target(&mount.target), Path::new(&mount.source)))
         .collect();
+
+    // Only the nearest enclosing mount matters, because it hides those further out.
     for (target, source) in &sources {
         let nearest = target.ancestors().skip(1).find_map(|path| sources.get_key_value(path));
         if let Some((outer, directory)) = nearest
             && read_only.contains(*directory)
             && let Ok(inside) = target.strip_prefix(outer)
         {
-            create_mount_point(&directory.join(inside), source.is_dir()).map_err(|error| {
-                format!("cannot create mount point {target:?} in the volume at {outer:?}: {error}")
+            create_mount_point(&directory.join(inside), source.is_dir()).map_err(|source| {
+                MountPointError { target: target.clone(), outer: outer.clone(), source }
             })?;
         }
     }
+
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 
 use super::model::PodModel;
 use crate::client::Target;
-use crate::object::meta;
+use crate::object::{Status, meta};
 use crate::reconcile::Object;
 use crate::runtime::cgroups::{CgroupLimits, PIDS_MAX};
 use crate::runtime::engine::{Container, ContainerOptions, Device, EngineError};
@@ -22,9 +22,30 @@ const RUNTIME_LABEL: &str = "io.clusterd.runtime";
 /// The open files limit (`RLIMIT_NOFILE`) of containers, as in k3s. Docker's default can be a billion,
 /// and some programs allocate memory or loop for each possible descriptor.
 static OPEN_FILES_LIMIT: LazyLock<Option<i64>> = LazyLock::new(|| {
-    let kernel_max = std::fs::read_to_string("/proc/sys/fs/nr_open").ok()?;
+    const PATH: &str = "/proc/sys/fs/nr_open";
+    let kernel_max = std::fs::read_to_string(PATH)
+        .inspect_err(|error| tracing::debug!(%error, "failed to read {PATH}"))
+        .ok()?;
     Some(kernel_max.trim().parse::<i64>().ok()?.min(1 << 20))
 });
+
+/// The runtime or the cgroup of a new sandbox cannot be determined.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum PlacementError {
+    #[error("cannot get RuntimeClass {class:?}: {status}")]
+    RuntimeClass { class: String, status: Box<Status> },
+    #[error(
+        "no runtime for {handler:?} is configured: RuntimeClass {class:?} needs it under \"runtimes\" \
+         in Docker's daemon.json on node {node}, which has {}",
+        configured.join(", ")
+    )]
+    UnknownHandler { handler: String, class: String, node: String, configured: Vec<String> },
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The engine failed while the pod's cgroup was being created.
+    #[error(transparent)]
+    Cgroup(anyhow::Error),
+}
 
 /// The cgroup parent and OCI runtime of a pod's containers. Empty values select Docker's defaults.
 #[derive(Clone, Debug, Default)]
@@ -39,22 +60,22 @@ impl Placement {
         kubelet: &Kubelet,
         model: &PodModel,
         limits: &CgroupLimits,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PlacementError> {
         let runtime = match model.spec().runtime_class_name.as_deref() {
             None | Some("") => String::new(),
             Some(class) => resolve_runtime_class(kubelet, class).await?,
         };
+
         let parent = match kubelet.cgroups.apply_pod(kubelet, &model.pod, limits).await {
             Ok(parent) => parent,
             // Fail pod setup on a container engine error, instead of running the pod without its cgroup.
-            Err(error) if error.is::<EngineError>() => {
-                return Err(error.to_string());
-            }
+            Err(error) if error.is::<EngineError>() => return Err(PlacementError::Cgroup(error)),
             Err(error) => {
                 kubelet.cgroups.warn_once(&error);
                 None
             }
         };
+
         Ok(Self { cgroup_parent: parent.unwrap_or_default(), runtime })
     }
 
@@ -116,18 +137,23 @@ impl Placement {
 }
 
 /// Returns the handler of a RuntimeClass, if Docker has a runtime of that name.
-async fn resolve_runtime_class(host: &Host, class: &str) -> Result<String, String> {
+async fn resolve_runtime_class(host: &Host, class: &str) -> Result<String, PlacementError> {
     let found = host.client.get(&Target::object(&RuntimeClass::gvr(), "", class)).await;
-    let found = found.map_err(|status| format!("cannot get RuntimeClass {class:?}: {status}"))?;
+    let found = found.map_err(|status| PlacementError::RuntimeClass {
+        class: class.to_owned(),
+        status: Box::new(status),
+    })?;
     let handler = meta::text(&found, &["handler"]);
-    let runtimes = host.engine.features().await.map_err(|error| error.to_string())?.runtimes;
+
+    let runtimes = host.engine.features().await?.runtimes;
     if runtimes.iter().any(|runtime| runtime == handler) {
         return Ok(handler.to_owned());
     }
-    Err(format!(
-        "no runtime for {handler:?} is configured: RuntimeClass {class:?} needs it under \"runtimes\" \
-         in Docker's daemon.json on node {}, which has {}",
-        host.config.name,
-        runtimes.join(", ")
-    ))
+
+    Err(PlacementError::UnknownHandler {
+        handler: handler.to_owned(),
+        class: class.to_owned(),
+        node: host.config.name.clone(),
+        configured: runtimes,
+    })
 }

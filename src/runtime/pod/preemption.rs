@@ -14,6 +14,32 @@ fn priority(pod: &core::Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
 }
 
+/// A pod that may be preempted.
+struct Candidate {
+    pod: Arc<core::Pod>,
+    requests: Amounts,
+}
+
+impl Candidate {
+    fn request(&self, resource: &str) -> i64 {
+        self.requests.get(resource).copied().unwrap_or(0)
+    }
+
+    /// The candidate with the lowest rank is the last to be spared.
+    fn rank(&self) -> (usize, i64, i64) {
+        let class =
+            ["BestEffort", "Burstable"].iter().position(|name| *name == qos_class(&self.pod));
+        (class.unwrap_or(usize::MAX), self.request("memory"), self.request("cpu"))
+    }
+}
+
+fn frees_enough(victims: &[Candidate], shortages: &[Shortage]) -> bool {
+    shortages.iter().all(|shortage| {
+        let freed = victims.iter().map(|victim| victim.request(&shortage.resource));
+        freed.fold(0, i64::saturating_add) >= shortage.missing()
+    })
+}
+
 /// Whether a pod may preempt others: a static pod, or one with a system-critical priority.
 pub(in crate::runtime) fn is_critical(pod: &core::Pod) -> bool {
     is_static(pod) || priority(pod) >= SYSTEM_CRITICAL_PRIORITY
@@ -28,29 +54,24 @@ pub(in crate::runtime) fn select_victims(
     shortages: &[Shortage],
 ) -> Option<Vec<Arc<core::Pod>>> {
     candidates.retain(|other| !is_critical(other) || priority(other) < priority(pod));
-    let mut victims: Vec<_> =
-        candidates.into_iter().map(|other| (requests_with_count(&other), other)).collect();
-    let amount = |requests: &Amounts, name: &str| requests.get(name).copied().unwrap_or(0);
-    victims.sort_stable_by_key(|(requests, other)| {
-        let class = ["BestEffort", "Burstable"].iter().position(|name| *name == qos_class(other));
-        (class.unwrap_or(usize::MAX), amount(requests, "memory"), amount(requests, "cpu"))
-    });
-    let is_enough = |victims: &[(Amounts, Arc<core::Pod>)]| {
-        shortages.iter().all(|shortage| {
-            let freed = victims.iter().map(|(requests, _)| amount(requests, &shortage.resource));
-            freed.fold(0, i64::saturating_add) >= shortage.missing()
-        })
-    };
-    if !is_enough(&victims) {
+    let mut victims: Vec<_> = candidates
+        .into_iter()
+        .map(|pod| Candidate { requests: requests_with_count(&pod), pod })
+        .collect();
+    victims.sort_stable_by_key(Candidate::rank);
+    if !frees_enough(&victims, shortages) {
         return None;
     }
+
+    // Start with all candidates as victims, and spare each one without which the others suffice.
     for position in (0..victims.len()).rev() {
         let spared = victims.remove(position);
-        if !is_enough(&victims) {
+        if !frees_enough(&victims, shortages) {
             victims.insert(position, spared);
         }
     }
-    Some(victims.into_iter().map(|(_, victim)| victim).collect())
+
+    Some(victims.into_iter().map(|victim| victim.pod).collect())
 }
 
 #[cfg(test)]

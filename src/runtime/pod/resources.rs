@@ -61,19 +61,23 @@ pub(in crate::runtime) fn qos_class(pod: &core::Pod) -> &'static str {
         Some(_) => return "Burstable",
         None => {}
     }
+
     let Some(spec) = &pod.spec else { return "BestEffort" };
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     let owners = match spec.resources.as_ref().filter(|all| **all != Default::default()) {
         Some(pod_level) => vec![Some(pod_level)],
         None => containers.map(|container| container.resources.as_ref()).collect(),
     };
-    let (mut any, mut all) = (false, true);
+
+    let mut any = false;
+    let mut all = true;
     for (resources, name) in owners.into_iter().flat_map(|one| [(one, "cpu"), (one, "memory")]) {
         let request = request(resources, name).filter(|request| *request > 0);
         let limit = limit(resources, name);
         any |= limit.is_some() || request.is_some();
         all &= limit.is_some() && (request.is_none() || request == limit);
     }
+
     match (any, all) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",
@@ -103,8 +107,10 @@ impl ContainerResources {
     /// Computes a container's effective resources. As upstream, a missing limit defaults to the pod-level
     /// limit, and the CPU request to the CPU limit.
     pub(in crate::runtime) fn new(model: &PodModel, unit: &PodContainer) -> Self {
-        let (own, pod_level) = (unit.spec.resources.as_ref(), model.spec().resources.as_ref());
+        let own = unit.spec.resources.as_ref();
+        let pod_level = model.spec().resources.as_ref();
         let limit = |name| limit(own, name).or_else(|| limit(pod_level, name)).unwrap_or(0);
+
         Self {
             cpu_request: request(own, "cpu").unwrap_or_else(|| limit("cpu")),
             cpu_limit: limit("cpu"),
@@ -157,6 +163,7 @@ fn memory_request_for_oom_score(model: &PodModel, unit: &PodContainer) -> i128 {
     let assigned: i128 = counted().filter(|unit| unit.kind != ContainerKind::Init).map(own).sum();
     let pod_level = i128::from(request(model.spec().resources.as_ref(), "memory").unwrap_or(0));
     let share = (pod_level - assigned).max(0) / counted().count().max(1) as i128;
+
     let floor = match unit.kind {
         ContainerKind::Sidecar => model.of(ContainerKind::Regular).map(own).min().unwrap_or(0),
         _ => 0,

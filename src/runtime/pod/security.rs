@@ -10,6 +10,50 @@ use crate::object::annotations::USER_PREFIX;
 use crate::reconcile::Object;
 use crate::runtime::engine::{EngineInfo, Image, Security};
 
+pub use crate::runtime::compat::{identity, security_options};
+
+/// A container would violate `runAsNonRoot`. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+#[error("{violation} (pod: \"{pod}\", container: {container})")]
+pub(in crate::runtime) struct NonRootError {
+    violation: NonRootViolation,
+    pod: String,
+    container: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum NonRootViolation {
+    #[error("container's runAsUser breaks non-root policy")]
+    RunAsUser,
+    #[error("container has runAsNonRoot and image will run as root")]
+    ImageUser,
+    #[error(
+        "container has runAsNonRoot and image has non-numeric user ({0}), cannot verify user is \
+         non-root"
+    )]
+    NonNumericUser(String),
+}
+
+/// A seccomp or AppArmor profile cannot be enforced.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum ProfileError {
+    #[error("seccompProfile: the container engine does not support seccomp")]
+    SeccompUnsupported,
+    #[error("seccompProfile: {0:?} must be a relative path within the node's seccomp directory")]
+    SeccompPath(String),
+    #[error("cannot load seccomp profile {name:?}: {source}")]
+    SeccompUnreadable { name: String, source: std::io::Error },
+    #[error("unknown seccomp profile type {0:?}")]
+    UnknownSeccompType(String),
+    #[error("Cannot enforce AppArmor: AppArmor is not enabled on the host")]
+    AppArmorDisabled,
+    #[error(
+        "appArmorProfile: {0:?} is equivalent to unconfined: use a profile that is loaded on the \
+         node, or set type Unconfined"
+    )]
+    AppArmorUnconfined(String),
+}
+
 /// The user and groups that a container runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
@@ -45,15 +89,24 @@ impl<'a> EffectiveSecurityContext<'a> {
 }
 
 /// Returns the container's user and groups. Fails if they violate `runAsNonRoot`.
-pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<Identity, String> {
+pub(in crate::runtime) fn resolve_identity(
+    model: &PodModel,
+    unit: &PodContainer,
+    image: &Image,
+) -> Result<Identity, NonRootError> {
     let effective = EffectiveSecurityContext::new(model, unit);
+
     // The annotation has exactly the power of a USER line in the image.
     let annotated = model.pod.annotation(&format!("{USER_PREFIX}{}", unit.name()));
     let annotated = annotated.filter(|user| !user.is_empty());
     let default_user = annotated.unwrap_or(&image.user);
+
     if effective.requires_non_root() {
-        verify_non_root(model, unit, effective.run_as_uid(), default_user)?;
+        verify_non_root(effective.run_as_uid(), default_user).map_err(|violation| {
+            NonRootError { violation, pod: model.long_name(), container: unit.name().to_owned() }
+        })?;
     }
+
     let user = match (effective.run_as_uid(), effective.run_as_gid()) {
         (Some(user), Some(group)) => format!("{user}:{group}"),
         (Some(user), None) => user.to_string(),
@@ -63,65 +116,52 @@ pub fn identity(model: &PodModel, unit: &PodContainer, image: &Image) -> Result<
         }
         (None, None) => annotated.unwrap_or_default().to_owned(),
     };
+
     let mut groups = Vec::new();
     if let Some(pod) = effective.pod {
         let all = pod.fs_group.iter().chain(pod.supplemental_groups.iter().flatten());
         groups.extend(all.map(ToString::to_string));
     }
+
     Ok(Identity { user, groups })
 }
 
-fn verify_non_root(
-    model: &PodModel,
-    unit: &PodContainer,
-    user: Option<i64>,
-    image: &str,
-) -> Result<(), String> {
-    let location = format!("(pod: \"{}\", container: {})", model.long_name(), unit.name());
-    match user {
-        Some(0) => {
-            return Err(format!("container's runAsUser breaks non-root policy {location}"));
-        }
+fn verify_non_root(run_as_user: Option<i64>, image_user: &str) -> Result<(), NonRootViolation> {
+    match run_as_user {
+        Some(0) => return Err(NonRootViolation::RunAsUser),
         Some(_) => return Ok(()),
         None => {}
     }
-    let name = image.split(':').next().unwrap_or("");
+
+    let name = image_user.split(':').next().unwrap_or("");
     match name.parse::<i64>() {
-        _ if name.is_empty() => {
-            Err(format!("container has runAsNonRoot and image will run as root {location}"))
-        }
-        Ok(0) => Err(format!("container has runAsNonRoot and image will run as root {location}")),
+        _ if name.is_empty() => Err(NonRootViolation::ImageUser),
+        Ok(0) => Err(NonRootViolation::ImageUser),
         Ok(_) => Ok(()),
-        Err(_) => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify \
-             user is non-root {location}"
-        )),
+        Err(_) => Err(NonRootViolation::NonNumericUser(name.to_owned())),
     }
 }
 
 /// Returns the container's capabilities and its seccomp, AppArmor and SELinux settings.
-pub fn security_options(
+pub(in crate::runtime) fn resolve_security_options(
     model: &PodModel,
     unit: &PodContainer,
     engine: &EngineInfo,
     seccomp_dir: &std::path::Path,
-) -> Result<Security, String> {
+) -> Result<Security, ProfileError> {
     let effective = EffectiveSecurityContext::new(model, unit);
     let own = effective.own;
     let privileged = own.and_then(|own| own.privileged).unwrap_or(false);
     let capabilities = own.and_then(|own| own.capabilities.as_ref());
-    let names = |list: Option<&Vec<String>>| -> Vec<String> {
-        let bare = |name: &String| name.trim_start_matches("CAP_").to_owned();
-        list.map(|list| list.iter().map(bare).collect()).unwrap_or_default()
-    };
     let unmasked_proc = match own.and_then(|own| own.proc_mount.as_deref()) {
         None | Some("Default") => false,
         Some(_) => true,
     };
+
     Ok(Security {
         privileged,
-        cap_add: names(capabilities.and_then(|all| all.add.as_ref())),
-        cap_drop: names(capabilities.and_then(|all| all.drop.as_ref())),
+        cap_add: capability_names(capabilities.and_then(|all| all.add.as_deref())),
+        cap_drop: capability_names(capabilities.and_then(|all| all.drop.as_deref())),
         read_only_root: own.and_then(|own| own.read_only_root_filesystem).unwrap_or(false),
         no_new_privileges: own.and_then(|own| own.allow_privilege_escalation) == Some(false),
         seccomp: resolve_seccomp_profile(&effective, privileged, engine, seccomp_dir)?,
@@ -131,57 +171,57 @@ pub fn security_options(
     })
 }
 
+fn capability_names(list: Option<&[String]>) -> Vec<String> {
+    list.into_iter().flatten().map(|name| name.trim_start_matches("CAP_").to_owned()).collect()
+}
+
 fn resolve_seccomp_profile(
     effective: &EffectiveSecurityContext<'_>,
     privileged: bool,
     engine: &EngineInfo,
     dir: &std::path::Path,
-) -> Result<String, String> {
+) -> Result<String, ProfileError> {
     let own = effective.own.and_then(|own| own.seccomp_profile.as_ref());
     let profile = own.or(effective.pod.and_then(|pod| pod.seccomp_profile.as_ref()));
-    let unconfined = || Ok("unconfined".to_owned());
-    let Some(profile) = profile.filter(|_| !privileged) else { return unconfined() };
+    let Some(profile) = profile.filter(|_| !privileged) else { return Ok("unconfined".to_owned()) };
+
     match profile.type_.as_str() {
-        "Unconfined" => unconfined(),
+        "Unconfined" => Ok("unconfined".to_owned()),
         "RuntimeDefault" if engine.seccomp => Ok(String::new()),
-        "RuntimeDefault" => {
-            Err("seccompProfile: the container engine does not support seccomp".to_owned())
-        }
+        "RuntimeDefault" => Err(ProfileError::SeccompUnsupported),
         "Localhost" => {
             let name = profile.localhost_profile.as_deref().unwrap_or("");
             let relative = std::path::Path::new(name);
             let plain = |part| matches!(part, std::path::Component::Normal(_));
             if name.is_empty() || !relative.components().all(plain) {
-                return Err(format!(
-                    "seccompProfile: {name:?} must be a relative path within the node's seccomp directory"
-                ));
+                return Err(ProfileError::SeccompPath(name.to_owned()));
             }
+
             crate::stdx::text::read(dir.join(relative))
-                .map_err(|error| format!("cannot load seccomp profile {name:?}: {error}"))
+                .map_err(|source| ProfileError::SeccompUnreadable { name: name.to_owned(), source })
         }
-        other => Err(format!("unknown seccomp profile type {other:?}")),
+        other => Err(ProfileError::UnknownSeccompType(other.to_owned())),
     }
 }
 
 fn resolve_apparmor_profile(
     effective: &EffectiveSecurityContext<'_>,
     engine: &EngineInfo,
-) -> Result<String, String> {
+) -> Result<String, ProfileError> {
     let own = effective.own.and_then(|own| own.app_armor_profile.as_ref());
     let profile = own.or(effective.pod.and_then(|pod| pod.app_armor_profile.as_ref()));
     let Some(profile) = profile else { return Ok(String::new()) };
+
     if profile.type_ == "Unconfined" {
         return Ok(if engine.apparmor { "unconfined".to_owned() } else { String::new() });
     }
     if !engine.apparmor {
-        return Err("Cannot enforce AppArmor: AppArmor is not enabled on the host".to_owned());
+        return Err(ProfileError::AppArmorDisabled);
     }
+
     let name = profile.localhost_profile.clone().unwrap_or_default();
     if !name.is_empty() && means_unconfined(&name) {
-        return Err(format!(
-            "appArmorProfile: {name:?} is equivalent to unconfined: use a profile that is loaded \
-             on the node, or set type Unconfined"
-        ));
+        return Err(ProfileError::AppArmorUnconfined(name));
     }
     Ok(name)
 }
@@ -198,6 +238,7 @@ fn selinux_labels(effective: &EffectiveSecurityContext<'_>) -> Vec<String> {
     let Some(options) = own.or(effective.pod.and_then(|pod| pod.se_linux_options.as_ref())) else {
         return Vec::new();
     };
+
     let parts = [
         ("user", &options.user),
         ("role", &options.role),
@@ -289,7 +330,10 @@ mod tests {
             assert_eq!(apparmor("Localhost", Some(name)).unwrap(), name);
         }
         for name in ["unconfined", "unconf", "unconfined//&unconfined", "&unconfined", "::"] {
-            assert!(apparmor("Localhost", Some(name)).unwrap_err().contains(name), "{name}");
+            assert!(
+                apparmor("Localhost", Some(name)).unwrap_err().to_string().contains(name),
+                "{name}"
+            );
         }
         assert_eq!(apparmor("Unconfined", None).unwrap(), "unconfined");
         assert_eq!(apparmor("RuntimeDefault", None).unwrap(), "");

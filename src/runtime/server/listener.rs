@@ -70,12 +70,15 @@ async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream
     let Ok(Ok(stream)) = handshake else {
         return tracing::debug!("TLS handshake on the kubelet port failed");
     };
+
     let peer_certs = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let peer_certs: Arc<[CertificateDer<'static>]> =
         peer_certs.iter().map(|one| one.clone().into_owned()).collect();
+
     let stop = state.kubelet.tasks.stop_token();
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (state, peer_certs) = (state.clone(), peer_certs.clone());
+        let state = state.clone();
+        let peer_certs = peer_certs.clone();
         async move {
             let request = request.map(|body| body.map_err(std::io::Error::other).boxed_unsync());
             let is_head = request.method() == Method::HEAD;
@@ -87,9 +90,11 @@ async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream
             Ok::<_, Infallible>(response)
         }
     });
+
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     builder.http2().timer(TokioTimer::new());
+
     let running = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(running);
     let end = tokio::select! {
@@ -99,6 +104,7 @@ async fn serve_connection(state: Arc<ServerState>, acceptor: TlsAcceptor, stream
             running.await
         }
     };
+
     if let Err(error) = end {
         tracing::debug!(%error, "connection to the kubelet port failed");
     }
@@ -120,21 +126,13 @@ async fn handle_request(
             return error_response(StatusCode::UNAUTHORIZED, "Unauthorized");
         }
     };
+
     let verb = verb_for_http_method(request.method());
     let wanted = node_subresources_for_path(request.uri().path());
     for subresource in &wanted {
         match authorize(client, &user, &state.kubelet.config.name, verb, subresource).await {
             Ok(false) => {}
-            Ok(true) => {
-                let result = server::route(&state.kubelet, request).await;
-                return result.unwrap_or_else(|status| {
-                    let code = StatusCode::from_u16(status.code);
-                    error_response(
-                        code.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
-                        status.message,
-                    )
-                });
-            }
+            Ok(true) => return route_authorized(state, request).await,
             Err(error) => {
                 tracing::warn!(%error, "failed to authorize a kubelet API request with a SubjectAccessReview");
                 let text = format!(
@@ -146,12 +144,20 @@ async fn handle_request(
             }
         }
     }
+
     let text = format!(
         "Forbidden (user={}, verb={verb}, resource=nodes, subresource(s)=[{}])",
         user.name,
         wanted.join(" ")
     );
     error_response(StatusCode::FORBIDDEN, text)
+}
+
+async fn route_authorized(state: &ServerState, request: Request<NodeBody>) -> Response<NodeBody> {
+    server::route(&state.kubelet, request).await.unwrap_or_else(|status| {
+        let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        error_response(code, status.message)
+    })
 }
 
 fn parse_bearer(headers: &HeaderMap) -> Option<String> {
@@ -175,16 +181,19 @@ async fn authenticate(
         // An invalid certificate falls back to token authentication.
         Err(error) => tracing::debug!(%error, "invalid client certificate on the kubelet port"),
     }
+
     let Some(token) = token else { return Ok(None) };
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": token}});
     let response =
         create_review(&state.kubelet.client, "authentication.k8s.io", "tokenreviews", review)
             .await?;
+
     let status = &response["status"];
     if status["authenticated"] != true {
         return Ok(None);
     }
+
     let user = &status["user"];
     let groups = user["groups"].as_array().into_iter().flatten();
     let extra = serde_json::from_value(user["extra"].clone()).unwrap_or_default();
@@ -208,6 +217,7 @@ async fn authorize(
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
         "spec": {"user": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra,
             "resourceAttributes": attributes}});
+
     let response =
         create_review(client, "authorization.k8s.io", "subjectaccessreviews", review).await?;
     Ok(response["status"]["allowed"] == true)

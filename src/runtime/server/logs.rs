@@ -24,51 +24,88 @@ struct LogRequest {
 
 impl LogRequest {
     fn parse(host: &Host, query: &Query) -> Result<Self> {
-        let number = |name: &str| -> Result<Option<u64>> {
-            let text = query.get(name).filter(|text| !text.is_empty());
-            let Some(text) = text else { return Ok(None) };
-            let parsed = text.parse();
-            parsed.map(Some).map_err(|_| Status::bad_request(format!("invalid {name}: {text:?}")))
+        let ago = number_parameter(query, "sinceSeconds")?.map(std::time::Duration::from_secs);
+        let since = match query.get("sinceTime").filter(|text| !text.is_empty()) {
+            Some(text) => {
+                Some(time::parse(text).ok_or_else(|| invalid_parameter("sinceTime", text))?)
+            }
+            None => ago.map(|ago| host.clock.now() - ago),
         };
-        let ago = number("sinceSeconds")?.map(std::time::Duration::from_secs);
-        let since =
-            match (query.get("sinceTime").filter(|text| !text.is_empty()), ago) {
-                (Some(text), _) => {
-                    let parsed = time::parse(text);
-                    Some(parsed.ok_or_else(|| {
-                        Status::bad_request(format!("invalid sinceTime: {text:?}"))
-                    })?)
-                }
-                (None, Some(ago)) => Some(host.clock.now() - ago),
-                (None, None) => None,
-            };
+
         let (stdout, stderr) = match query.get("stream").unwrap_or("All") {
             "Stdout" => (true, false),
             "Stderr" => (false, true),
             "" | "All" => (true, true),
             other => return Err(Status::bad_request(format!("invalid stream type {other:?}"))),
         };
+
         Ok(Self {
             query: LogQuery {
                 follow: query.is_set("follow"),
-                tail: number("tailLines")?,
+                tail: number_parameter(query, "tailLines")?,
                 since,
                 timestamps: query.is_set("timestamps"),
                 stdout,
                 stderr,
             },
             previous: query.is_set("previous"),
-            limit: number("limitBytes")?,
+            limit: number_parameter(query, "limitBytes")?,
         })
     }
 }
 
-/// Finds the id of the requested container in the pod's status. Errors use upstream's messages.
-fn container_id(
-    pod: &core::Pod,
-    name: &str,
+fn invalid_parameter(name: &str, text: &str) -> Status {
+    Status::bad_request(format!("invalid {name}: {text:?}"))
+}
+
+fn number_parameter(query: &Query, name: &str) -> Result<Option<u64>> {
+    let text = query.get(name).filter(|text| !text.is_empty());
+    text.map(|text| text.parse().map_err(|_| invalid_parameter(name, text))).transpose()
+}
+
+/// The container that a request names.
+#[derive(Clone, Copy, Debug)]
+struct Subject<'a> {
+    pod: &'a str,
+    container: &'a str,
+}
+
+impl std::fmt::Display for Subject<'_> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "container {:?} in pod {:?}", self.container, self.pod)
+    }
+}
+
+/// A pod's status names no container that has the requested log. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+enum NoLog<'a> {
+    #[error("{0} is not available")]
+    NoStatus(Subject<'a>),
+    #[error("previous terminated {0} not found")]
+    NoPrevious(Subject<'a>),
+    #[error("{0} is terminated")]
+    Terminated(Subject<'a>),
+    #[error("{0} is waiting to start - no logs yet")]
+    NotStarted(Subject<'a>),
+    #[error("{subject} is waiting to start: {}", describe_waiting_reason(reason))]
+    Waiting { subject: Subject<'a>, reason: String },
+}
+
+fn describe_waiting_reason(reason: &str) -> &str {
+    match reason {
+        "ErrImagePull" => "image can't be pulled",
+        "ImagePullBackOff" => "trying and failing to pull image",
+        other => other,
+    }
+}
+
+/// Finds the id of the requested container in the pod's status.
+fn container_id<'a>(
+    pod: &'a core::Pod,
+    name: &'a str,
     previous: bool,
-) -> std::result::Result<String, String> {
+) -> std::result::Result<String, NoLog<'a>> {
+    let subject = Subject { pod: pod.name(), container: name };
     let status = pod.status.clone().unwrap_or_default();
     let lists = [
         status.container_statuses,
@@ -76,30 +113,28 @@ fn container_id(
         status.ephemeral_container_statuses,
     ];
     let found = lists.into_iter().flatten().flatten().find(|status| status.name == name);
-    let subject = format!("container {name:?} in pod {:?}", pod.name());
-    let Some(found) = found else { return Err(format!("{subject} is not available")) };
-    let (state, last) = (found.state.unwrap_or_default(), found.last_state.unwrap_or_default());
+    let found = found.ok_or(NoLog::NoStatus(subject))?;
+
+    let state = found.state.unwrap_or_default();
+    let last = found.last_state.unwrap_or_default();
     let before = last.terminated.as_ref().and_then(|ended| ended.container_id.clone());
+
     let id = if previous {
-        before.ok_or_else(|| format!("previous terminated {subject} not found"))?
+        before.ok_or(NoLog::NoPrevious(subject))?
     } else if state.running.is_some() {
         found.container_id.unwrap_or_default()
     } else if let Some(ended) = state.terminated {
-        let own = ended.container_id.or(before);
-        own.ok_or_else(|| format!("{subject} is terminated"))?
+        ended.container_id.or(before).ok_or(NoLog::Terminated(subject))?
     } else if last.terminated.is_some() {
-        before.ok_or_else(|| format!("{subject} is terminated"))?
+        before.ok_or(NoLog::Terminated(subject))?
     } else {
         let reason = state.waiting.and_then(|waiting| waiting.reason).unwrap_or_default();
-        return Err(match reason.as_str() {
-            "ErrImagePull" => format!("{subject} is waiting to start: image can't be pulled"),
-            "ImagePullBackOff" => {
-                format!("{subject} is waiting to start: trying and failing to pull image")
-            }
-            "" => format!("{subject} is waiting to start - no logs yet"),
-            other => format!("{subject} is waiting to start: {other}"),
+        return Err(match reason.is_empty() {
+            true => NoLog::NotStarted(subject),
+            false => NoLog::Waiting { subject, reason },
         });
     };
+
     Ok(id.trim_start_matches("docker://").to_owned())
 }
 
@@ -114,12 +149,13 @@ pub async fn stream(
     let id = match container_id(pod, container, request.previous) {
         Ok(id) => id,
         Err(error) => {
+            // The status may lag behind the engine.
             let mut started =
                 host.started_containers(pod, container).await.map_err(Status::internal)?;
             if request.previous {
                 started.pop();
             }
-            started.pop().ok_or_else(|| Status::bad_request(error))?.id
+            started.pop().ok_or_else(|| Status::bad_request(error.to_string()))?.id
         }
     };
 
@@ -181,7 +217,7 @@ mod tests {
         assert_eq!(container_id(&pod(running), "a", true).unwrap(), "old");
         let mut waiting = base;
         waiting["state"] = json!({"waiting": {"reason": "ImagePullBackOff"}});
-        let error = container_id(&pod(waiting), "a", false).unwrap_err();
+        let error = container_id(&pod(waiting), "a", false).unwrap_err().to_string();
         assert!(error.ends_with("trying and failing to pull image"), "{error}");
         assert!(container_id(&core::Pod::default(), "a", false).is_err());
     }

@@ -3,6 +3,10 @@
 //! The handler is independent of the transport. An API server in the same process calls it directly,
 //! including for upgrades; remote requests arrive over a connection. The caller must have authorized the
 //! request.
+//!
+//! The routes are a `match` and not warp filters. They compare percent-decoded segments, and most refuse a
+//! trailing slash, whereas warp compares raw segments and accepts one. Logs, exec, attach and port-forward
+//! also need the original request for their upgrade, which `client::service_routes` does not carry.
 
 pub mod listener;
 pub mod logs;
@@ -52,6 +56,7 @@ impl NodeStreams for LocalNode {
                 format!("this process is the node {:?}, not {node:?}", self.kubelet.config.name);
             return Err(Status::unavailable(message));
         }
+
         route(&self.kubelet, request).await
     }
 }
@@ -61,8 +66,7 @@ pub(super) async fn route(
     kubelet: &SharedKubelet,
     request: Request<NodeBody>,
 ) -> Result<Response<NodeBody>> {
-    let decode = |part: &str| percent::decode_query(&part.replace('+', "%2B"));
-    let path: Vec<String> = request.uri().path().split('/').skip(1).map(decode).collect();
+    let path: Vec<String> = request.uri().path().split('/').skip(1).map(decode_segment).collect();
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let query = Query::parse(request.uri().query().unwrap_or(""));
     let host = &kubelet.host;
@@ -83,6 +87,7 @@ pub(super) async fn route(
                 let text = "you must specify at least one command for the container";
                 return Err(Status::bad_request(text));
             }
+
             streaming::remote_command(host, request, &pod, container, &query, Verb::Exec)
                 .instrument(span)
                 .await
@@ -127,6 +132,11 @@ pub(super) async fn route(
     }
 }
 
+/// Decodes a path segment, in which `+` is not a space.
+fn decode_segment(segment: &str) -> String {
+    percent::decode_query(&segment.replace('+', "%2B"))
+}
+
 fn list_pods(host: &SharedHost) -> Response<NodeBody> {
     let items: Vec<_> = host.pods.list("").iter().map(|pod| pod.to_value()).collect();
     let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
@@ -159,6 +169,7 @@ fn check_container_exists(pod: &Arc<core::Pod>, name: &str) -> Result<()> {
     if PodModel::new(pod.clone()).unit(name).is_some() {
         return Ok(());
     }
+
     let message = format!("container {name:?} not found in pod {:?}", pod.name());
     Err(Status::failure(404, "NotFound", message))
 }
@@ -175,12 +186,14 @@ async fn container_logs(
     if upgrade::requested(request.headers()) != Some(Upgrade::WebSocket) {
         return Ok(logs::response(log));
     }
+
     let offered = upgrade::websocket_protocols(request.headers());
     let name = ["binary.k8s.io", "base64.binary.k8s.io"]
         .into_iter()
         .find(|name| offered.iter().any(|offer| offer == name))
         .unwrap_or("");
     let response = upgrade::to_websocket(request.headers(), name)?;
+
     let upgrade = hyper::upgrade::on(&mut request);
     streaming::spawn_session(host, format!("log of {container}"), async move {
         if let Ok(upgraded) = upgrade.await {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::Tokens;
 use super::atomic::File;
 use crate::reconcile::Object;
-use crate::runtime::pod::env::{self, Snapshot};
+use crate::runtime::pod::env::{self, EnvError, Snapshot};
 use crate::runtime::pod::model::{ContainerKind, PodModel};
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
@@ -38,7 +38,7 @@ pub(super) enum ContentError {
     ContainerNotFound(String),
     /// The downward API has no value for a field.
     #[error(transparent)]
-    Field(Box<dyn std::error::Error + Send + Sync>),
+    Field(#[from] EnvError),
     #[error("failed to fetch token")]
     NoToken,
 }
@@ -200,15 +200,13 @@ fn add_downward_api_files(
 ) -> Result<(), ContentError> {
     for item in items {
         let text = match (&item.field_ref, &item.resource_field_ref) {
-            (Some(field), _) => env::pod_field(model, &field.field_path, snapshot)
-                .map_err(|error| ContentError::Field(error.into()))?,
+            (Some(field), _) => env::resolve_pod_field(model, &field.field_path, snapshot)?,
             (None, Some(field)) => {
                 let name = field.container_name.as_deref().unwrap_or("");
                 let unit = model
                     .unit(name)
                     .ok_or_else(|| ContentError::ContainerNotFound(name.to_owned()))?;
-                env::resource_field(model, unit, field, &snapshot.node)
-                    .map_err(|error| ContentError::Field(error.into()))?
+                env::resolve_resource_field(model, unit, field, &snapshot.node)?
             }
             (None, None) => continue,
         };

@@ -29,7 +29,7 @@ const OPEN_DIRS_MAX: usize = 64;
 
 /// Why a hostPath, an emptyDir or a subPath cannot be set up, in upstream's wording where there is one.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HostError {
+pub(in crate::runtime) enum HostError {
     #[error("hostPath type check failed: {path} is not {wanted}")]
     WrongType { path: String, wanted: &'static str },
     #[error("unknown storage medium {0:?}")]
@@ -156,13 +156,20 @@ pub(super) fn keep_in_memory(path: &Path, group: Option<i64>) -> Result<(), Host
 
 /// Bind-mounts a volume's subPath on `target`. As upstream, missing directories are created.
 pub fn sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), String> {
+    mount_sub_path(volume, sub, target).map_err(|error| error.to_string())
+}
+
+pub(in crate::runtime) fn mount_sub_path(
+    volume: &Path,
+    sub: &str,
+    target: &Path,
+) -> Result<(), HostError> {
     // Resolving a subPath blocks while a network volume's server is down, so let tokio move other tasks
     // to another thread.
-    let bound = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(|| bind_sub_path(volume, sub, target)),
         _ => bind_sub_path(volume, sub, target),
-    };
-    bound.map_err(|error| error.to_string())
+    }
 }
 
 fn bind_sub_path(volume: &Path, sub: &str, target: &Path) -> Result<(), HostError> {

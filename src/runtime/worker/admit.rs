@@ -50,6 +50,7 @@ impl Worker {
         if std::mem::replace(&mut self.is_admission_done, true) {
             return;
         }
+
         let node = read_node(&self.kubelet).await;
         let mut result = self.try_admit(&node);
         for _ in 0..PREEMPTIONS_MAX {
@@ -57,6 +58,7 @@ impl Worker {
             if !preemption::is_critical(&self.model.pod) || shortages.is_empty() {
                 break;
             }
+
             let running = self.kubelet.workers.active_pods();
             let Some(victims) = preemption::select_victims(&self.model.pod, running, shortages)
             else {
@@ -66,6 +68,7 @@ impl Worker {
                 .await;
             result = self.try_admit(&node);
         }
+
         if let Err(Rejection { reason, message, .. }) = result {
             self.kubelet.pod_event(&self.model, EventType::Warning, &reason, message.clone());
             self.failure = Some((reason, format!("{REJECTED}{message}")));
@@ -81,6 +84,7 @@ impl Worker {
         if let Some((reason, message)) = check_node_admission(&self.kubelet, pod) {
             return Err(Rejection::new(reason, message));
         }
+
         sysctls::check(pod, &self.kubelet.options.allowed_unsafe_sysctls)?;
         self.registration.try_allocate(pod, |others| admission::check_fit(pod, others, node))
     }
@@ -96,8 +100,15 @@ fn check_node_admission(kubelet: &Kubelet, pod: &core::Pod) -> Option<(String, S
 async fn read_node(kubelet: &Kubelet) -> Arc<core::Node> {
     let target = Target::object(&core::Node::gvr(), "", &kubelet.config.name);
     let response = tokio::time::timeout(NODE_TIMEOUT, kubelet.client.get(&target)).await;
-    let node =
-        response.ok().and_then(Result::ok).and_then(|node| core::Node::from_value(node).ok());
+    let node = match response {
+        Ok(Ok(node)) => core::Node::from_value(node).ok(),
+        Ok(Err(status)) => {
+            tracing::debug!(error = %status, "failed to read the Node for admission");
+            None
+        }
+        Err(_) => None,
+    };
+
     node.filter(has_allocatable).map_or_else(|| cached_node(kubelet, &kubelet.options), Arc::new)
 }
 
@@ -110,6 +121,7 @@ async fn preempt(kubelet: &Kubelet, victim: Arc<core::Pod>) {
         disruption_reason: Some("TerminationByKubelet".to_owned()),
         grace_seconds: None,
     };
+
     // The victim's resources are free once its containers stop, even if its volumes cannot be unmounted.
     let grace = Duration::from_secs(victim.grace_seconds().unsigned_abs());
     let terminated = kubelet.workers.terminate_pod(victim.pod.uid(), termination);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::plan::{self, Health};
+use super::plan::{self, Health, POD_KEY};
 use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, ops};
 use crate::reconcile::EventType;
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
@@ -18,7 +18,9 @@ impl Worker {
     /// Replaces the known containers with a full list from the engine.
     pub(super) fn replace_known_containers(&mut self, containers: Vec<Container>) {
         self.observed = true;
-        let (mut sandboxes, mut attempts) = (Vec::new(), BTreeMap::<String, Vec<Container>>::new());
+
+        let mut sandboxes = Vec::new();
+        let mut attempts = BTreeMap::<String, Vec<Container>>::new();
         for container in containers {
             let Some(name) = container.labels.get(labels::CONTAINER).cloned() else { continue };
             match name.as_str() {
@@ -26,17 +28,20 @@ impl Worker {
                 _ => attempts.entry(name).or_default().push(container),
             }
         }
+
         for list in attempts.values_mut() {
             list.sort_stable_by_key(|container| {
                 (plan::attempt_of(container), container.created_at)
             });
         }
         self.attempts = attempts;
+
         sandboxes.sort_stable_by_key(plan::attempt_of);
         self.next_sandbox_attempt = sandboxes.last().map_or(self.next_sandbox_attempt, |last| {
             self.next_sandbox_attempt.max(plan::attempt_of(last) + 1)
         });
         self.sandbox = sandboxes.pop();
+
         self.sync_derived_state();
     }
 
@@ -61,6 +66,7 @@ impl Worker {
         if !plan::is_running(self.sandbox.as_ref()) {
             self.sandbox_id = None;
         }
+
         let mut live = BTreeSet::new();
         let mut exited = Vec::new();
         for unit in &self.model.units {
@@ -78,12 +84,14 @@ impl Worker {
                 exited.push((unit.clone(), container.clone()));
             }
         }
+
         // A failed probe is kept until the restart, because it tells why the container exited.
         self.health.retain(|id, health| {
             live.contains(id)
                 || (health.failed.is_some() && exited.iter().any(|(_, last)| last.id == *id))
         });
         self.probers.retain(|(id, _), _| live.contains(id));
+
         for (unit, container) in exited {
             if !self.termination_messages.contains_key(&container.id) {
                 // Insert an empty placeholder, so that the termination message is read only once.
@@ -91,7 +99,7 @@ impl Worker {
                 let host = self.kubelet.host.clone();
                 let model = self.model.clone();
                 self.spawn_operation(
-                    "",
+                    POD_KEY,
                     ops::read_termination_message(host, model, unit, container),
                 );
             }
@@ -104,6 +112,7 @@ impl Worker {
             self.forget_container(&name, &event.id);
             return;
         }
+
         match self.kubelet.engine.inspect(&event.id).await {
             Ok(container) => self.update_container(&name, container),
             Err(EngineError::NotFound(_)) => {
@@ -127,6 +136,7 @@ impl Worker {
                 self.attempts.remove(name);
             }
         }
+
         self.termination_messages.remove(id);
         self.sync_derived_state();
     }
@@ -146,6 +156,7 @@ impl Worker {
             self.sync_derived_state();
             return;
         }
+
         let list = self.attempts.entry(name.to_owned()).or_default();
         match list.iter_mut().find(|known| known.id == container.id) {
             Some(known) if matches!(known.state, State::Exited { .. }) => {}
@@ -161,7 +172,7 @@ impl Worker {
     pub(super) fn handle_operation_result(&mut self, done: OperationResult) {
         match done {
             OperationResult::Setup(result) => {
-                self.busy.remove("");
+                self.busy.remove(POD_KEY);
                 self.handle_setup_result(result);
             }
             OperationResult::Start { name, result } => {
@@ -173,6 +184,7 @@ impl Worker {
                 if let Some(container) = container {
                     self.update_container(&name, container);
                 }
+
                 // If the container is still running, delay the next kill attempt, which would otherwise
                 // fail again immediately.
                 if plan::is_running(plan::newest(&self.attempts, &name)) {
@@ -180,12 +192,12 @@ impl Worker {
                 }
             }
             OperationResult::TearDown(result) => {
-                self.busy.remove("");
+                self.busy.remove(POD_KEY);
                 match result {
                     Ok(()) => self.torn_down = true,
                     Err(error) => {
                         tracing::warn!(%error, "failed to tear down pod");
-                        self.retry_after("", RETRY);
+                        self.retry_after(POD_KEY, RETRY);
                     }
                 }
             }
@@ -208,7 +220,11 @@ impl Worker {
             OperationResult::Lost(key) => {
                 self.busy.remove(&key);
                 self.retry_after(&key, RETRY);
-                (self.refreshing, self.writing, self.deleting) = (false, false, false);
+
+                // These three share one key, so it is unknown which of them was lost.
+                self.refreshing = false;
+                self.writing = false;
+                self.deleting = false;
             }
         }
     }
@@ -226,13 +242,14 @@ impl Worker {
                 self.volumes = ready.volumes;
                 self.renew_at = ready.renew;
                 self.torn_down = false;
+
                 self.refresh_memory_options();
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to set up pod");
                 // Do not delay the teardown of a terminating pod; its setup is not retried.
                 if self.termination_reason().is_none() {
-                    self.retry_after("", RETRY);
+                    self.retry_after(POD_KEY, RETRY);
                 }
             }
         }
@@ -250,6 +267,7 @@ impl Worker {
                 if let Some(container) = failed.container {
                     self.update_container(name, *container);
                 }
+
                 let retry = failed.retry.unwrap_or_else(|| self.kubelet.clock.now() + RETRY * 30);
                 self.retry_at.insert(name.to_owned(), retry);
             }
@@ -265,6 +283,7 @@ fn initial_health(model: &PodModel, unit: &PodContainer, container: &Container) 
         let id = old.container_id.as_deref().and_then(|id| id.strip_prefix("docker://"));
         id == Some(&container.id)
     });
+
     let known = |then: Option<bool>, probe: bool| !probe || !probed || then == Some(true);
     Health {
         started: known(old.and_then(|old| old.started), unit.spec.startup_probe.is_some()),

@@ -7,16 +7,16 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::sync::oneshot;
 
 use super::http_get::HttpGet;
 use crate::runtime::Host;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, Session, SharedEngine};
 use crate::runtime::pod::model::PodContainer;
 use crate::runtime::server::streaming;
-use futures::StreamExt;
-use tokio::sync::oneshot;
 
 /// Timeout of an HTTP hook. Exec hooks are limited by the pod's grace period instead.
 const HTTP_HOOK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -60,6 +60,7 @@ async fn supervise_command(
             return;
         }
     };
+
     let id = session.id.clone();
     let mut end = pin!(collect_result(&engine, session));
     tokio::select! {
@@ -85,6 +86,7 @@ async fn collect_result(engine: &SharedEngine, session: Session) -> CommandResul
         let remaining = OUTPUT_BYTES_MAX.saturating_sub(bytes.len());
         bytes.extend_from_slice(&chunk[..chunk.len().min(remaining)]);
     }
+
     let code = engine.exec_exit(&id).await.map_err(|error| error.to_string())?;
     Ok((String::from_utf8_lossy(&bytes).into_owned(), code))
 }
@@ -105,6 +107,7 @@ pub fn port_of(port: &IntOrString, unit: &PodContainer) -> Result<u16, String> {
             }
         },
     };
+
     number
         .and_then(|number| u16::try_from(number).ok())
         .filter(|port| *port > 0)
@@ -121,6 +124,7 @@ pub fn request(
 ) -> Result<HttpGet, String> {
     let own = action.host.clone().filter(|host| !host.is_empty());
     let host = own.or_else(|| address.map(|address| address.to_string())).unwrap_or_default();
+
     let path = action.path.as_deref().unwrap_or("/");
     let slash = if path.starts_with('/') { "" } else { "/" };
     let headers = action.http_headers.iter().flatten();
@@ -151,6 +155,7 @@ pub async fn run(
             code => Err(format!("command {command:?} exited with {code}: {output}")),
         };
     }
+
     if let Some(action) = &hook.http_get {
         let get = request(action, unit, address, "kube-lifecycle", HTTP_HOOK_TIMEOUT)?;
         let result = get.send().await?;
@@ -159,10 +164,12 @@ pub async fn run(
             code => Err(format!("HTTP hook failed with status code {code}")),
         };
     }
+
     if let Some(sleep) = &hook.sleep {
         let seconds = u64::try_from(sleep.seconds).unwrap_or(0);
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         return Ok(());
     }
+
     Err("invalid handler: no exec, httpGet or sleep".to_owned())
 }

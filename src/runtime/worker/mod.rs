@@ -36,7 +36,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{Instrument, Span};
 
-use self::plan::{Health, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason};
+use self::plan::{
+    Health, POD_KEY, Plan, PodState, RestartBackoff, Sandbox, Step, TerminationReason,
+};
 use self::probe_types::ProbeKind;
 use self::registry::Registration;
 use self::resize::ResizeState;
@@ -46,9 +48,10 @@ use super::pod::config_cache;
 use super::pod::model::PodModel;
 use super::stats::operations;
 use super::volumes::Volumes;
-use super::{SharedKubelet, labels, pod_span};
+use super::{Host, SharedKubelet, labels, pod_span};
 use crate::object::Value;
 use crate::reconcile::{CacheEntry, EventType, Object};
+use crate::stdx::retry::Retry;
 
 pub use event::{Event, OperationResult, ReadySandbox, StartError};
 pub(crate) use registry::Termination;
@@ -108,22 +111,31 @@ pub struct Worker {
     span: Span,
     /// The store revision at which the worker's copy of the pod was observed.
     revision: u64,
+    /// Whether the pod has been removed from the API.
     gone: bool,
     first_seen: Timestamp,
     sandbox: Option<Container>,
     next_sandbox_attempt: u32,
+    /// The id of the sandbox whose setup has finished, for as long as it runs.
     sandbox_id: Option<String>,
     addresses: Vec<IpAddr>,
     volumes: Volumes,
+    /// When the volumes must be refreshed, for a token or after a failure.
     renew_at: Option<Timestamp>,
+    /// The instances of each container, oldest first, by container name.
     attempts: BTreeMap<String, Vec<Container>>,
+    /// Probe results, by container id.
     health: BTreeMap<String, Health>,
     probers: BTreeMap<(String, ProbeKind), DropGuard>,
     waiting: BTreeMap<String, Waiting>,
     restarts: BTreeMap<String, RestartBackoff>,
+    /// When a failed operation may be repeated, by container name or [`POD_KEY`].
     retry_at: BTreeMap<String, Timestamp>,
+    /// The operations in progress, by container name or [`POD_KEY`].
     busy: BTreeSet<String>,
+    /// Termination messages, by container id.
     termination_messages: BTreeMap<String, String>,
+    /// The reason and message with which the pod has failed.
     failure: Option<(String, String)>,
     torn_down: bool,
     refreshing: bool,
@@ -131,8 +143,10 @@ pub struct Worker {
     writing: bool,
     deleting: bool,
     write_retry_at: Option<Timestamp>,
+    /// The last status patch, with the revision of the pod that it was sent for.
     last_patch: Option<(u64, Value)>,
     cancel_starts: CancellationToken,
+    /// The grace period in seconds. It only shrinks while the pod is stopping.
     grace: i64,
     ended: bool,
     /// Whether the pod's containers have been listed from the container engine. No operation is planned
@@ -150,6 +164,7 @@ impl Worker {
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let mailbox = Mailbox { sender, overflow: Arc::default(), finished: Arc::default() };
+
         let (resize, allocated) = ResizeState::from_status(pod.object);
         let model = Arc::new(PodModel::new(allocated));
         let first_seen = kubelet.clock.now();
@@ -157,6 +172,7 @@ impl Worker {
         // If any container was ever created, the pod had a sandbox, even if both have since been removed
         // from the container engine.
         let had_sandbox = model.units.iter().any(|unit| model.was_created(unit.name()));
+
         let mut worker = Self {
             registration: Registration::new(&kubelet.workers, model.pod.uid()),
             is_admission_done: false,
@@ -198,10 +214,12 @@ impl Worker {
             ended: false,
             observed: false,
         };
+
         match containers {
             Some(containers) => worker.replace_known_containers(containers),
             None => mailbox.overflow.store(true, Ordering::SeqCst),
         }
+
         // Admit the pod here if possible, so that pods are admitted in the order of their workers.
         worker.try_admit_from_cache();
         (mailbox, worker)
@@ -219,26 +237,21 @@ impl Worker {
         if !self.wait_for_initial_list(&stop).await {
             return;
         }
+
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = Box::pin(self.restore_and_admit()) => {}
         }
+
         loop {
             self.apply_stop_request();
             let wake = self.sync();
             if self.ended {
                 break;
             }
-            let sleep = async {
-                match wake {
-                    Some(until) => {
-                        let delay = until.duration_since(self.kubelet.clock.now());
-                        tokio::time::sleep(delay.try_into().unwrap_or(Duration::ZERO)).await;
-                    }
-                    None => std::future::pending().await,
-                }
-            };
+
+            let sleep = sleep_until(&self.kubelet, wake);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -250,22 +263,25 @@ impl Worker {
                 () = self.registration.woken() => {}
                 () = sleep => {}
             }
+
             // Drain the queue, so that a batch of events causes one sync and one status update.
             while let Ok(event) = self.events.try_recv() {
                 self.handle_event(event).await;
             }
             self.resync().await;
         }
+
         self.cancel_starts.cancel();
     }
 
     /// Waits until the pod's containers have been listed; returns false on shutdown.
     async fn wait_for_initial_list(&mut self, stop: &CancellationToken) -> bool {
+        let mut retry = Retry::every(WRITE_RETRY);
         while !self.observed {
             let attempt = async {
                 self.resync().await;
                 if !self.observed {
-                    tokio::time::sleep(WRITE_RETRY).await;
+                    retry.sleep().await;
                 }
             };
             tokio::select! {
@@ -282,11 +298,14 @@ impl Worker {
         if !self.mailbox.overflow.swap(false, Ordering::SeqCst) {
             return;
         }
-        let (key, uid) = (self.model.pod.key(), self.model.pod.uid().to_owned());
+
+        let key = self.model.pod.key();
+        let uid = self.model.pod.uid().to_owned();
         match self.kubelet.pods.entry(&key).filter(|pod| pod.object.uid() == uid) {
             Some(pod) => self.handle_event(Event::Pod(pod)).await,
             None => self.handle_event(Event::Gone).await,
         }
+
         match self.kubelet.engine.list(labels::POD_UID, &uid).await {
             Ok(containers) => {
                 self.replace_known_containers(containers);
@@ -319,11 +338,12 @@ impl Worker {
             Event::Engine(event) => self.handle_engine_event(event).await,
             Event::Sources => {
                 self.stale_volumes = true;
+
                 // Retry operations that may have failed because of a missing ConfigMap or Secret.
-                self.retry_at.remove("");
-                let config = |waiting: &Waiting| waiting.reason == CONFIG_ERROR;
-                let waiting = &self.waiting;
-                self.retry_at.retain(|name, _| !waiting.get(name).is_some_and(config));
+                self.retry_at.remove(POD_KEY);
+                self.retry_at.retain(|name, _| {
+                    self.waiting.get(name).is_none_or(|waiting| waiting.reason != CONFIG_ERROR)
+                });
             }
             Event::Probe { id, kind, good } => self.handle_probe_result(&id, kind, good),
             Event::Done(done) => self.handle_operation_result(done),
@@ -335,22 +355,28 @@ impl Worker {
         if pod.at < self.revision {
             return;
         }
+
         self.gone &= !pod.is_listed_after(self.revision);
         self.revision = pod.at;
         let before = self.model.clone();
         let allocated = self.resize.separate_request(&before.pod, pod.object);
         self.set_allocated_pod(allocated);
+
         let age = self.kubelet.clock.now().duration_since(self.first_seen);
         operations::record_if_started(&before.pod, &self.model.pod, age);
         operations::record_terminations(&before.pod, &self.model.pod);
+
         if before.pod.spec != self.model.pod.spec {
             self.register_references();
             self.retry_at.clear();
         }
-        let (old, new) = (&before.pod.metadata, &self.model.pod.metadata);
+
+        let old = &before.pod.metadata;
+        let new = &self.model.pod.metadata;
         if old.labels != new.labels || old.annotations != new.annotations {
             self.stale_volumes = true;
         }
+
         if self.model.pod.is_deleting() {
             if !before.pod.is_deleting() {
                 // Pod deletion does not wait for the retry delays of failed operations.
@@ -360,8 +386,7 @@ impl Worker {
             self.shorten_grace_period(self.model.grace_seconds());
         } else if !self.is_stopping() && self.cancel_starts.is_cancelled() {
             // The pod was terminating, but a cluster restore has undone its deletion.
-            (self.cancel_starts, self.grace) =
-                (CancellationToken::new(), self.model.grace_seconds());
+            self.undo_stop();
         }
     }
 
@@ -383,6 +408,7 @@ impl Worker {
         self.retry_at.retain(|_, until| *until > now);
         self.write_retry_at.take_if(|until| *until <= now);
         let resize_retry = self.sync_resize(now);
+
         let state = PodState {
             model: &self.model,
             sandbox: self.sandbox_state(),
@@ -398,21 +424,26 @@ impl Worker {
             now,
         };
         let Plan { mut steps, wake } = plan::plan(&state);
+
         if self.is_suspended && !self.has_ended_for_good() {
             // A pod suspended for a node shutdown keeps its sandbox and volumes.
             steps.retain(|step| matches!(step, Step::Kill { .. }));
         }
+
         let finished = steps.contains(&Step::Finished);
         for step in steps {
             self.execute_plan_step(step);
         }
+
         self.sync_probers();
         self.refresh_volumes_if_due(now);
         self.publish_activity(finished);
+
         let idle = self.report_status_if_changed();
         if finished && idle {
             self.finalize_terminated_pod();
         }
+
         // Retry if the containers could not be listed.
         let relist_retry = self.mailbox.overflow.load(Ordering::SeqCst).then(|| now + RETRY);
         let times =
@@ -448,6 +479,7 @@ impl Worker {
         if self.waiting.insert(name.to_owned(), waiting.clone()) == Some(waiting) {
             return;
         }
+
         if let Some(unit) = self.model.unit(name) {
             let message = format!("Back-off restarting failed container {name} in pod {pod}");
             self.kubelet.record_container_event(
@@ -478,13 +510,19 @@ impl Worker {
         {
             return;
         }
-        (self.refreshing, self.stale_volumes, self.renew_at) = (true, false, None);
+
+        self.refreshing = true;
+        self.stale_volumes = false;
+        self.renew_at = None;
+
         let refresh = setup::refresh_volume_content(
             self.kubelet.clone(),
             self.model.clone(),
             self.addresses.clone(),
         );
-        self.spawn_operation("", async move { OperationResult::Refresh(refresh.await) });
+        self.spawn_operation(POD_KEY, async move {
+            OperationResult::Refresh(refresh.await.map_err(|error| error.to_string()))
+        });
     }
 
     /// Spawns an operation whose result comes back as an event.
@@ -516,6 +554,14 @@ impl Worker {
             }
         });
     }
+}
+
+/// Sleeps until a time of the kubelet's clock, or forever.
+async fn sleep_until(host: &Host, time: Option<Timestamp>) {
+    let Some(time) = time else { return std::future::pending().await };
+
+    let delay = time.duration_since(host.clock.now());
+    tokio::time::sleep(delay.try_into().unwrap_or(Duration::ZERO)).await;
 }
 
 /// Notifies the worker if an operation is dropped without a result.

@@ -1,6 +1,7 @@
 //! A pod worker's operations: setup, container start and kill, and teardown. Each is a future that
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::net::IpAddr;
@@ -13,10 +14,11 @@ use k8s_openapi::api::core::v1::LifecycleHandler;
 use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
-use super::plan::{self, FailedProbe};
+use super::plan::{self, FailedProbe, POD_KEY};
 use super::probe_types::ProbeKind;
 use super::setup::{
     SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
+    try_remove_container,
 };
 use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker, hooks};
@@ -26,6 +28,7 @@ use crate::runtime::engine::{
     Container, ContainerOptions, ContainerSpec, EngineError, LogQuery, Output, State,
 };
 use crate::runtime::node::cri_logs;
+use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::model::{PodContainer, PodModel};
@@ -50,32 +53,56 @@ const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of container instances retained per container name: the current and the previous one.
 const RETAINED_ATTEMPTS: usize = 2;
 
+/// The cluster state that a container's environment needs has not arrived.
+#[derive(Debug, thiserror::Error)]
+enum InputsError {
+    #[error("services have not yet been read at least once, cannot construct envvars")]
+    Services,
+    #[error(transparent)]
+    Sources(#[from] SyncTimeout),
+}
+
+/// A step of a pod's teardown has failed.
+#[derive(Debug, thiserror::Error)]
+enum TeardownError {
+    #[error("{0:#}")]
+    Network(anyhow::Error),
+    #[error(transparent)]
+    Sandbox(#[from] EngineError),
+    #[error(transparent)]
+    Unmount(volumes::manager::UnmountError),
+    #[error(transparent)]
+    Files(#[from] std::io::Error),
+    #[error(transparent)]
+    FilesTask(#[from] tokio::task::JoinError),
+}
+
 impl Worker {
     pub(super) fn start_pod_setup(&mut self, attempt: u32) {
-        self.busy.insert(String::new());
-        let existing = self.sandbox.clone();
-        let (kubelet, model, stop) =
-            (self.kubelet.clone(), self.model.clone(), self.cancel_starts.clone());
-        let request = SandboxRequest { attempt, existing, limits: self.pod_cgroup_limits() };
-        self.spawn_operation("", async move {
+        self.busy.insert(POD_KEY.to_owned());
+
+        let kubelet = self.kubelet.clone();
+        let model = self.model.clone();
+        let stop = self.cancel_starts.clone();
+        let request = SandboxRequest {
+            attempt,
+            existing: self.sandbox.clone(),
+            limits: self.pod_cgroup_limits(),
+        };
+        self.spawn_operation(POD_KEY, async move {
             let result = set_up_pod(&kubelet, &model, request, &stop).await;
-            OperationResult::Setup(result)
+            OperationResult::Setup(result.map_err(|error| error.to_string()))
         });
     }
 
     pub(super) fn start_container(&mut self, name: &str, attempt: u32) {
-        let (Some(unit), Some(sandbox)) = (self.model.unit(name), self.sandbox_id.clone()) else {
-            return;
-        };
+        let Some(unit) = self.model.unit(name) else { return };
+        let Some(sandbox) = self.sandbox_id.clone() else { return };
         self.busy.insert(name.to_owned());
+
         let target = unit.target.as_ref().and_then(|target| {
             plan::newest(&self.attempts, target).map(|container| container.id.clone())
         });
-        let list = self.attempts.get(name).map(Vec::as_slice).unwrap_or_default();
-        let old =
-            list.iter().rev().skip(RETAINED_ATTEMPTS - 1).map(|container| container.id.clone());
-        // Remove a container that was created but never started, because the new one needs its name.
-        let unstarted = list.last().filter(|last| last.state == State::Created);
         let start = StartContainerOperation {
             kubelet: self.kubelet.clone(),
             model: self.model.clone(),
@@ -87,18 +114,25 @@ impl Worker {
             volumes: self.volumes.clone(),
             addresses: self.addresses.clone(),
             address: self.probe_pod_ip(),
-            remove: unstarted
-                .map(|unstarted| unstarted.id.clone())
-                .into_iter()
-                .chain(old)
-                .collect(),
+            remove: self.obsolete_containers(name),
             stop: self.cancel_starts.clone(),
         };
+
         let name = name.to_owned();
         self.spawn_operation(&name.clone(), async move {
             let result = start.run().await;
             OperationResult::Start { name, result }
         });
+    }
+
+    /// Returns the ids of the instances of a container that are removed before its next start.
+    fn obsolete_containers(&self, name: &str) -> Vec<String> {
+        let list = self.attempts.get(name).map(Vec::as_slice).unwrap_or_default();
+        let old = list.iter().rev().skip(RETAINED_ATTEMPTS - 1);
+        // Remove a container that was created but never started, because the new one needs its name.
+        let unstarted = list.last().filter(|last| last.state == State::Created);
+
+        unstarted.into_iter().chain(old).map(|container| container.id.clone()).collect()
     }
 
     pub(super) fn kill_container(
@@ -117,6 +151,7 @@ impl Worker {
             "Killing",
             message,
         );
+
         let kill = KillContainerOperation {
             host: self.kubelet.host.clone(),
             model: self.model.clone(),
@@ -125,6 +160,7 @@ impl Worker {
             grace: termination_grace_period(&self.model, unit, because, self.grace),
             address: self.probe_pod_ip(),
         };
+
         let name = name.to_owned();
         self.spawn_operation(&name.clone(), async move {
             let container = kill.run().await;
@@ -133,12 +169,15 @@ impl Worker {
     }
 
     pub(super) fn start_pod_teardown(&mut self) {
-        self.busy.insert(String::new());
+        self.busy.insert(POD_KEY.to_owned());
         self.sandbox_id = None;
         let sandbox = self.sandbox.take();
-        let (kubelet, model) = (self.kubelet.clone(), self.model.clone());
-        self.spawn_operation("", async move {
-            OperationResult::TearDown(teardown(&kubelet, &model, sandbox).await)
+
+        let kubelet = self.kubelet.clone();
+        let model = self.model.clone();
+        self.spawn_operation(POD_KEY, async move {
+            let result = teardown(&kubelet, &model, sandbox).await;
+            OperationResult::TearDown(result.map_err(|error| error.to_string()))
         });
     }
 }
@@ -187,29 +226,26 @@ struct StartContainerOperation {
 
 impl StartContainerOperation {
     async fn run(self) -> Result<Container, StartError> {
-        for id in &self.remove {
-            self.kubelet.engine.remove(id).await.ok();
-        }
-        if let Some(old) = self.attempt.checked_sub(RETAINED_ATTEMPTS as u32) {
-            let pod_dir = self.kubelet.config.pod_dir(self.model.pod.uid());
-            let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
-            tokio::fs::remove_file(file).await.ok();
-        }
+        self.remove_old_attempts().await;
+
         let (spec, options) = tokio::select! {
             built = Box::pin(self.build_container_spec()) => built?,
             // The pod is terminating, so the container is no longer needed.
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
+
         let permit = tokio::select! {
             permit = self.kubelet.turns.container() => permit,
             () = self.stop.cancelled() => return Err(self.retryable_start_error("ContainerCreating", "")),
         };
         let id = permit.run(self.create_and_start(&spec, &options)).await?;
         let container = self.inspect_container(&id).await?;
+
         let memory_limit = ContainerResources::new(&self.model, &self.unit).memory_limit;
         if cgroups::needs_memory_options(&self.kubelet, memory_limit) {
             cgroups::set_container_memory_options(&container, memory_limit).await;
         }
+
         let lifecycle = self.unit.spec.lifecycle.as_ref();
         let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.as_ref()) else {
             return Ok(container);
@@ -218,27 +254,40 @@ impl StartContainerOperation {
         self.inspect_container(&id).await
     }
 
+    async fn remove_old_attempts(&self) {
+        for id in &self.remove {
+            try_remove_container(&self.kubelet, id).await;
+        }
+
+        let Some(old) = self.attempt.checked_sub(RETAINED_ATTEMPTS as u32) else { return };
+        let pod_dir = self.kubelet.config.pod_dir(self.model.pod.uid());
+        let file = container_spec::termination_file(&pod_dir, self.unit.name(), old);
+        if let Err(error) = tokio::fs::remove_file(&file).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::debug!(path = %file.display(), %error, "failed to remove a termination message");
+        }
+    }
+
     /// Builds the container's engine spec and options from its environment, images and devices.
     async fn build_container_spec(&self) -> Result<(ContainerSpec, ContainerOptions), StartError> {
-        let (kubelet, model, unit) = (&self.kubelet, &self.model, &self.unit);
+        let Self { kubelet, model, unit, .. } = self;
         let snapshot =
             self.read_container_inputs().await.map_err(|error| self.config_error(error))?;
-        let image_error = |error: images::ImageError| StartError {
-            waiting: error.waiting,
-            retry: error.retry,
-            container: None,
-        };
+
         let image =
             images::ensure(kubelet, model, unit, &snapshot.secrets).await.map_err(image_error)?;
         let image_volumes = images::volumes::ensure(kubelet, model, unit, &snapshot.secrets).await;
         let mut volumes = image_volumes.map_err(image_error)?;
         volumes.extend(self.volumes.clone());
+
         let checked = volumes::manager::check_container_volumes(kubelet, model, unit).await;
-        checked.map_err(|error| self.create_error(&error.to_string()))?;
+        checked.map_err(|error| self.create_error(error))?;
         // Boxed, because few pods use it and every start would carry its state.
         Box::pin(images::populate::fill_empty_volumes(kubelet, model, unit, &image.id, &volumes))
             .await
-            .map_err(|error| self.create_error(&format!("{error:#}")))?;
+            .map_err(|error| self.create_error(format!("{error:#}")))?;
+
         let inputs = ContainerInputs {
             attempt: self.attempt,
             sandbox: &self.sandbox,
@@ -249,29 +298,29 @@ impl StartContainerOperation {
         };
         let spec = container_spec::build_container(kubelet, &kubelet.volumes, model, unit, &inputs);
         let mut spec = spec.map_err(|error| self.config_error(error))?;
+
         Box::pin(volumes::selinux::relabel(kubelet, model, &volumes, &spec.mounts)).await;
         let user = Box::pin(user::apply(kubelet, model, unit, &image, &mut spec)).await;
-        user.map_err(|error| self.config_error(error.to_string()))?;
+        user.map_err(|error| self.config_error(error))?;
         let mounted = cri_logs::mount_if_needed(kubelet, model, unit, &mut spec).await;
-        mounted.map_err(|error| {
-            self.create_error(&format!("cannot provide /var/log/pods: {error}"))
-        })?;
+        mounted
+            .map_err(|error| self.create_error(format!("cannot provide /var/log/pods: {error}")))?;
 
         let plugins = devices::prepare_container(kubelet, model, unit).await;
-        let mut plugins = plugins.map_err(|error| self.create_error(&error.to_string()))?;
+        let mut plugins = plugins.map_err(|error| self.create_error(error))?;
         // The pod's own variables and mounts take precedence over those of device plugins.
         plugins.env.append(&mut spec.env);
         spec.env = plugins.env;
         plugins.mounts.retain(|mount| spec.mounts.iter().all(|own| own.target != mount.target));
         spec.mounts.append(&mut plugins.mounts);
         let devices = kubelet.volumes.container_volume_devices(model, unit);
-        plugins.devices.extend(devices.map_err(|error| self.create_error(&error.to_string()))?);
+        plugins.devices.extend(devices.map_err(|error| self.create_error(error))?);
 
         let mut options = self.placement.container_options(kubelet, model, plugins.devices);
         let is_supported = self.placement.supports_recursive_read_only(kubelet);
         options.recursive_read_only =
             container_spec::recursive_read_only_targets(unit, is_supported)
-                .map_err(|error| self.config_error(error.to_string()))?;
+                .map_err(|error| self.config_error(error))?;
         if !options.recursive_read_only.is_empty() {
             spec.labels.insert(labels::RECURSIVE_READ_ONLY.to_owned(), "true".to_owned());
         }
@@ -292,16 +341,18 @@ impl StartContainerOperation {
         options: &ContainerOptions,
     ) -> Result<String, StartError> {
         let created = self.create_container(spec, options).await;
-        let id = created.map_err(|error| self.create_error(&error.to_string()))?;
+        let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");
+
         if let Err(error) = self.kubelet.engine.start(&id).await {
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
-            failed.container = self.kubelet.engine.inspect(&id).await.ok().map(Box::new);
+            failed.container = try_inspect(&self.kubelet, &id).await.map(Box::new);
             // A container that failed to start counts as exited, so the restart backoff applies.
             failed.retry = Some(self.kubelet.clock.now());
             return Err(failed);
         }
+
         self.record_event("Started", "Container started");
         Ok(id)
     }
@@ -326,15 +377,14 @@ impl StartContainerOperation {
         }
     }
 
-    async fn read_container_inputs(&self) -> Result<Snapshot, String> {
+    async fn read_container_inputs(&self) -> Result<Snapshot, InputsError> {
         let services = &self.kubelet.services;
         // Do not wait for the Service informer for a static pod, which must start without a master.
         if !static_pods::is_static(&self.model.pod) {
             let synced = tokio::time::timeout(SERVICES_TIMEOUT, services.synced()).await;
-            synced.map_err(|_| {
-                "services have not yet been read at least once, cannot construct envvars".to_owned()
-            })?;
+            synced.map_err(|_| InputsError::Services)?;
         }
+
         let mut found =
             read_env_and_volume_inputs(&self.kubelet, &self.model, &self.addresses).await?;
         found.services = services.list(self.model.pod.namespace());
@@ -353,6 +403,7 @@ impl StartContainerOperation {
             () = self.stop.cancelled() => return Ok(()),
         };
         let Err(error) = end else { return Ok(()) };
+
         self.kubelet.record_container_event(
             &self.model,
             &self.unit,
@@ -360,6 +411,7 @@ impl StartContainerOperation {
             "FailedPostStartHook",
             "PostStartHook failed".to_owned(),
         );
+
         let kill = KillContainerOperation {
             host: self.kubelet.host.clone(),
             model: self.model.clone(),
@@ -368,6 +420,7 @@ impl StartContainerOperation {
             grace: Duration::from_secs(u64::try_from(self.model.grace_seconds()).unwrap_or(0)),
             address: self.address,
         };
+
         let mut failed = self.retryable_start_error("PostStartHookError", &error);
         failed.container = kill.run().await.map(Box::new);
         failed.retry = Some(self.kubelet.clock.now());
@@ -375,10 +428,9 @@ impl StartContainerOperation {
     }
 
     fn record_event(&self, reason: &str, message: &str) {
-        let (model, unit) = (&self.model, &self.unit);
         self.kubelet.record_container_event(
-            model,
-            unit,
+            &self.model,
+            &self.unit,
             EventType::Normal,
             reason,
             message.to_owned(),
@@ -396,14 +448,17 @@ impl StartContainerOperation {
         );
     }
 
-    fn create_error(&self, error: &str) -> StartError {
-        self.record_failure(error);
-        self.retryable_start_error("CreateContainerError", error)
+    fn create_error(&self, error: impl Display) -> StartError {
+        self.report_start_error("CreateContainerError", &error.to_string())
     }
 
-    fn config_error(&self, error: String) -> StartError {
-        self.record_failure(&error);
-        self.retryable_start_error(super::CONFIG_ERROR, &error)
+    fn config_error(&self, error: impl Display) -> StartError {
+        self.report_start_error(super::CONFIG_ERROR, &error.to_string())
+    }
+
+    fn report_start_error(&self, reason: &str, message: &str) -> StartError {
+        self.record_failure(message);
+        self.retryable_start_error(reason, message)
     }
 
     fn retryable_start_error(&self, reason: &str, message: &str) -> StartError {
@@ -413,6 +468,21 @@ impl StartContainerOperation {
             container: None,
         }
     }
+}
+
+fn image_error(error: images::ImageError) -> StartError {
+    StartError { waiting: error.waiting, retry: error.retry, container: None }
+}
+
+/// Returns a container's state after an operation on it. Without one, the worker waits for an engine event
+/// or a relist.
+async fn try_inspect(host: &Host, id: &str) -> Option<Container> {
+    let inspected = host.engine.inspect(id).await;
+    inspected
+        .inspect_err(
+            |error| tracing::debug!(container = %id, %error, "failed to inspect container"),
+        )
+        .ok()
 }
 
 /// The operation that runs a container's preStop hook and stops it.
@@ -431,6 +501,7 @@ impl KillContainerOperation {
         let lifecycle = self.unit.spec.lifecycle.as_ref();
         let hook = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
         let mut grace = self.grace;
+
         if let Some(hook) = hook.filter(|_| !self.grace.is_zero()) {
             let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
             if let Ok(Err(error)) = tokio::time::timeout(self.grace, run).await {
@@ -443,9 +514,11 @@ impl KillContainerOperation {
                     "PreStopHook failed".to_owned(),
                 );
             }
+
             let used = self.host.clock.monotonic().saturating_sub(started);
             grace = self.grace.saturating_sub(used).max(GRACE_MIN);
         }
+
         match self.host.engine.stop(&self.id, grace).await {
             Ok(()) | Err(EngineError::NotFound(_)) => {}
             Err(error) => {
@@ -453,7 +526,8 @@ impl KillContainerOperation {
                 self.host.pod_event(&self.model, EventType::Warning, "FailedKillPod", message);
             }
         }
-        self.host.engine.inspect(&self.id).await.ok()
+
+        try_inspect(&self.host, &self.id).await
     }
 }
 
@@ -467,12 +541,20 @@ pub(super) async fn read_termination_message(
     let pod_dir = host.config.pod_dir(model.pod.uid());
     let attempt = plan::attempt_of(&container);
     let file = container_spec::termination_file(&pod_dir, unit.name(), attempt);
+
     let read =
         tokio::task::spawn_blocking(move || read_file_tail(&file, TERMINATION_MESSAGE_BYTES_MAX))
             .await;
-    // A missing file means an empty message.
-    let bytes = read.ok().and_then(Result::ok).unwrap_or_default();
+    let bytes = read.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
+// A missing file means an empty message. Other errors are no fault of the node either, because
+// the container controls the file.
+if error.kind() != std::io::ErrorKind::NotFound {
+tracing::debug!(container = %container.id, %error, "failed to read the termination message");
+}
+Vec::new()
+});
     let mut text = String::from_utf8_lossy(&bytes).into_owned();
+
     let failed = !matches!(container.state, State::Exited { code: 0, .. });
     let fall_back =
         unit.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
@@ -490,6 +572,7 @@ fn read_file_tail(path: &Path, limit: u64) -> std::io::Result<Vec<u8>> {
     if !found.is_file() {
         return Err(std::io::ErrorKind::InvalidInput.into());
     }
+
     file.seek(SeekFrom::Start(found.len().saturating_sub(limit)))?;
     let mut end = Vec::new();
     file.take(limit).read_to_end(&mut end)?;
@@ -503,7 +586,14 @@ async fn read_log_tail(host: &Host, id: &str) -> String {
         stderr: true,
         ..LogQuery::default()
     };
-    let Ok(mut stream) = host.engine.logs(id, &query).await else { return String::new() };
+    let mut stream = match host.engine.logs(id, &query).await {
+        Ok(stream) => stream,
+        Err(error) => {
+            tracing::debug!(container = %id, %error, "failed to read the log for a termination message");
+            return String::new();
+        }
+    };
+
     let mut bytes = Vec::new();
     while let Some(Ok(Output::Stdout(chunk) | Output::Stderr(chunk))) = stream.next().await {
         bytes.extend_from_slice(&chunk);
@@ -518,29 +608,29 @@ async fn teardown(
     kubelet: &Kubelet,
     model: &PodModel,
     sandbox: Option<Container>,
-) -> Result<(), String> {
+) -> Result<(), TeardownError> {
     let uid = model.pod.uid();
     if !model.host_network() {
-        kubelet.network.detach(uid).await.map_err(|error| format!("{error:#}"))?;
+        kubelet.network.detach(uid).await.map_err(TeardownError::Network)?;
     }
+
     if let Some(sandbox) = sandbox {
-        kubelet.engine.remove(&sandbox.id).await.map_err(|error| error.to_string())?;
+        kubelet.engine.remove(&sandbox.id).await?;
     }
     kubelet.cgroups.remove_pod(uid).await;
-    volumes::manager::unmount_pod_volumes(kubelet, uid)
-        .await
-        .map_err(|error| error.to_string())
-        .inspect_err(|error| {
-            kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.clone());
-        })?;
+
+    if let Err(error) = volumes::manager::unmount_pod_volumes(kubelet, uid).await {
+        kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.to_string());
+        return Err(TeardownError::Unmount(error));
+    }
+
     let pod_dir = kubelet.config.pod_dir(uid);
-    let clean = move || {
+    let cleaned = tokio::task::spawn_blocking(move || {
         // Termination message files are retained as long as their containers.
         volumes::clean(&pod_dir.join("volume-subpaths"))?;
         volumes::clean(&pod_dir.join("volumes"))
-    };
-    let cleaned = tokio::task::spawn_blocking(clean).await.map_err(|error| error.to_string())?;
-    cleaned.map_err(|error| error.to_string())
+    });
+    Ok(cleaned.await??)
 }
 
 /// Removes all containers and files of a deleted pod.
@@ -555,6 +645,7 @@ pub(super) async fn remove_pod_resources(host: SharedHost, uid: String) {
         }
         Err(error) => tracing::warn!(%error, "failed to list containers for removal"),
     }
+
     let pod_dir = host.config.pod_dir(&uid);
     let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&pod_dir)).await;
     if let Ok(Err(error)) = cleaned {

@@ -33,6 +33,7 @@ impl ThresholdTracker {
         self.consecutive =
             if self.last == Some(good) { self.consecutive.saturating_add(1) } else { 1 };
         self.last = Some(good);
+
         let wanted = match good {
             true => probe.success_threshold.unwrap_or(1),
             false => probe.failure_threshold.unwrap_or(3),
@@ -54,17 +55,16 @@ pub async fn run_periodically(
     on_change: impl Fn(bool) -> bool + Send + Sync,
 ) {
     let Some(probe) = kind.of(&subject.unit).cloned() else { return };
-    let seconds = |number: Option<i32>, default: u64| {
-        let given = number.and_then(|number| u64::try_from(number).ok());
-        Duration::from_secs(given.filter(|number| *number > 0).unwrap_or(default))
-    };
+
     let delay = probe.initial_delay_seconds.and_then(|delay| u64::try_from(delay).ok());
     let delay = Duration::from_secs(delay.unwrap_or(0)).saturating_sub(subject.age);
     tokio::time::sleep(delay).await;
-    let mut period = tokio::time::interval(seconds(probe.period_seconds, 10));
+
+    let mut period = tokio::time::interval(seconds_or(probe.period_seconds, 10));
     period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let timeout = seconds(probe.timeout_seconds, 1);
+    let timeout = seconds_or(probe.timeout_seconds, 1);
     let mut tracker = ThresholdTracker::default();
+
     loop {
         period.tick().await;
         let mut outcome = run_once(&host, &probe, &subject, timeout).await;
@@ -74,19 +74,10 @@ pub async fn run_periodically(
             }
             outcome = run_once(&host, &probe, &subject, timeout).await;
         }
+
         host.stats.probes.record(&subject, kind, &outcome);
-        let title = kind.display_name();
-        let message = match &outcome {
-            Outcome::Success => None,
-            Outcome::Failure(text) => Some(format!("{title} probe failed: {text}")),
-            Outcome::Error(text) => {
-                Some(format!("{title} probe errored and resulted in unknown state: {text}"))
-            }
-        };
-        if let Some(message) = message {
-            let (model, unit) = (&subject.model, &subject.unit);
-            host.record_container_event(model, unit, EventType::Warning, "Unhealthy", message);
-        }
+        report_failure(&host, &subject, kind, &outcome);
+
         let good = match outcome {
             Outcome::Success => true,
             Outcome::Failure(_) => false,
@@ -100,6 +91,29 @@ pub async fn run_periodically(
     }
 }
 
+/// Converts a probe's field in seconds. A value that is not positive counts as unset.
+fn seconds_or(number: Option<i32>, default: u64) -> Duration {
+    let given = number.and_then(|number| u64::try_from(number).ok());
+    Duration::from_secs(given.filter(|number| *number > 0).unwrap_or(default))
+}
+
+fn report_failure(host: &Host, subject: &ProbeTarget, kind: ProbeKind, outcome: &Outcome) {
+    let title = kind.display_name();
+    let message = match outcome {
+        Outcome::Success => return,
+        Outcome::Failure(text) => format!("{title} probe failed: {text}"),
+        Outcome::Error(text) => {
+            format!("{title} probe errored and resulted in unknown state: {text}")
+        }
+    };
+
+    record_warning(host, subject, "Unhealthy", message);
+}
+
+fn record_warning(host: &Host, subject: &ProbeTarget, reason: &str, message: String) {
+    host.record_container_event(&subject.model, &subject.unit, EventType::Warning, reason, message);
+}
+
 /// Runs a probe once.
 pub async fn run_once(
     host: &Host,
@@ -110,19 +124,20 @@ pub async fn run_once(
     if let Some(exec) = &probe.exec {
         return exec_probe(host, exec, subject, timeout).await;
     }
+
     if let Some(action) = &probe.http_get {
         let request = hooks::request(action, &subject.unit, subject.address, "kube-probe", timeout);
         let get = match request {
             Ok(get) => get,
             Err(error) => return Outcome::Error(error),
         };
+
         return match get.send().await {
             Ok(response) if (200..300).contains(&response.code) => Outcome::Success,
             // A redirect that is not followed succeeds, but may hide that nothing was checked.
             Ok(response) if (300..400).contains(&response.code) => {
                 let text = format!("Probe terminated redirects, Response body: {}", response.body);
-                let (model, unit) = (&subject.model, &subject.unit);
-                host.record_container_event(model, unit, EventType::Warning, "ProbeWarning", text);
+                record_warning(host, subject, "ProbeWarning", text);
                 Outcome::Success
             }
             Ok(response) => {
@@ -131,6 +146,7 @@ pub async fn run_once(
             Err(error) => Outcome::Failure(error),
         };
     }
+
     let address = subject.address.map(|address| address.to_string()).unwrap_or_default();
     if let Some(action) = &probe.tcp_socket {
         let own = action.host.clone().filter(|name| !name.is_empty());
@@ -139,12 +155,14 @@ pub async fn run_once(
             Ok(port) => port,
             Err(error) => return Outcome::Error(error),
         };
-        return match tokio::time::timeout(timeout, http_get::dial(&target, port)).await {
+
+        return match tokio::time::timeout(timeout, http_get::connect(&target, port)).await {
             Ok(Ok(_)) => Outcome::Success,
-            Ok(Err(error)) => Outcome::Failure(error),
+            Ok(Err(error)) => Outcome::Failure(error.to_string()),
             Err(_) => Outcome::Failure(format!("dial tcp {target}:{port}: i/o timeout")),
         };
     }
+
     if let Some(action) = &probe.grpc {
         let port = u16::try_from(action.port).unwrap_or(0);
         let service = action.service.as_deref().unwrap_or("");
@@ -159,6 +177,7 @@ pub async fn run_once(
             }
         };
     }
+
     if subject.model.pod.annotation(IMAGE_HEALTHCHECK) == Some("true") {
         return image_probe(host, subject, timeout).await;
     }
@@ -193,7 +212,7 @@ async fn exec_probe(
     let mut budget = Expansion::new("the probe's command");
     match budget.expand_all(exec.command.as_deref(), |name| literals.get(name).copied()) {
         Ok(command) => command_probe(host, &subject.id, &command, timeout).await,
-        Err(message) => Outcome::Failure(message),
+        Err(error) => Outcome::Failure(error.to_string()),
     }
 }
 

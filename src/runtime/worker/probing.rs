@@ -33,22 +33,26 @@ impl Worker {
             self.probers.retain(|(_, kind), _| *kind == ProbeKind::Readiness);
             return;
         }
+
         for unit in &self.model.units {
             if !container_spec::supports_probes(unit.kind) || self.busy.contains(unit.name()) {
                 continue;
             }
+
             let Some(container) = plan::newest(&self.attempts, unit.name()) else { continue };
             let State::Running { started_at, .. } = container.state else { continue };
             let Some(health) = self.health.get(&container.id) else { continue };
             if health.failed.is_some() || self.sandbox_id.is_none() {
                 continue;
             }
+
             for kind in ProbeKind::ALL {
                 let due = (kind == ProbeKind::Startup) != health.started;
                 let key = (container.id.clone(), kind);
                 if !due || kind.of(unit).is_none() || self.probers.contains_key(&key) {
                     continue;
                 }
+
                 let age = self.kubelet.clock.now().duration_since(started_at);
                 let subject = ProbeTarget {
                     model: self.model.clone(),
@@ -64,13 +68,15 @@ impl Worker {
     }
 
     fn start_prober(&self, kind: ProbeKind, subject: ProbeTarget) -> DropGuard {
-        let (events, id) = (self.mailbox.sender.clone(), subject.id.clone());
+        let events = self.mailbox.sender.clone();
+        let id = subject.id.clone();
         let (publish, mut results) = watch::channel(false);
         let prober =
             probes::run_periodically(self.kubelet.host.clone(), kind, subject, move |good| {
                 publish.send_replace(good);
                 kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
             });
+
         // A probe result change is reported only once, so wait for space in the pod worker's event queue
         // instead of dropping it.
         let deliver = async move {
@@ -79,6 +85,7 @@ impl Worker {
                 events.send(Event::Probe { id: id.clone(), kind, good }).await.ok();
             }
         };
+
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         self.spawn_detached(async move {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
+use super::plan::POD_KEY;
 use super::status::{self, StatusInputs, TrueCondition};
 use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops, plan};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
@@ -23,6 +24,7 @@ impl Worker {
         let mut status = draining
             .filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")))
             .unwrap_or_else(|| self.status_with_failure(self.failure.as_ref()));
+
         self.add_resize_status(&mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination
@@ -39,6 +41,7 @@ impl Worker {
         let completed = plan::is_pod_completed(&self.model, &self.attempts);
         let ended =
             !running && self.busy.is_empty() && (self.termination_reason().is_some() || completed);
+
         let sandbox = self.sandbox.as_ref();
         status::status(&StatusInputs {
             model: &self.model,
@@ -67,14 +70,17 @@ impl Worker {
             return false;
         }
         self.write_retry_at = None;
+
         let old = self.model.pod.status.clone().unwrap_or_default();
         let new = self.current_status();
         let uid = self.model.pod.uid();
         let Some(patch) = status::patch(uid, &old, &new) else { return true };
+
         if let Some(pod) = self.kubelet.static_pods.set_status(uid, &new) {
             self.handle_pod_update(CacheEntry::changed(pod));
             return true;
         }
+
         // Skip a status patch that was already sent for this revision of the pod and changed nothing;
         // resending it would loop forever.
         let last_patch = (self.revision, patch.clone());
@@ -82,12 +88,13 @@ impl Worker {
             return true;
         }
         self.last_patch = Some(last_patch);
+
         let pod = &self.model.pod;
         tracing::trace!(%patch, "updating pod status");
         let target = Target::object(&pods_gvr(), pod.namespace(), pod.name()).sub("status");
         let client = self.kubelet.client.clone();
         self.writing = true;
-        self.spawn_operation("", async move {
+        self.spawn_operation(POD_KEY, async move {
             let options =
                 WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() };
             let response = client.patch(&target, PatchKind::Strategic, patch, &options).await;
@@ -120,6 +127,7 @@ impl Worker {
         if !self.model.pod.is_deleting() || self.deleting || self.write_retry_at.is_some() {
             return;
         }
+
         self.deleting = true;
         let pod = &self.model.pod;
         let target = Target::object(&pods_gvr(), pod.namespace(), pod.name());
@@ -128,8 +136,9 @@ impl Worker {
             uid: Some(pod.uid().to_owned()),
             ..DeleteOptions::default()
         };
+
         let client = self.kubelet.client.clone();
-        self.spawn_operation("", async move {
+        self.spawn_operation(POD_KEY, async move {
             OperationResult::Deleted(client.delete(&target, &options).await.map(drop))
         });
     }

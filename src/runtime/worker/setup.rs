@@ -11,18 +11,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RETRY, ReadySandbox, plan};
 use crate::client::{Target, WriteOptions};
-use crate::object::{Gvr, meta, time};
+use crate::object::{Gvr, Status, meta, time};
 use crate::reconcile::{EventType, Object};
 use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
+use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::etc_files::{self, Resolver};
 use crate::runtime::pod::model::PodModel;
-use crate::runtime::pod::placement::Placement;
+use crate::runtime::pod::placement::{Placement, PlacementError};
 use crate::runtime::pod::{config_cache, container_spec};
-use crate::runtime::volumes::{self, Tokens, Volumes};
+use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
 use crate::runtime::{Host, Kubelet, SharedKubelet, labels};
 
 /// The file in which systemd-resolved lists the name servers that it forwards to.
@@ -30,29 +31,80 @@ const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 /// How long a terminating pod waits for its ConfigMaps and Secrets, as after a restart of the kubelet.
 const TERMINATING_SOURCES_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A step of a pod's setup has failed. The messages appear in the pod's events.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SetupError {
+    #[error("the pod is terminating")]
+    Terminating,
+    #[error(transparent)]
+    ManagedVolumes(#[from] volumes::manager::StoppedWaiting),
+    #[error(transparent)]
+    Sources(#[from] SyncTimeout),
+    #[error("failed to fetch token: {0}")]
+    Token(#[source] Box<Status>),
+    #[error("{0:#}")]
+    KubeletDir(anyhow::Error),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    VolumeTask(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error("the sandbox exited immediately after starting")]
+    SandboxExited,
+    #[error("failed to set up pod network: {0:#}")]
+    Network(anyhow::Error),
+    #[error("cannot write the pod's files: {0}")]
+    Files(#[source] std::io::Error),
+}
+
+/// A running sandbox whose network is attached.
+#[derive(Debug)]
+struct AttachedSandbox {
+    container: Container,
+    /// Empty for a pod in the host's network.
+    addresses: Vec<IpAddr>,
+}
+
+/// The volumes whose content the kubelet writes itself.
+struct PreparedVolumes {
+    volumes: Volumes,
+    /// When the first of the projected tokens must be renewed.
+    renew: Option<Timestamp>,
+}
+
+struct IssuedToken {
+    token: String,
+    renew: Timestamp,
+}
+
 /// Waits for the watches of a pod's ConfigMaps and Secrets. They never start once the pod is removed from the
 /// API, because the node may then no longer read these objects.
 async fn wait_for_sources(
     host: &Host,
     model: &PodModel,
     stop: &CancellationToken,
-) -> Result<(), String> {
+) -> Result<(), SetupError> {
     let wanted = config_cache::referenced_objects(model);
-    give_up_after_stop(host.sources.read(model.pod.namespace(), &wanted), stop).await?.map(drop)
+    give_up_after_stop(host.sources.read_synced(model.pod.namespace(), &wanted), stop).await??;
+    Ok(())
 }
 
 async fn give_up_after_stop<T>(
     work: impl Future<Output = T>,
     stop: &CancellationToken,
-) -> Result<T, String> {
+) -> Result<T, SetupError> {
     let timeout = async {
         stop.cancelled().await;
         tokio::time::sleep(TERMINATING_SOURCES_TIMEOUT).await;
     };
+
     tokio::select! {
         biased;
         result = work => Ok(result),
-        () = timeout => Err("the pod is terminating".to_owned()),
+            () = timeout => Err(SetupError::Terminating),
     }
 }
 
@@ -61,9 +113,10 @@ pub(super) async fn read_env_and_volume_inputs(
     kubelet: &Kubelet,
     model: &PodModel,
     addresses: &[IpAddr],
-) -> Result<Snapshot, String> {
+) -> Result<Snapshot, SyncTimeout> {
     let wanted = config_cache::referenced_objects(model);
-    let found = kubelet.sources.read(model.pod.namespace(), &wanted).await?;
+    let found = kubelet.sources.read_synced(model.pod.namespace(), &wanted).await?;
+
     Ok(Snapshot {
         config_maps: found.config_maps,
         secrets: found.secrets,
@@ -89,12 +142,10 @@ pub(super) async fn set_up_pod(
     model: &PodModel,
     request: SandboxRequest,
     stop: &CancellationToken,
-) -> Result<ReadySandbox, String> {
-    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
+) -> Result<ReadySandbox, SetupError> {
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
-    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop)
-        .await
-        .map_err(|error| error.to_string())?;
+    let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
+
     let mounts = async {
         let prepared = match wait_for_sources(kubelet, model, stop).await {
             Ok(()) => prepare_volumes(kubelet, model, &[]).await,
@@ -102,7 +153,7 @@ pub(super) async fn set_up_pod(
             Err(error) => Err(error),
         };
         prepared.inspect_err(|error| {
-            kubelet.pod_event(model, EventType::Warning, "FailedMount", error.clone());
+            kubelet.pod_event(model, EventType::Warning, "FailedMount", error.to_string());
         })
     };
     let sandbox = async {
@@ -116,12 +167,16 @@ pub(super) async fn set_up_pod(
         })
     };
     let (mounts, sandbox) = tokio::join!(mounts, sandbox);
-    let (mut volumes, renew) = mounts?;
+
+    let PreparedVolumes { mut volumes, renew } = mounts?;
     volumes.extend(managed);
-    let (sandbox, addresses) = sandbox?;
-    let text = |error: std::io::Error| format!("cannot write the pod's files: {error}");
-    write_pod_network_files(kubelet, model, &pod_dir, &addresses).await.map_err(text)?;
-    Ok(ReadySandbox { sandbox, addresses, volumes, renew })
+    let AttachedSandbox { container, addresses } = sandbox?;
+
+    let pod_dir = kubelet.config.pod_dir(model.pod.uid());
+    write_pod_network_files(kubelet, model, &pod_dir, &addresses)
+        .await
+        .map_err(SetupError::Files)?;
+    Ok(ReadySandbox { sandbox: container, addresses, volumes, renew })
 }
 
 async fn ensure_sandbox(
@@ -129,63 +184,77 @@ async fn ensure_sandbox(
     model: &PodModel,
     request: SandboxRequest,
     stop: &CancellationToken,
-) -> Result<(Container, Vec<IpAddr>), String> {
+) -> Result<AttachedSandbox, SetupError> {
     let SandboxRequest { attempt, existing, limits } = request;
-    let (pod, mut prepared) = (model.reference(), Ok(()));
+    let pod = model.reference();
+    let mut prepared = Ok(());
+
     let (container, is_new) = match existing {
         Some(running) if plan::is_running(Some(&running)) => (running, false),
         dead => {
             // The sandbox has exited, or the previous kubelet process died before starting it.
             if let Some(dead) = dead {
-                kubelet.engine.remove(&dead.id).await.map_err(|error| error.to_string())?;
+                kubelet.engine.remove(&dead.id).await?;
             }
             if attempt > 0 {
                 kubelet.cgroups.forget_driver();
             }
+
             // A low CPU limit would slow down the start of the sandbox, so it is set afterwards.
             let initial = CgroupLimits { cpu_quota: None, ..limits };
             let placement = Placement::prepare(kubelet, model, &initial).await?;
+
             let permit = tokio::select! {
                 permit = kubelet.turns.sandbox() => permit,
-                () = stop.cancelled() => return Err("the pod is terminating".to_owned()),
+                () = stop.cancelled() => return Err(SetupError::Terminating),
             };
             let create = permit.run(create_sandbox(kubelet, model, attempt, &placement));
-            let (created, ()) = tokio::join!(create, async {
+            let prepare_network = async {
                 if !model.host_network() {
                     prepared = kubelet.network.prepare(&pod).await;
                 }
-            });
-            let created = created.inspect_err(|_| kubelet.cgroups.forget_driver());
-            (created.map_err(|error| error.to_string())?, true)
+            };
+            let (created, ()) = tokio::join!(create, prepare_network);
+            (created.inspect_err(|_| kubelet.cgroups.forget_driver())?, true)
         }
     };
+
     if !is_new || limits.cpu_quota.is_some() {
         let placement = Placement::from_sandbox(&container);
         if let Err(error) = placement.set_pod_limits(kubelet, model, &limits).await {
             kubelet.cgroups.warn_once(&error);
         }
     }
+
     if model.host_network() {
-        return Ok((container, Vec::new()));
+        return Ok(AttachedSandbox { container, addresses: Vec::new() });
     }
     let State::Running { pid, .. } = container.state else {
-        return Err("the sandbox exited immediately after starting".to_owned());
+        return Err(SetupError::SandboxExited);
     };
+
     let netns = PathBuf::from(format!("/proc/{pid}/ns/net"));
     let attached = match prepared {
         Ok(()) => kubelet.network.attach(&pod, &netns, &model.host_ports()).await,
         Err(error) => Err(error),
     };
     match attached {
-        Ok(addresses) => Ok((container, addresses.ips)),
+        Ok(addresses) => Ok(AttachedSandbox { container, addresses: addresses.ips }),
         Err(error) => {
             // Remove a newly created sandbox, so that the retry starts clean. Keep a pre-existing
             // sandbox: its containers may be running with a working network.
             if is_new {
-                kubelet.engine.remove(&container.id).await.ok();
+                try_remove_container(kubelet, &container.id).await;
             }
-            Err(format!("failed to set up pod network: {error:#}"))
+            Err(SetupError::Network(error))
         }
+    }
+}
+
+/// Removes a container whose removal is repeated later if it fails, at the latest with its pod.
+pub(super) async fn try_remove_container(host: &Host, id: &str) {
+    if let Err(error) = host.engine.remove(id).await {
+        tracing::debug!(container = %id, %error, "failed to remove container");
     }
 }
 
@@ -198,6 +267,7 @@ async fn create_sandbox(
     let mut spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
     spec.labels.extend(placement.sandbox_labels());
     let options = placement.sandbox_options();
+
     let id = match host.engine.create_with_options(&spec, &options).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
@@ -211,6 +281,7 @@ async fn create_sandbox(
         }
         other => other?,
     };
+
     host.engine.start(&id).await?;
     host.engine.inspect(&id).await
 }
@@ -238,13 +309,15 @@ async fn write_pod_network_files(
 ) -> std::io::Result<()> {
     let domain = &kubelet.config.cluster_domain;
     tokio::fs::create_dir_all(pod_dir).await?;
+
     let own_hosts = match model.host_network() {
-        true => read_host_file("/etc/hosts".into()).await.unwrap_or_default(),
+        true => read_optional_host_file("/etc/hosts").await,
         false => String::new(),
     };
     let hosts = etc_files::hosts(model, domain, addresses, &own_hosts);
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
+
     let resolver = read_host_resolv_conf(kubelet, model).await?;
     let resolver = etc_files::resolv_conf(model, kubelet.config.cluster_dns, domain, &resolver);
     tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
@@ -252,6 +325,16 @@ async fn write_pod_network_files(
 
 async fn read_host_file(path: PathBuf) -> std::io::Result<String> {
     tokio::task::spawn_blocking(move || crate::stdx::text::read(path)).await?
+}
+
+/// Reads a file without which a pod can still start. An unreadable one counts as empty.
+async fn read_optional_host_file(path: &str) -> String {
+    read_host_file(path.into()).await.unwrap_or_else(|error| {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::warn!(%path, %error, "failed to read a file of the host");
+        }
+        String::new()
+    })
 }
 
 /// Returns the resolver configuration that a pod inherits from the node. A name server on the node's
@@ -266,15 +349,18 @@ async fn read_host_resolv_conf(kubelet: &Kubelet, model: &PodModel) -> std::io::
         }
         None => {}
     }
-    let own = read_host_file("/etc/resolv.conf".into()).await.unwrap_or_default();
+
+    let own = read_optional_host_file("/etc/resolv.conf").await;
     let resolver = Resolver::parse(&own);
     if model.host_network() || resolver.is_reachable_from_pods() {
         return Ok(own);
     }
-    let resolved = read_host_file(RESOLVED_SERVERS.into()).await.unwrap_or_default();
+
+    let resolved = read_optional_host_file(RESOLVED_SERVERS).await;
     if Resolver::parse(&resolved).is_reachable_from_pods() {
         return Ok(resolved);
     }
+
     Ok(kubelet.config.cluster_dns.map_or(own, |server| resolver.resolv_conf_with_server(server)))
 }
 
@@ -282,17 +368,18 @@ async fn prepare_volumes(
     kubelet: &Kubelet,
     model: &PodModel,
     addresses: &[IpAddr],
-) -> Result<(Volumes, Option<Timestamp>), String> {
+) -> Result<PreparedVolumes, SetupError> {
     let pod_dir = kubelet.config.pod_dir(model.pod.uid());
     let snapshot = read_env_and_volume_inputs(kubelet, model, addresses).await?;
     let (tokens, renew) = request_projected_tokens(kubelet, model).await?;
-    let (model, node_dir) = (model.clone(), kubelet.config.data_dir.clone());
-    let prepare = move || {
-        kubelet_dir::ensure_mounted(&node_dir, &model).map_err(|error| format!("{error:#}"))?;
-        volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(|error| error.to_string())
-    };
-    let prepared = tokio::task::spawn_blocking(prepare).await.map_err(|error| error.to_string())?;
-    Ok((prepared?, renew))
+
+    let model = model.clone();
+    let node_dir = kubelet.config.data_dir.clone();
+    let prepared = tokio::task::spawn_blocking(move || {
+        kubelet_dir::ensure_mounted(&node_dir, &model).map_err(SetupError::KubeletDir)?;
+        volumes::prepare(&pod_dir, &model, &snapshot, &tokens).map_err(SetupError::Volume)
+    });
+    Ok(PreparedVolumes { volumes: prepared.await??, renew })
 }
 
 /// Rewrites a pod's volumes with current content; returns the time of the next token renewal.
@@ -300,25 +387,27 @@ pub(super) async fn refresh_volume_content(
     kubelet: SharedKubelet,
     model: Arc<PodModel>,
     addresses: Vec<IpAddr>,
-) -> Result<Option<Timestamp>, String> {
-    prepare_volumes(&kubelet, &model, &addresses).await.map(|(_, renew)| renew)
+) -> Result<Option<Timestamp>, SetupError> {
+    Ok(prepare_volumes(&kubelet, &model, &addresses).await?.renew)
 }
 
 /// Requests tokens for all projected volumes; also returns the earliest renewal time.
 async fn request_projected_tokens(
     host: &Host,
     model: &PodModel,
-) -> Result<(Tokens, Option<Timestamp>), String> {
+) -> Result<(Tokens, Option<Timestamp>), SetupError> {
     let mut tokens = Tokens::new();
     let mut renew: Option<Timestamp> = None;
     for volume in model.spec().volumes.iter().flatten() {
         let sources = volume.projected.iter().flat_map(|all| all.sources.iter().flatten());
         for source in sources.filter_map(|source| source.service_account_token.as_ref()) {
-            let (token, due) = get_service_account_token(host, model, source).await?;
+            let IssuedToken { token, renew: due } =
+                get_service_account_token(host, model, source).await?;
             renew = Some(renew.map_or(due, |known| known.min(due)));
             tokens.insert((volume.name.clone(), source.path.clone()), token);
         }
     }
+
     Ok((tokens, renew))
 }
 
@@ -326,7 +415,7 @@ async fn get_service_account_token(
     host: &Host,
     model: &PodModel,
     source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
-) -> Result<(String, Timestamp), String> {
+) -> Result<IssuedToken, SetupError> {
     let account = model.spec().service_account_name.as_deref().filter(|name| !name.is_empty());
     let account = account.unwrap_or("default");
     let pod = &model.pod;
@@ -343,10 +432,12 @@ async fn get_service_account_token(
             },
         },
     });
+
     let accounts = Gvr::new("", "v1", "serviceaccounts");
     let target = Target::object(&accounts, pod.namespace(), account).sub("token");
     let response = host.client.create(&target, body, &WriteOptions::default()).await;
-    let response = response.map_err(|status| format!("failed to fetch token: {status}"))?;
+    let response = response.map_err(|status| SetupError::Token(Box::new(status)))?;
+
     let token = meta::text(&response, &["status", "token"]).to_owned();
     let now = host.clock.now();
     let expires = time::parse(meta::text(&response, &["status", "expirationTimestamp"]));
@@ -354,7 +445,7 @@ async fn get_service_account_token(
         expires.map_or(RETRY, |expires| expires.duration_since(now).try_into().unwrap_or(RETRY));
     // As upstream, renew a service account token at 80% of its lifetime, and at least daily.
     let due = lifetime.mul_f64(0.8).min(Duration::from_secs(24 * 3600)).max(RETRY);
-    Ok((token, now + due))
+    Ok(IssuedToken { token, renew: now + due })
 }
 
 #[cfg(test)]
@@ -398,12 +489,13 @@ mod tests {
         let stop = CancellationToken::new();
         let limits = CgroupLimits::for_pod(&model, None);
         let request = |attempt, existing| SandboxRequest { attempt, existing, limits };
-        let (sandbox, _) = ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap();
+        let sandbox =
+            ensure_sandbox(&host, &model, request(0, None), &stop).await.unwrap().container;
         Arc::get_mut(&mut host.host).unwrap().network = Arc::new(FailingNetwork);
         for (attempt, existing) in [(0, Some(sandbox.clone())), (1, None)] {
             let error =
                 ensure_sandbox(&host, &model, request(attempt, existing), &stop).await.unwrap_err();
-            assert!(error.contains("no pod CIDR"), "{error}");
+            assert!(error.to_string().contains("no pod CIDR"), "{error}");
             let left = host.engine.list(labels::POD_UID, model.pod.uid()).await.unwrap();
             assert_eq!(left, std::slice::from_ref(&sandbox), "after attempt {attempt}");
         }

@@ -41,16 +41,19 @@ impl Worker {
         let StopRequest { termination, suspension_grace } = self.registration.stop_request();
         let termination_grace = termination.as_ref().and_then(|request| request.grace_seconds);
         let was_stopping = self.is_stopping();
+
         if let Some(request) =
             termination.filter(|_| self.failure.is_none() && !self.is_completed())
         {
             self.failure = Some((request.reason.clone(), request.message.clone()));
             self.termination = Some(request);
         }
+
         self.is_suspended = suspension_grace.is_some();
         if let Some(grace) = termination_grace.into_iter().chain(suspension_grace).min() {
             self.shorten_grace_period(grace.max(0));
         }
+
         match (was_stopping, self.is_stopping()) {
             (false, true) => {
                 self.retry_at.clear();
@@ -59,11 +62,16 @@ impl Worker {
             (true, false) => {
                 self.restarts.clear();
                 self.retry_at.clear();
-                (self.cancel_starts, self.grace) =
-                    (CancellationToken::new(), self.model.grace_seconds());
+                self.undo_stop();
             }
             _ => {}
         }
+    }
+
+    /// Lets containers start again, and restores the pod's own grace period.
+    pub(super) fn undo_stop(&mut self) {
+        self.cancel_starts = CancellationToken::new();
+        self.grace = self.model.grace_seconds();
     }
 
     /// Publishes the pod's stop progress to the pod registry, and releases its resources once no
@@ -76,6 +84,7 @@ impl Worker {
             // A cluster restore may have brought the pod back.
             self.registration.allocate(&self.model.pod);
         }
+
         self.registration.set_activity(match is_finished {
             true => Activity::Finished,
             false if self.is_suspended && !is_running && self.busy.is_empty() => {
@@ -90,6 +99,7 @@ impl Worker {
         if grace >= self.grace {
             return;
         }
+
         self.grace = grace;
         for name in &self.busy {
             if let Some(container) = plan::newest(&self.attempts, name)
@@ -111,12 +121,14 @@ impl Worker {
         let started = status.and_then(|status| status.start_time.as_ref());
         let started = started.map_or(self.first_seen, |time| time.0);
         let deadline = started + Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+
         if self.has_ended_for_good() {
             return None;
         }
         if deadline > self.kubelet.clock.now() {
             return Some(deadline);
         }
+
         let message = "Pod was active on the node longer than the specified deadline".to_owned();
         let model = &self.model;
         self.kubelet.pod_event(model, EventType::Normal, "DeadlineExceeded", message.clone());

@@ -19,8 +19,10 @@ use super::netns;
 use super::remote::STREAMS_DEADLINE;
 use super::websocket::Outgoing;
 use crate::runtime::SharedHost;
-use crate::runtime::engine::State;
+use crate::runtime::engine::{EngineError, State};
 use crate::stdx::spdy::{Connection, Stream};
+
+pub use crate::runtime::compat::parse_port;
 
 /// The port-forward protocol over SPDY.
 pub const PROTOCOL: &str = "portforward.k8s.io";
@@ -40,52 +42,83 @@ pub struct Pod {
     pub sandbox: String,
 }
 
+/// No connection to a pod's port. The port-forward client gets the message.
+#[derive(Debug, thiserror::Error)]
+#[error("error forwarding port {port} to pod {sandbox}, uid : {source}")]
+struct ForwardError {
+    port: u16,
+    sandbox: String,
+    source: SandboxError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum SandboxError {
+    #[error(transparent)]
+    Inspect(#[from] EngineError),
+    #[error("sandbox container is not running")]
+    NotRunning,
+    #[error(transparent)]
+    Connect(#[from] netns::ConnectError),
+}
+
+/// The headers of a SPDY stream do not describe half of a connection.
+#[derive(Debug, thiserror::Error)]
+enum HeaderError {
+    #[error("{0:?} header is required")]
+    Missing(&'static str),
+    #[error(transparent)]
+    Port(#[from] PortError),
+    #[error("invalid stream type {0:?}")]
+    StreamType(String),
+}
+
+/// A text is not a port number. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum PortError {
+    #[error("port {0:?} must be > 0")]
+    Zero(String),
+    #[error("unable to parse {text:?} as a port: strconv.ParseUint: parsing {text:?}: {cause}")]
+    Unparsable { text: String, cause: &'static str },
+}
+
 impl Pod {
-    /// Connects to a port in the pod. On failure, returns the error message for the port-forward client.
-    async fn connect(&self, port: u16) -> Result<TcpStream, String> {
-        let pid = match self.host.engine.inspect(&self.sandbox).await {
-            Ok(found) => match found.state {
-                State::Running { pid, .. } => Ok(pid),
-                _ => Err("sandbox container is not running".to_owned()),
-            },
-            Err(error) => Err(error.to_string()),
+    async fn connect(&self, port: u16) -> Result<TcpStream, ForwardError> {
+        let connected = self.connect_in_sandbox(port).await;
+        connected.map_err(|source| ForwardError { port, sandbox: self.sandbox.clone(), source })
+    }
+
+    async fn connect_in_sandbox(&self, port: u16) -> Result<TcpStream, SandboxError> {
+        let State::Running { pid, .. } = self.host.engine.inspect(&self.sandbox).await?.state
+        else {
+            return Err(SandboxError::NotRunning);
         };
-        let connected = match pid {
-            Ok(pid) => netns::connect(pid, port).await,
-            Err(error) => Err(error),
-        };
-        connected.map_err(|error| {
-            let sandbox = &self.sandbox;
-            format!("error forwarding port {port} to pod {sandbox}, uid : {error}")
-        })
+
+        Ok(netns::connect_loopback(pid, port).await?)
     }
 }
 
 /// Validates a SPDY stream's headers and returns the pod port to forward to.
-fn port_from_headers(stream: &Stream) -> Result<u16, String> {
-    let text = stream.header("port");
-    if text.is_empty() {
-        return Err("\"port\" header is required".to_owned());
-    }
-    let port = parse_port(text)?;
+fn port_from_headers(stream: &Stream) -> Result<u16, HeaderError> {
+    let port = match stream.header("port") {
+        "" => return Err(HeaderError::Missing("port")),
+        text => port_number(text)?,
+    };
+
     match stream.header("streamType") {
         "data" | "error" => Ok(port),
-        "" => Err("\"streamType\" header is required".to_owned()),
-        other => Err(format!("invalid stream type {other:?}")),
+        "" => Err(HeaderError::Missing("streamType")),
+        other => Err(HeaderError::StreamType(other.to_owned())),
     }
 }
 
-/// Parses a port number, with upstream's error messages.
-pub fn parse_port(text: &str) -> Result<u16, String> {
+pub(in crate::runtime) fn port_number(text: &str) -> Result<u16, PortError> {
     match text.parse::<u16>() {
-        Ok(0) => Err(format!("port {text:?} must be > 0")),
+        Ok(0) => Err(PortError::Zero(text.to_owned())),
         Ok(port) => Ok(port),
         Err(_) => {
             let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
             let cause = if digits { "value out of range" } else { "invalid syntax" };
-            Err(format!(
-                "unable to parse {text:?} as a port: strconv.ParseUint: parsing {text:?}: {cause}"
-            ))
+            Err(PortError::Unparsable { text: text.to_owned(), cause })
         }
     }
 }
@@ -110,6 +143,7 @@ struct PendingStream {
 pub async fn serve(pod: Pod, mut connection: Connection) {
     let mut unpaired = HashMap::<String, PendingStream>::new();
     let mut running = FuturesUnordered::new();
+
     loop {
         let next = unpaired.values().map(|pending| pending.deadline).min();
         let expiry = async {
@@ -127,6 +161,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
             }
         };
         let Some(stream) = stream else { return };
+
         let port = match port_from_headers(&stream) {
             Ok(port) => port,
             Err(error) => {
@@ -138,6 +173,7 @@ pub async fn serve(pod: Pod, mut connection: Connection) {
         if stream.accept().await.is_err() {
             return;
         }
+
         let request = stream_request_id(&stream);
         match unpaired.remove(&request) {
             None => {
@@ -178,6 +214,7 @@ async fn close_expired_streams(unpaired: &mut HashMap<String, PendingStream>) {
         .filter(|(_, pending)| pending.deadline <= now)
         .map(|(request, _)| request.clone())
         .collect();
+
     for request in expired {
         let Some(mut pending) = unpaired.remove(&request) else { continue };
         let text = format!("(request={request}) timed out waiting for streams");
@@ -191,7 +228,7 @@ async fn forward_connection(pod: &Pod, port: u16, data: Stream, mut errors: Stre
     match pod.connect(port).await {
         Ok(socket) => copy_bidirectional(socket, data).await,
         // Dropping the data stream resets it, so the client closes its end too.
-        Err(error) => report_error(&errors, error).await,
+        Err(error) => report_error(&errors, error.to_string()).await,
     }
     errors.sender.finish();
 }
@@ -201,12 +238,14 @@ async fn forward_connection(pod: &Pod, port: u16, data: Stream, mut errors: Stre
 async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
     let Stream { mut receiver, mut sender, .. } = data;
     let (mut from_pod, mut to_pod) = socket.split();
+
     let inbound = async {
         while let Some(bytes) = receiver.recv().await {
             to_pod.write_all(&bytes).await?;
         }
         to_pod.shutdown().await
     };
+
     let cut_off = sender.closed();
     let outbound = async {
         while let Some(bytes) = read_chunk(&mut from_pod).await? {
@@ -215,6 +254,7 @@ async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
         sender.finish();
         io::Result::Ok(())
     };
+
     let both = async {
         // Keep forwarding the pod's output even if writing to the pod has failed.
         let (inbound, outbound) = tokio::join!(inbound, outbound);
@@ -251,6 +291,7 @@ pub async fn serve_channels(
         running.push(forward_channel(&pod, port, channel, receiver, outgoing.clone()));
     }
     drop(outgoing);
+
     let dispatch = async move {
         while let Some((channel, bytes)) = incoming.recv().await {
             if let Some(input) = inputs.get(usize::from(channel / 2))
@@ -281,14 +322,16 @@ async fn forward_channel(
     for channel in [channel, channel + 1] {
         outgoing.send(channel, &port.to_le_bytes()).await.ok();
     }
+
     let mut socket = match pod.connect(port).await {
         Ok(socket) => socket,
         Err(error) => {
             tracing::debug!(%error, "port forwarding failed");
-            outgoing.send(channel + 1, error.as_bytes()).await.ok();
+            outgoing.send(channel + 1, error.to_string().as_bytes()).await.ok();
             return;
         }
     };
+
     let (mut from_pod, mut to_pod) = socket.split();
     let inbound = async {
         while let Some(bytes) = input.recv().await {
@@ -302,6 +345,7 @@ async fn forward_channel(
             outgoing.send(channel, &bytes).await.ok();
         }
     };
+
     tokio::select! {
         () = inbound => {}
         () = outbound => {}

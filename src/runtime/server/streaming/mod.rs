@@ -51,17 +51,8 @@ pub async fn remote_command(
     query: &Query,
     verb: Verb,
 ) -> Result<Response<NodeBody>> {
-    let is_set = |names: [&str; 2]| names.iter().any(|name| query.is_set(name));
-    let tty = query.is_set("tty");
-    let options = StreamOptions {
-        stdin: is_set(["stdin", "input"]),
-        stdout: is_set(["stdout", "output"]),
-        stderr: is_set(["stderr", "error"]) && !tty,
-        tty,
-    };
-    if !(options.stdin || options.stdout || options.stderr) {
-        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
-    }
+    let options = parse_stream_options(query)?;
+
     let newest = host.started_containers(pod, container).await.map_err(Status::internal)?.pop();
     let Some(found) = newest.filter(|one| matches!(one.state, State::Running { .. })) else {
         let text = format!("container not found ({container:?})");
@@ -71,6 +62,7 @@ pub async fn remote_command(
         Verb::Exec => Process::New { container: found.id, command: query.all("command").to_vec() },
         Verb::Attach => Process::Own { container: found.id, tty: has_terminal(pod, container) },
     };
+
     let name = format!("{verb:?} in {container}");
     match upgrade::requested(request.headers()).ok_or_else(upgrade_required)? {
         Upgrade::WebSocket => {
@@ -79,6 +71,7 @@ pub async fn remote_command(
                 return Err(unsupported_subprotocol(&offered));
             };
             let response = upgrade::to_websocket(request.headers(), protocol.name())?;
+
             let upgraded = hyper::upgrade::on(&mut request);
             let session_host = host.clone();
             spawn_session(host, name, async move {
@@ -92,6 +85,7 @@ pub async fn remote_command(
         Upgrade::Spdy => {
             let (response, protocol) = upgrade::to_spdy(request.headers(), &remote::PROTOCOLS);
             let Some(protocol) = protocol else { return Ok(response) };
+
             let upgraded = hyper::upgrade::on(&mut request);
             let session_host = host.clone();
             spawn_session(host, name, async move {
@@ -111,13 +105,30 @@ pub async fn remote_command(
     }
 }
 
+fn parse_stream_options(query: &Query) -> Result<StreamOptions> {
+    let tty = query.is_set("tty");
+    let options = StreamOptions {
+        stdin: query.is_set("stdin") || query.is_set("input"),
+        stdout: query.is_set("stdout") || query.is_set("output"),
+        // A terminal has only one output stream.
+        stderr: (query.is_set("stderr") || query.is_set("error")) && !tty,
+        tty,
+    };
+
+    if !(options.stdin || options.stdout || options.stderr) {
+        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
+    }
+    Ok(options)
+}
+
 /// Spawns a streaming session in the current tracing span, and cancels it when the kubelet shuts down.
 pub(in crate::runtime) fn spawn_session(
     host: &Host,
     name: String,
     session: impl Future<Output = ()> + Send + 'static,
 ) {
-    let (stop, session) = (host.tasks.stop_token(), session.in_current_span());
+    let stop = host.tasks.stop_token();
+    let session = session.in_current_span();
     host.tasks.spawn_once(name, async move {
         tokio::select! {
             biased;
@@ -145,6 +156,7 @@ pub async fn port_forward(
     let wanted = upgrade::requested(request.headers()).ok_or_else(upgrade_required)?;
     let name = format!("port-forward to {}", pod.name());
     let pod = forward::Pod { host: host.clone(), sandbox: running_sandbox_id(host, pod).await? };
+
     if wanted == Upgrade::Spdy {
         let (response, protocol) = upgrade::to_spdy(request.headers(), &[forward::PROTOCOL]);
         if protocol.is_some() {
@@ -158,6 +170,7 @@ pub async fn port_forward(
         }
         return Ok(response);
     }
+
     let offered = upgrade::websocket_protocols(request.headers());
     if offered.iter().any(|name| name == forward::TUNNELLED) {
         let response = upgrade::to_websocket(request.headers(), forward::TUNNELLED)?;
@@ -170,11 +183,13 @@ pub async fn port_forward(
         });
         return Ok(response);
     }
+
     let ports = parse_port_params(query)?;
     let Some(protocol) = websocket::Protocol::choose(&offered, 4) else {
         return Err(unsupported_subprotocol(&offered));
     };
     let response = upgrade::to_websocket(request.headers(), protocol.name())?;
+
     let upgraded = hyper::upgrade::on(&mut request);
     spawn_session(host, name, async move {
         let Ok(upgraded) = upgraded.await else { return };
@@ -193,9 +208,10 @@ fn parse_port_params(query: &Query) -> Result<Vec<u16>> {
     if texts.iter().any(String::is_empty) {
         return Err(Status::bad_request("query parameter \"port\" cannot be empty"));
     }
+
     let each = texts.iter().flat_map(|text| text.split(','));
-    let ports = each.map(forward::parse_port).collect::<std::result::Result<Vec<_>, _>>();
-    let ports = ports.map_err(Status::bad_request)?;
+    let ports = each.map(forward::port_number).collect::<std::result::Result<Vec<_>, _>>();
+    let ports = ports.map_err(|error| Status::bad_request(error.to_string()))?;
     if ports.len() > forward::PORTS_MAX {
         let text = format!("at most {} ports can be forwarded", forward::PORTS_MAX);
         return Err(Status::bad_request(text));

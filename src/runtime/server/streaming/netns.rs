@@ -14,12 +14,36 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
+pub use crate::runtime::compat::connect;
+
+/// No connection to a pod's port. The messages match those of upstream's container runtime.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum ConnectError {
+    #[error("failed to execute portforward in network namespace {path:?}: {source}")]
+    Namespace { path: String, source: io::Error },
+    #[error(
+        "failed to execute portforward in network namespace {path:?}: failed to connect to \
+         localhost:{port} inside namespace {path:?}, IPv4: dial tcp4 127.0.0.1:{port}: {ipv4} \
+         IPv6 dial tcp6 [::1]:{port}: {ipv6} "
+    )]
+    Dial { path: String, port: u16, ipv4: DialError, ipv6: DialError },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::runtime) enum DialError {
+    #[error("socket: {}", go_error_text(.0))]
+    Socket(#[source] io::Error),
+    #[error("connect: {}", go_error_text(.0))]
+    Connect(#[source] io::Error),
+}
+
 /// Creates an IPv4 and an IPv6 TCP socket in the network namespace at `path`.
 async fn create_tcp_sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]> {
     let (done, result) = oneshot::channel();
     let make = move || -> io::Result<_> {
         let namespace = File::open(path)?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = |family| {
             socket_with(family, SocketType::STREAM, flags, Some(ipproto::TCP))
@@ -27,6 +51,7 @@ async fn create_tcp_sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]
         };
         Ok([socket(AddressFamily::INET), socket(AddressFamily::INET6)])
     };
+
     std::thread::Builder::new().name("pod socket".to_owned()).spawn(move || {
         // Ignore a send error: the task that waits for the sockets may have been cancelled.
         done.send(make()).ok();
@@ -34,15 +59,17 @@ async fn create_tcp_sockets(path: String) -> io::Result<[io::Result<OwnedFd>; 2]
     result.await.map_err(io::Error::other)?
 }
 
-/// Connects to a loopback port in the network namespace of `pid`, trying IPv4 and then IPv6. The error
-/// message matches that of upstream's container runtime.
-pub async fn connect(pid: i64, port: u16) -> Result<TcpStream, String> {
+/// Connects to a loopback port in the network namespace of `pid`, trying IPv4 and then IPv6.
+pub(in crate::runtime) async fn connect_loopback(
+    pid: i64,
+    port: u16,
+) -> Result<TcpStream, ConnectError> {
     let path = format!("/proc/{pid}/ns/net");
-    let failed = |error: String| {
-        format!("failed to execute portforward in network namespace {path:?}: {error}")
+    let [ipv4, ipv6] = match create_tcp_sockets(path.clone()).await {
+        Ok(sockets) => sockets,
+        Err(source) => return Err(ConnectError::Namespace { path, source }),
     };
-    let [ipv4, ipv6] =
-        create_tcp_sockets(path.clone()).await.map_err(|error| failed(error.to_string()))?;
+
     let ipv4 = match dial(ipv4, Ipv4Addr::LOCALHOST.into(), port).await {
         Ok(stream) => return Ok(stream),
         Err(error) => error,
@@ -51,19 +78,15 @@ pub async fn connect(pid: i64, port: u16) -> Result<TcpStream, String> {
         Ok(stream) => return Ok(stream),
         Err(error) => error,
     };
-    Err(failed(format!(
-        "failed to connect to localhost:{port} inside namespace {path:?}, IPv4: dial tcp4 \
-         127.0.0.1:{port}: {ipv4} IPv6 dial tcp6 [::1]:{port}: {ipv6} "
-    )))
+
+    Err(ConnectError::Dial { path, port, ipv4, ipv6 })
 }
 
-async fn dial(socket: io::Result<OwnedFd>, ip: IpAddr, port: u16) -> Result<TcpStream, String> {
-    let socket = socket.map_err(|error| format!("socket: {}", go_error_text(&error)))?;
+async fn dial(socket: io::Result<OwnedFd>, ip: IpAddr, port: u16) -> Result<TcpStream, DialError> {
+    let socket = socket.map_err(DialError::Socket)?;
     let socket = TcpSocket::from_std_stream(std::net::TcpStream::from(socket));
-    let stream = socket
-        .connect(SocketAddr::new(ip, port))
-        .await
-        .map_err(|error| format!("connect: {}", go_error_text(&error)))?;
+
+    let stream = socket.connect(SocketAddr::new(ip, port)).await.map_err(DialError::Connect)?;
     stream.set_nodelay(true).ok();
     Ok(stream)
 }

@@ -46,6 +46,7 @@ pub async fn client(
     wanted.extend(options.stdout.then_some("stdout"));
     wanted.extend(options.stderr.then_some("stderr"));
     wanted.extend((options.tty && version >= 3).then_some("resize"));
+
     let mut streams = Vec::<Stream>::new();
     let collect = async {
         while !wanted.is_empty() {
@@ -63,6 +64,7 @@ pub async fn client(
         Some(())
     };
     tokio::time::timeout(STREAMS_DEADLINE, collect).await.ok()??;
+
     let mut take = |kind: &str| {
         let at = streams.iter().position(|stream| stream.header("streamType") == kind)?;
         Some(streams.swap_remove(at))
@@ -75,6 +77,7 @@ pub async fn client(
         Some(stream) => (Some(stream.sender), decode_terminal_sizes(stream.receiver)),
         None => (None, futures::stream::empty().boxed()),
     };
+
     let [stdout, stderr, result] =
         ["stdout", "stderr", "error"].map(|kind| take(kind).map(|stream| stream.sender));
     let outputs =
@@ -97,6 +100,7 @@ fn decode_terminal_sizes(receiver: mpsc::Receiver<Bytes>) -> BoxStream<'static, 
                     None => continue,
                 }
             }
+
             if buffer.len() > SIZE_BYTES_MAX {
                 buffer.clear();
             }

@@ -21,6 +21,7 @@ use crate::runtime::SharedHost;
 use crate::runtime::engine::{EngineError, ExecSpec, Output, OutputStream, Session, SharedEngine};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::relay::DRAIN_TIMEOUT;
+use crate::stdx::retry::Retry;
 
 /// Maximum number of attempts to resize a TTY; Docker responds before the process has started.
 const RESIZE_ATTEMPTS: u32 = 10;
@@ -271,7 +272,9 @@ impl Drop for ProcessStreams {
         let Some(exec) = self.exec.take() else { return };
         let output = std::mem::replace(&mut self.output, futures::stream::empty().boxed());
         let input = std::mem::replace(&mut self.input, Box::pin(tokio::io::sink()));
-        let (engine, tty) = (self.host.engine.clone(), self.tty);
+
+        let engine = self.host.engine.clone();
+        let tty = self.tty;
         super::spawn_session(&self.host, "exec hangup".to_owned(), async move {
             if let Err(error) = signal_disconnected_exec(engine, &exec, tty, output, input).await {
                 tracing::debug!(%error, "failed to signal an exec after its client disconnected");
@@ -293,6 +296,7 @@ async fn signal_disconnected_exec(
         // Signal before closing the streams: Docker may then consider the exec finished and lose its pid.
         return engine.exec_unread(exec, tty).await;
     }
+
     input.shutdown().await.ok();
     let since = tokio::time::Instant::now();
     loop {
@@ -312,8 +316,9 @@ async fn start(
 ) -> Result<Session, EngineError> {
     match process {
         Process::New { container, command } => {
-            let (command, tty) = (command.clone(), options.tty);
-            host.engine.exec(container, &ExecSpec { command, tty, stdin: options.stdin }).await
+            let spec =
+                ExecSpec { command: command.clone(), tty: options.tty, stdin: options.stdin };
+            host.engine.exec(container, &spec).await
         }
         Process::Own { container, tty } => host.engine.attach(container, options.stdin, *tty).await,
     }
@@ -366,14 +371,16 @@ async fn wait_for_exit(host: &SharedHost, process: &Process, id: &str) -> Sessio
 }
 
 async fn resize_terminal(host: &SharedHost, process: &Process, id: &str, (width, height): Size) {
-    for attempt in 1..=RESIZE_ATTEMPTS {
+    let mut retry = Retry::new(RESIZE_BACKOFF);
+    while retry.failures() < RESIZE_ATTEMPTS {
         let done = match process {
             Process::New { .. } => host.engine.exec_resize(id, width, height).await,
             Process::Own { .. } => host.engine.attach_resize(id, width, height).await,
         };
         let Err(error) = done else { return };
+
         tracing::debug!(%error, "failed to resize TTY");
-        tokio::time::sleep(RESIZE_BACKOFF.delay(attempt)).await;
+        retry.sleep().await;
     }
 }
 

@@ -80,6 +80,7 @@ pub fn to_spdy(
         );
         return (error_response(StatusCode::BAD_REQUEST, text), None);
     }
+
     let offered = header_values(headers, STREAM_PROTOCOL);
     let common = offered.iter().find_map(|offer| known.iter().find(|name| *name == offer));
     let Some(protocol) = common else {
@@ -95,6 +96,7 @@ pub fn to_spdy(
         }
         return (response, None);
     };
+
     let mut response = switching_protocols_response(SPDY);
     response.headers_mut().insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
     (response, Some(protocol))

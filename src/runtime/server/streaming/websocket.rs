@@ -96,7 +96,9 @@ impl Protocol {
             Message::Text(text) => Bytes::copy_from_slice(text.as_bytes()),
             _ => return None,
         };
-        let (first, rest) = (*bytes.first()?, bytes.slice(1..));
+
+        let first = *bytes.first()?;
+        let rest = bytes.slice(1..);
         match self.base64 {
             true => Some((first.checked_sub(b'0')?, BASE64.decode(rest).ok()?.into())),
             false => Some((first, rest)),
@@ -219,11 +221,13 @@ pub async fn serve<F: Future<Output = ()>>(
             (false, false) => RESULT,
         };
         outgoing.send(first, &[]).await.ok();
+
         let (stdin_sender, stdin) = mpsc::channel(1);
         let (resize_sender, sizes) = mpsc::channel(1);
         let sizes = ReceiverStream::new(sizes).boxed();
         let version = protocol.version;
         let client = Client { stdin, sizes, outputs: Box::new(outgoing), version };
+
         let dispatch = async {
             let mut stdin_sender = Some(stdin_sender);
             while let Some((channel, bytes)) = incoming.recv().await {

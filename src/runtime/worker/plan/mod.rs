@@ -22,6 +22,8 @@ pub const RESTART_DELAY: Duration = Duration::from_secs(10);
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// The backoff is reset once a container has run for this long.
 pub const RESTART_BACKOFF_RESET: Duration = Duration::from_secs(600);
+/// The key of an operation on the whole pod, among keys that are otherwise container names.
+pub(super) const POD_KEY: &str = "";
 
 /// The state of a pod's sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,6 +184,7 @@ pub fn back_off(
     else {
         return Ok(RestartBackoff { delay: RESTART_DELAY, since: now });
     };
+
     let until = finished_at + known.delay;
     if now < until {
         return Err((known.delay, until));
@@ -270,9 +273,10 @@ fn is_retry_pending(state: &PodState<'_>, name: &str, plan: &mut Plan) -> bool {
 /// Returns the next operations for a pod.
 pub fn plan(state: &PodState<'_>) -> Plan {
     let mut plan = Plan::default();
-    if state.busy.contains("") {
+    if state.busy.contains(POD_KEY) {
         return plan;
     }
+
     if state.end.is_some()
         || is_pod_completed(state.model, state.attempts)
         || state.model.is_terminal()
@@ -280,12 +284,14 @@ pub fn plan(state: &PodState<'_>) -> Plan {
         plan_termination(state, &mut plan);
         return plan;
     }
+
     if state.sandbox == Sandbox::Found {
-        if !is_retry_pending(state, "", &mut plan) {
+        if !is_retry_pending(state, POD_KEY, &mut plan) {
             plan.steps.push(Step::Setup { attempt: 0 });
         }
         return plan;
     }
+
     if let Sandbox::None { next } = state.sandbox {
         // Stop the containers of a dead sandbox first, because they have lost their network.
         for unit in &state.model.units {
@@ -296,13 +302,15 @@ pub fn plan(state: &PodState<'_>) -> Plan {
                 &mut plan,
             );
         }
+
         let running = |unit: &PodContainer| is_running(newest(state.attempts, unit.name()));
         let is_idle = state.busy.is_empty() && !state.model.units.iter().any(running);
-        if is_idle && !is_retry_pending(state, "", &mut plan) {
+        if is_idle && !is_retry_pending(state, POD_KEY, &mut plan) {
             plan.steps.push(Step::Setup { attempt: next });
         }
         return plan;
     }
+
     if plan_init_containers(state, &mut plan) {
         for unit in
             state.model.of(ContainerKind::Regular).chain(state.model.of(ContainerKind::Ephemeral))
@@ -322,6 +330,7 @@ fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
         .iter()
         .filter(running)
         .partition(|unit| unit.kind == ContainerKind::Sidecar);
+
     if !others.is_empty() {
         others.iter().for_each(|unit| plan_container_kill(state, unit, "", plan));
         return;
@@ -330,12 +339,14 @@ fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
         plan_container_kill(state, last, "", plan);
         return;
     }
+
+    // An operation that is still running may yet start a container.
     if !state.busy.is_empty() {
         return;
     }
     if state.torn_down {
         plan.steps.push(Step::Finished);
-    } else if !is_retry_pending(state, "", plan) {
+    } else if !is_retry_pending(state, POD_KEY, plan) {
         plan.steps.push(Step::TearDown);
     }
 }
@@ -349,12 +360,17 @@ fn plan_container_kill(state: &PodState<'_>, unit: &PodContainer, message: &str,
     {
         return;
     }
+
     let message = match message {
         "" => format!("Stopping container {name}"),
         other => other.to_owned(),
     };
-    let (name, id) = (name.to_owned(), container.id.clone());
-    plan.steps.push(Step::Kill { name, id, message, because: None });
+    plan.steps.push(Step::Kill {
+        name: name.to_owned(),
+        id: container.id.clone(),
+        message,
+        because: None,
+    });
 }
 
 /// Plans init containers and sidecars; returns true once regular containers may start.
@@ -368,6 +384,7 @@ fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
     {
         let container = newest(state.attempts, unit.name())
             .filter(|container| is_in_current_sandbox(state, container));
+
         if unit.kind == ContainerKind::Init {
             if done || exit_code(container) == Some(0) {
                 continue;
@@ -375,6 +392,7 @@ fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
             plan_container(state, unit, plan);
             return false;
         }
+
         plan_container(state, unit, plan);
         let health = container.and_then(|container| state.health.get(&container.id));
         let started = is_running(container) && health.is_some_and(|health| health.started);
@@ -391,6 +409,7 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
     if state.busy.contains(name) || is_retry_pending(state, name, plan) {
         return;
     }
+
     let start = |restarts| Step::Start {
         name: name.to_owned(),
         attempt: next_attempt_number(state, name),
@@ -403,8 +422,12 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
             State::Created => plan.steps.push(start(None)),
             State::Running { .. } => {
                 if let Some((message, because)) = kill_reason(state, unit, container) {
-                    let (name, id) = (name.to_owned(), container.id.clone());
-                    plan.steps.push(Step::Kill { name, id, message, because });
+                    plan.steps.push(Step::Kill {
+                        name: name.to_owned(),
+                        id: container.id.clone(),
+                        message,
+                        because,
+                    });
                 }
             }
             State::Exited { code, finished_at, .. } => {
@@ -417,6 +440,7 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
                 if is_left_stopped(state, unit, container, *code) {
                     return;
                 }
+
                 // As upstream, a new image starts at once, and with the initial delay if it fails too.
                 let known = state.restarts.get(name).filter(|_| !is_outdated(unit, container));
                 match back_off(known.copied(), *finished_at, state.now) {
@@ -465,22 +489,22 @@ fn kill_reason(
     container: &Container,
 ) -> Option<(String, Option<FailedProbe>)> {
     let name = unit.name();
-    let restarted = |text: String| match state.model.restarts(unit, 137) {
-        true => format!("{text}, will be restarted"),
-        false => text,
-    };
     if unit.kind == ContainerKind::Ephemeral {
         return None;
     }
     if is_outdated(unit, container) {
         return Some((format!("Container {name} definition changed, will be restarted"), None));
     }
+
     let failed = state.health.get(&container.id)?.failed?;
     let probe = match failed {
         FailedProbe::Liveness => "liveness",
         FailedProbe::Startup => "startup",
     };
-    Some((restarted(format!("Container {name} failed {probe} probe")), Some(failed)))
+
+    // 137 is the exit code of a killed container.
+    let suffix = if state.model.restarts(unit, 137) { ", will be restarted" } else { "" };
+    Some((format!("Container {name} failed {probe} probe{suffix}"), Some(failed)))
 }
 
 // Former names, kept for compatibility.

@@ -14,18 +14,20 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use self::operation::{
-    AcceptedResize, Checkpoint, OutdatedContainer, ResizeOperation, ResizeOutcome,
+    AcceptedResize, Checkpoint, InPlaceResize, OutdatedContainer, ResizeOperation, ResizeOutcome,
 };
+use super::plan::POD_KEY;
 use super::status::{TrueCondition, Waiting};
 use super::{RETRY, Worker, plan};
 use crate::model::predicates::pod_quantities;
 use crate::object::pod_resources::ResourceField;
 use crate::reconcile::EventType;
 use crate::runtime::cgroups::CgroupLimits;
+use crate::runtime::engine::Container;
 use crate::runtime::node::cached::cached_node;
 use crate::runtime::pod::admission::Shortage;
 use crate::runtime::pod::allocation::Allocation;
@@ -100,6 +102,7 @@ impl ResizeState {
         let Some(operation) = &mut self.operation else { return std::future::pending().await };
         let outcome = operation.await;
         self.operation = None;
+
         let error = Some("the resize was interrupted".to_owned());
         outcome.unwrap_or(ResizeOutcome { error, ..ResizeOutcome::default() })
     }
@@ -115,6 +118,17 @@ fn needs_restart(unit: &PodContainer, old: ContainerResources, new: ContainerRes
         };
         changed && policy.restart_policy == "RestartContainer"
     })
+}
+
+fn running_instance<'a>(
+    attempts: &'a BTreeMap<String, Vec<Container>>,
+    name: &str,
+) -> Option<&'a Container> {
+    plan::newest(attempts, name).filter(|container| plan::is_running(Some(container)))
+}
+
+fn summarize_resources(containers: &[core::Container]) -> Vec<Value> {
+    containers.iter().map(|one| json!({"name": one.name, "resources": one.resources})).collect()
 }
 
 impl Worker {
@@ -145,8 +159,10 @@ impl Worker {
             return;
         }
         let Some(checkpoint) = Checkpoint::read(&self.kubelet, &self.model).await else { return };
+
         let pod = self.resize.requested.take().unwrap_or_else(|| self.model.pod.clone());
-        (self.resize.accepted, self.resize.outdated) = (checkpoint.accepted, checkpoint.outdated);
+        self.resize.accepted = checkpoint.accepted;
+        self.resize.outdated = checkpoint.outdated;
         let allocated = self.resize.keep_allocation(&checkpoint.allocation, pod);
         self.set_allocated_pod(allocated);
     }
@@ -154,6 +170,7 @@ impl Worker {
     /// Takes the next step of a resize, if there is one. Returns when to try again.
     pub(super) fn sync_resize(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.update_outdated_containers();
+
         let is_wanted = self.resize.requested.is_some() || self.resize.is_in_progress();
         self.registration.set_pending_resize(self.resize.requested.as_ref());
         // After a kubelet restart, pod setup must restore the pod's cgroup before a resize continues.
@@ -164,9 +181,11 @@ impl Worker {
         if self.is_suspended || self.has_ended_for_good() {
             return None;
         }
+
         if let Some(requested) = self.resize.requested.clone() {
             self.try_accept_resize(requested);
         }
+
         self.resize.retry_at.take_if(|until| *until <= now);
         if self.resize.retry_at.is_none() {
             self.continue_resize();
@@ -177,19 +196,22 @@ impl Worker {
     /// Stops tracking containers that were replaced since the resize, and marks those still awaiting a
     /// restart.
     fn update_outdated_containers(&mut self) {
-        let (attempts, waiting) = (&self.attempts, &mut self.waiting);
         let count = self.resize.outdated.len();
         self.resize.outdated.retain(|name, outdated| {
-            let newest = plan::newest(attempts, name).filter(|newest| newest.id == outdated.id);
+            let newest =
+                plan::newest(&self.attempts, name).filter(|newest| newest.id == outdated.id);
             let is_restarting = newest.is_some() && outdated.needs_restart;
             if is_restarting && !plan::is_running(newest) {
                 // Report the container as waiting: the API server rejects a change from succeeded back to
                 // running.
                 let reason = "ContainerCreating".to_owned();
-                waiting.entry(name.clone()).or_insert(Waiting { reason, message: String::new() });
+                self.waiting
+                    .entry(name.clone())
+                    .or_insert(Waiting { reason, message: String::new() });
             }
             is_restarting || plan::is_running(newest)
         });
+
         if self.resize.outdated.len() != count {
             self.set_allocated_pod(self.model.pod.clone());
         }
@@ -222,6 +244,7 @@ impl Worker {
             ),
             false => ("Deferred", shortage.message()),
         };
+
         let generation = requested.metadata.generation;
         let known = self.resize.refusal.as_ref();
         if known.is_none_or(|known| (known.reason, known.generation) != (reason, generation)) {
@@ -231,18 +254,17 @@ impl Worker {
     }
 
     fn accept_resize(&mut self, requested: Arc<core::Pod>) {
-        let (old, new) = (self.model.clone(), PodModel::new(requested.clone()));
+        let old = self.model.clone();
+        let new = PodModel::new(requested.clone());
         for unit in &new.units {
-            let container = plan::newest(&self.attempts, unit.name());
-            let container = container.filter(|_| plan::is_running(container));
-            let (Some(container), Some(before)) = (container, old.unit(unit.name())) else {
-                continue;
-            };
-            let (actual, wanted) =
-                (ContainerResources::new(&old, before), ContainerResources::new(&new, unit));
+            let Some(container) = running_instance(&self.attempts, unit.name()) else { continue };
+            let Some(before) = old.unit(unit.name()) else { continue };
+            let actual = ContainerResources::new(&old, before);
+            let wanted = ContainerResources::new(&new, unit);
             if actual == wanted && !self.resize.outdated.contains_key(unit.name()) {
                 continue;
             }
+
             let reported = before.spec.resources.clone().unwrap_or_default();
             let id = container.id.clone();
             let fresh = OutdatedContainer { id, reported, actual, needs_restart: false };
@@ -250,6 +272,7 @@ impl Worker {
             outdated.needs_restart =
                 unit.kind != ContainerKind::Init && needs_restart(unit, outdated.actual, wanted);
         }
+
         let interim_limits = self.pod_cgroup_limits().max(self.allocated_limits(&new));
         let earlier = self.resize.accepted.take().map(|accepted| accepted.reported);
         let reported = earlier.or_else(|| old.spec().resources.clone()).unwrap_or_default();
@@ -259,6 +282,7 @@ impl Worker {
             outdated: std::mem::take(&mut self.resize.outdated),
             ..ResizeState::default()
         };
+
         self.record_resize_event(&requested, "ResizeStarted", "started", None);
         self.set_allocated_pod(requested);
         // Refresh downward API volumes with the new resources, which may also fix a failed container
@@ -271,18 +295,22 @@ impl Worker {
     /// Updates the containers that need no restart, then stops the others, then completes the resize.
     fn continue_resize(&mut self) {
         let Some(accepted) = self.resize.accepted.clone() else { return };
-        let (mut in_place, mut to_stop) = (Vec::new(), Vec::new());
+
+        let mut in_place = Vec::new();
+        let mut to_stop = Vec::new();
         for (name, outdated) in &self.resize.outdated {
-            let container = plan::newest(&self.attempts, name);
-            let container = container.filter(|_| plan::is_running(container));
-            let (Some(unit), Some(container)) = (self.model.unit(name), container) else {
-                continue;
-            };
+            let Some(unit) = self.model.unit(name) else { continue };
+            let Some(container) = running_instance(&self.attempts, name) else { continue };
             match outdated.needs_restart {
                 true => to_stop.push((name.clone(), container.id.clone())),
-                false => in_place.push((unit.clone(), container.clone(), outdated.actual)),
+                false => in_place.push(InPlaceResize {
+                    unit: unit.clone(),
+                    container: container.clone(),
+                    actual: outdated.actual,
+                }),
             }
         }
+
         if self.resize.is_pod_prepared && !to_stop.is_empty() {
             for (name, id) in to_stop {
                 if let Some(until) = self.retry_at.get(&name) {
@@ -295,6 +323,7 @@ impl Worker {
             }
             return;
         }
+
         let operation = ResizeOperation {
             kubelet: self.kubelet.clone(),
             model: self.model.clone(),
@@ -308,8 +337,9 @@ impl Worker {
                 outdated: self.resize.outdated.clone(),
             },
         };
+
         let (sender, receiver) = oneshot::channel();
-        self.busy.insert(String::new());
+        self.busy.insert(POD_KEY.to_owned());
         self.resize.operation = Some(receiver);
         self.spawn_detached(async move {
             sender.send(operation.run().await).ok();
@@ -317,8 +347,9 @@ impl Worker {
     }
 
     pub(super) fn handle_resize_outcome(&mut self, outcome: ResizeOutcome) {
-        self.busy.remove("");
+        self.busy.remove(POD_KEY);
         self.resize.outdated.retain(|name, _| !outcome.updated.contains(name));
+
         let pod = self.model.pod.clone();
         if let Some(error) = outcome.error {
             self.resize.retry_at = Some(self.kubelet.clock.now() + RETRY);
@@ -328,7 +359,9 @@ impl Worker {
             }
             return;
         }
-        (self.resize.is_pod_prepared, self.resize.error) = (true, None);
+
+        self.resize.is_pod_prepared = true;
+        self.resize.error = None;
         if outcome.is_complete {
             self.resize.accepted = None;
             self.record_resize_event(&pod, "ResizeCompleted", "completed", None);
@@ -338,20 +371,17 @@ impl Worker {
     /// Records an event with upstream's summary of the pod's resources. One with an error is a warning.
     fn record_resize_event(&self, pod: &core::Pod, reason: &str, step: &str, error: Option<&str>) {
         let Some(spec) = &pod.spec else { return };
-        let summarize = |containers: &[core::Container]| -> Vec<_> {
-            let summary =
-                |one: &core::Container| json!({"name": one.name, "resources": one.resources});
-            containers.iter().map(summary).collect()
-        };
+
         let generation = pod.metadata.generation;
         let mut summary =
-            json!({"containers": summarize(&spec.containers), "generation": generation});
+            json!({"containers": summarize_resources(&spec.containers), "generation": generation});
         if let Some(containers) = &spec.init_containers {
-            summary["initContainers"] = summarize(containers).into();
+            summary["initContainers"] = summarize_resources(containers).into();
         }
         if let Some(error) = error {
             summary["error"] = error.into();
         }
+
         let kind = if error.is_some() { EventType::Warning } else { EventType::Normal };
         self.kubelet.pod_event(&self.model, kind, reason, format!("Pod resize {step}: {summary}"));
     }
@@ -359,7 +389,7 @@ impl Worker {
     /// Adds to a pod's status the resize conditions, pod-level resources and resources of containers not
     /// yet resized.
     pub(super) fn add_resize_status(&self, status: &mut core::PodStatus) {
-        let (resize, pod) = (&self.resize, &self.model.pod);
+        let resize = &self.resize;
         let statuses =
             status.container_statuses.iter_mut().chain(&mut status.init_container_statuses);
         for container in statuses.flatten() {
@@ -367,6 +397,7 @@ impl Worker {
                 container.resources = Some(outdated.reported.clone());
             }
         }
+
         if let Some(own) =
             self.model.spec().resources.as_ref().filter(|own| **own != Default::default())
         {
@@ -374,7 +405,7 @@ impl Worker {
             status.resources = Some(reported.clone());
         }
 
-        let requests = pod_quantities(pod, ResourceField::Requests).into_iter();
+        let requests = pod_quantities(&self.model.pod, ResourceField::Requests).into_iter();
         let requests = requests.map(|(name, amount)| (name, Quantity(amount.to_string())));
         status.allocated_resources =
             Some(requests.collect()).filter(|all: &BTreeMap<_, _>| !all.is_empty());
@@ -392,6 +423,7 @@ impl Worker {
                     resize.error.as_deref().map_or(("", ""), |error| ("Error", error));
                 TrueCondition { kind: IN_PROGRESS, reason, message, generation }
             });
+
         for (kind, condition) in [(PENDING, pending), (IN_PROGRESS, in_progress)] {
             match condition.filter(|_| !self.has_ended_for_good()) {
                 Some(condition) => condition.set_in(status, self.kubelet.clock.now()),

@@ -56,12 +56,25 @@ impl Checkpoint {
         host.config.pod_dir(model.pod.uid()).join("resources.json")
     }
 
+    /// Returns `None` without a usable file. The pod's status then gives the allocation.
     pub(super) async fn read(kubelet: &Kubelet, model: &PodModel) -> Option<Self> {
-        serde_json::from_slice(&tokio::fs::read(Self::path(kubelet, model)).await.ok()?).ok()
+        let path = Self::path(kubelet, model);
+        let read = tokio::fs::read(&path).await;
+
+        match read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(checkpoint) => Some(checkpoint),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "failed to read the pod's resources");
+                None
+            }
+        }
     }
 
     async fn write(&self, host: &Host, model: &PodModel) -> anyhow::Result<()> {
-        let (path, bytes) = (Self::path(host, model), serde_json::to_vec(self)?);
+        let path = Self::path(host, model);
+        let bytes = serde_json::to_vec(self)?;
+
         let write = move || {
             path.parent().map(std::fs::create_dir_all).transpose()?;
             crate::stdx::files::replace(&path, &bytes)
@@ -81,14 +94,21 @@ pub(in crate::runtime::worker) struct ResizeOutcome {
     pub(super) error: Option<String>,
 }
 
+/// A running container that is resized without a restart.
+pub(super) struct InPlaceResize {
+    pub unit: PodContainer,
+    pub container: Container,
+    /// The resources currently applied to the container's cgroup.
+    pub actual: ContainerResources,
+}
+
 /// One attempt to apply a resize to the pod's cgroups. It can be repeated after a failure or a crash.
 pub(super) struct ResizeOperation {
     pub kubelet: SharedKubelet,
     pub model: Arc<PodModel>,
     pub placement: Placement,
     pub checkpoint: Checkpoint,
-    /// The running containers to resize in place, with their current resources.
-    pub in_place: Vec<(PodContainer, Container, ContainerResources)>,
+    pub in_place: Vec<InPlaceResize>,
     pub interim_limits: CgroupLimits,
     /// The pod cgroup's limits after the resize; `None` while a container that must restart still runs.
     pub final_limits: Option<CgroupLimits>,
@@ -108,27 +128,33 @@ impl ResizeOperation {
     /// Applies the resize. The pod cgroup's limits are raised first and lowered last, because container
     /// limits cannot exceed them.
     async fn apply(&mut self, updated: &mut Vec<String>) -> anyhow::Result<()> {
-        let (kubelet, model) = (&self.kubelet, &self.model);
+        let kubelet = &self.kubelet;
+        let model = &self.model;
         self.checkpoint.write(kubelet, model).await?;
-        for (unit, container, actual) in &self.in_place {
+
+        for InPlaceResize { unit, container, actual } in &self.in_place {
             self.check_container_memory(unit, container, actual).await?;
         }
+
         self.placement.set_pod_limits(kubelet, model, &self.interim_limits).await?;
-        for (unit, container, _) in &self.in_place {
+        for InPlaceResize { unit, container, .. } in &self.in_place {
             let settings = container_cgroup_settings(model, unit, &kubelet.machine);
             kubelet.engine.update(&container.id, &settings).await?;
             let memory_limit = ContainerResources::new(model, unit).memory_limit;
             if cgroups::needs_memory_options(kubelet, memory_limit) {
                 cgroups::set_container_memory_options(container, memory_limit).await;
             }
+
             self.checkpoint.outdated.remove(unit.name());
             updated.push(unit.name().to_owned());
         }
+
         if let Some(limits) = &self.final_limits {
             self.check_pod_memory(limits).await?;
             self.placement.set_pod_limits(kubelet, model, limits).await?;
             self.checkpoint.accepted = None;
         }
+
         self.checkpoint.write(kubelet, model).await
     }
 
@@ -142,17 +168,16 @@ impl ResizeOperation {
         if limit == 0 || (1..=limit).contains(&actual.memory_limit) {
             return Ok(());
         }
+
         let used = self.kubelet.engine.usage(&container.id).await?.working_set;
         check_memory_limit(&format!("container {:?}", unit.name()), limit, used)
     }
 
     async fn check_pod_memory(&self, limits: &CgroupLimits) -> anyhow::Result<()> {
         let lowered = limits.memory.filter(|_| limits.memory != self.interim_limits.memory);
-        let (Some(limit), Some(cgroup)) =
-            (lowered, self.kubelet.cgroups.pod_cgroup(&self.model.pod))
-        else {
-            return Ok(());
-        };
+        let Some(limit) = lowered else { return Ok(()) };
+        let Some(cgroup) = self.kubelet.cgroups.pod_cgroup(&self.model.pod) else { return Ok(()) };
+
         let usage = tokio::task::spawn_blocking(move || cgroup.usage()).await?;
         check_memory_limit("pod", limit, usage.map_or(0, |usage| usage.working_set))
     }

@@ -36,23 +36,27 @@ pub(in crate::runtime::worker) struct TrueCondition<'a> {
 impl TrueCondition<'_> {
     /// Sets this condition in a pod's status, keeping the `lastTransitionTime` of an existing one.
     pub(in crate::runtime::worker) fn set_in(&self, status: &mut core::PodStatus, now: Timestamp) {
-        let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let all = status.conditions.get_or_insert_default();
         let position = all.iter().position(|known| known.type_ == self.kind);
         let known = position.map(|position| all.remove(position));
         let since = known.filter(|known| known.status == "True");
+
         all.push(core::PodCondition {
             last_probe_time: None,
             last_transition_time: since
                 .and_then(|known| known.last_transition_time)
                 .or(Some(Time(now))),
-            message: text(self.message),
+            message: non_empty(self.message),
             observed_generation: self.generation,
-            reason: text(self.reason),
+            reason: non_empty(self.reason),
             status: "True".to_owned(),
             type_: self.kind.to_owned(),
         });
     }
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
 }
 
 /// Returns the pod's conditions, keeping the transition times of those that have not changed.
@@ -65,10 +69,16 @@ pub(super) fn compute_pod_conditions(
     let before = old.conditions.as_deref().unwrap_or_default();
     let others = before.iter().filter(|known| !OWN_CONDITIONS.contains(&known.type_.as_str()));
     let mut all: Vec<core::PodCondition> = others.cloned().collect();
-    let (ready, reason, message) = containers_ready(inputs, status, phase);
-    let gates = if ready { unmet_readiness_gates(inputs, &all) } else { Vec::new() };
+
+    let containers = containers_ready(inputs, status, phase);
+    let gates = if containers.is_true { unmet_readiness_gates(inputs, &all) } else { Vec::new() };
     let pod_ready = match gates.is_empty() {
-        true => ConditionWithoutTimestamps::new("Ready", ready, reason, message.clone()),
+        true => ConditionWithoutTimestamps::new(
+            "Ready",
+            containers.is_true,
+            containers.reason,
+            containers.message.clone(),
+        ),
         false => ConditionWithoutTimestamps::new(
             "Ready",
             false,
@@ -76,6 +86,7 @@ pub(super) fn compute_pod_conditions(
             gates.join(", "),
         ),
     };
+
     let drafts = [
         ConditionWithoutTimestamps::new(
             "PodReadyToStartContainers",
@@ -85,11 +96,11 @@ pub(super) fn compute_pod_conditions(
         ),
         initialized_condition(inputs, status, phase),
         pod_ready,
-        ConditionWithoutTimestamps::new("ContainersReady", ready, reason, message),
+        containers,
         ConditionWithoutTimestamps::new("PodScheduled", true, "", String::new()),
     ];
+
     for draft in drafts {
-        let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let value = if draft.is_true { "True" } else { "False" };
         let known = before.iter().find(|known| known.type_ == draft.name);
         let since = known.filter(|known| known.status == value);
@@ -98,9 +109,9 @@ pub(super) fn compute_pod_conditions(
             last_transition_time: since
                 .and_then(|known| known.last_transition_time.clone())
                 .or(Some(Time(inputs.now))),
-            message: text(&draft.message),
+            message: non_empty(&draft.message),
             observed_generation: inputs.model.pod.metadata.generation,
-            reason: text(draft.reason),
+            reason: non_empty(draft.reason),
             status: value.to_owned(),
             type_: draft.name.to_owned(),
         });
@@ -113,20 +124,20 @@ fn unmet_readiness_gates(
     conditions: &[core::PodCondition],
 ) -> Vec<String> {
     let gates = inputs.model.spec().readiness_gates.as_deref().unwrap_or_default();
-    let closed = |gate: &core::PodReadinessGate| {
-        let name = &gate.condition_type;
-        match conditions.iter().find(|condition| condition.type_ == *name) {
-            None => Some(format!(
-                "corresponding condition of pod readiness gate {name:?} does not exist."
-            )),
-            Some(found) if found.status == "True" => None,
-            Some(found) => Some(format!(
-                "the status of pod readiness gate {name:?} is not \"True\", but {}",
-                found.status
-            )),
+    gates.iter().filter_map(|gate| unmet_gate_message(&gate.condition_type, conditions)).collect()
+}
+
+fn unmet_gate_message(name: &str, conditions: &[core::PodCondition]) -> Option<String> {
+    match conditions.iter().find(|condition| condition.type_ == name) {
+        None => {
+            Some(format!("corresponding condition of pod readiness gate {name:?} does not exist."))
         }
-    };
-    gates.iter().filter_map(closed).collect()
+        Some(found) if found.status == "True" => None,
+        Some(found) => Some(format!(
+            "the status of pod readiness gate {name:?} is not \"True\", but {}",
+            found.status
+        )),
+    }
 }
 
 /// Formats names like a Go slice.
@@ -138,12 +149,18 @@ fn containers_ready(
     inputs: &StatusInputs<'_>,
     status: &core::PodStatus,
     phase: &str,
-) -> (bool, &'static str, String) {
+) -> ConditionWithoutTimestamps {
+    const NAME: &str = "ContainersReady";
     match phase {
-        "Succeeded" => return (false, "PodCompleted", String::new()),
-        "Failed" => return (false, "PodFailed", String::new()),
+        "Succeeded" => {
+            return ConditionWithoutTimestamps::new(NAME, false, "PodCompleted", String::new());
+        }
+        "Failed" => {
+            return ConditionWithoutTimestamps::new(NAME, false, "PodFailed", String::new());
+        }
         _ => {}
     }
+
     let lists = [&status.init_container_statuses, &status.container_statuses];
     let statuses: Vec<_> = lists.into_iter().flatten().flatten().collect();
     let ready = |name: &str| statuses.iter().any(|status| status.name == name && status.ready);
@@ -153,11 +170,12 @@ fn containers_ready(
         .iter()
         .filter(|unit| matches!(unit.kind, ContainerKind::Sidecar | ContainerKind::Regular));
     let unready: Vec<&str> = counted.map(PodContainer::name).filter(|name| !ready(name)).collect();
+
     if unready.is_empty() {
-        return (true, "", String::new());
+        return ConditionWithoutTimestamps::new(NAME, true, "", String::new());
     }
     let message = format!("containers with unready status: {}", format_as_go_slice(&unready));
-    (false, "ContainersNotReady", message)
+    ConditionWithoutTimestamps::new(NAME, false, "ContainersNotReady", message)
 }
 
 fn initialized_condition(
@@ -169,6 +187,7 @@ fn initialized_condition(
     if phase == "Succeeded" {
         return ConditionWithoutTimestamps::new(name, true, "PodCompleted", String::new());
     }
+
     let statuses = status.init_container_statuses.as_deref().unwrap_or_default();
     let complete = |unit: &&PodContainer| {
         let found = statuses.iter().find(|status| status.name == unit.name());
@@ -177,12 +196,14 @@ fn initialized_condition(
             _ => status.ready,
         })
     };
+
     let units = inputs
         .model
         .units
         .iter()
         .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar));
     let missing: Vec<&str> = units.filter(|unit| !complete(unit)).map(PodContainer::name).collect();
+
     if missing.is_empty() || has_started_regular(status) {
         return ConditionWithoutTimestamps::new(name, true, "", String::new());
     }

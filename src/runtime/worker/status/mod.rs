@@ -75,17 +75,15 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
         host_ips: Some(vec![core::HostIP { ip: inputs.host.to_string() }]),
         ..old.clone()
     };
-    let of = |kinds: &[ContainerKind]| -> Option<Vec<core::ContainerStatus>> {
-        let units = inputs.model.units.iter().filter(|unit| kinds.contains(&unit.kind));
-        let list: Vec<_> = units.map(|unit| compute_container_status(inputs, unit)).collect();
-        (!list.is_empty()).then_some(list)
-    };
-    status.init_container_statuses = of(&[ContainerKind::Init, ContainerKind::Sidecar]);
-    status.container_statuses = of(&[ContainerKind::Regular]);
-    status.ephemeral_container_statuses = of(&[ContainerKind::Ephemeral]);
+
+    status.init_container_statuses =
+        container_statuses(inputs, &[ContainerKind::Init, ContainerKind::Sidecar]);
+    status.container_statuses = container_statuses(inputs, &[ContainerKind::Regular]);
+    status.ephemeral_container_statuses = container_statuses(inputs, &[ContainerKind::Ephemeral]);
     if let Some(list) = &mut status.container_statuses {
         list.sort_stable_by(|a, b| a.name.cmp(&b.name));
     }
+
     let was_terminal = inputs.model.is_terminal();
     let phase = match inputs.failure {
         _ if was_terminal => old.phase.clone().unwrap_or_default(),
@@ -106,19 +104,34 @@ pub fn status(inputs: &StatusInputs<'_>) -> core::PodStatus {
             status.message = Some(message.clone()).filter(|message| !message.is_empty());
         }
         _ if old.phase.as_deref() == Some(&phase) => {}
-        _ => (status.reason, status.message) = (None, None),
+        _ => {
+            status.reason = None;
+            status.message = None;
+        }
     }
+
     set_status_ips(inputs, &mut status);
     let conditions = conditions::compute_pod_conditions(inputs, &status, &phase, &old);
     status.conditions = Some(conditions);
     status.phase = Some(phase);
+
     let rejected = status.message.as_deref().is_some_and(|text| text.starts_with(REJECTED));
     if rejected && !inputs.model.units.iter().any(|unit| inputs.model.was_created(unit.name())) {
         // As upstream, a rejected pod has no container statuses: a waiting reason would hide the pod's
         // reason in kubectl's STATUS column.
-        (status.init_container_statuses, status.container_statuses) = (None, None);
+        status.init_container_statuses = None;
+        status.container_statuses = None;
     }
     status
+}
+
+fn container_statuses(
+    inputs: &StatusInputs<'_>,
+    kinds: &[ContainerKind],
+) -> Option<Vec<core::ContainerStatus>> {
+    let units = inputs.model.units.iter().filter(|unit| kinds.contains(&unit.kind));
+    let list: Vec<_> = units.map(|unit| compute_container_status(inputs, unit)).collect();
+    (!list.is_empty()).then_some(list)
 }
 
 fn set_status_ips(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
@@ -140,6 +153,7 @@ fn terminated_state(
     let State::Exited { code, started_at, finished_at, oom, error } = &container.state else {
         return None;
     };
+
     let reason = match code {
         // With cgroup v1, the OOM killer may end a child process and leave the container to succeed.
         _ if *oom && *code != 0 => "OOMKilled",
@@ -147,6 +161,7 @@ fn terminated_state(
         0 => "Completed",
         _ => "Error",
     };
+
     let message = inputs.messages.get(&container.id).cloned().filter(|text| !text.is_empty());
     let message = message.or_else(|| Some(error.clone()).filter(|text| !text.is_empty()));
     Some(core::ContainerStateTerminated {
@@ -191,10 +206,12 @@ fn missing_container_status(
     };
     let waiting = core::ContainerStateWaiting { message: None, reason: Some(reason.to_owned()) };
     let waits = core::ContainerState { waiting: Some(waiting), ..core::ContainerState::default() };
+
     let Some(old) = inputs.model.old_status(unit.name()) else {
         status.state = Some(waits);
         return;
     };
+
     let before = old.state.clone().unwrap_or_default();
     status.restart_count = old.restart_count;
     status.last_state = old.last_state.clone();
@@ -202,6 +219,7 @@ fn missing_container_status(
         *status = old.clone();
         return;
     }
+
     status.state = Some(waits);
     if before.running.is_some() {
         let message = "The container could not be located when the pod was deleted.  The container \
@@ -283,6 +301,7 @@ fn set_started_and_ready(
     let health = id.and_then(|id| inputs.health.get(id)).copied().unwrap_or_default();
     let started = runs && health.started;
     status.started = Some(started);
+
     status.ready = match unit.kind {
         ContainerKind::Init => {
             let ended = state.and_then(|state| state.terminated.as_ref());
@@ -343,6 +362,7 @@ impl ContainerStateCounts {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
         let ended = state.terminated.as_ref().or(state.waiting.as_ref().and(last));
+
         match ended {
             None => self.pending_init += 1,
             Some(ended) if ended.exit_code == 0 => {}
@@ -376,15 +396,18 @@ impl ContainerStateCounts {
     ) {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.as_ref().and_then(|state| state.terminated.clone());
+
         if state.running.is_some() {
             self.running += 1;
             return;
         }
+
         let waits = state.waiting.is_some();
         let Some(ended) = state.terminated.or(last.filter(|_| waits)) else {
             self.waiting += 1;
             return;
         };
+
         self.stopped += 1;
         self.succeeded += usize::from(!waits && ended.exit_code == 0);
         self.stays_stopped += usize::from(!inputs.model.restarts(unit, ended.exit_code));
@@ -403,6 +426,7 @@ fn compute_pod_phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'s
             ContainerKind::Ephemeral => {}
         }
     }
+
     let initialized = has_started_regular(status);
     if counts.failed_init > 0 {
         return "Failed";
@@ -419,6 +443,7 @@ fn compute_pod_phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'s
     if counts.stopped == 0 {
         return "Pending";
     }
+
     let is_final = inputs.ended || counts.stopped == counts.stays_stopped;
     match (is_final, counts.stopped == counts.succeeded) {
         (false, _) => "Running",
@@ -456,33 +481,35 @@ fn condition_patch(before: &[Value], condition: &Value) -> Value {
     patch
 }
 
+/// Returns the patch entries for the conditions that have changed or are gone.
+fn condition_changes(before: &[Value], after: &[Value]) -> Vec<Value> {
+    let changed =
+        after.iter().filter(|one| !before.contains(one)).map(|one| condition_patch(before, one));
+    let removed = before
+        .iter()
+        .filter(|old| !after.iter().any(|one| one["type"] == old["type"]))
+        .map(|old| json!({"$patch": "delete", "type": old["type"]}));
+
+    changed.chain(removed).collect()
+}
+
 /// Returns the strategic merge patch from `old` to `new`, or `None` if they are equal.
 pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<Value> {
-    let (Ok(Value::Object(old)), Ok(Value::Object(new))) =
-        (serde_json::to_value(old), serde_json::to_value(new))
-    else {
-        return None;
-    };
+    let Ok(Value::Object(old)) = serde_json::to_value(old) else { return None };
+    let Ok(Value::Object(new)) = serde_json::to_value(new) else { return None };
+
     let mut changes = serde_json::Map::new();
     for (field, value) in &new {
         let before = old.get(field);
         if before == Some(value) {
             continue;
         }
+
         let change = match (field.as_str(), value, before) {
             // Conditions and IP lists have a strategic merge key: send only changed conditions, and
             // replace IP lists entirely.
             ("conditions", Value::Array(list), Some(Value::Array(before))) => {
-                let removed = before
-                    .iter()
-                    .filter(|old| !list.iter().any(|one| one["type"] == old["type"]))
-                    .map(|old| json!({"$patch": "delete", "type": old["type"]}));
-                let changed: Vec<Value> = list
-                    .iter()
-                    .filter(|one| !before.contains(one))
-                    .map(|one| condition_patch(before, one))
-                    .chain(removed)
-                    .collect();
+                let changed = condition_changes(before, list);
                 // If no condition has changed, the lists differ only in order and need no patch.
                 if changed.is_empty() {
                     continue;
@@ -497,6 +524,7 @@ pub fn patch(uid: &str, old: &core::PodStatus, new: &core::PodStatus) -> Option<
         };
         changes.insert(field.clone(), change);
     }
+
     for field in old.keys().filter(|field| !new.contains_key(*field)) {
         changes.insert(field.clone(), Value::Null);
     }
