@@ -4,7 +4,7 @@
 
 use super::audit;
 pub use super::authz::forbidden;
-use super::authz::{Authorization, decide};
+use super::authz::{Authorization, Denied, decide};
 use super::context::Attributes;
 use super::state::Api;
 use crate::object::status::Result;
@@ -13,7 +13,7 @@ use crate::object::status::Result;
 pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
     match decide(&api.authorizers, attrs).await {
         Ok(_) => Ok(()),
-        Err(reason) => Err(forbidden(attrs, &reason)),
+        Err(denied) => Err(forbidden(attrs, &denied.reason)),
     }
 }
 
@@ -21,10 +21,10 @@ pub async fn authorize(api: &Api, attrs: &Attributes) -> Result<()> {
 pub(crate) async fn authorize_and_audit(api: &Api, attrs: &Attributes) -> Result<()> {
     let decision = decide(&api.authorizers, attrs).await;
     if let Some(record) = audit::current_record() {
-        let (Ok(reason) | Err(reason)) = &decision;
+        let (Ok(reason) | Err(Denied { reason })) = &decision;
         record.record_authorization(decision.is_ok(), reason);
     }
-    decision.map(drop).map_err(|reason| forbidden(attrs, &reason))
+    decision.map(drop).map_err(|denied| forbidden(attrs, &denied.reason))
 }
 
 impl Authorization {

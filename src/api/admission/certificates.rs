@@ -20,30 +20,44 @@ use crate::object::{Gvr, Value, meta};
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
 
-/// Parses a CSR's subject into its common name and organizations.
-fn parse_csr_subject(object: &Value) -> std::result::Result<(String, Vec<String>), String> {
-    let malformed = || "PEM block type must be CERTIFICATE REQUEST".to_owned();
-    let pem = STANDARD
-        .decode(meta::text(object, &["spec", "request"]))
-        .map_err(|error| error.to_string())?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).map_err(|_| malformed())?;
-    if pem.label != "CERTIFICATE REQUEST" {
-        return Err(malformed());
-    }
-    let (_, parsed) =
-        X509CertificationRequest::from_der(&pem.contents).map_err(|error| error.to_string())?;
-    let subject = &parsed.certification_request_info.subject;
-    let text =
-        |name: &x509_parser::x509::AttributeTypeAndValue<'_>| name.as_str().map(str::to_owned).ok();
-    Ok((
-        pki::common_name(subject).unwrap_or_default().to_owned(),
-        subject.iter_organization().filter_map(text).collect(),
-    ))
+/// The subject of a CertificateSigningRequest.
+pub(super) struct Subject {
+    pub(super) common_name: String,
+    /// The groups of the certificate's user.
+    organizations: Vec<String>,
 }
 
-/// Returns the common name in the subject of a CertificateSigningRequest.
-pub(super) fn common_name(object: &Value) -> std::result::Result<String, String> {
-    Ok(parse_csr_subject(object)?.0)
+/// Why a CertificateSigningRequest's `spec.request` cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidCsr {
+    #[error(transparent)]
+    Base64(#[from] base64::DecodeError),
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    Pem,
+    #[error(transparent)]
+    Der(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
+}
+
+impl Subject {
+    pub(super) fn parse(object: &Value) -> std::result::Result<Self, InvalidCsr> {
+        let pem = STANDARD.decode(meta::text(object, &["spec", "request"]))?;
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).map_err(|_| InvalidCsr::Pem)?;
+        if pem.label != "CERTIFICATE REQUEST" {
+            return Err(InvalidCsr::Pem);
+        }
+
+        let (_, parsed) = X509CertificationRequest::from_der(&pem.contents)?;
+        let subject = &parsed.certification_request_info.subject;
+        let organizations = subject.iter_organization().filter_map(|name| name.as_str().ok());
+        Ok(Self {
+            common_name: pki::common_name(subject).unwrap_or_default().to_owned(),
+            organizations: organizations.map(str::to_owned).collect(),
+        })
+    }
+
+    fn has_group(&self, group: &str) -> bool {
+        self.organizations.iter().any(|name| name == group)
+    }
 }
 
 /// Returns whether the user may perform `verb` on the signer, by exact name or by `<domain>/*`.
@@ -54,6 +68,7 @@ async fn is_authorized_for_signer(
     signer: &str,
 ) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
+
     for name in [signer.to_owned(), format!("{domain}/*")] {
         let attributes = Attributes {
             verb: verb.to_owned(),
@@ -67,6 +82,7 @@ async fn is_authorized_for_signer(
             return true;
         }
     }
+
     false
 }
 
@@ -82,6 +98,7 @@ impl Plugin for CertificateApproval {
     async fn validate(&self, request: &Request) -> Result<()> {
         let applies = request.is_sub(GROUP, RESOURCE, "approval");
         let Some(old) = request.old.as_deref().filter(|_| applies) else { return Ok(()) };
+
         let signer = meta::text(old, &["spec", "signerName"]);
         if is_authorized_for_signer(&*self.0, request, "approve", signer).await {
             return Ok(());
@@ -106,10 +123,12 @@ impl Plugin for CertificateSigning {
         else {
             return Ok(());
         };
+
         let unchanged = |name| meta::at(old, &["status", name]) == meta::at(new, &["status", name]);
         if unchanged("certificate") && unchanged("conditions") {
             return Ok(());
         }
+
         let signer = meta::text(old, &["spec", "signerName"]);
         if is_authorized_for_signer(&*self.0, request, "sign", signer).await {
             return Ok(());
@@ -133,20 +152,21 @@ impl Plugin for CertificateSubjectRestriction {
         const SIGNER: &str = well_known::signer::API_CLIENT;
         let is_new = request.is(GROUP, RESOURCE) && request.operation == Operation::Create;
         let Some(object) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
-        let parsed = parse_csr_subject(object);
-        if parsed.as_ref().is_ok_and(|(_, groups)| groups.iter().any(|name| name == member::GROUP))
-        {
+
+        let parsed = Subject::parse(object);
+        if parsed.as_ref().is_ok_and(|subject| subject.has_group(member::GROUP)) {
             let group = member::GROUP;
             return Err(request.forbidden(format!(
                 "certificates for the {group} group cannot be requested with a CSR"
             )));
         }
+
         if meta::text(object, &["spec", "signerName"]) != SIGNER {
             return Ok(());
         }
-        let (_, organizations) =
+        let subject =
             parsed.map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
-        if organizations.iter().any(|name| name == MASTERS) {
+        if subject.has_group(MASTERS) {
             return Err(request
                 .forbidden(format!("use of {SIGNER} signer with {MASTERS} group is not allowed")));
         }

@@ -123,11 +123,14 @@ pub(crate) async fn run_mutating_phase(
         if is_internal(request) {
             return Ok(false);
         }
+
         if before.is_some_and(|before| before != request.object) {
             state.record_change();
         }
+
         policy::mutate(cx, request, &mut state).await?;
         webhook::mutate(cx, request, &mut state).await?;
+
         if state.second_pass || !state.changed {
             return Ok(state.changed);
         }
@@ -145,6 +148,7 @@ pub(crate) async fn validate(
     if is_internal(request) {
         return Ok(());
     }
+
     if federation::is_policy(request) {
         Box::pin(federation::check_policy_author(cx, request)).await?;
     }
@@ -172,10 +176,12 @@ pub(crate) async fn admit_unstored(
         dry_run,
         warnings: Vec::new(),
     };
+
     let result = match run_mutating_phase(cx, &[], &mut request).await {
         Ok(_) => validate(cx, &[], &mut request).await,
         Err(status) => Err(status),
     };
+
     warnings.append(&mut request.warnings);
     result.map(|()| request.object.unwrap_or_default())
 }

@@ -35,7 +35,9 @@ impl PropagatedWorkloads {
         if meta::controller_of(object).is_some() {
             return false;
         }
-        let (gvk, labels) = (&request.gvk, meta::labels(object));
+
+        let gvk = &request.gvk;
+        let labels = meta::labels(object);
         let policies = self.0.list(PROPAGATION_POLICIES, GROUP, &request.attributes.namespace);
         let policies = policies.iter().filter(|policy| !meta::is_deleting(policy));
         let mut selectors = policies.flat_map(|policy| resource_selectors(policy));
@@ -56,9 +58,11 @@ impl Plugin for PropagatedWorkloads {
         if !subresource.is_empty() || !workload::is_workload(gvr) {
             return Ok(());
         }
+
         let is_held = request.operation == Operation::Create
             && request.object.as_ref().is_some_and(|object| self.is_selected(request, object));
         let Some(object) = &mut request.object else { return Ok(()) };
+
         for key in ANNOTATIONS {
             let path = ["metadata", "annotations", key];
             match request.old.as_deref().and_then(|old| meta::at(old, &path)) {
@@ -66,6 +70,7 @@ impl Plugin for PropagatedWorkloads {
                 None => drop(meta::remove(object, &path)),
             }
         }
+
         if !is_held {
             return Ok(());
         }
@@ -99,14 +104,17 @@ fn required_permissions(registry: &Registry, selector: &ResourceSelector) -> Vec
     // A kind that is defined later may have any resource name and either scope.
     let (resource, is_namespaced) =
         kind.map_or(("*", false), |kind| (kind.resource.as_str(), kind.namespaced));
+
     let mut needed = Vec::new();
     let mut need = |verb: &'static str, group: &str, resource: &str, name: &str| {
         let name = if verb == "create" { "" } else { name }.to_owned();
         needed.push(Permission { verb, gvr: Gvr::new(group, "*", resource), is_namespaced, name });
     };
+
     for verb in VERBS {
         need(verb, group, resource, &selector.name);
     }
+
     let dependencies: &[&str] = match (group, resource) {
         ("", "serviceaccounts") => &["secrets"],
         _ if workload::is_workload(&Gvr::new(group, "*", resource)) => &DEPENDENCIES,
@@ -116,6 +124,7 @@ fn required_permissions(registry: &Registry, selector: &ResourceSelector) -> Vec
         need("get", "", dependency, "");
         need("create", "", dependency, "");
     }
+
     // An override can change rules and subjects, and a role's name may mean more in a member than here. So
     // it is not enough to hold the permissions that the objects grant now.
     match (group, resource) {
@@ -127,6 +136,7 @@ fn required_permissions(registry: &Registry, selector: &ResourceSelector) -> Vec
         (RBAC, "clusterrolebindings") => need("bind", RBAC, "clusterroles", ""),
         _ => {}
     }
+
     needed
 }
 
@@ -139,6 +149,7 @@ pub(super) async fn check_policy_author(
     if request.old.as_ref().is_some_and(|old| old["spec"] == policy["spec"]) {
         return Ok(());
     }
+
     let registry = cx.registry.load_full();
     for (index, selector) in resource_selectors(policy).into_iter().enumerate() {
         for needed in required_permissions(&registry, &selector) {
@@ -151,8 +162,9 @@ pub(super) async fn check_policy_author(
             if !needed.is_namespaced {
                 attributes.namespace.clear();
             }
-            if let Err(reason) = decide(cx.authorizers, &attributes).await {
-                let refusal = forbidden(&attributes, &reason);
+
+            if let Err(denied) = decide(cx.authorizers, &attributes).await {
+                let refusal = forbidden(&attributes, &denied.reason);
                 return Err(request.forbidden(format!(
                     "spec.resources[{index}]: the author of a policy for the kind {} must be \
                      allowed to write what it sends to other clusters: {}",

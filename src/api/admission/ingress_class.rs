@@ -29,6 +29,7 @@ impl Plugin for DefaultIngressClass {
     async fn admit(&self, request: &mut Request) -> Result<()> {
         let is_new = request.is(GROUP, "ingresses") && request.operation == Operation::Create;
         let Some(ingress) = request.object.as_mut().filter(|_| is_new) else { return Ok(()) };
+
         let path = ["spec", "ingressClassName"];
         let has_class = meta::at(ingress, &path).is_some_and(|name| !name.is_null())
             || meta::annotations(ingress)
@@ -36,6 +37,7 @@ impl Plugin for DefaultIngressClass {
         if has_class {
             return Ok(());
         }
+
         let classes = self.objects.list("ingressclasses", GROUP, "");
         if let Some(class) =
             default_class(classes, well_known::annotation::IS_DEFAULT_INGRESS_CLASS)

@@ -78,6 +78,7 @@ fn apply_container_defaults(
                 set.insert(resource.as_str());
             }
         }
+
         if !set.is_empty() {
             let set = set.into_iter().collect::<Vec<_>>().join(", ");
             changes.push(format!("{set} {} for {kind} {name}", field.trim_end_matches('s')));
@@ -95,6 +96,7 @@ fn apply_pod_defaults(pod: &mut Value, items: &[Value]) {
             }
         }
     }
+
     let [requests, limits] = &defaults;
     let mut changes = Vec::new();
     for (field, kind) in [("containers", "container"), ("initContainers", "init container")] {
@@ -104,6 +106,7 @@ fn apply_pod_defaults(pod: &mut Value, items: &[Value]) {
             changes.extend(apply_container_defaults(container, defaults, kind));
         }
     }
+
     if !changes.is_empty() {
         let text = format!("LimitRanger plugin set: {}", changes.join("; "));
         meta::set(pod, &["metadata", "annotations", ANNOTATION], text);
@@ -121,8 +124,10 @@ impl RequestsAndLimits<'_> {
     fn check_against_limit(&self, item: &Value, errors: &mut Vec<String>) {
         let kind = self.kind;
         let is_claim = kind == "PersistentVolumeClaim";
+
         for (name, min) in quantities_at(item, &["min"]) {
-            let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
+            let request = self.requests.get(&name);
+            let limit = self.limits.get(&name);
             let prefix = format!("minimum {name} usage per {kind} is {min}");
             match (request, limit) {
                 (None, _) => errors.push(format!("{prefix}.  No request is specified")),
@@ -135,8 +140,10 @@ impl RequestsAndLimits<'_> {
                 _ => {}
             }
         }
+
         for (name, max) in quantities_at(item, &["max"]) {
-            let (request, limit) = (self.requests.get(&name), self.limits.get(&name));
+            let request = self.requests.get(&name);
+            let limit = self.limits.get(&name);
             let prefix = format!("maximum {name} usage per {kind} is {max}");
             match (request, limit) {
                 (None, _) if is_claim => errors.push(format!("{prefix}.  No request is specified")),
@@ -150,6 +157,7 @@ impl RequestsAndLimits<'_> {
                 _ => {}
             }
         }
+
         if !is_claim {
             self.check_ratio(item, errors);
         }
@@ -161,6 +169,7 @@ impl RequestsAndLimits<'_> {
             let given = |amounts: &Amounts| {
                 amounts.get(&name).filter(|amount| !amount.is_zero()).map(Quantity::as_f64)
             };
+
             match (given(&self.requests), given(&self.limits)) {
                 (None, _) => {
                     errors.push(format!("{prefix}, but no request is specified or request is 0"))
@@ -181,14 +190,6 @@ fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<Stri
     let mut errors = Vec::new();
     for item in items {
         let kind = meta::text(item, &["type"]);
-        let usage = |object: &Value, path: &[&str]| {
-            let at = |field: &'static str| {
-                let mut path = path.to_vec();
-                path.push(field);
-                quantities_at(object, &path)
-            };
-            RequestsAndLimits { kind, requests: at("requests"), limits: at("limits") }
-        };
         match kind {
             "PersistentVolumeClaim" if is_claim => {
                 let requests = quantities_at(object, &["spec", "resources", "requests"]);
@@ -200,7 +201,12 @@ fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<Stri
                     .iter()
                     .chain(list_at_path(object, &["spec", "initContainers"]));
                 for container in all {
-                    usage(container, &["resources"]).check_against_limit(item, &mut errors);
+                    RequestsAndLimits {
+                        kind,
+                        requests: quantities_at(container, &["resources", "requests"]),
+                        limits: quantities_at(container, &["resources", "limits"]),
+                    }
+                    .check_against_limit(item, &mut errors);
                 }
             }
             "Pod" if !is_claim => {
@@ -211,6 +217,7 @@ fn limit_violations(object: &Value, is_claim: bool, items: &[Value]) -> Vec<Stri
             _ => {}
         }
     }
+
     errors
 }
 
@@ -235,10 +242,12 @@ impl Plugin for LimitRanger {
         let Some(object) = request.object.as_ref().filter(|_| applies_to(request)) else {
             return Ok(());
         };
+
         let is_claim = request.is("", "persistentvolumeclaims");
         let mut errors = limit_violations(object, is_claim, &self.namespace_limits(request));
         let mut seen = BTreeSet::new();
         errors.retain(|error| seen.insert(error.clone()));
+
         match errors.as_slice() {
             [] => Ok(()),
             [one] => Err(request.forbidden(one)),

@@ -23,6 +23,7 @@ pub(crate) struct Matcher {
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
     equivalent: bool,
+    /// A selector, or its validation message, which fails the requests that get as far as the selector.
     namespaces: std::result::Result<Selector, String>,
     objects: std::result::Result<Selector, String>,
 }
@@ -52,6 +53,7 @@ impl Rule {
                 .map(|it| it.as_str().unwrap_or("").to_owned())
                 .collect()
         };
+
         Self {
             operations: texts("operations"),
             groups: texts("apiGroups"),
@@ -72,11 +74,13 @@ impl Rule {
             "Namespaced" => !is_cluster_scoped,
             _ => true,
         };
+
         let is_resource = |pattern: &String| {
             let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
             (resource == "*" || resource == gvr.resource)
                 && (subresource == "*" || subresource == request.attributes.subresource)
         };
+
         in_scope
             && matches_any_pattern(&self.operations, review::operation_name(request.operation))
             && self.resources.iter().any(is_resource)
@@ -104,6 +108,7 @@ impl Matcher {
             Value::Null => Ok(Selector::everything()),
             selector => Selector::from_label_selector(selector),
         };
+
         Self {
             rules: Some(rules("resourceRules")).filter(|rules| !rules.is_empty()),
             excluded: rules("excludeResourceRules"),
@@ -130,6 +135,7 @@ impl Matcher {
             Some(rules) => self.find_rule_match(rules, cx, request, gvr),
             None => Some(MatchedResource { gvr: gvr.clone(), gvk: request.gvk.clone() }),
         };
+
         let matches = found.is_some()
             && self.find_rule_match(&self.excluded, cx, request, gvr).is_none()
             && self.selects_object(request)?
@@ -148,9 +154,11 @@ impl Matcher {
         if rules.clone().any(|rule| rule.matches_version(&gvr.group, &gvr.version)) {
             return Some(MatchedResource { gvr: gvr.clone(), gvk: request.gvk.clone() });
         }
+
         if !self.equivalent {
             return None;
         }
+
         let subresource = request.attributes.subresource.as_str();
         rules.find_map(|rule| {
             let registry = cx.registry.load();
@@ -184,10 +192,12 @@ impl Matcher {
         if let Some(object) = request.object.as_ref().filter(|_| request.is("", "namespaces")) {
             return Ok(selector.matches(meta::labels(object)));
         }
+
         let name = &request.attributes.namespace;
         if name.is_empty() || selector.is_everything() {
             return Ok(true);
         }
+
         let namespace = get_namespace(cx, name).await?;
         Ok(selector.matches(meta::labels(&namespace)))
     }

@@ -30,6 +30,7 @@ impl NamespaceLifecycle {
         let is = |group: &str, resource: &str| {
             gvr.is_some_and(|gvr| gvr.group == group && gvr.resource == resource)
         };
+
         if is("", "namespaces") {
             let name = request.name.as_str();
             if request.operation == Operation::Delete && IMMORTAL.contains(&name) {
@@ -38,15 +39,18 @@ impl NamespaceLifecycle {
             }
             return Ok(());
         }
+
         // A LocalSubjectAccessReview stores nothing, so its namespace need not exist.
         let is_review = is("authorization.k8s.io", "localsubjectaccessreviews");
         let is_write = matches!(request.operation, Operation::Create | Operation::Update);
         if namespace.is_empty() || is_review || !is_write {
             return Ok(());
         }
+
         let Some(object) = self.objects.get("namespaces", "", "", namespace) else {
             return Err(Status::not_found(&Gvr::new("", "v1", "namespaces"), namespace));
         };
+
         let is_terminating = meta::text(&object, &["status", "phase"]) == "Terminating";
         if request.operation == Operation::Create && is_terminating {
             let mut status = request.forbidden(format!(
@@ -62,6 +66,7 @@ impl NamespaceLifecycle {
             }
             return Err(status);
         }
+
         Ok(())
     }
 }

@@ -22,6 +22,7 @@ impl Plugin for TaintNodesByCondition {
             return Ok(());
         }
         let Some(node) = &mut request.object else { return Ok(()) };
+
         let is_tainted = list_at_path(node, &["spec", "taints"]).iter().any(|taint| {
             let text = |field: &str| meta::text(taint, &[field]);
             text("key") == well_known::taint::NOT_READY && text("effect") == "NoSchedule"

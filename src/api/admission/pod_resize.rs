@@ -21,27 +21,31 @@ impl Plugin for PodResizeValidator {
     async fn validate(&self, request: &Request) -> Result<()> {
         let resized = request.object.as_ref().filter(|_| request.is_sub("", "pods", "resize"));
         let (Some(pod), Some(old)) = (resized, &request.old) else { return Ok(()) };
-        let (spec, node_name) = (&pod["spec"], meta::text(pod, &["spec", "nodeName"]));
+        let spec = &pod["spec"];
+        let node_name = meta::text(pod, &["spec", "nodeName"]);
         if node_name.is_empty() || *spec == old["spec"] {
             return Ok(());
         }
+
         let node = self.0.get("nodes", "", "", node_name);
         let node =
             node.ok_or_else(|| request.forbidden(format!("node {node_name:?} not found")))?;
         let allocatable = amounts(meta::at(&node, &["status", "allocatable"]));
         let mut requests = effective_without_overhead(spec, ResourceField::Requests);
         add_overhead(&mut requests, ResourceField::Requests, amounts(spec.get("overhead")));
-        let excess = |(name, to_number): (&str, fn(&Quantity) -> i64)| {
+
+        let excess = |name: &str, to_number: fn(&Quantity) -> i64| {
             let requested = to_number(requests.get(name)?);
             let available = allocatable.get(name).map_or(0, to_number);
             (requested > available)
                 .then(|| format!("{name}, requested: {requested}, allocatable: {available}"))
         };
-        let excesses = [excess(("cpu", Quantity::millis)), excess(("memory", Quantity::units))];
+        let excesses = [excess("cpu", Quantity::millis), excess("memory", Quantity::units)];
         let excesses: Vec<String> = excesses.into_iter().flatten().collect();
         if excesses.is_empty() {
             return Ok(());
         }
+
         let message =
             format!("node didn't have enough allocatable resources: {}", excesses.join("; "));
         let mut status = request.forbidden(message);

@@ -38,12 +38,14 @@ impl Priority {
                 request.forbidden(format!("no PriorityClass with name {name} was found"))
             })?)
         };
+
         let value = class.as_ref().and_then(|class| class.get("value")).and_then(Value::as_i64);
         let value = value.unwrap_or(0);
         // Upstream defaults a PriorityClass's `preemptionPolicy` when it reads the object, so default it
         // here too.
         let policy = class.as_ref().map(|class| meta::text(class, &["preemptionPolicy"]));
         let policy = policy.filter(|policy| !policy.is_empty()).unwrap_or("PreemptLowerPriority");
+
         if let Some(given) = meta::at(pod, &["spec", "priority"]).and_then(Value::as_i64)
             && given != value
         {
@@ -59,6 +61,7 @@ impl Priority {
                  priority admission controller computed {policy} from the given PriorityClass name"
             )));
         }
+
         if let Some(class) = &class {
             meta::set(pod, &["spec", "priorityClassName"], meta::name(class));
         }
@@ -78,6 +81,7 @@ impl Plugin for Priority {
         if !request.is("", "pods") {
             return Ok(());
         }
+
         let Some(mut pod) = request.object.take() else { return Ok(()) };
         let result = match request.operation {
             Operation::Create => self.admit_new_pod(request, &mut pod),
@@ -105,6 +109,7 @@ impl Plugin for Priority {
         if !request.is(GROUP, "priorityclasses") || !is_default {
             return Ok(());
         }
+
         match self.default_class() {
             Some(other)
                 if request.operation == Operation::Create

@@ -24,6 +24,17 @@ pub(crate) struct VersionedObjects<'a> {
     pub(crate) old: Cow<'a, Value>,
 }
 
+/// Why the result of a mutation cannot replace the request's object.
+#[derive(Debug, thiserror::Error)]
+enum InvalidPatchedObject {
+    #[error("the patched object is not a {} of {}", .0.kind, .0.api_version())]
+    OtherKind(Gvk),
+    #[error("the patched object is nested deeper than {BODY_DEPTH_MAX} levels")]
+    TooDeep,
+    #[error(transparent)]
+    Undecodable(Box<dyn std::error::Error + Send + Sync>),
+}
+
 pub(super) fn operation_name(operation: Operation) -> &'static str {
     match operation {
         Operation::Create => "CREATE",
@@ -96,24 +107,28 @@ fn check_patched_object(
     cx: &AdmissionContext<'_>,
     gvk: &Gvk,
     mut object: Value,
-) -> std::result::Result<Value, String> {
+) -> std::result::Result<Value, InvalidPatchedObject> {
     if !object.is_object() || meta::gvk(&object).is_some_and(|patched| patched != *gvk) {
-        return Err(format!("the patched object is not a {} of {}", gvk.kind, gvk.api_version()));
+        return Err(InvalidPatchedObject::OtherKind(gvk.clone()));
     }
+
     let managed_fields = meta::remove(&mut object, &["metadata", "managedFields"]);
     let managed_depth = managed_fields.as_ref().map_or(0, decode::depth);
     // A managedFields entry nests three levels deeper than the field that it describes.
     if decode::depth(&object).max(managed_depth.saturating_sub(3)) > BODY_DEPTH_MAX {
-        return Err(format!("the patched object is nested deeper than {BODY_DEPTH_MAX} levels"));
+        return Err(InvalidPatchedObject::TooDeep);
     }
     if let Some(managed_fields) = managed_fields {
         meta::set(&mut object, &["metadata", "managedFields"], managed_fields);
     }
+
     if let Some(kind) = served_kind(cx, gvk) {
-        return versions::prune_and_default(&kind, object);
+        return versions::prune_and_default(&kind, object)
+            .map_err(|error| InvalidPatchedObject::Undecodable(error.into()));
     }
     if let Some(root) = schema::builtin().root(gvk) {
-        object = decode::value(object, root, decode::Validation::Ignore)?.value;
+        let decoded = decode::value(object, root, decode::Validation::Ignore);
+        object = decoded.map_err(|error| InvalidPatchedObject::Undecodable(error.into()))?.value;
         root.default(&mut object);
     }
     Ok(object)
@@ -128,6 +143,7 @@ pub(crate) fn admission_request(
     let kind = |it: &Gvk| json!({"group": it.group, "version": it.version, "kind": it.kind});
     let resource =
         |it: &Gvr| json!({"group": it.group, "version": it.version, "resource": it.resource});
+
     let attributes = &request.attributes;
     let mut value = json!({
         "kind": kind(&matched.gvk),
@@ -139,6 +155,7 @@ pub(crate) fn admission_request(
         "dryRun": request.dry_run,
         "options": admission_request_options(cx.options, request),
     });
+
     set_unless_empty(&mut value, "subResource", &attributes.subresource);
     set_unless_empty(&mut value, "requestSubResource", &attributes.subresource);
     set_unless_empty(&mut value, "name", &request.name);
@@ -168,6 +185,7 @@ fn admission_request_options(options: RequestOptions<'_>, request: &Request) -> 
         Operation::Delete => "DeleteOptions",
         Operation::Connect => return Value::Null,
     };
+
     let mut value = json!({});
     match options {
         RequestOptions::Default => {}
@@ -177,6 +195,7 @@ fn admission_request_options(options: RequestOptions<'_>, request: &Request) -> 
             set_unless_empty(&mut value, "fieldValidation", &options.field_validation);
         }
     }
+
     value["apiVersion"] = "meta.k8s.io/v1".into();
     value["kind"] = kind.into();
     if request.dry_run {

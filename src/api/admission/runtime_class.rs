@@ -34,6 +34,7 @@ impl RuntimeClass {
 
     fn apply_class(&self, request: &Request, pod: &mut Value) -> Result<()> {
         let Some(class) = self.get_pod_runtime_class(request, pod)? else { return Ok(()) };
+
         if let Some(overhead) = overhead(&class) {
             let pod_value =
                 meta::at(pod, &["spec", "overhead"]).filter(|pod_value| !is_empty(pod_value));
@@ -42,6 +43,7 @@ impl RuntimeClass {
             }
             meta::set(pod, &["spec", "overhead"], overhead.clone());
         }
+
         let selector = meta::at(&class, &["scheduling", "nodeSelector"]);
         for (key, value) in selector.and_then(Value::as_object).into_iter().flatten() {
             let path = ["spec", "nodeSelector", key];
@@ -58,11 +60,13 @@ impl RuntimeClass {
                 _ => meta::set(pod, &path, value.clone()),
             }
         }
+
         for toleration in list_at_path(&class, &["scheduling", "tolerations"]) {
             if !list_at_path(pod, &["spec", "tolerations"]).contains(toleration) {
                 append_at_path(pod, &["spec", "tolerations"], toleration.clone());
             }
         }
+
         Ok(())
     }
 }
@@ -96,6 +100,7 @@ impl Plugin for RuntimeClass {
     async fn validate(&self, request: &Request) -> Result<()> {
         let is_new = request.is("", "pods") && request.operation == Operation::Create;
         let Some(pod) = request.object.as_ref().filter(|_| is_new) else { return Ok(()) };
+
         let class = self.get_pod_runtime_class(request, pod)?;
         let pod_value =
             meta::at(pod, &["spec", "overhead"]).filter(|pod_value| pod_value.is_object());

@@ -28,6 +28,33 @@ pub(super) struct ServiceAccount {
     objects: SharedObjects,
 }
 
+/// A reference that a pod may not have.
+#[derive(Debug, thiserror::Error)]
+enum ForbiddenReference<'a> {
+    #[error("a mirror pod may not reference service accounts")]
+    MirrorAccount,
+    #[error("a mirror pod may not reference secrets")]
+    MirrorSecret,
+    #[error("a mirror pod may not use ServiceAccountToken volume projections")]
+    MirrorToken,
+    #[error(
+        "volume with secret.secretName=\"{secret}\" is not allowed because service account {account} \
+         does not reference that secret"
+    )]
+    Volume { secret: &'a str, account: &'a str },
+    /// `place` names the container and its field.
+    #[error(
+        "{place} referencing secret.secretName=\"{secret}\" is not allowed because service account \
+         {account} does not reference that secret"
+    )]
+    Environment { place: String, secret: &'a str, account: &'a str },
+    #[error(
+        "imagePullSecrets[{index}].name=\"{secret}\" is not allowed because service account {account} \
+         does not reference that imagePullSecret"
+    )]
+    PullSecret { index: usize, secret: &'a str, account: &'a str },
+}
+
 impl ServiceAccount {
     pub(super) fn new(objects: SharedObjects) -> Self {
         Self { objects }
@@ -38,11 +65,13 @@ impl ServiceAccount {
         if let Some(account) = self.objects.get("serviceaccounts", "", namespace, name) {
             return Ok(account);
         }
+
         if name == DEFAULT
             && let Some(account) = self.wait_for_default(namespace).await
         {
             return Ok(account);
         }
+
         Err(request.forbidden(format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
         )))
@@ -54,6 +83,7 @@ impl ServiceAccount {
         let is_default = |object: &Arc<Value>| {
             meta::namespace(object) == namespace && meta::name(object) == DEFAULT
         };
+
         let wait = async {
             loop {
                 match changes.next().await? {
@@ -100,15 +130,19 @@ impl Plugin for ServiceAccount {
         if !new_pod && !ephemeral {
             return Ok(());
         }
+
         if new_pod && is_mirror_pod(pod) {
-            return check_mirror_pod(pod).map_err(|message| request.forbidden(message));
+            return check_mirror_pod(pod).map_err(|error| request.forbidden(error.to_string()));
         }
+
         let name = meta::text(pod, &["spec", "serviceAccountName"]);
         if name.is_empty() {
-            let (namespace, pod) = (&request.attributes.namespace, meta::name(pod));
+            let namespace = &request.attributes.namespace;
+            let pod = meta::name(pod);
             let message = format!("no service account specified for pod {namespace}/{pod}");
             return Err(request.forbidden(message));
         }
+
         let account = self.get_service_account(request, name).await?;
         let enforced = meta::text(
             &account,
@@ -116,7 +150,7 @@ impl Plugin for ServiceAccount {
         );
         if ["1", "t", "T", "true", "TRUE", "True"].contains(&enforced) {
             check_secrets(&account, pod, ephemeral)
-                .map_err(|message| request.forbidden(message))?;
+                .map_err(|error| request.forbidden(error.to_string()))?;
         }
         Ok(())
     }
@@ -127,15 +161,16 @@ impl ServiceAccount {
         if is_mirror_pod(pod) {
             return Ok(());
         }
+
         let text = |field: &str| meta::text(pod, &["spec", field]).to_owned();
-        let (name, old_name) = (text("serviceAccountName"), text("serviceAccount"));
-        let name = [name, old_name, DEFAULT.to_owned()]
+        let name = [text("serviceAccountName"), text("serviceAccount"), DEFAULT.to_owned()]
             .into_iter()
             .find(|name| !name.is_empty())
             .unwrap_or_default();
         meta::set(pod, &["spec", "serviceAccountName"], name.as_str());
         // Keep the deprecated `spec.serviceAccount` equal to `spec.serviceAccountName`.
         meta::set(pod, &["spec", "serviceAccount"], name.as_str());
+
         let account = self.get_service_account(request, &name).await?;
         let automount = meta::at(pod, &["spec", "automountServiceAccountToken"])
             .or_else(|| account.get("automountServiceAccountToken"))
@@ -144,6 +179,7 @@ impl ServiceAccount {
         if automount {
             mount_token(pod);
         }
+
         if list_at_path(pod, &["spec", "imagePullSecrets"]).is_empty() {
             let secrets: Vec<Value> = list_at_path(&account, &["imagePullSecrets"])
                 .iter()
@@ -166,6 +202,7 @@ fn mount_token(pod: &mut Value) {
     let has_volume = existing.is_some();
     let volume =
         existing.unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", ids::suffix(ids::SUFFIX_LENGTH)));
+
     let mut mounted = false;
     for containers in ["initContainers", "containers"] {
         let Some(Value::Array(containers)) = meta::at_mut(pod, &["spec"])
@@ -185,6 +222,7 @@ fn mount_token(pod: &mut Value) {
             }
         }
     }
+
     if mounted && !has_volume {
         let field = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
         let sources = json!([
@@ -198,51 +236,51 @@ fn mount_token(pod: &mut Value) {
     }
 }
 
-fn check_mirror_pod(pod: &Value) -> std::result::Result<(), String> {
+fn check_mirror_pod(pod: &Value) -> std::result::Result<(), ForbiddenReference<'static>> {
     if !meta::text(pod, &["spec", "serviceAccountName"]).is_empty() {
-        return Err("a mirror pod may not reference service accounts".to_owned());
+        return Err(ForbiddenReference::MirrorAccount);
     }
     if references(pod).iter().any(|(needs, _)| *needs == ReferenceKind::Secret) {
-        return Err("a mirror pod may not reference secrets".to_owned());
+        return Err(ForbiddenReference::MirrorSecret);
     }
+
     let projects_token = list_at_path(pod, &["spec", "volumes"])
         .iter()
         .flat_map(|volume| list_at_path(volume, &["projected", "sources"]))
         .any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object));
     if projects_token {
-        return Err("a mirror pod may not use ServiceAccountToken volume projections".to_owned());
+        return Err(ForbiddenReference::MirrorToken);
     }
     Ok(())
 }
 
 /// Checks that the pod references only secrets that its service account lists.
-fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::Result<(), String> {
+fn check_secrets<'a>(
+    account: &'a Value,
+    pod: &'a Value,
+    ephemeral: bool,
+) -> std::result::Result<(), ForbiddenReference<'a>> {
     let names = |path: &[&str]| -> Vec<&str> {
         list_at_path(account, path).iter().map(|one| meta::text(one, &["name"])).collect()
     };
-    let (mountable, account_name) = (names(&["secrets"]), meta::name(account));
-    let forbidden = |what: String, secret: &str| {
-        Err(format!(
-            "{what} referencing secret.secretName=\"{secret}\" is not allowed because service \
-             account {account_name} does not reference that secret"
-        ))
-    };
+    let mountable = names(&["secrets"]);
+    let pull_secrets = names(&["imagePullSecrets"]);
+    let account = meta::name(account);
+
+    if !ephemeral {
+        for volume in list_at_path(pod, &["spec", "volumes"]) {
+            let secret = meta::text(volume, &["secret", "secretName"]);
+            if !secret.is_empty() && !mountable.contains(&secret) {
+                return Err(ForbiddenReference::Volume { secret, account });
+            }
+        }
+    }
+
     let kinds: &[(&str, &str)] = if ephemeral {
         &[("ephemeralContainers", "ephemeral container")]
     } else {
         &[("initContainers", "init container"), ("containers", "container")]
     };
-    if !ephemeral {
-        for volume in list_at_path(pod, &["spec", "volumes"]) {
-            let secret = meta::text(volume, &["secret", "secretName"]);
-            if !secret.is_empty() && !mountable.contains(&secret) {
-                return Err(format!(
-                    "volume with secret.secretName=\"{secret}\" is not allowed because service \
-                     account {account_name} does not reference that secret"
-                ));
-            }
-        }
-    }
     for (field, kind) in kinds {
         for container in list_at_path(pod, &["spec", field]) {
             let name = meta::text(container, &["name"]);
@@ -250,25 +288,24 @@ fn check_secrets(account: &Value, pod: &Value, ephemeral: bool) -> std::result::
                 let secret = meta::text(env, &["valueFrom", "secretKeyRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
                     let variable = meta::text(env, &["name"]);
-                    return forbidden(format!("{kind} {name} with envVar {variable}"), secret);
+                    let place = format!("{kind} {name} with envVar {variable}");
+                    return Err(ForbiddenReference::Environment { place, secret, account });
                 }
             }
             for source in list_at_path(container, &["envFrom"]) {
                 let secret = meta::text(source, &["secretRef", "name"]);
                 if !secret.is_empty() && !mountable.contains(&secret) {
-                    return forbidden(format!("{kind} {name} with envFrom"), secret);
+                    let place = format!("{kind} {name} with envFrom");
+                    return Err(ForbiddenReference::Environment { place, secret, account });
                 }
             }
         }
     }
-    let pull_secrets = names(&["imagePullSecrets"]);
-    for (at, secret) in list_at_path(pod, &["spec", "imagePullSecrets"]).iter().enumerate() {
+
+    for (index, secret) in list_at_path(pod, &["spec", "imagePullSecrets"]).iter().enumerate() {
         let secret = meta::text(secret, &["name"]);
         if !ephemeral && !pull_secrets.contains(&secret) {
-            return Err(format!(
-                "imagePullSecrets[{at}].name=\"{secret}\" is not allowed because service account \
-                 {account_name} does not reference that imagePullSecret"
-            ));
+            return Err(ForbiddenReference::PullSecret { index, secret, account });
         }
     }
     Ok(())

@@ -31,6 +31,7 @@ impl Plugin for DefaultStorageClass {
         let is_new =
             request.is("", "persistentvolumeclaims") && request.operation == Operation::Create;
         let Some(claim) = request.object.as_mut().filter(|_| is_new) else { return Ok(()) };
+
         let path = ["spec", "storageClassName"];
         let has_class = meta::at(claim, &path).is_some_and(|name| !name.is_null())
             || meta::annotations(claim)
@@ -38,6 +39,7 @@ impl Plugin for DefaultStorageClass {
         if has_class {
             return Ok(());
         }
+
         let classes = self.objects.list("storageclasses", "storage.k8s.io", "");
         if let Some(class) = storage_class::default_class_name(classes.iter().map(|class| &**class))
         {

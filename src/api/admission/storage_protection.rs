@@ -70,15 +70,18 @@ impl Plugin for ClaimResize {
         {
             return Ok(());
         }
+
         if old["status"]["phase"] != "Bound" {
             return Err(request.forbidden("Only bound persistent volume claims can be expanded"));
         }
+
         let name = Some(storage_class_name(old))
             .filter(|name| !name.is_empty() && *name == storage_class_name(new));
         let class = name.and_then(|name| self.0.get("storageclasses", "storage.k8s.io", "", name));
         if class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
             return Ok(());
         }
+
         Err(request.forbidden(
             "only dynamically provisioned pvc can be resized and the storageclass that provisions \
              the pvc must support resize",

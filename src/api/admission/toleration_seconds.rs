@@ -26,6 +26,7 @@ impl Plugin for DefaultTolerationSeconds {
             return Ok(());
         }
         let Some(pod) = &mut request.object else { return Ok(()) };
+
         for taint in TAINTS {
             let tolerated = list_at_path(pod, &["spec", "tolerations"]).iter().any(|toleration| {
                 let text = |field: &str| meta::text(toleration, &[field]);

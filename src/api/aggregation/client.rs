@@ -73,6 +73,7 @@ impl AggregatedRequest<'_> {
     /// Sends the request and returns the response body if it succeeded.
     async fn send_streaming(&self, method: Method, path: String, content: Content) -> Result<Body> {
         authorize(self.api, &self.attributes).await?;
+
         let request = Request::builder().method(method).uri(path).header(header::ACCEPT, JSON);
         let request = match content {
             Some((kind, value)) => {
@@ -81,9 +82,12 @@ impl AggregatedRequest<'_> {
             None => request.body(body::full("")),
         };
         let request = request.map_err(Status::internal)?;
+
         let response =
             proxy::send_as_user(self.api, &self.service, &self.attributes.user, request).await?;
-        let (code, body) = (response.status(), response.into_body());
+
+        let code = response.status();
+        let body = response.into_body();
         if code.is_success() {
             return Ok(body);
         }
@@ -123,6 +127,7 @@ impl Client for RoutingClient {
         if let Some(remote) = self.aggregated_request(target, verb) {
             return remote.send_for_json(Method::GET, url, None).await;
         }
+
         let computed = computed::find(&self.api, &target.gvr.group, &target.gvr.version);
         let computed = computed.ok_or_else(Status::no_such_path)?;
         authorize(&self.api, &self.local.request_attributes(target, verb)).await?;
@@ -133,8 +138,10 @@ impl Client for RoutingClient {
         let Some(remote) = self.aggregated_request(target, "list") else {
             return self.local.list(target, options).await;
         };
+
         let mut list =
             remote.send_for_json(Method::GET, list_path(target, options, false), None).await?;
+
         let mut items = meta::remove(&mut list, &["items"]).unwrap_or_default();
         let kind = meta::text(&list, &["kind"]).strip_suffix("List").unwrap_or("");
         let items = items.as_array_mut().into_iter().flatten().map(|item| {
@@ -145,6 +152,7 @@ impl Client for RoutingClient {
             }
             body::to_bytes(item).into()
         });
+
         Ok(List {
             items: items.collect(),
             resource_version: meta::resource_version(&list).parse().unwrap_or(0),
@@ -156,21 +164,25 @@ impl Client for RoutingClient {
         let Some(remote) = self.aggregated_request(target, "watch") else {
             return self.local.watch(target, options).await;
         };
+
         if options.send_initial_events {
             // Some extension API servers ignore `sendInitialEvents` and never send the initial-events-end
             // bookmark. The caller falls back to a list.
             return Err(Status::bad_request("sendInitialEvents is not used with aggregated APIs"));
         }
+
         let opening =
             Box::pin(remote.send_streaming(Method::GET, list_path(target, options, true), None));
         let body =
             tokio::time::timeout(TIMEOUT, opening).await.map_err(|_| remote.timeout_error())??;
+
         let codec = LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX);
         let lines = FramedRead::new(StreamReader::new(body.into_data_stream()), codec);
         let events = lines.map(|line| match line.map_err(Status::internal)? {
             line if line.starts_with('{') => parse_watch_event(line.as_bytes()),
             _ => Err(Status::internal("a watch event is not a JSON object")),
         });
+
         // Report the end of the stream as an error, so that the caller backs off if the server closes
         // every watch immediately.
         let end = futures::stream::iter([Err(Status::unavailable("the backend closed the watch"))]);
@@ -181,12 +193,14 @@ impl Client for RoutingClient {
         let Some(remote) = self.aggregated_request(target, "create") else {
             return self.local.create(target, body, options).await;
         };
+
         let path = if target.subresource.is_empty() {
             let collection = Target { name: String::new(), ..target.clone() };
             list_path(&collection, &ListOptions::default(), false)
         } else {
             object_path(target)?
         };
+
         remote
             .send_for_json(Method::POST, path_with_write_options(path, options), Some((JSON, body)))
             .await
@@ -232,12 +246,14 @@ impl Client for RoutingClient {
         let Some(remote) = self.aggregated_request(target, "deletecollection") else {
             return self.local.delete_collection(target, options, which).await;
         };
+
         let path = list_path(target, which, false);
         match remote.send_for_json(Method::DELETE, path, Some((JSON, delete_body(options)))).await {
             // The aggregated resource does not support deletecollection.
             Err(status) if matches!(status.code, 404 | 405) => {}
             other => return other.map(drop),
         }
+
         for item in self.list(target, which).await?.items {
             let object = object_store::decode(&item)?;
             let one = Target::object(&target.gvr, meta::namespace(&object), meta::name(&object));

@@ -54,12 +54,14 @@ impl DiscoverySnapshot {
                 None => groups.push((group.clone(), vec![version.clone()])),
             }
         }
+
         for (group, versions) in &self.computed {
             if groups.iter().all(|(name, _)| name != group) {
                 let versions = versions.iter().map(|version| (*version).to_owned());
                 groups.push(((*group).to_owned(), versions.collect()));
             }
         }
+
         let stored = self.services.iter();
         let stored: HashMap<_, _> =
             stored.map(|it| (&it.version, (it.group_priority, it.version_priority))).collect();
@@ -67,6 +69,7 @@ impl DiscoverySnapshot {
             let stored = || stored.get(&GroupVersion::new(group, version)).copied();
             built_in_priority(group, version).or_else(stored).unwrap_or(CUSTOM_PRIORITY)
         };
+
         for (group, versions) in groups.iter_mut() {
             versions.sort_by_cached_key(|it| Reverse((priority(group, it).1, version_rank(it))));
         }
@@ -95,7 +98,9 @@ impl DiscoverySnapshot {
         services.sort_by_key(|it| {
             Reverse((it.available, it.version_priority, version_rank(&it.version.version)))
         });
-        let (mut seen, mut all) = (HashSet::new(), Vec::new());
+
+        let mut seen = HashSet::new();
+        let mut all = Vec::new();
         for service in services {
             let Some(discovered) = self.discovered.get(&service.version) else { continue };
             let GroupVersion { group, version } = &service.version;
@@ -113,6 +118,7 @@ impl DiscoverySnapshot {
         if reply.status() != StatusCode::OK || self.remote_services().count() == 0 {
             return Ok(reply);
         }
+
         let mut index = backend::read_json(reply).await.map_err(Status::internal)?;
         for service in self.remote_services() {
             let name = format!("apis/{}", service.version);
@@ -124,6 +130,7 @@ impl DiscoverySnapshot {
                 index["paths"][name] = json!({ "serverRelativeURL": url });
             }
         }
+
         Ok(body::json(StatusCode::OK, &index))
     }
 }
@@ -139,12 +146,14 @@ fn to_aggregated_discovery(served: &GroupVersion, resources: &[Resource]) -> Vec
             version => json!({"group": one.group, "version": version, "kind": one.kind}),
         };
         let verbs = json!(one.verbs.as_deref().unwrap_or_default());
+
         // Custom metrics APIs list subresources without their parent, whose kind then stays empty.
         let entry = all.entry(name).or_insert_with(|| {
             json!({"resource": name, "singularResource": "", "verbs": [],
                 "responseKind": {"group": "", "version": "", "kind": ""},
                 "scope": if one.namespaced { "Namespaced" } else { "Cluster" }})
         });
+
         if !subresource.is_empty() {
             let item = json!({"subresource": subresource, "responseKind": kind, "verbs": verbs});
             match &mut entry["subresources"] {
@@ -153,6 +162,7 @@ fn to_aggregated_discovery(served: &GroupVersion, resources: &[Resource]) -> Vec
             }
             continue;
         }
+
         entry["responseKind"] = kind;
         entry["verbs"] = verbs;
         entry["singularResource"] = one.singular_name.as_str().into();
@@ -162,5 +172,6 @@ fn to_aggregated_discovery(served: &GroupVersion, resources: &[Resource]) -> Vec
             }
         }
     }
+
     all.into_values().collect()
 }

@@ -52,6 +52,7 @@ pub(super) async fn sync_local_api_services(
     services: &[Arc<ApiService>],
 ) -> Result<()> {
     let Some(client) = leader_client(api) else { return Ok(()) };
+
     let mut missing = served_versions(api);
     for service in services {
         let is_served = missing.remove(&service.version);
@@ -67,7 +68,9 @@ pub(super) async fn sync_local_api_services(
             set_available_condition(api, service, &local_available_condition()).await?;
         }
     }
-    let (collection, options) = (api_service_target(""), WriteOptions::default());
+
+    let collection = api_service_target("");
+    let options = WriteOptions::default();
     let mut creates = Vec::new();
     for version in &missing {
         creates.push(client.create(&collection, local_api_service(version), &options));
@@ -110,16 +113,19 @@ pub(super) async fn set_available_condition(
     let name = service.name();
     let entry = api.data.cached().get(&storage::key(RESOURCE, GROUP, "", &name));
     let Some((client, entry)) = leader_client(api).zip(entry) else { return Ok(()) };
+
     let mut object = object_store::decode(&entry.value)?;
     if ApiService::parse(&object).backend != service.backend {
         return Ok(());
     }
+
     let mut conditions = object["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let position = conditions.iter().position(|it| it["type"] == "Available");
     let old = position.map(|at| conditions.remove(at)).unwrap_or_default();
     if ["status", "reason", "message"].iter().all(|field| old[field] == wanted[field]) {
         return Ok(());
     }
+
     let mut new = wanted.clone();
     new["lastTransitionTime"] = match old["status"] == new["status"] {
         true => old["lastTransitionTime"].clone(),
@@ -127,6 +133,7 @@ pub(super) async fn set_available_condition(
     };
     conditions.insert(position.unwrap_or(0), new);
     meta::set(&mut object, &["status", "conditions"], conditions);
+
     ignore_write_conflict(
         client
             .update(&api_service_target(&name).sub("status"), object, &WriteOptions::default())

@@ -31,10 +31,12 @@ pub(crate) const OPENAPI: &str = "/openapi/v3";
 impl ApiService {
     fn parse(object: &Value) -> Self {
         let spec = &object["spec"];
-        let (group, version) = (meta::text(spec, &["group"]), meta::text(spec, &["version"]));
+        let group = meta::text(spec, &["group"]);
+        let version = meta::text(spec, &["version"]);
         let is_remote = spec["service"].is_object() && built_in_priority(group, version).is_none();
         let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
         let condition = conditions.find(|it| it["type"] == "Available").unwrap_or(&Value::Null);
+
         Self {
             version: GroupVersion::new(group, version),
             uid: meta::uid(object).to_owned(),
@@ -65,6 +67,7 @@ fn find_remote_api_service(api: &Api, group: &str, version: &str) -> Option<Arc<
     if built_in_priority(group, version).is_some() {
         return None;
     }
+
     // Every custom resource request runs this check, so it must cost only one store lookup.
     let entry = api.data.cached().get(&storage::key(
         RESOURCE,
@@ -75,6 +78,7 @@ fn find_remote_api_service(api: &Api, group: &str, version: &str) -> Option<Arc<
     if !std::str::from_utf8(&entry.value).ok()?.contains("\"service\"") {
         return None;
     }
+
     let version = GroupVersion::new(group, version);
     list_api_services(api).iter().find(|it| it.version == version && it.backend.is_some()).cloned()
 }
@@ -84,6 +88,7 @@ pub(crate) fn api_service_for_request(api: &Api, incoming: &Incoming) -> Option<
     if let Some(gvr) = &incoming.attributes.gvr {
         return find_remote_api_service(api, &gvr.group, &gvr.version);
     }
+
     let path = incoming.parts.uri.path().trim_end_matches('/');
     let rest = path.strip_prefix(OPENAPI).unwrap_or(path).strip_prefix("/apis/")?;
     let (group, version) = rest.split_once('/')?;

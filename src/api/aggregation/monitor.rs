@@ -23,8 +23,9 @@ use crate::api::state::Api;
 use crate::api::state::aggregation::{ApiService, FetchedDiscovery};
 use crate::api::{authn, body, storage};
 use crate::client::User;
-use crate::object::{GroupVersion, Value, meta};
+use crate::object::{GroupVersion, Status, Value, meta};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 use crate::store::{self, KeyRange};
 
@@ -58,6 +59,7 @@ fn watch_prefixes_and_leader(
 ) -> anyhow::Result<BoxStream<'static, ()>> {
     let leadership = WatchStream::from_changes(api.data.store().leadership());
     let mut all = vec![leadership.map(drop).boxed()];
+
     for prefix in prefixes {
         let range = KeyRange::prefix(prefix);
         let state = (api.data.watch(range.clone(), 0)?, api.data.clone(), range);
@@ -65,15 +67,24 @@ fn watch_prefixes_and_leader(
             match watcher.next().await? {
                 Ok(_) => {}
                 Err(store::Error::Compacted { .. }) => {
-                    watcher = data.watch(range.clone(), 0).ok()?
+                    watcher = data.watch(range.clone(), 0).inspect_err(log_ended_watch).ok()?;
                 }
-                Err(_) => return None,
+                Err(error) => {
+                    log_ended_watch(&error);
+                    return None;
+                }
             }
             Some(((), (watcher, data, range)))
         });
         all.push(events.boxed());
     }
+
     Ok(stream::select_all(all).ready_chunks(CHANGES_PER_PASS_MAX).map(drop).boxed())
+}
+
+/// Logs at debug level, because a watch also ends when the store shuts down.
+fn log_ended_watch(error: &impl std::fmt::Display) {
+    tracing::debug!(%error, "a watch for API aggregation has ended");
 }
 
 async fn run_auto_registration(api: Arc<Api>) -> anyhow::Result<()> {
@@ -90,13 +101,16 @@ async fn run_auto_registration(api: Arc<Api>) -> anyhow::Result<()> {
 async fn supervise_monitors(api: Arc<Api>) -> anyhow::Result<()> {
     let mut changes = watch_prefixes_and_leader(&api, vec![storage::prefix(RESOURCE, GROUP)])?;
     let mut running: HashMap<(GroupVersion, ClientConfig), DropGuard> = HashMap::new();
+
     loop {
         let mut obsolete = std::mem::take(&mut running);
         for service in super::list_api_services(&api).iter() {
             let Some(backend) = &service.backend else { continue };
             let key = (service.version.clone(), backend.clone());
             let guard = obsolete.remove(&key).unwrap_or_else(|| {
-                let (tasks, api, service) = (api.tasks.child(), api.clone(), service.clone());
+                let tasks = api.tasks.child();
+                let api = api.clone();
+                let service = service.clone();
                 let name = format!("APIService {}", service.name());
                 tasks.spawn_loop(name, RESTART, move || {
                     monitor_backend(api.clone(), service.clone())
@@ -105,11 +119,13 @@ async fn supervise_monitors(api: Arc<Api>) -> anyhow::Result<()> {
             });
             running.insert(key, guard);
         }
+
         for (version, _) in obsolete.into_keys() {
             if running.keys().all(|(kept, _)| *kept != version) {
                 publish_discovery(&api, &version, None);
             }
         }
+
         let Some(()) = changes.next().await else { return Ok(()) };
     }
 }
@@ -124,15 +140,19 @@ async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Res
         storage::namespace_prefix("endpointslices", "discovery.k8s.io", &reference.namespace),
     ];
     let mut changes = watch_prefixes_and_leader(&api, prefixes)?;
+
     let resolve = || reference.resolve(&api.data.cached()).map(HashSet::<_>::from_iter);
-    let (mut failures, mut status) = (0_u32, Value::Null);
+    let mut retry = Retry::new(RETRY);
+    let mut status = Value::Null;
     loop {
         let endpoints = resolve();
         let result = match &endpoints {
             Ok(_) => fetch_discovery(&api, backend, &service.version).await,
             Err(reason) => Err(unresolved_condition(reference, reason)),
         };
-        failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+
+        let retry_delay = retry.delay_if(result.is_err());
+        let failures = retry.failures();
         match result {
             Ok(discovered) => {
                 publish_discovery(&api, &service.version, Some(discovered));
@@ -150,15 +170,17 @@ async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Res
                 status = failed;
             }
         }
-        let due =
-            Instant::now() + if failures == 0 { CHECK_INTERVAL } else { RETRY.delay(failures) };
+
+        // Until the next check, write the condition again after each change: this master may have become
+        // the leader, or somebody may have overwritten the status.
+        let due = Instant::now() + retry_delay.unwrap_or(CHECK_INTERVAL);
         loop {
             if !status.is_null() {
                 local::set_available_condition(&api, &service, &status).await?;
             }
             match tokio::time::timeout_at(due, changes.next()).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(())) if resolve() != endpoints => failures = 0,
+                Ok(Some(())) if resolve() != endpoints => retry.reset(),
                 Ok(Some(())) if Instant::now() < due => continue,
                 _ => {}
             }
@@ -168,7 +190,8 @@ async fn monitor_backend(api: Arc<Api>, service: Arc<ApiService>) -> anyhow::Res
 }
 
 fn publish_discovery(api: &Api, version: &GroupVersion, discovered: Option<FetchedDiscovery>) {
-    let (all, discovered) = (&api.aggregator.discovered, discovered.map(Arc::new));
+    let all = &api.aggregator.discovered;
+    let discovered = discovered.map(Arc::new);
     if all.load().get(version) != discovered.as_ref() {
         all.rcu(|all| {
             let mut all = BTreeMap::clone(all);
@@ -197,6 +220,21 @@ fn unresolved_condition(reference: &ServicePortRef, reason: &ResolveError) -> Va
     available_condition(false, reason, &message)
 }
 
+/// Why an extension API server's document could not be fetched.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    InvalidIdentity(Status),
+    #[error(transparent)]
+    Backend(backend::BackendError),
+    #[error("no response within {CHECK_TIMEOUT:?}")]
+    Timeout,
+    #[error("invalid APIResourceList: {0}")]
+    InvalidResourceList(#[source] serde_json::Error),
+}
+
 /// Fetches an extension API server's resource list. On failure, returns the Available condition to
 /// report.
 async fn fetch_discovery(
@@ -205,32 +243,39 @@ async fn fetch_discovery(
     version: &GroupVersion,
 ) -> Result<FetchedDiscovery, Value> {
     let path = format!("/apis/{version}");
-    let failed = |reason: String| {
+    let failed = |reason: FetchError| {
         let message = format!("failing or missing response from {}: {reason}", backend.url(&path));
         available_condition(false, "FailedDiscoveryCheck", &message)
     };
     let mut list = get(api, backend, &path).await.map_err(failed)?;
+
     let resources = meta::remove(&mut list, &["resources"]).unwrap_or_default();
     let resources: Option<Vec<_>> = serde_json::from_value(resources)
-        .map_err(|error| failed(format!("invalid APIResourceList: {error}")))?;
-    // An extension API server need not serve OpenAPI, so errors are ignored.
-    let index = get(api, backend, OPENAPI).await.unwrap_or_default();
+        .map_err(|error| failed(FetchError::InvalidResourceList(error)))?;
+
+    // An extension API server need not serve OpenAPI, so a failure leaves it available.
+    let index = get(api, backend, OPENAPI).await.unwrap_or_else(|error| {
+        tracing::debug!(%version, %error, "failed to fetch the OpenAPI index of an aggregated API");
+        Value::Null
+    });
     let url = index["paths"][&path[1..]]["serverRelativeURL"].as_str();
     let openapi_query = url.map(|url| url.find('?').map_or("", |at| &url[at..]).to_owned());
     Ok(FetchedDiscovery { resources: resources.unwrap_or_default(), openapi_query, current: true })
 }
 
-async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, String> {
+async fn get(api: &Api, backend: &ClientConfig, path: &str) -> Result<Value, FetchError> {
     let user = User {
         name: "system:kube-aggregator".to_owned(),
         groups: vec![authn::MASTERS.to_owned()],
         ..User::default()
     };
+
     let request = Request::get(path).header(header::ACCEPT, "application/json");
-    let mut request = request.body(body::full("")).map_err(|error| error.to_string())?;
-    proxy::set_identity_headers(request.headers_mut(), &user).map_err(|status| status.message)?;
+    let mut request = request.body(body::full(""))?;
+    proxy::set_identity_headers(request.headers_mut(), &user)
+        .map_err(FetchError::InvalidIdentity)?;
+
     let exchange = async { backend::read_json(api.backends.send(backend, request).await?).await };
     let result = tokio::time::timeout(CHECK_TIMEOUT, exchange).await;
-    let result = result.map(|result| result.map_err(|error| error.to_string()));
-    result.unwrap_or_else(|_| Err(format!("no response within {CHECK_TIMEOUT:?}")))
+    result.map_err(|_| FetchError::Timeout)?.map_err(FetchError::Backend)
 }

@@ -18,10 +18,12 @@ use crate::object::status::{Result, Status};
 pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming) -> Result<Reply> {
     let Incoming { mut parts, body, route, attributes, context, .. } = incoming;
     check_path(parts.uri.path(), &route.rest)?;
+
     let client = parts.extensions.remove::<OnUpgrade>();
     let protocol = parts.headers.remove(header::UPGRADE).filter(|_| client.is_some());
     let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let host = host.or(parts.uri.authority().map(|it| it.as_str())).unwrap_or("").to_owned();
+
     let mut request = Request::new(body);
     *request.method_mut() = parts.method;
     *request.uri_mut() = parts.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
@@ -32,6 +34,7 @@ pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming)
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, protocol);
     }
+
     let source = context.source.map(|ip| ip.to_string()).unwrap_or_default();
     for (name, value) in [
         ("audit-id", context.id.as_str()),
@@ -42,6 +45,7 @@ pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming)
     ] {
         headers.insert(name, identity_header_value(value)?);
     }
+
     let mut response = send_as_user(api, service, &attributes.user, request).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let server = response.extensions_mut().remove::<OnUpgrade>();
@@ -50,6 +54,7 @@ pub(crate) async fn forward(api: &Api, service: &ApiService, incoming: Incoming)
         copy_upgraded_streams(api, client, server);
         return Ok(response.map(|_| body::full("")));
     }
+
     check_redirect(&response, service)?;
     remove_hop_by_hop(response.headers_mut());
     *response.version_mut() = http::Version::default();
@@ -71,6 +76,7 @@ pub(super) async fn send_as_user(
             service.name()
         )));
     };
+
     set_identity_headers(request.headers_mut(), user)?;
     let sent = api.backends.send(backend, request).await;
     sent.map_err(|reason| Status::unavailable(format!("error trying to reach service: {reason}")))
@@ -84,6 +90,7 @@ pub(super) fn set_identity_headers(headers: &mut HeaderMap, user: &User) -> Resu
     for name in sent.into_iter().chain([header::AUTHORIZATION]) {
         headers.remove(name);
     }
+
     headers.insert("x-remote-user", identity_header_value(&user.name)?);
     if !user.uid.is_empty() {
         headers.insert("x-remote-uid", identity_header_value(&user.uid)?);
@@ -91,6 +98,7 @@ pub(super) fn set_identity_headers(headers: &mut HeaderMap, user: &User) -> Resu
     for group in &user.groups {
         headers.append("x-remote-group", identity_header_value(group)?);
     }
+
     for (key, values) in &user.extra {
         let name = format!("x-remote-extra-{}", escape(key).replace(':', "%3A"));
         let name = HeaderName::try_from(name).map_err(Status::internal)?;

@@ -162,7 +162,9 @@ impl Event {
     /// Serializes the event, without Secret data and tokens.
     pub(super) fn into_json_line(mut self) -> Vec<u8> {
         self.details.redact_status();
-        let (request, details) = (&*self.request, &self.details);
+
+        let request = &*self.request;
+        let details = &self.details;
         let serialized = SerializedEvent {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
@@ -183,6 +185,8 @@ impl Event {
             stage_timestamp: time::micros(self.stage_at),
             annotations: &details.annotations,
         };
+
+        // This cannot fail: all map keys are strings.
         let mut line = serde_json::to_vec(&serialized).unwrap_or_default();
         line.push(b'\n');
         line
@@ -191,6 +195,7 @@ impl Event {
     fn object_ref(&self) -> Option<Map> {
         let route = &self.request.route;
         let gvr = route.gvr.as_ref()?;
+
         let mut reference = self.details.object_ref.clone();
         for (field, value) in [
             ("resource", &gvr.resource),
@@ -219,6 +224,7 @@ impl Event {
         if let Some(status) = failure {
             return (self.level == Level::RequestResponse).then(|| status.to_value());
         }
+
         let (format, bytes) = self.details.response_body.as_ref()?;
         let object = match format {
             Format::Json => serde_json::from_slice(bytes).ok()?,
@@ -231,6 +237,7 @@ impl Event {
                 object
             }
         };
+
         let is_status = object["kind"] == "Status" && object["apiVersion"] == "v1";
         Some(if is_status { object } else { self.sanitize(object) })
     }
@@ -247,6 +254,7 @@ impl Event {
             }
             meta::remove(&mut object, &["metadata", "managedFields"]);
         }
+
         redact::redact_body(&self.request.route, &mut object);
         object
     }

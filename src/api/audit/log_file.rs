@@ -55,6 +55,7 @@ impl LogFile {
         if self.size.is_none() {
             return Ok(());
         }
+
         let open = self.file.metadata()?;
         match fs::metadata(&self.path) {
             Ok(named) if (named.dev(), named.ino()) == (open.dev(), open.ino()) => {
@@ -67,11 +68,13 @@ impl LogFile {
 
     /// Appends a line completely or not at all.
     pub(super) fn append(&mut self, line: &[u8], now: Timestamp) -> io::Result<()> {
-        let (length, limit) = (line.len() as u64, self.rotation.bytes_max);
+        let length = line.len() as u64;
+        let limit = self.rotation.bytes_max;
         let is_full = self.size.is_some_and(|size| limit > 0 && size > 0 && size + length > limit);
         if is_full {
             self.rotate(now)?;
         }
+
         if is_full
             || (self.size.is_some() && now.duration_since(self.cleaned_at) > CLEANUP_INTERVAL)
         {
@@ -81,6 +84,7 @@ impl LogFile {
                 tracing::warn!(%path, %error, "failed to delete old backups of the audit log");
             }
         }
+
         let written = self.file.write_all(line);
         match (&written, &mut self.size) {
             (Ok(()), Some(size)) => *size += length,
@@ -108,6 +112,7 @@ impl LogFile {
             }
             time += SignedDuration::from_millis(1);
         };
+
         fs::rename(&self.path, backup)?;
         (self.file, self.size) = open_for_appending(&self.path)?;
         Ok(())
@@ -119,6 +124,7 @@ impl LogFile {
             let time = name.strip_prefix(&prefix)?.strip_suffix(&suffix)?;
             TimeZone::UTC.to_timestamp(DateTime::strptime(BACKUP_TIME, time).ok()?).ok()
         };
+
         let mut backups = Vec::new();
         for entry in fs::read_dir(self.path.with_file_name("."))? {
             let entry = entry?;
@@ -126,6 +132,7 @@ impl LogFile {
             backups.extend(time.map(|time| (time, entry.path())));
         }
         backups.sort();
+
         let Rotation { backups_max, age_days_max, .. } = self.rotation;
         let age_max = SignedDuration::from_hours(24 * i64::from(age_days_max));
         for (newer, (time, path)) in backups.iter().rev().enumerate() {
@@ -134,6 +141,7 @@ impl LogFile {
                 fs::remove_file(path)?;
             }
         }
+
         Ok(())
     }
 }
@@ -144,6 +152,7 @@ fn open_for_appending(path: &Path) -> io::Result<(File, Option<u64>)> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
+
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     let metadata = file.metadata()?;
     let is_stream = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];

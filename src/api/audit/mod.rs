@@ -70,14 +70,18 @@ impl AuditLog {
             counters: counters.clone(),
             dropped_before_batch: 0,
             is_dropping: false,
+            cannot_reopen: false,
             job: BackgroundJob::new(JobKind::AUDIT_LOG),
         };
-        let (stop, supervisor) = (tasks.stop_token(), tasks.clone());
+
+        let stop = tasks.stop_token();
+        let supervisor = tasks.clone();
         tasks.spawn_once("audit log", async move {
             if let Err(error) = writer.run(events, stop).await {
                 supervisor.fail(format!("the audit log writer failed: {error}"));
             }
         });
+
         Arc::new(Self { policy, clock, queue, counters })
     }
 
@@ -88,6 +92,7 @@ impl AuditLog {
             dropped.fetch_add(1, Ordering::Relaxed);
             return;
         };
+
         if queued_body_bytes.load(Ordering::Relaxed) > QUEUED_BODY_BYTES_MAX {
             event.details.discard_bodies();
         }
@@ -115,6 +120,8 @@ struct Writer {
     dropped_before_batch: u64,
     /// Whether events were lost during the last batch. Only the first such batch is logged.
     is_dropping: bool,
+    /// Whether the file could not be reopened for the last batch. Only the first such batch is logged.
+    cannot_reopen: bool,
     job: BackgroundJob,
 }
 
@@ -128,12 +135,14 @@ impl Writer {
             let mut batch = Vec::new();
             let received = events.recv_many(&mut batch, BATCH_EVENTS_MAX);
             if stop.run_until_cancelled(received).await.is_none() {
+                // On shutdown, accept no more events but write those that are queued.
                 events.close();
                 events.recv_many(&mut batch, BATCH_EVENTS_MAX).await;
             }
             if batch.is_empty() {
                 return Ok(());
             }
+
             let write = move || {
                 self.write_batch(batch.into_iter().map(|event| *event));
                 self
@@ -144,6 +153,12 @@ impl Writer {
 
     fn write_batch(&mut self, batch: impl Iterator<Item = Event>) {
         let mut failure = self.file.reopen_if_moved().err();
+        if let Some(error) = failure.as_ref().filter(|_| !self.cannot_reopen) {
+            let path = self.file.path().display();
+            tracing::warn!(%path, %error, "failed to reopen the audit log; writing to the old file");
+        }
+        self.cannot_reopen = failure.is_some();
+
         for event in batch {
             let body_bytes = event.details.body_bytes();
             if let Err(error) = self.file.append(&event.into_json_line(), self.clock.now()) {
@@ -152,6 +167,7 @@ impl Writer {
             }
             self.counters.queued_body_bytes.fetch_sub(body_bytes, Ordering::Relaxed);
         }
+
         let dropped = self.counters.dropped.load(Ordering::Relaxed);
         let is_dropping = dropped > std::mem::replace(&mut self.dropped_before_batch, dropped);
         if is_dropping && !self.is_dropping {
@@ -162,6 +178,7 @@ impl Writer {
         } else if self.is_dropping && !is_dropping {
             tracing::info!(dropped, "audit log recovered; no longer dropping events");
         }
+
         if !is_dropping {
             self.job.succeeded();
         }

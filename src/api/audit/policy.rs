@@ -71,32 +71,70 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
+/// Why a policy file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PolicyError {
+    /// The YAML decoder's message.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("the file must hold exactly one Policy")]
+    NotOneDocument,
+    #[error("apiVersion must be audit.k8s.io/v1 and kind must be Policy")]
+    WrongKind,
+    #[error(transparent)]
+    Fields(#[from] serde_json::Error),
+    #[error("the policy has no rules")]
+    NoRules,
+    #[error("rules[{index}]: {source}")]
+    Rule { index: usize, source: RuleError },
+}
+
+/// Why one rule of a policy is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RuleError {
+    #[error(transparent)]
+    Fields(#[from] serde_json::Error),
+    #[error("level is required: None, Metadata, Request or RequestResponse")]
+    NoLevel,
+    #[error("rules cannot apply to both regular resources and non-resource URLs")]
+    ResourcesAndUrls,
+    #[error("nonResourceURLs: {0:?} must begin with '/', and '*' may only be its final character")]
+    InvalidUrl(String),
+    #[error("resources: group {group:?}: {detail}")]
+    InvalidGroup { group: String, detail: String },
+    #[error("using resourceNames requires at least one resource")]
+    NamesWithoutResources,
+}
+
 impl AuditPolicy {
     /// Parses a policy in YAML or JSON. Unknown fields are errors, because a misspelled selector would
     /// make its rule match every request.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let documents = decode::yaml_documents(text.as_bytes())?;
+    pub(crate) fn parse(text: &str) -> Result<Self, PolicyError> {
+        let documents = decode::yaml_documents(text.as_bytes()).map_err(PolicyError::Syntax)?;
         let [mut document]: [Value; 1] =
-            documents.try_into().map_err(|_| "the file must hold exactly one Policy")?;
+            documents.try_into().map_err(|_| PolicyError::NotOneDocument)?;
         if document["apiVersion"] != "audit.k8s.io/v1" || document["kind"] != "Policy" {
-            return Err("apiVersion must be audit.k8s.io/v1 and kind must be Policy".to_owned());
+            return Err(PolicyError::WrongKind);
         }
+
         for field in ["apiVersion", "kind", "metadata"] {
             meta::remove(&mut document, &[field]);
         }
         remove_null_fields(&mut document);
-        let policy: PolicyDocument =
-            serde_json::from_value(document).map_err(|error| error.to_string())?;
+        let policy: PolicyDocument = serde_json::from_value(document)?;
         if policy.rules.is_empty() {
-            return Err("the policy has no rules".to_owned());
+            return Err(PolicyError::NoRules);
         }
+
         let mut rules = Vec::new();
         for (index, rule) in policy.rules.into_iter().enumerate() {
-            let mut rule = Rule::parse(rule).map_err(|error| format!("rules[{index}]: {error}"))?;
+            let mut rule =
+                Rule::parse(rule).map_err(|source| PolicyError::Rule { index, source })?;
             rule.omit_stages.extend(&policy.omit_stages);
             rule.omit_managed_fields.get_or_insert(policy.omit_managed_fields);
             rules.push(rule);
         }
+
         Ok(Self { rules })
     }
 
@@ -132,34 +170,33 @@ fn is_empty_or_contains(list: &[String], value: &str) -> bool {
 }
 
 impl Rule {
-    fn parse(rule: Value) -> Result<Self, String> {
-        let rule: Self = serde_json::from_value(rule).map_err(|error| error.to_string())?;
+    fn parse(rule: Value) -> Result<Self, RuleError> {
+        let rule: Self = serde_json::from_value(rule)?;
         if rule.level.is_none() {
-            return Err("level is required: None, Metadata, Request or RequestResponse".to_owned());
+            return Err(RuleError::NoLevel);
         }
         if !rule.non_resource_urls.is_empty() && rule.selects_resources() {
-            let text = "rules cannot apply to both regular resources and non-resource URLs";
-            return Err(text.to_owned());
+            return Err(RuleError::ResourcesAndUrls);
         }
+
         for url in rule.non_resource_urls.iter().filter(|url| *url != "*") {
             if !url.starts_with('/') || url.strip_suffix('*').unwrap_or(url).contains('*') {
-                return Err(format!(
-                    "nonResourceURLs: {url:?} must begin with '/', and '*' may only be its final \
-                     character"
-                ));
+                return Err(RuleError::InvalidUrl(url.clone()));
             }
         }
+
         for GroupResources { group, resources, resource_names } in &rule.resources {
             if !matches!(group.as_str(), "" | "*")
-                && let Some(error) =
+                && let Some(detail) =
                     names::first_validation_error(names::validate_dns_subdomain, group)
             {
-                return Err(format!("resources: group {group:?}: {error}"));
+                return Err(RuleError::InvalidGroup { group: group.clone(), detail });
             }
             if resources.is_empty() && !resource_names.is_empty() {
-                return Err("using resourceNames requires at least one resource".to_owned());
+                return Err(RuleError::NamesWithoutResources);
             }
         }
+
         Ok(rule)
     }
 
@@ -176,6 +213,7 @@ impl Rule {
         if !matches_user || !is_empty_or_contains(&self.verbs, &route.verb) {
             return false;
         }
+
         let Some(gvr) = &route.gvr else {
             let path = request.path();
             let matches_path = |url: &String| {
@@ -185,6 +223,7 @@ impl Rule {
                 && (self.non_resource_urls.is_empty()
                     || self.non_resource_urls.iter().any(matches_path));
         };
+
         self.non_resource_urls.is_empty()
             && is_empty_or_contains(&self.namespaces, &route.namespace)
             && (self.resources.is_empty()
@@ -203,6 +242,7 @@ impl GroupResources {
                     && wanted == subresource
             }
         };
+
         (self.group == "*" || self.group == gvr.group)
             && is_empty_or_contains(&self.resource_names, name)
             && (self.resources.is_empty() || self.resources.iter().any(matches_resource))

@@ -102,14 +102,17 @@ impl AuditRecord {
         if !self.records(Level::Metadata) {
             return;
         }
+
         let failure = body::failure_status(reply).cloned();
         let records_body =
             is_api_object && failure.is_none() && self.records(Level::RequestResponse);
         let code = reply.status().as_u16();
         self.record_status(failure.unwrap_or_else(|| Status { code, ..Status::default() }));
+
         if records_body && let Ok(format) = negotiate::content(reply.headers()) {
             self.details.lock().response_body = Some((format, Vec::new()));
         }
+
         if reply.status() == http::StatusCode::SWITCHING_PROTOCOLS {
             // The listener keeps the record until the upgraded connection closes.
             reply.extensions_mut().insert(self);
@@ -190,6 +193,7 @@ impl Drop for AuditRecord {
                 ..Status::default()
             });
         }
+
         let details = std::mem::take(self.details.get_mut());
         self.emit(self.final_stage.get().copied().unwrap_or(Stage::ResponseComplete), || details);
     }
@@ -256,11 +260,13 @@ pub(crate) fn is_recording() -> bool {
 pub(crate) fn record_request_object(object: &Value) {
     let Some(record) = record_at_level(Level::Metadata) else { return };
     let body = record.records(Level::Request).then(|| body::to_bytes(object));
+
     let mut details = record.details.lock();
     details.request_body = body.map(RequestBody::Object);
     if record.request.route.verb == "patch" {
         return;
     }
+
     for field in ["namespace", "name", "uid", "resourceVersion"] {
         // The object is not validated yet. No valid value is longer than a DNS subdomain.
         let value: String = meta::text(object, &["metadata", field]).chars().take(253).collect();

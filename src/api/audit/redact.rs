@@ -43,6 +43,7 @@ fn redact_secret(value: &mut Value) {
         Value::Object(fields) => fields,
         scalar => return redact_scalars(scalar),
     };
+
     for (name, field) in fields {
         match name.as_str() {
             "apiVersion" | "kind" | "type" | "immutable" => {}

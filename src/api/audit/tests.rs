@@ -10,7 +10,7 @@ use crate::api::router;
 use crate::object::{Status, Value};
 use crate::stdx::clock::SystemClock;
 
-fn parse_rules(rules: &str) -> Result<AuditPolicy, String> {
+fn parse_rules(rules: &str) -> Result<AuditPolicy, super::policy::PolicyError> {
     AuditPolicy::parse(&format!("apiVersion: audit.k8s.io/v1\r\nkind: Policy\r\nrules: {rules}"))
 }
 
@@ -60,7 +60,7 @@ fn invalid_policies_name_the_rule() {
         ("[{level: None, resources: [{group: apps/v1}]}]", "group \"apps/v1\""),
         ("[{level: None, resources: [{resourceNames: [a]}]}]", "at least one resource"),
     ] {
-        let found = parse_rules(rules).unwrap_err();
+        let found = parse_rules(rules).unwrap_err().to_string();
         assert!(found.contains(error), "{rules}: {found}");
     }
     assert!(AuditPolicy::parse("a string").is_err());

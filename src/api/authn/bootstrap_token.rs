@@ -23,10 +23,7 @@ impl BootstrapTokens {
     }
 
     fn groups_if_token_valid(&self, secret: &Value, id: &str, given: &str) -> Option<Vec<String>> {
-        let data = |key: &str| {
-            let text = meta::text(secret, &["data", key]);
-            STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok())
-        };
+        let data = |key: &str| secret_text(secret, key);
         let is_usable = !meta::is_deleting(secret)
             && meta::text(secret, &["type"]) == well_known::secret_type::BOOTSTRAP_TOKEN
             && data("token-id").as_deref() == Some(id)
@@ -40,6 +37,7 @@ impl BootstrapTokens {
         if !is_usable || !matches || has_expired {
             return None;
         }
+
         let mut groups = vec!["system:bootstrappers".to_owned()];
         for group in data("auth-extra-groups").unwrap_or_default().split(',') {
             if group.is_empty() {
@@ -50,10 +48,17 @@ impl BootstrapTokens {
             }
             groups.push(group.to_owned());
         }
+
         groups.sort();
         groups.dedup();
         Some(groups)
     }
+}
+
+/// Decodes one value of a Secret's `data`. A missing key gives an empty string.
+fn secret_text(secret: &Value, key: &str) -> Option<String> {
+    let bytes = STANDARD.decode(meta::text(secret, &["data", key])).ok()?;
+    String::from_utf8(bytes).ok()
 }
 
 /// Compares two token secrets in constant time, to prevent timing attacks.
@@ -87,11 +92,13 @@ impl TokenAuthenticator for BootstrapTokens {
         _audiences: &[String],
     ) -> Result<Option<Accepted>, AuthnError> {
         let Some((id, given)) = split_token(token) else { return Ok(None) };
+
         let name = format!("bootstrap-token-{id}");
         let Some(secret) = self.objects.get("secrets", "", "kube-system", &name) else {
             return Ok(None);
         };
         let Some(groups) = self.groups_if_token_valid(&secret, id, given) else { return Ok(None) };
+
         let user = User { name: format!("system:bootstrap:{id}"), groups, ..User::default() };
         Ok(Some(Accepted { user, audiences: Vec::new() }))
     }

@@ -87,6 +87,7 @@ fn one_or_many<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>,
         One(String),
         Many(Vec<String>),
     }
+
     Ok(match Audience::deserialize(from)? {
         Audience::One(one) => vec![one],
         Audience::Many(many) => many,
@@ -98,6 +99,33 @@ struct Header {
     alg: String,
     #[serde(default)]
     kid: String,
+}
+
+/// Why a token could not be signed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SignError {
+    #[error(transparent)]
+    Claims(#[from] serde_json::Error),
+    #[error("failed to sign the token")]
+    Signature,
+}
+
+/// Why a token cannot be shown to come from this cluster.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum VerifyError {
+    #[error("malformed token")]
+    Malformed,
+    #[error("unexpected signature algorithm {0:?}")]
+    Algorithm(String),
+    #[error("invalid signature, no keys found")]
+    UnknownKey,
+    #[error("invalid signature")]
+    Signature,
+}
+
+/// Decodes the header or the payload of a token.
+pub(super) fn decode_json<T: DeserializeOwned>(segment: &str) -> Option<T> {
+    serde_json::from_slice(&BASE64.decode(segment).ok()?).ok()
 }
 
 /// The key pair that signs and verifies tokens.
@@ -119,18 +147,17 @@ impl Signer {
 
     /// Returns a signed token with these claims.
     pub fn sign(&self, claims: &Claims) -> Result<String, String> {
-        self.sign_payload(claims)
+        self.sign_payload(claims).map_err(|error| error.to_string())
     }
 
     /// Like [`Self::sign`], for claims of any form.
-    pub(crate) fn sign_payload(&self, claims: &impl Serialize) -> Result<String, String> {
+    pub(crate) fn sign_payload(&self, claims: &impl Serialize) -> Result<String, SignError> {
         let header = json!({"alg": "ES256", "kid": self.id});
-        let claims = serde_json::to_vec(claims).map_err(|error| error.to_string())?;
+        let claims = serde_json::to_vec(claims)?;
         let mut token = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims));
-        let signature = self
-            .pair
-            .sign(&self.random, token.as_bytes())
-            .map_err(|_| "failed to sign the token".to_owned())?;
+
+        let signature =
+            self.pair.sign(&self.random, token.as_bytes()).map_err(|_| SignError::Signature)?;
         token.push('.');
         token.push_str(&BASE64.encode(signature));
         Ok(token)
@@ -139,34 +166,40 @@ impl Signer {
     /// Returns the unverified `iss` claim, or `None` if `token` is not a JWT.
     pub fn issuer_of(token: &str) -> Option<String> {
         let mut parts = token.split('.');
-        let (_, payload) = (parts.next()?, parts.next()?);
-        (parts.next().is_some() && parts.next().is_none()).then_some(())?;
-        let payload: Value = serde_json::from_slice(&BASE64.decode(payload).ok()?).ok()?;
+        let payload = parts.nth(1)?;
+        let has_three_parts = parts.next().is_some() && parts.next().is_none();
+        if !has_three_parts {
+            return None;
+        }
+
+        let payload: Value = decode_json(payload)?;
         Some(payload.get("iss")?.as_str()?.to_owned())
     }
 
     /// Verifies a token's signature and returns its claims. The caller must validate the claims.
     pub fn verify(&self, token: &str) -> Result<Claims, String> {
-        self.verify_payload(token)
+        self.verify_payload(token).map_err(|error| error.to_string())
     }
 
     /// Like [`Self::verify`], for claims of any form.
-    fn verify_payload<T: DeserializeOwned>(&self, token: &str) -> Result<T, String> {
-        let malformed = || "malformed token".to_owned();
-        let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
-        let (header, payload) = signed.split_once('.').ok_or_else(malformed)?;
-        let decode = |text: &str| BASE64.decode(text).map_err(|_| malformed());
-        let header: Header = serde_json::from_slice(&decode(header)?).map_err(|_| malformed())?;
+    fn verify_payload<T: DeserializeOwned>(&self, token: &str) -> Result<T, VerifyError> {
+        let (signed, signature) = token.rsplit_once('.').ok_or(VerifyError::Malformed)?;
+        let (header, payload) = signed.split_once('.').ok_or(VerifyError::Malformed)?;
+
+        let header: Header = decode_json(header).ok_or(VerifyError::Malformed)?;
         if header.alg != "ES256" {
-            return Err(format!("unexpected signature algorithm {:?}", header.alg));
+            return Err(VerifyError::Algorithm(header.alg));
         }
         if !header.kid.is_empty() && header.kid != self.id {
-            return Err("invalid signature, no keys found".to_owned());
+            return Err(VerifyError::UnknownKey);
         }
+
+        let signature = BASE64.decode(signature).map_err(|_| VerifyError::Malformed)?;
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key())
-            .verify(signed.as_bytes(), &decode(signature)?)
-            .map_err(|_| "invalid signature".to_owned())?;
-        serde_json::from_slice(&decode(payload)?).map_err(|_| malformed())
+            .verify(signed.as_bytes(), &signature)
+            .map_err(|_| VerifyError::Signature)?;
+
+        decode_json(payload).ok_or(VerifyError::Malformed)
     }
 
     /// The public key as a JSON Web Key Set.
@@ -190,7 +223,7 @@ impl<T: DeserializeOwned> VerifiedTokens<T> {
     }
 
     /// Returns a token's claims. Its signature is verified only the first time.
-    pub(super) fn verify(&self, signer: &Signer, token: &str) -> Result<Arc<T>, String> {
+    pub(super) fn verify(&self, signer: &Signer, token: &str) -> Result<Arc<T>, VerifyError> {
         let digest: [u8; 32] = Sha256::digest(token).into();
         if let Some(claims) = self.0.lock().get(&digest) {
             return Ok(claims.clone());

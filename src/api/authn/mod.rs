@@ -125,14 +125,17 @@ impl Authentication {
         token: &str,
         audiences: &[String],
     ) -> std::result::Result<Accepted, AuthnError> {
-        let (token, result) = (token.trim(), self.token(token, audiences));
+        let result = self.token(token, audiences);
+        let token = token.trim();
         let oidc = self.oidc.as_ref().filter(|oidc| result.is_err() && oidc.is_issuer_of(token));
         let Some(oidc) = oidc else { return result };
+
         // An ID token is valid for the API server only.
         if !audiences.is_empty() && !audiences.iter().any(|it| it == self.service_accounts.issuer())
         {
             return result;
         }
+
         let user =
             Box::pin(oidc.authenticate(token)).await.map_err(|error| format!("oidc: {error}"))?;
         Ok(Accepted { user: mark_authenticated(user), audiences: Vec::new() })
@@ -161,6 +164,7 @@ impl Authentication {
                 Err(refusal) => errors.push(refusal.0),
             }
         }
+
         let text =
             if errors.is_empty() { "invalid bearer token".into() } else { errors.join(", ") };
         Err(AuthnError(text))
@@ -176,6 +180,8 @@ impl Authenticator for Authentication {
             Ok(None) => {}
             Err(refusal) => failure = Some(refusal.0),
         }
+
+        // An invalid certificate does not end the search: a valid token overrides it.
         if let Some(token) = credentials.bearer.as_deref().filter(|token| !token.trim().is_empty())
         {
             match self.authenticate_bearer(token, &[]).await {
@@ -183,6 +189,7 @@ impl Authenticator for Authentication {
                 Err(refusal) => failure = Some(refusal.0),
             }
         }
+
         match failure {
             None => Ok(None),
             Some(reason) => {

@@ -46,6 +46,7 @@ fn token_and_audiences<'a>(body: &'a Value, issuer: &str) -> Result<(&'a str, Ve
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
+
     let requested: Vec<String> = meta::at(body, &["spec", "audiences"])
         .and_then(Value::as_array)
         .map(|list| list.iter().filter_map(Value::as_str).map(str::to_owned).collect())
@@ -74,6 +75,7 @@ fn with_review_status(
             json!({"authenticated": true, "user": user, "audiences": shared})
         }
     };
+
     let mut response = body;
     response["status"] = status;
     Ok(response)

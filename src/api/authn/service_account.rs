@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::jwt::{Bindings, Claims, Reference, Signer, VerifiedTokens};
+use super::jwt::{Bindings, Claims, Reference, Signer, VerifiedTokens, VerifyError};
 use super::{Accepted, AuthnError, TokenAuthenticator, secret_token};
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
@@ -41,6 +41,33 @@ pub fn user(namespace: &str, name: &str, uid: &str) -> User {
     }
 }
 
+/// Why a service account token is refused.
+#[derive(Debug, thiserror::Error)]
+enum TokenError {
+    #[error(transparent)]
+    Unverified(#[from] VerifyError),
+    #[error("token audiences {given:?} is invalid for the target audiences {wanted:?}")]
+    WrongAudience { given: Vec<String>, wanted: Vec<String> },
+    #[error("service account token has expired")]
+    Expired,
+    #[error("service account token is not valid yet")]
+    NotYetValid,
+    #[error("service account token is issued in the future")]
+    IssuedInFuture,
+    #[error("serviceaccounts {0:?} not found")]
+    AccountNotFound(String),
+    #[error("service account UID ({found}) does not match claim ({claimed})")]
+    AccountReplaced { found: String, claimed: String },
+    #[error("service account {namespace}/{name} has been deleted")]
+    AccountDeleted { namespace: String, name: String },
+    #[error("{kind} UID ({found}) does not match service account {kind} ref claim ({claimed})")]
+    BoundObjectReplaced { kind: &'static str, found: String, claimed: String },
+    #[error("service account token has been invalidated")]
+    BoundObjectDeleted,
+    #[error(transparent)]
+    Revoked(#[from] secret_token::Revoked),
+}
+
 /// Issues and authenticates service account tokens.
 pub struct ServiceAccounts {
     signer: Signer,
@@ -62,6 +89,7 @@ impl ServiceAccounts {
     ) -> std::result::Result<Self, String> {
         let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())?;
         let issuer = format!("https://kubernetes.default.svc.{domain}");
+
         Ok(Self {
             signer,
             issuer,
@@ -97,6 +125,7 @@ impl ServiceAccounts {
     /// status.
     pub fn request_token(&self, namespace: &str, name: &str, mut body: Value) -> Result<Value> {
         self.check_token_request_names(namespace, name, &body)?;
+
         let accounts = Gvr::new("", "v1", "serviceaccounts");
         let account = self
             .objects
@@ -112,12 +141,14 @@ impl ServiceAccounts {
             );
             return Err(Status::conflict(&gvr, name, &reason));
         }
+
         let audiences = string_list(meta::at(&body, &["spec", "audiences"]));
         let audiences = if audiences.is_empty() { vec![self.issuer.clone()] } else { audiences };
         let lifetime = meta::at(&body, &["spec", "expirationSeconds"])
             .and_then(Value::as_i64)
             .unwrap_or(DEFAULT_EXPIRATION_SECONDS);
         check_expiration(lifetime)?;
+
         let mut bindings = Bindings {
             namespace: namespace.to_owned(),
             serviceaccount: Reference { name: name.to_owned(), uid: uid.to_owned() },
@@ -130,6 +161,7 @@ impl ServiceAccounts {
         {
             self.set_bound_object(&mut bindings, reference)?;
         }
+
         let now = self.clock.now();
         let claims = Claims {
             aud: audiences.clone(),
@@ -141,13 +173,15 @@ impl ServiceAccounts {
             nbf: now.as_second(),
             sub: format!("{USER_PREFIX}{namespace}:{name}"),
         };
-        let token = self.signer.sign(&claims).map_err(Status::internal)?;
+        let token = self.signer.sign_payload(&claims).map_err(Status::internal)?;
+
         for (field, text) in [("name", name), ("namespace", namespace), ("uid", uid)] {
             meta::set(&mut body, &["metadata", field], text);
         }
         meta::set(&mut body, &["metadata", "creationTimestamp"], time::seconds(now));
         meta::set(&mut body, &["spec", "audiences"], audiences);
         meta::set(&mut body, &["spec", "expirationSeconds"], lifetime);
+
         let end = jiff::Timestamp::from_second(claims.exp).map_err(Status::internal)?;
         body["status"] = json!({"token": token, "expirationTimestamp": time::seconds(end)});
         body["apiVersion"] = json!("authentication.k8s.io/v1");
@@ -179,7 +213,9 @@ impl ServiceAccounts {
             "" => String::new(),
             version => GroupVersion::parse(version).map_or(version.to_owned(), |gv| gv.group),
         };
-        let (kind, name) = (text("kind"), text("name"));
+        let kind = text("kind");
+        let name = text("name");
+
         let (resource, namespace) = match (group.as_str(), kind) {
             ("", "Pod") => ("pods", bindings.namespace.as_str()),
             ("", "Secret") => ("secrets", bindings.namespace.as_str()),
@@ -191,11 +227,13 @@ impl ServiceAccounts {
                 )));
             }
         };
+
         let paths = ["metadata.uid", "spec.nodeName", "spec.serviceAccountName"];
         let object = self
             .objects
             .get_fields(resource, namespace, name, &paths)
             .ok_or_else(|| Status::not_found(&Gvr::new("", "v1", resource), name))?;
+
         let account = &bindings.serviceaccount.name;
         if resource == "pods" && meta::text(&object, &["spec", "serviceAccountName"]) != account {
             return Err(Status::bad_request(format!(
@@ -203,6 +241,7 @@ impl ServiceAccounts {
                  serviceaccount name."
             )));
         }
+
         let uid = meta::uid(&object);
         if !text("uid").is_empty() && text("uid") != uid {
             let reason = format!(
@@ -212,6 +251,7 @@ impl ServiceAccounts {
             );
             return Err(Status::conflict(&Gvr::new(group, "v1", kind), name, &reason));
         }
+
         let bound = Some(Reference { name: name.to_owned(), uid: uid.to_owned() });
         match resource {
             "pods" => {
@@ -238,7 +278,7 @@ impl ServiceAccounts {
         &self,
         given: &[String],
         wanted: &[String],
-    ) -> std::result::Result<Vec<String>, AuthnError> {
+    ) -> std::result::Result<Vec<String>, TokenError> {
         let own = std::slice::from_ref(&self.issuer);
         let wanted = if wanted.is_empty() { own } else { wanted };
         let given = if given.is_empty() { own } else { given };
@@ -246,9 +286,10 @@ impl ServiceAccounts {
         let shared: Vec<String> =
             given.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
         if shared.is_empty() {
-            return Err(AuthnError(format!(
-                "token audiences {given:?} is invalid for the target audiences {wanted:?}"
-            )));
+            return Err(TokenError::WrongAudience {
+                given: given.to_vec(),
+                wanted: wanted.to_vec(),
+            });
         }
         Ok(shared)
     }
@@ -257,63 +298,94 @@ impl ServiceAccounts {
         &self,
         token: &str,
         audiences: &[String],
-    ) -> std::result::Result<Accepted, AuthnError> {
+    ) -> std::result::Result<Accepted, TokenError> {
         let claims = self.verified_secret_tokens.verify(&self.signer, token)?;
         let audiences = self.shared_audiences(&[], audiences)?;
-        secret_token::check_in_force(&*self.objects, token, &claims)
-            .map_err(|revoked| revoked.to_string())?;
+        secret_token::check_in_force(&*self.objects, token, &claims)?;
 
         let user = user(&claims.namespace, &claims.account, &claims.account_uid);
         Ok(Accepted { user, audiences })
     }
 
+    fn authenticate_bound_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+    ) -> std::result::Result<Accepted, TokenError> {
+        let claims = self.verified.verify(&self.signer, token)?;
+        let audiences = self.shared_audiences(&claims.aud, audiences)?;
+
+        let now = self.clock.now().as_second();
+        if now > claims.exp + LEEWAY_SECONDS {
+            return Err(TokenError::Expired);
+        }
+        if now < claims.nbf - LEEWAY_SECONDS {
+            return Err(TokenError::NotYetValid);
+        }
+        if now < claims.iat - LEEWAY_SECONDS {
+            return Err(TokenError::IssuedInFuture);
+        }
+
+        self.check_bound_objects_exist(&claims.kubernetes)?;
+        Ok(Accepted { user: user_from_claims(&claims), audiences })
+    }
+
     /// Checks that every object that the token is bound to still exists.
-    fn check_bound_objects_exist(&self, bindings: &Bindings) -> std::result::Result<(), String> {
+    fn check_bound_objects_exist(
+        &self,
+        bindings: &Bindings,
+    ) -> std::result::Result<(), TokenError> {
         let deleted_before = self.clock.now().as_second() - LEEWAY_SECONDS;
         let is_deleted = |object: &Value| {
             let time = meta::text(object, &["metadata", "deletionTimestamp"]);
             time::parse(time).is_some_and(|time| time.as_second() < deleted_before)
         };
+
         let namespace = bindings.namespace.as_str();
         let account = &bindings.serviceaccount;
         let object = self
             .objects
             .get("serviceaccounts", "", namespace, &account.name)
-            .ok_or_else(|| format!("serviceaccounts {:?} not found", account.name))?;
+            .ok_or_else(|| TokenError::AccountNotFound(account.name.clone()))?;
         if meta::uid(&object) != account.uid {
-            return Err(format!(
-                "service account UID ({}) does not match claim ({})",
-                meta::uid(&object),
-                account.uid
-            ));
+            return Err(TokenError::AccountReplaced {
+                found: meta::uid(&object).to_owned(),
+                claimed: account.uid.clone(),
+            });
         }
         if is_deleted(&object) {
-            return Err(format!("service account {namespace}/{} has been deleted", account.name));
+            return Err(TokenError::AccountDeleted {
+                namespace: namespace.to_owned(),
+                name: account.name.clone(),
+            });
         }
+
+        // In a token that is bound to a pod, the node is only informational.
         let node = bindings.node.as_ref().filter(|_| bindings.pod.is_none());
-        for (reference, resource, namespace, kind, short) in [
-            (bindings.secret.as_ref(), "secrets", namespace, "secret", "secret"),
-            (bindings.pod.as_ref(), "pods", namespace, "pod", "pod"),
-            (node, "nodes", "", "node", "node"),
+        for (reference, resource, namespace, kind) in [
+            (bindings.secret.as_ref(), "secrets", namespace, "secret"),
+            (bindings.pod.as_ref(), "pods", namespace, "pod"),
+            (node, "nodes", "", "node"),
         ] {
             let Some(reference) = reference else { continue };
-            let invalidated = || "service account token has been invalidated".to_owned();
+
             let paths = ["metadata.uid", "metadata.deletionTimestamp"];
             let object = self
                 .objects
                 .get_fields(resource, namespace, &reference.name, &paths)
-                .ok_or_else(invalidated)?;
+                .ok_or(TokenError::BoundObjectDeleted)?;
             if meta::uid(&object) != reference.uid {
-                let uid = meta::uid(&object);
-                return Err(format!(
-                    "{kind} UID ({uid}) does not match service account {short} ref claim ({})",
-                    reference.uid
-                ));
+                return Err(TokenError::BoundObjectReplaced {
+                    kind,
+                    found: meta::uid(&object).to_owned(),
+                    claimed: reference.uid.clone(),
+                });
             }
             if is_deleted(&object) {
-                return Err(invalidated());
+                return Err(TokenError::BoundObjectDeleted);
             }
         }
+
         Ok(())
     }
 }
@@ -324,49 +396,42 @@ impl TokenAuthenticator for ServiceAccounts {
         token: &str,
         audiences: &[String],
     ) -> std::result::Result<Option<Accepted>, AuthnError> {
-        match Signer::issuer_of(token).as_deref() {
-            Some(issuer) if issuer == self.issuer => {}
-            Some(SECRET_TOKEN_ISSUER) => {
-                return self.authenticate_secret_token(token, audiences).map(Some);
+        let accepted = match Signer::issuer_of(token).as_deref() {
+            Some(issuer) if issuer == self.issuer => {
+                self.authenticate_bound_token(token, audiences)
             }
+            Some(SECRET_TOKEN_ISSUER) => self.authenticate_secret_token(token, audiences),
             _ => return Ok(None),
-        }
-
-        let claims = self.verified.verify(&self.signer, token)?;
-        let shared = self.shared_audiences(&claims.aud, audiences)?;
-        let now = self.clock.now().as_second();
-        if now > claims.exp + LEEWAY_SECONDS {
-            return Err(AuthnError("service account token has expired".to_owned()));
-        }
-        if now < claims.nbf - LEEWAY_SECONDS {
-            return Err(AuthnError("service account token is not valid yet".to_owned()));
-        }
-        if now < claims.iat - LEEWAY_SECONDS {
-            return Err(AuthnError("service account token is issued in the future".to_owned()));
-        }
-        let bindings = &claims.kubernetes;
-        self.check_bound_objects_exist(bindings)?;
-        let account = &bindings.serviceaccount;
-        let mut user = user(&bindings.namespace, &account.name, &account.uid);
-        let mut extra = |key: &str, value: &str| {
-            if !value.is_empty() {
-                let key = format!("authentication.kubernetes.io/{key}");
-                user.extra.insert(key, vec![value.to_owned()]);
-            }
         };
-        if let Some(pod) = &bindings.pod {
-            extra("pod-name", &pod.name);
-            extra("pod-uid", &pod.uid);
-        }
-        if let Some(node) = &bindings.node {
-            extra("node-name", &node.name);
-            extra("node-uid", &node.uid);
-        }
-        if !claims.jti.is_empty() {
-            extra("credential-id", &format!("JTI={}", claims.jti));
-        }
-        Ok(Some(Accepted { user, audiences: shared }))
+        accepted.map(Some).map_err(|error| AuthnError(error.to_string()))
     }
+}
+
+/// Returns a token's user, with the bound objects and the token's ID in `extra`.
+fn user_from_claims(claims: &Claims) -> User {
+    let bindings = &claims.kubernetes;
+    let account = &bindings.serviceaccount;
+    let mut user = user(&bindings.namespace, &account.name, &account.uid);
+
+    let mut extra = |key: &str, value: &str| {
+        if !value.is_empty() {
+            let key = format!("authentication.kubernetes.io/{key}");
+            user.extra.insert(key, vec![value.to_owned()]);
+        }
+    };
+    if let Some(pod) = &bindings.pod {
+        extra("pod-name", &pod.name);
+        extra("pod-uid", &pod.uid);
+    }
+    if let Some(node) = &bindings.node {
+        extra("node-name", &node.name);
+        extra("node-uid", &node.uid);
+    }
+    if !claims.jti.is_empty() {
+        extra("credential-id", &format!("JTI={}", claims.jti));
+    }
+
+    user
 }
 
 fn check_expiration(seconds: i64) -> Result<()> {

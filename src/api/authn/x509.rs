@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 
@@ -39,23 +39,24 @@ pub struct Certificates {
 impl Certificates {
     /// Creates an authenticator for client certificates signed by the given CA.
     pub fn new(authority: &Authority, clock: SharedClock) -> Result<Self, String> {
-        Self::with_roots(authority.roots().map_err(|error| error.to_string())?, clock)
+        let roots = authority.roots().map_err(|error| error.to_string())?;
+        Self::with_roots(roots, clock).map_err(|error| error.to_string())
     }
 
     /// Creates an authenticator for client certificates signed by any of the given CAs.
     pub(crate) fn with_roots(
         roots: rustls::RootCertStore,
         clock: SharedClock,
-    ) -> Result<Self, String> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
-            .build()
-            .map_err(|error| error.to_string())?;
+    ) -> Result<Self, VerifierBuilderError> {
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?;
         Ok(Self { verifier, clock, verified: Mutex::default() })
     }
 
     /// Returns the user of `chain` (leaf first), or `None` if it is empty or has no common name.
     pub fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Option<User>, AuthnError> {
         let Some((leaf, intermediates)) = chain.split_first() else { return Ok(None) };
+
         let now = self.clock.now().as_second();
         let digest: [u8; 32] = Sha256::digest(leaf).into();
         if let Some(verified) = self.verified.lock().get(&digest).cloned()
@@ -63,14 +64,17 @@ impl Certificates {
         {
             return Ok(Some(verified.user.clone()));
         }
+
         let seconds = u64::try_from(now).unwrap_or_default();
         let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         self.verifier
             .verify_client_cert(leaf, intermediates, at)
             .map_err(|error| AuthnError(format!("x509: {error}")))?;
+
         let (_, parsed) = x509_parser::parse_x509_certificate(leaf)
             .map_err(|error| AuthnError(format!("x509: {error}")))?;
         let Some(user) = user_from_certificate(&parsed, &digest)? else { return Ok(None) };
+
         let verified = VerifiedCertificate {
             user: user.clone(),
             not_before: parsed.validity().not_before.timestamp(),
@@ -91,6 +95,7 @@ fn user_from_certificate(
 ) -> Result<Option<User>, AuthnError> {
     let subject = certificate.subject();
     let Some(name) = common_name(subject).filter(|name| !name.is_empty()) else { return Ok(None) };
+
     let uids: Vec<&str> = subject
         .iter_attributes()
         .filter(|attribute| attribute.attr_type().to_id_string() == UID_OID)
@@ -102,6 +107,7 @@ fn user_from_certificate(
         [one] => one,
         many => return Err(AuthnError(format!("expected 1 UID, but found multiple: {many:?}"))),
     };
+
     let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     let groups =
         subject.iter_organization().filter_map(|name| name.as_str().ok()).map(str::to_owned);

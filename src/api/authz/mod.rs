@@ -74,8 +74,10 @@ impl Authorizer for Authorization {
         if attrs.user.groups.iter().any(|group| group == MASTERS) {
             return Decision::Allow(String::new());
         }
+
         let named = with_selected_name(attrs);
         let attrs = named.as_ref().unwrap_or(attrs);
+
         let mut reasons = Vec::new();
         for authorizer in [&self.node as &dyn Authorizer, &*self.rbac] {
             match authorizer.authorize(attrs).await {
@@ -108,21 +110,29 @@ fn with_selected_name(attrs: &Attributes) -> Option<Attributes> {
     Some(Attributes { name, ..attrs.clone() })
 }
 
-/// Returns the reason why a request is allowed, or as an error the reason why it is not.
+/// No authorizer allowed the request. The reason may be empty.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct Denied {
+    pub(crate) reason: String,
+}
+
+/// Returns the reason why a request is allowed. The first authorizer with an opinion decides.
 pub(crate) async fn decide(
     authorizers: &[Arc<dyn Authorizer>],
     attrs: &Attributes,
-) -> std::result::Result<String, String> {
+) -> Result<String, Denied> {
     let mut reasons: Vec<String> = Vec::new();
     for authorizer in authorizers {
         match authorizer.authorize(attrs).await {
             Decision::Allow(reason) => return Ok(reason),
-            Decision::Deny(reason) => return Err(reason),
+            Decision::Deny(reason) => return Err(Denied { reason }),
             Decision::NoOpinion(reason) if reason.is_empty() => {}
             Decision::NoOpinion(reason) => reasons.push(reason),
         }
     }
-    Err(reasons.join("\n"))
+
+    Err(Denied { reason: reasons.join("\n") })
 }
 
 /// Builds the 403 for a request that no authorizer allowed, with upstream's message.
@@ -146,11 +156,13 @@ pub fn forbidden(attrs: &Attributes, reason: &str) -> Status {
             )
         }
     };
+
     text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     if !reason.is_empty() {
         text.push_str(": ");
         text.push_str(reason);
     }
+
     match &attrs.gvr {
         Some(gvr) => Status::forbidden(gvr, &attrs.name, &text),
         None => Status::failure(403, "Forbidden", format!("forbidden: {text}")),

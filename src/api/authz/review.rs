@@ -20,6 +20,7 @@ pub async fn subject_access_review(authorizer: &dyn Authorizer, body: Value) -> 
     let mut errors = check_attributes(spec);
     errors.extend(check_subject(spec));
     reject_invalid("SubjectAccessReview", &errors)?;
+
     let user = user_from_spec(spec);
     evaluate(authorizer, user, body).await
 }
@@ -48,6 +49,7 @@ pub async fn local_subject_access_review(
             "spec.resourceAttributes.namespace must match namespace: {namespace}"
         )));
     }
+
     let mut errors = check_attributes(spec);
     errors.extend(check_subject(spec));
     if is_field_set(spec, "nonResourceAttributes") {
@@ -56,6 +58,7 @@ pub async fn local_subject_access_review(
         errors.push(FieldError::invalid("spec.nonResourceAttributes", value, detail));
     }
     reject_invalid("LocalSubjectAccessReview", &errors)?;
+
     let user = user_from_spec(spec);
     evaluate(authorizer, user, body).await
 }
@@ -70,12 +73,15 @@ pub fn self_subject_rules_review(
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
+
     let (rules, mut errors) = authorization.rbac().rules_for(user, &namespace);
     let is_node = node_of(user).is_some();
     if is_node {
         errors.insert(0, "node authorizer does not support user rule resolution".to_owned());
     }
-    let (mut resources, mut paths) = (Vec::new(), Vec::new());
+
+    let mut resources = Vec::new();
+    let mut paths = Vec::new();
     for rule in rules {
         if !rule.resources.is_empty() {
             let mut one = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups,
@@ -89,6 +95,7 @@ pub fn self_subject_rules_review(
             paths.push(json!({"verbs": rule.verbs, "nonResourceURLs": rule.non_resource_urls}));
         }
     }
+
     let mut body = body;
     let incomplete = is_node || !errors.is_empty();
     body["status"] =
@@ -152,32 +159,35 @@ fn user_from_spec(spec: &Value) -> Arc<User> {
 }
 
 /// Returns the field selector as a string, from `rawSelector` or from single-valued requirements.
-fn field_selector(attributes: &Value) -> std::result::Result<String, ()> {
+/// Returns `None` if it is invalid or has other requirements.
+fn field_selector(attributes: &Value) -> Option<String> {
     let Some(selector) = attributes.get("fieldSelector").filter(|value| !value.is_null()) else {
-        return Ok(String::new());
+        return Some(String::new());
     };
+
     let raw = meta::text(selector, &["rawSelector"]);
     if !raw.is_empty() {
-        crate::object::selector::parse_fields(raw).map_err(|_| ())?;
-        return Ok(raw.to_owned());
+        crate::object::selector::parse_fields(raw).ok()?;
+        return Some(raw.to_owned());
     }
+
     let requirements = selector.get("requirements").and_then(Value::as_array);
-    let parts: std::result::Result<Vec<String>, ()> = requirements
-        .into_iter()
-        .flatten()
-        .map(|requirement| {
-            let sign = match meta::text(requirement, &["operator"]) {
-                "In" => "=",
-                "NotIn" => "!=",
-                _ => return Err(()),
-            };
-            match string_list(requirement.get("values")).as_slice() {
-                [value] => Ok(format!("{}{sign}{value}", meta::text(requirement, &["key"]))),
-                _ => Err(()),
-            }
-        })
-        .collect();
-    Ok(parts?.join(","))
+    let parts: Option<Vec<String>> =
+        requirements.into_iter().flatten().map(format_requirement).collect();
+    Some(parts?.join(","))
+}
+
+fn format_requirement(requirement: &Value) -> Option<String> {
+    let sign = match meta::text(requirement, &["operator"]) {
+        "In" => "=",
+        "NotIn" => "!=",
+        _ => return None,
+    };
+
+    match string_list(requirement.get("values")).as_slice() {
+        [value] => Some(format!("{}{sign}{value}", meta::text(requirement, &["key"]))),
+        _ => None,
+    }
 }
 
 fn attributes_from_spec(user: Arc<User>, spec: &Value) -> (Attributes, Option<String>) {
@@ -194,6 +204,7 @@ fn attributes_from_spec(user: Arc<User>, spec: &Value) -> (Attributes, Option<St
         field_selector: String::new(),
         label_selector: String::new(),
     };
+
     if is_field_set(spec, "resourceAttributes") {
         let version = match text("version").as_str() {
             "" => "*".to_owned(),
@@ -205,18 +216,20 @@ fn attributes_from_spec(user: Arc<User>, spec: &Value) -> (Attributes, Option<St
         attrs.namespace = text("namespace");
         attrs.name = text("name");
         match field_selector(&spec["resourceAttributes"]) {
-            Ok(selector) => attrs.field_selector = selector,
-            Err(()) => {
+            Some(selector) => attrs.field_selector = selector,
+            None => {
                 let text = "spec.resourceAttributes.fieldSelector ignored due to parse error";
                 error = Some(text.to_owned());
             }
         }
     }
+
     (attrs, error)
 }
 
 async fn evaluate(authorizer: &dyn Authorizer, user: Arc<User>, mut body: Value) -> Result<Value> {
     let (attrs, error) = attributes_from_spec(user, body.get("spec").unwrap_or(&Value::Null));
+
     let mut status = match authorizer.authorize(&attrs).await {
         Decision::Allow(reason) => json!({"allowed": true, "reason": reason}),
         Decision::Deny(reason) => json!({"allowed": false, "denied": true, "reason": reason}),
@@ -228,6 +241,7 @@ async fn evaluate(authorizer: &dyn Authorizer, user: Arc<User>, mut body: Value)
     if let Some(error) = error {
         status["evaluationError"] = json!(error);
     }
+
     body["status"] = status;
     Ok(body)
 }

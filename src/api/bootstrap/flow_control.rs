@@ -54,7 +54,9 @@ async fn run(
 ) -> anyhow::Result<()> {
     let changes = stream::select(objects.follow(LEVELS, GROUP), objects.follow(SCHEMAS, GROUP));
     let mut changes = changes.map(drop).ready_chunks(CHANGES_PER_PASS_MAX);
-    let (mut repair_at, mut retry_at): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut repair_at: Option<Instant> = None;
+    let mut retry_at: Option<Instant> = None;
+
     loop {
         let wake_at = retry_at.into_iter().chain(repair_at).min();
         tokio::select! {
@@ -62,15 +64,19 @@ async fn run(
             () = tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)),
                 if wake_at.is_some() => {}
         }
-        let (levels, schemas) = (objects.list(LEVELS, GROUP, ""), objects.list(SCHEMAS, GROUP, ""));
+
+        let levels = objects.list(LEVELS, GROUP, "");
+        let schemas = objects.list(SCHEMAS, GROUP, "");
         let mut writes = plan_repairs(defaults::levels(), &levels);
         writes.extend(plan_repairs(defaults::schemas(), &schemas));
+        // Repairs are held back for `REPAIR_DELAY`; conditions are written at once.
         if writes.is_empty() || repair_at.is_some_and(|at| at <= Instant::now()) {
             repair_at = None;
         } else {
             repair_at.get_or_insert(Instant::now() + REPAIR_DELAY);
             writes.clear();
         }
+
         writes.extend(schemas.iter().filter_map(|it| plan_dangling(it, &levels, clock.now())));
         retry_at = None;
         for write in writes {
@@ -92,6 +98,7 @@ async fn execute(client: &dyn Client, write: Write) -> Result<Value> {
     };
     let named = |object: &Value| target(object, meta::name(object));
     let by = |name: &str| WriteOptions { field_manager: name.to_owned(), ..Default::default() };
+
     match write {
         Write::Create(it) => client.create(&target(&it, ""), it, &by(SPEC_MANAGER)).await,
         Write::Update(it) => client.update(&named(&it), it, &by(SPEC_MANAGER)).await,
@@ -120,6 +127,7 @@ pub(super) fn restored(default: &Value, stored: &Value) -> Option<Value> {
     let name = meta::name(default);
     let is_managed = defaults::is_mandatory(name)
         || auto_update(stored).unwrap_or(meta::generation(stored) == 1);
+
     let mut object = stored.clone();
     // The shares of the exempt level belong to the administrator.
     if is_managed && default["spec"]["type"] != "Exempt" {
@@ -140,6 +148,7 @@ fn plan_repairs(defaults: Vec<Value>, stored: &[Arc<Value>]) -> Vec<Write> {
     };
     let mut writes: Vec<Write> =
         stored.iter().filter(is_obsolete).map(|it| Write::Delete(Value::clone(it))).collect();
+
     for default in defaults {
         match stored.iter().find(|object| meta::name(object) == meta::name(&default)) {
             Some(object) => writes.extend(restored(&default, object).map(Write::Update)),
@@ -158,6 +167,7 @@ fn plan_dangling(schema: &Value, levels: &[Arc<Value>], now: Timestamp) -> Optio
     let message = format!(
         "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {verdict}"
     );
+
     let mut conditions = schema["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let is_current = |it: &Value| {
         it["type"] == "Dangling" && it["status"] == status && it["message"] == message.as_str()
@@ -165,6 +175,7 @@ fn plan_dangling(schema: &Value, levels: &[Arc<Value>], now: Timestamp) -> Optio
     if conditions.iter().any(is_current) {
         return None;
     }
+
     conditions.retain(|condition| condition["type"] != "Dangling");
     conditions.push(json!({"type": "Dangling", "status": status, "reason": reason,
         "message": message, "lastTransitionTime": time::seconds(now)}));

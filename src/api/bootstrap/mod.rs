@@ -82,6 +82,7 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
         "metadata": {"name": "kubernetes"},
         "spec": {"cidrs": [options.service_cidr]},
     }));
+
     let list = |names: &[&str]| json!(names).to_string();
     objects.push(json!({
         "apiVersion": "v1",
@@ -96,6 +97,7 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
             "requestheader-username-headers": list(&["X-Remote-User"]),
         },
     }));
+
     let (name, data) = &options.node_config;
     objects.push(json!({
         "apiVersion": "v1",
@@ -104,6 +106,7 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
         "data": data,
     }));
     objects.push(dns_service(meta::text(data, &[DNS_ADDRESS])));
+
     Ok(objects)
 }
 
@@ -136,11 +139,12 @@ pub async fn run(client: &dyn Client, options: &Options) -> Result<()> {
     for object in objects(options)? {
         batches[creation_order(&object)].push(object);
     }
+
     for batch in batches {
         let existing = list_existing_objects(client, &batch).await?;
         stream::iter(batch.into_iter().map(Ok::<_, Status>))
             .try_for_each_concurrent(CONCURRENT_WRITES_MAX, |object| {
-                let old = existing.get(&kind_namespace_name(&object)).cloned();
+                let old = existing.get(&ObjectKey::of(&object)).cloned();
                 async move { create_or_reconcile(client, object, old).await }
             })
             .await?;
@@ -148,11 +152,22 @@ pub async fn run(client: &dyn Client, options: &Options) -> Result<()> {
     Ok(())
 }
 
-type Identity = (String, String, String);
+/// Identifies a bootstrap object.
+#[derive(PartialEq, Eq, Hash)]
+struct ObjectKey {
+    kind: String,
+    namespace: String,
+    name: String,
+}
 
-fn kind_namespace_name(object: &Value) -> Identity {
-    let text = |path: &[&str]| meta::text(object, path).to_owned();
-    (text(&["kind"]), text(&["metadata", "namespace"]), text(&["metadata", "name"]))
+impl ObjectKey {
+    fn of(object: &Value) -> Self {
+        Self {
+            kind: meta::text(object, &["kind"]).to_owned(),
+            namespace: meta::namespace(object).to_owned(),
+            name: meta::name(object).to_owned(),
+        }
+    }
 }
 
 fn gvr_of_object(object: &Value) -> Result<Gvr> {
@@ -168,7 +183,7 @@ fn gvr_of_object(object: &Value) -> Result<Gvr> {
 async fn list_existing_objects(
     client: &dyn Client,
     batch: &[Value],
-) -> Result<HashMap<Identity, Value>> {
+) -> Result<HashMap<ObjectKey, Value>> {
     let mut resources: Vec<(Gvr, String)> = Vec::new();
     for object in batch {
         // A cluster may have many objects of these kinds, so list only the bootstrap object's namespace.
@@ -181,15 +196,17 @@ async fn list_existing_objects(
             resources.push(resource);
         }
     }
+
     let lists = stream::iter(resources).map(|(gvr, namespace)| async move {
         let target = Target::all(&gvr, &namespace);
         client.list(&target, &ListOptions::default()).await
     });
     let lists: Vec<_> = lists.buffered(CONCURRENT_WRITES_MAX).try_collect().await?;
+
     let mut existing = HashMap::new();
     for item in lists.iter().flat_map(|list| &list.items) {
         let object: Value = serde_json::from_slice(item).map_err(Status::internal)?;
-        existing.insert(kind_namespace_name(&object), object);
+        existing.insert(ObjectKey::of(&object), object);
     }
     Ok(existing)
 }
@@ -205,8 +222,10 @@ async fn create_or_reconcile(
     mut old: Option<Value>,
 ) -> Result<()> {
     let gvr = gvr_of_object(&wanted)?;
-    let (namespace, name) = (meta::namespace(&wanted), meta::name(&wanted));
+    let namespace = meta::namespace(&wanted);
+    let name = meta::name(&wanted);
     let target = Target::object(&gvr, namespace, name);
+
     for _ in 0..ATTEMPTS_MAX {
         let result = match &old {
             None => {
@@ -225,6 +244,7 @@ async fn create_or_reconcile(
                         uid: Some(meta::uid(old).to_owned()),
                         ..DeleteOptions::default()
                     };
+                    // NotFound makes the next attempt create the object.
                     match client.delete(&target, &delete).await {
                         Ok(_) => Err(Status::not_found(&gvr, name)),
                         Err(status) => Err(status),
@@ -232,6 +252,7 @@ async fn create_or_reconcile(
                 }
             },
         };
+
         match result {
             Ok(object) => return mark_service_cidr_ready(client, &target, &object).await,
             Err(status) if status.is_already_exists() || status.is_conflict() => {
@@ -254,6 +275,7 @@ async fn create_or_reconcile(
             Err(status) => return Err(status),
         }
     }
+
     Err(Status::internal(format!(
         "failed to bootstrap {} {name}: too many conflicts",
         gvr.resource
@@ -269,10 +291,12 @@ async fn mark_service_cidr_ready(
     if target.gvr.resource != "servicecidrs" {
         return Ok(());
     }
+
     let conditions = meta::at(object, &["status", "conditions"]).and_then(Value::as_array);
     if conditions.is_some_and(|list| list.iter().any(|one| one["type"] == "Ready")) {
         return Ok(());
     }
+
     let created = meta::text(object, &["metadata", "creationTimestamp"]);
     let ready = json!({"type": "Ready", "status": "True", "reason": "",
         "message": "Kubernetes Service CIDR is ready", "lastTransitionTime": created});
@@ -302,11 +326,8 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
             if is_opted_out(old) {
                 return ReconcileAction::Nothing;
             }
-            let role = |object: &Value| {
-                let text = |field: &str| meta::text(object, &["roleRef", field]).to_owned();
-                (text("kind"), text("name"))
-            };
-            if role(wanted) != role(old) {
+            // A binding's `roleRef` is immutable.
+            if referenced_role(wanted) != referenced_role(old) {
                 return ReconcileAction::Recreate;
             }
             append_missing_items(wanted, &mut new, &["subjects"]);
@@ -318,6 +339,7 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
         "ConfigMap" => meta::set(&mut new, &["data"], wanted["data"].clone()),
         _ => return ReconcileAction::Nothing,
     }
+
     for field in ["labels", "annotations"] {
         let path = ["metadata", field];
         for (key, value) in meta::at(wanted, &path).and_then(Value::as_object).into_iter().flatten()
@@ -328,7 +350,13 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
             }
         }
     }
+
     if new == *old { ReconcileAction::Nothing } else { ReconcileAction::Replace(new) }
+}
+
+/// Returns the kind and the name of a binding's role.
+fn referenced_role(binding: &Value) -> [&str; 2] {
+    ["kind", "name"].map(|field| meta::text(binding, &["roleRef", field]))
 }
 
 /// Returns whether the object has opted out of reconciliation.
@@ -343,6 +371,7 @@ fn reconcile_role(wanted: &Value, new: &mut Value) {
         append_missing_items(wanted, new, &["aggregationRule", "clusterRoleSelectors"]);
         return;
     }
+
     let mut rules = rules_of(new);
     let missing_rules = missing(&rules, &rules_of(wanted));
     if !missing_rules.is_empty() {
@@ -363,6 +392,7 @@ fn append_missing_items(wanted: &Value, new: &mut Value, path: &[&str]) {
             all.push(item);
         }
     }
+
     if all.len() > before {
         meta::set(new, path, all);
     }
@@ -389,7 +419,7 @@ mod tests {
         let mut seen = std::collections::HashSet::new();
         for object in &objects {
             gvr_of_object(object).unwrap();
-            assert!(seen.insert(kind_namespace_name(object)), "{object}");
+            assert!(seen.insert(ObjectKey::of(object)), "{object}");
         }
         let names: Vec<&str> =
             objects.iter().filter(|object| object["kind"] == "Namespace").map(meta::name).collect();

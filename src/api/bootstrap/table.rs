@@ -18,7 +18,8 @@ const CONTROLLER: &str = "system:controller:";
 
 /// The default objects of RBAC, roles before bindings, aggregated roles filled in.
 pub fn rbac_objects() -> Result<Vec<Value>, String> {
-    let (mut roles, mut bindings) = (Vec::new(), Vec::new());
+    let mut roles = Vec::new();
+    let mut bindings = Vec::new();
     for (number, line) in TABLE.lines().enumerate() {
         let parsed = if line.is_empty() || line.starts_with('#') {
             Some(())
@@ -29,6 +30,7 @@ pub fn rbac_objects() -> Result<Vec<Value>, String> {
         };
         parsed.ok_or_else(|| format!("rbac.txt line {}: {line}", number + 1))?;
     }
+
     aggregation::fill(&mut roles);
     roles.append(&mut bindings);
     Ok(roles)
@@ -52,6 +54,7 @@ fn new_rbac_object(kind: &str, name: &str) -> Value {
             "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
         },
     });
+
     if let Some((namespace, name)) = name.split_once('/') {
         meta::set(&mut object, &["metadata", "namespace"], namespace);
         meta::set(&mut object, &["metadata", "name"], name);
@@ -65,7 +68,9 @@ fn parse_role_or_binding(
     line: &str,
 ) -> Option<()> {
     let mut words = line.split(' ');
-    let (kind, name) = (words.next()?, words.next()?);
+    let kind = words.next()?;
+    let name = words.next()?;
+
     match kind {
         "Controller" => {
             let full = format!("{CONTROLLER}{name}");
@@ -92,6 +97,7 @@ fn parse_role_or_binding(
         "ClusterRoleBinding" | "RoleBinding" => bindings.push(parse_binding(kind, name, words)?),
         _ => return None,
     }
+
     Some(())
 }
 
@@ -109,23 +115,24 @@ fn parse_binding<'a>(
     let mut binding = new_rbac_object(kind, name);
     let (role_kind, role) = words.next()?.split_once(':')?;
     binding["roleRef"] = json!({"apiGroup": GROUP, "kind": role_kind, "name": role});
-    let subjects: Option<Vec<Value>> = words
-        .map(|word| {
-            let (kind, name) = word.split_once(':')?;
-            Some(match kind {
-                "ServiceAccount" => {
-                    let (namespace, name) = name.split_once('/')?;
-                    json!({"kind": kind, "name": name, "namespace": namespace})
-                }
-                _ => json!({"apiGroup": GROUP, "kind": kind, "name": name}),
-            })
-        })
-        .collect();
-    let subjects = subjects?;
+
+    let subjects: Vec<Value> = words.map(parse_subject).collect::<Option<_>>()?;
     if !subjects.is_empty() {
         binding["subjects"] = json!(subjects);
     }
     Some(binding)
+}
+
+/// Parses `KIND:NAME`, or `ServiceAccount:NAMESPACE/NAME`.
+fn parse_subject(word: &str) -> Option<Value> {
+    let (kind, name) = word.split_once(':')?;
+    Some(match kind {
+        "ServiceAccount" => {
+            let (namespace, name) = name.split_once('/')?;
+            json!({"kind": kind, "name": name, "namespace": namespace})
+        }
+        _ => json!({"apiGroup": GROUP, "kind": kind, "name": name}),
+    })
 }
 
 fn add_rule(role: &mut Value, line: &str) -> Option<()> {
@@ -133,6 +140,7 @@ fn add_rule(role: &mut Value, line: &str) -> Option<()> {
         let plain = |word: &str| if word == "core" { String::new() } else { word.to_owned() };
         text.split(',').map(plain).collect()
     };
+
     let words: Vec<&str> = line.split(' ').collect();
     let rule = match words.as_slice() {
         [verbs, "url", paths] => {
@@ -147,6 +155,7 @@ fn add_rule(role: &mut Value, line: &str) -> Option<()> {
         },
         _ => return None,
     };
+
     role.get_mut("rules")?.as_array_mut()?.push(json!(rule));
     Some(())
 }

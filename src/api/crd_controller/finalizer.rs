@@ -16,6 +16,7 @@ use crate::api::{object_store, storage};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::store::{Entry, KeyRange};
 
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -36,7 +37,8 @@ pub(super) async fn finalize(leader: &LeaderWriter, key: Bytes) -> Bytes {
         custom::applied_definition(&leader.api, &key)
             .filter(|definition| needs_finalizing(definition))
     };
-    let mut passes = 0_u32;
+
+    let mut retry = Retry::new(RECHECK);
     while let Some(definition) = due() {
         match attempt_cleanup(leader, &key, &definition).await {
             Err(error) if !error.is_conflict() && !error.is_not_found() => {
@@ -45,9 +47,9 @@ pub(super) async fn finalize(leader: &LeaderWriter, key: Bytes) -> Bytes {
             }
             _ => {}
         }
-        passes = passes.saturating_add(1);
-        tokio::time::sleep(RECHECK.delay(passes)).await;
+        retry.sleep().await;
     }
+
     key
 }
 
@@ -57,26 +59,28 @@ async fn attempt_cleanup(
     definition: &Definition,
 ) -> Result<()> {
     let Some(kind) = definition.kinds.iter().find(|kind| kind.is_stored()) else {
-        let cause = ("NeverEstablished", "resource was never established".to_owned());
+        let cause = Cause::new("NeverEstablished", "resource was never established");
         return remove_finalizer(leader, key, definition, cause).await;
     };
+
     let cause = match delete_objects(leader, kind).await {
         Ok(0) => {
-            let cause = ("InstanceDeletionCompleted", "removed all instances".to_owned());
+            let cause = Cause::new("InstanceDeletionCompleted", "removed all instances");
             return remove_finalizer(leader, key, definition, cause).await;
         }
-        Ok(_) => {
-            ("InstanceDeletionInProgress", "CustomResource deletion is in progress".to_owned())
-        }
-        Err(error) => {
-            ("InstanceDeletionFailed", format!("could not issue all deletes: {}", error.message))
-        }
+        Ok(_) => Cause::new("InstanceDeletionInProgress", "CustomResource deletion is in progress"),
+        Err(error) => Cause::new(
+            "InstanceDeletionFailed",
+            format!("could not issue all deletes: {}", error.message),
+        ),
     };
+
     let mut status = definition.summary.status.clone();
     // Compare only the condition's reason, because its message may differ on each attempt.
-    if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.0) {
+    if status.conditions.iter().flatten().any(|condition| condition["reason"] == cause.reason) {
         return Ok(());
     }
+
     status.set_condition("Terminating", true, cause, leader.api.clock.now());
     leader.write_status(definition, &status).await
 }
@@ -91,12 +95,14 @@ async fn delete_objects(leader: &LeaderWriter, kind: &Arc<Kind>) -> Result<usize
     entries.retain(|entry| {
         storage::names(&entry.key).is_some_and(|(space, _)| space.is_empty() != kind.namespaced)
     });
+
     for chunk in entries.chunks(CONCURRENT_DELETES_MAX) {
         let deletes: Vec<_> =
             chunk.iter().map(|entry| delete_object(leader, kind, entry)).collect();
         join_all(deletes).await.into_iter().collect::<Result<()>>()?;
         tokio::task::yield_now().await;
     }
+
     let view = leader.api.data.cached();
     Ok(entries.iter().filter(|entry| view.get(&entry.key).is_some()).count())
 }
@@ -106,6 +112,7 @@ async fn delete_object(leader: &LeaderWriter, kind: &Arc<Kind>, entry: &Entry) -
     if meta::is_deleting(&object) && !meta::finalizers(&object).is_empty() {
         return Ok(());
     }
+
     let call =
         leader.build_call(kind.clone(), "delete", meta::namespace(&object), meta::name(&object))?;
     match delete::delete_without_admission(&call).await {
@@ -122,14 +129,14 @@ async fn remove_finalizer(
 ) -> Result<()> {
     let mut finalizers = definition.summary.metadata.finalizers.clone();
     finalizers.retain(|name| name != FINALIZER);
+
     if finalizers.is_empty() {
         let Some(entry) = leader.api.data.cached().get(key) else { return Ok(()) };
-        let (call, old) = (
-            leader.build_definition_call(definition, "delete")?,
-            object_store::decode(&entry.value)?,
-        );
+        let call = leader.build_definition_call(definition, "delete")?;
+        let old = object_store::decode(&entry.value)?;
         return write::remove(&call, key, definition.revision, &old).await.map(drop);
     }
+
     let mut status = definition.summary.status.clone();
     status.set_condition("Terminating", false, why, leader.api.clock.now());
     let change = |object: &mut Value| {

@@ -25,10 +25,11 @@ use crate::api::state::{Api, Call};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::ids;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 
 /// The retry delay after a failed CRD status write.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts the controller on this master.
 pub(crate) fn start(api: &Arc<Api>) {
@@ -51,12 +52,16 @@ async fn run(api: Arc<Api>) -> anyhow::Result<()> {
 /// Watches CRDs. Returns when the watch has fallen behind and must be restarted.
 async fn watch_definitions(api: &Api, leader: Option<&LeaderWriter>) -> Result<()> {
     let mut watcher = api.data.watch(custom::definition_key_range(), 0)?;
-    let (mut finalizing, mut running) = (HashSet::new(), FuturesUnordered::new());
+    let mut finalizing = HashSet::new();
+    let mut running = FuturesUnordered::new();
+    let mut retry = Retry::every(RETRY_DELAY);
+
     loop {
         let mut failed = false;
         if let Some(leader) = leader {
             failed = !leader.update_statuses().await;
         }
+
         for (key, definition) in &refresh_registry(api).definitions {
             if let Some(leader) = leader
                 && finalizer::needs_finalizing(definition)
@@ -65,6 +70,7 @@ async fn watch_definitions(api: &Api, leader: Option<&LeaderWriter>) -> Result<(
                 running.push(finalizer::finalize(leader, key.clone()));
             }
         }
+
         tokio::select! {
             events = watcher.next() => match events {
                 Some(Ok(_)) => {}
@@ -74,7 +80,7 @@ async fn watch_definitions(api: &Api, leader: Option<&LeaderWriter>) -> Result<(
             Some(key) = running.next() => {
                 finalizing.remove(&key);
             }
-            () = tokio::time::sleep(RETRY), if failed => {}
+            () = retry.sleep(), if failed => {}
         }
     }
 }
@@ -101,6 +107,7 @@ impl LeaderWriter {
         let mut registry = refresh_registry(&self.api);
         let mut all: Vec<_> = registry.definitions.values().cloned().collect();
         all.sort_by_key(|definition| definition.created);
+
         let mut complete = true;
         for definition in all {
             let own = &definition.summary;
@@ -113,10 +120,12 @@ impl LeaderWriter {
                     }
                 }
             }
+
             let status = conditions::plan(&definition, &others, self.api.clock.now());
             if status == own.status {
                 continue;
             }
+
             match self.write_status(&definition, &status).await {
                 Err(error) if !error.is_conflict() && !error.is_not_found() => {
                     let name = &own.metadata.name;
@@ -132,6 +141,7 @@ impl LeaderWriter {
             }
             registry = refresh_registry(&self.api);
         }
+
         complete
     }
 
@@ -152,6 +162,7 @@ impl LeaderWriter {
     ) -> Result<()> {
         let call = self.build_definition_call(definition, "update")?;
         let name = &call.attributes.name;
+
         let checked = |object: &mut Value| {
             if meta::resource_version(object) != definition.revision.to_string() {
                 return Err(Status::stale(&call.kind.gvr(), name));
@@ -182,6 +193,7 @@ impl LeaderWriter {
             field_selector: String::new(),
             label_selector: String::new(),
         };
+
         let request =
             RequestContext { id: ids::uid(), term: Some(self.term), ..Default::default() };
         Call::new(self.api.clone(), kind, attributes, request)

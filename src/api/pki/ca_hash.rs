@@ -63,6 +63,7 @@ impl ServerCertVerifier for PinnedAuthority {
     ) -> Result<ServerCertVerified, Error> {
         let authority = intermediates.iter().find(|one| ca_cert_hash(one) == self.pin);
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned();
+
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
         let verifier =
@@ -70,6 +71,7 @@ impl ServerCertVerifier for PinnedAuthority {
         let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
         let verified =
             verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+
         *self.found.lock() = Some(authority);
         Ok(verified)
     }

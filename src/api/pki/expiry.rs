@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use rcgen::PublicKeyData;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use x509_parser::certificate::X509Certificate;
 
 use super::{Leaf, Result, common_name, files};
 
@@ -73,6 +74,7 @@ impl ExpiryCheck {
         issuer: Option<&str>,
     ) -> Result<CertificateReport> {
         let (certificate, key) = files::CertKeyFiles::new(dir, name).read()?;
+        // A missing key or issuer becomes an empty text, so that it is reported as wrong and not skipped.
         let issuer = issuer.map(|issuer| files::read(&dir.join(format!("{issuer}.crt"))));
         let issuer = issuer.transpose()?.map(Option::unwrap_or_default);
         let key = key.unwrap_or_default();
@@ -93,33 +95,38 @@ impl ExpiryCheck {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
         let parsed = der.as_ref().and_then(|der| x509_parser::parse_x509_certificate(der).ok());
         let Some((_, parsed)) = parsed else { return unreadable(Condition::Corrupt) };
-        let is_issuer = |pem: &str| {
-            let Ok(der) = CertificateDer::from_pem_slice(pem.as_bytes()) else { return false };
-            x509_parser::parse_x509_certificate(&der)
-                .is_ok_and(|(_, issuer)| parsed.verify_signature(Some(issuer.public_key())).is_ok())
-        };
-        let is_key = |pem: &str| {
-            super::read_key_pair(pem)
-                .is_ok_and(|key| key.subject_public_key_info() == parsed.public_key().raw)
-        };
-        let (validity, now) = (parsed.validity(), self.now.as_second());
+
+        let validity = parsed.validity();
+        let now = self.now.as_second();
         let end = validity.not_after.timestamp();
         let condition = if now >= end {
             Condition::Expired
         } else if now < validity.not_before.timestamp() {
             Condition::NotYetValid
-        } else if !issuer.is_none_or(is_issuer) {
+        } else if !issuer.is_none_or(|issuer| is_signed_by(&parsed, issuer)) {
             Condition::WrongIssuer
-        } else if !key.is_none_or(is_key) {
+        } else if !key.is_none_or(|key| has_key(&parsed, key)) {
             Condition::WrongKey
         } else if end.abs_diff(now) < self.warning_period.as_secs() {
             Condition::ExpiresSoon
         } else {
             Condition::Valid
         };
+
         let subject = common_name(parsed.subject()).map(str::to_owned);
         CertificateReport { name, subject, expires_at: Timestamp::from_second(end).ok(), condition }
     }
+}
+
+fn is_signed_by(certificate: &X509Certificate<'_>, issuer_pem: &str) -> bool {
+    let Ok(der) = CertificateDer::from_pem_slice(issuer_pem.as_bytes()) else { return false };
+    x509_parser::parse_x509_certificate(&der)
+        .is_ok_and(|(_, issuer)| certificate.verify_signature(Some(issuer.public_key())).is_ok())
+}
+
+fn has_key(certificate: &X509Certificate<'_>, key_pem: &str) -> bool {
+    super::read_key_pair(key_pem)
+        .is_ok_and(|key| key.subject_public_key_info() == certificate.public_key().raw)
 }
 
 #[cfg(test)]

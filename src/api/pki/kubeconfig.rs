@@ -32,6 +32,7 @@ impl Kubeconfig {
         let certificate = STANDARD.encode(&self.identity.certificate_pem);
         // The fabric8 Java client takes every PKCS#8 key for RSA.
         let key = STANDARD.encode(keys::with_algorithm_label(&self.identity.key_pem));
+
         let mut extensions = String::new();
         if !self.masters.is_empty() {
             let urls: String =
@@ -40,6 +41,7 @@ impl Kubeconfig {
                 "    extensions:\n    - name: {MASTERS}\n      extension:\n        servers:\n{urls}"
             );
         }
+
         format!(
             "apiVersion: v1\nkind: Config\nclusters:\n- name: clusterd\n  cluster:\n    \
              server: {server}\n    certificate-authority-data: {ca}\n{extensions}users:\n\
@@ -60,6 +62,7 @@ pub fn write(path: &Path, kubeconfig: &Kubeconfig) -> Result<()> {
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(parent);
         created.map_err(|source| Error::File { path: parent.to_owned(), source })?;
     }
+
     let text = kubeconfig.to_yaml();
     if files::read(path)?.as_deref() == Some(text.as_str()) {
         return Ok(());

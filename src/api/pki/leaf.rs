@@ -126,6 +126,7 @@ impl Leaf {
         let mut names = vec![options.hostname.clone(), "localhost".to_owned()];
         names.extend(["127.0.0.1".to_owned(), "::1".to_owned()]);
         names.extend(options.addresses.iter().map(ToString::to_string));
+
         match self {
             Self::Server => {
                 names.push(options.service_ip.to_string());
@@ -141,6 +142,7 @@ impl Leaf {
             Self::Member => names = vec![member::host(options.member), member::ANY.to_owned()],
             _ => names.clear(),
         }
+
         let mut unique: Vec<String> = Vec::new();
         for name in names {
             if !name.is_empty() && !unique.contains(&name) {
@@ -168,8 +170,10 @@ impl Leaf {
     ) -> Option<CertificateParams> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, old) = x509_parser::parse_x509_certificate(&der).ok()?;
+
         let organization = old.subject().iter_organization().find_map(|name| name.as_str().ok());
-        let (common_name, sans) = (super::common_name(old.subject())?, certificate_sans(&old));
+        let common_name = super::common_name(old.subject())?;
+        let sans = certificate_sans(&old);
         self.params_for_names(common_name, organization.unwrap_or_default(), sans, now).ok()
     }
 
@@ -188,11 +192,13 @@ impl Leaf {
             });
         }
         set_validity(&mut params, now, LEAF_LIFETIME);
+
         params.distinguished_name = DistinguishedName::new();
         if !organization.is_empty() {
             params.distinguished_name.push(DnType::OrganizationName, organization);
         }
         params.distinguished_name.push(DnType::CommonName, common_name);
+
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = self.usages();
@@ -216,22 +222,27 @@ impl Leaf {
         let (Ok((_, certificate)), Ok((_, issuer))) = (parsed, issuer) else {
             return Some("it is not a certificate".to_owned());
         };
+
         if certificate.verify_signature(Some(issuer.public_key())).is_err() {
             return Some("it was signed by another CA".to_owned());
         }
+
         let key = super::read_key_pair(&identity.key_pem);
         let spki = key.map(|key| rcgen::PublicKeyData::subject_public_key_info(&key));
         if spki.ok().as_deref() != Some(certificate.public_key().raw) {
             return Some("it does not match its private key".to_owned());
         }
+
         let validity = certificate.validity();
-        let (start, end) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let start = validity.not_before.timestamp();
+        let end = validity.not_after.timestamp();
         if now.as_second() < start {
             return Some("it is not valid yet".to_owned());
         }
         if end - now.as_second() < (end - start) / RENEW_BELOW_FRACTION {
             return Some("it expires soon".to_owned());
         }
+
         let (common_name, _) = self.subject(options);
         if super::common_name(certificate.subject()) != Some(common_name.as_str()) {
             return Some(format!("its common name is not {common_name}"));
@@ -244,15 +255,19 @@ impl Leaf {
 
 fn certificate_sans(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
-    let text = |name: &GeneralName<'_>| match name {
+    names.value.general_names.iter().filter_map(san_text).collect()
+}
+
+/// Formats a DNS name or an IP address. Other types of names give `None`.
+fn san_text(name: &GeneralName<'_>) -> Option<String> {
+    match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => match bytes.len() {
             4 => <[u8; 4]>::try_from(*bytes).ok().map(|octets| IpAddr::from(octets).to_string()),
             _ => <[u8; 16]>::try_from(*bytes).ok().map(|octets| IpAddr::from(octets).to_string()),
         },
         _ => None,
-    };
-    names.value.general_names.iter().filter_map(text).collect()
+    }
 }
 
 /// Sets how long a certificate is valid.
@@ -265,18 +280,28 @@ pub(super) fn set_validity(params: &mut CertificateParams, now: Timestamp, life:
     }
 }
 
+/// Why a stored certificate and key cannot serve as a CA.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidAuthority {
+    #[error("not a certificate: {0}")]
+    Unparsable(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
+    #[error("not a certificate authority")]
+    NotAuthority,
+    #[error("the key does not belong to the certificate")]
+    WrongKey,
+}
+
 /// Checks that the certificate is a CA and matches the public key `spki`.
 pub(super) fn check_ca_matches_key(
     certificate: &CertificateDer<'_>,
     spki: &[u8],
-) -> std::result::Result<(), String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
-        .map_err(|error| format!("not a certificate: {error}"))?;
+) -> std::result::Result<(), InvalidAuthority> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)?;
     if !parsed.is_ca() {
-        return Err("not a certificate authority".to_owned());
+        return Err(InvalidAuthority::NotAuthority);
     }
     if parsed.public_key().raw != spki {
-        return Err("the key does not belong to the certificate".to_owned());
+        return Err(InvalidAuthority::WrongKey);
     }
     Ok(())
 }

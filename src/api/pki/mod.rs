@@ -132,16 +132,20 @@ impl Authority {
                     None => KeyPair::generate()?,
                 };
                 let certificate = ca_params(common_name, now).self_signed(&key)?;
-                let pair = (certificate.pem(), key.serialize_pem());
-                paths.write(&pair.0, &pair.1)?;
-                pair
+                let certificate_pem = certificate.pem();
+                let key_pem = key.serialize_pem();
+                paths.write(&certificate_pem, &key_pem)?;
+                (certificate_pem, key_pem)
             }
         };
+
         let bad = |why: String| Error::Malformed { path: paths.certificate.clone(), why };
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| bad(error.to_string()))?;
         let key = read_key_pair(&key_pem).map_err(|error| bad(error.to_string()))?;
-        leaf::check_ca_matches_key(&certificate, &key.subject_public_key_info()).map_err(bad)?;
+        leaf::check_ca_matches_key(&certificate, &key.subject_public_key_info())
+            .map_err(|error| bad(error.to_string()))?;
+
         let issuer = Issuer::from_ca_cert_der(&certificate, key)?;
         Ok(Self { certificate_pem, certificate, issuer })
     }
@@ -200,6 +204,7 @@ impl Pki {
     /// Loads the keys and certificates from the directory, and creates the missing ones.
     pub fn open(options: Options, clock: SharedClock) -> Result<Self> {
         files::make_dir(&options.dir)?;
+
         let now = clock.now();
         let ca = Authority::load_or_create(&options.dir, "ca", "clusterd-ca", now)?;
         let front = Authority::load_or_create(
@@ -209,6 +214,7 @@ impl Pki {
             now,
         )?;
         let signing_key = open_signing_key(&options.dir)?;
+
         let pki = Self {
             clock,
             ca,
@@ -293,6 +299,7 @@ impl Pki {
         let certificate = params.signed_by(&key, &authority.issuer)?;
         let identity =
             Identity { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() };
+
         files::CertKeyFiles::new(&self.options.dir, leaf.stem())
             .write(&identity.certificate_pem, &identity.key_pem)?;
         Ok(identity)
@@ -318,6 +325,7 @@ impl Pki {
                     self.issue_certificate(leaf)?
                 }
             };
+
             match leaf {
                 // Include the CA in the chain, because a joining node knows only its hash.
                 Leaf::Server => self.serving.set(&identity.with_issuer(self.ca.pem()))?,
@@ -346,10 +354,12 @@ fn open_signing_key(dir: &Path) -> Result<KeyPair> {
             key
         }
     };
+
     if !key.is_compatible(&rcgen::PKCS_ECDSA_P256_SHA256) {
         let why = "must be an ECDSA P-256 key".to_owned();
         return Err(Error::Malformed { path, why });
     }
+
     let public = dir.join("sa.pub");
     if files::read(&public)?.as_deref() != Some(key.public_key_pem().as_str()) {
         files::write(&public, &key.public_key_pem())?;

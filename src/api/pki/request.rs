@@ -18,6 +18,23 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(8 * 3600);
 /// The number of random bytes in a certificate's serial number.
 const SERIAL_BYTES: usize = 16;
 
+/// Why a request could not be signed.
+#[derive(Debug, thiserror::Error)]
+enum SignError {
+    #[error(transparent)]
+    InvalidAuthority(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
+    #[error("the signer has expired")]
+    AuthorityExpired,
+    #[error("the CA's key type is not supported")]
+    UnsupportedKey,
+    #[error(transparent)]
+    InvalidTime(#[from] jiff::Error),
+    #[error("unrecognized usage value: {0}")]
+    UnknownUsage(String),
+    #[error(transparent)]
+    Signature(#[from] rcgen::Error),
+}
+
 impl Authority {
     /// Issues the requested certificate in PEM. `usages` are from the CertificateSigningRequest's spec.
     /// `life` is capped at the CA's expiry.
@@ -28,24 +45,40 @@ impl Authority {
         life: Duration,
         now: Timestamp,
     ) -> Result<String, String> {
-        let (_, own) = x509_parser::parse_x509_certificate(&self.certificate)
-            .map_err(|error| error.to_string())?;
+        let der = self.issue(request, usages, life, now).map_err(|error| error.to_string())?;
+        Ok(pem("CERTIFICATE", &der))
+    }
+
+    /// Returns the requested certificate in DER.
+    fn issue(
+        &self,
+        request: &SigningRequest,
+        usages: &[String],
+        life: Duration,
+        now: Timestamp,
+    ) -> Result<Vec<u8>, SignError> {
+        let (_, own) = x509_parser::parse_x509_certificate(&self.certificate)?;
         let ca_not_after = own.validity().not_after.timestamp();
-        let (now, backdate) = (now.as_second(), BACKDATE.as_secs() as i64);
+        let now = now.as_second();
         if now >= ca_not_after {
-            return Err("the signer has expired".to_owned());
+            return Err(SignError::AuthorityExpired);
         }
+
+        let backdate = BACKDATE.as_secs() as i64;
         let start = now - backdate;
         let end = now + life.as_secs() as i64 - if life < SHORT_LIFETIME { 0 } else { backdate };
+
         let key = self.issuer.key();
         let algorithm = der_signature_algorithm(key)?;
         let issuer_key_id = own.iter_extensions().find_map(|one| match one.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
             _ => None,
         });
+
         let mut serial = rand::random::<[u8; SERIAL_BYTES]>();
         // Make the serial positive and without a leading zero byte, as DER requires.
         serial[0] = (serial[0] & 0x7f) | 0x40;
+
         let body = der_element(
             SEQUENCE,
             &[
@@ -59,11 +92,11 @@ impl Authority {
                 &der_element(0xa3, &[&der_extensions(request, usages, issuer_key_id)?]),
             ],
         );
+
+        // A BIT STRING starts with its number of unused bits.
         let mut signature = vec![0];
-        signature.extend(key.sign(&body).map_err(|error| error.to_string())?);
-        let der =
-            der_element(SEQUENCE, &[&body, algorithm, &der_element(BIT_STRING, &[&signature])]);
-        Ok(pem("CERTIFICATE", &der))
+        signature.extend(key.sign(&body)?);
+        Ok(der_element(SEQUENCE, &[&body, algorithm, &der_element(BIT_STRING, &[&signature])]))
     }
 }
 
@@ -75,6 +108,13 @@ const OBJECT_IDENTIFIER: u8 = 0x06;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
+
+// The object identifiers of certificate extensions, in DER.
+const KEY_USAGE: &[u8] = b"\x55\x1d\x0f";
+const EXTENDED_KEY_USAGE: &[u8] = b"\x55\x1d\x25";
+const BASIC_CONSTRAINTS: &[u8] = b"\x55\x1d\x13";
+const AUTHORITY_KEY_ID: &[u8] = b"\x55\x1d\x23";
+const SUBJECT_ALT_NAME: &[u8] = b"\x55\x1d\x11";
 
 /// Encodes one DER element as tag, length and content.
 fn der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -89,16 +129,18 @@ fn der_element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
             out.extend_from_slice(&bytes[first..]);
         }
     }
+
     parts.iter().for_each(|part| out.extend_from_slice(part));
     out
 }
 
 /// Returns the DER AlgorithmIdentifier of the signatures that `key` makes.
-fn der_signature_algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String> {
+fn der_signature_algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], SignError> {
     const ECDSA_SHA256: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02";
     const ECDSA_SHA384: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03";
     const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
     const RSA_SHA256: &[u8] = b"\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b\x05\x00";
+
     let known = [
         (&rcgen::PKCS_ECDSA_P256_SHA256, ECDSA_SHA256),
         (&rcgen::PKCS_ECDSA_P384_SHA384, ECDSA_SHA384),
@@ -106,11 +148,11 @@ fn der_signature_algorithm(key: &rcgen::KeyPair) -> Result<&'static [u8], String
         (&rcgen::PKCS_RSA_SHA256, RSA_SHA256),
     ];
     let found = known.into_iter().find(|(algorithm, _)| key.is_compatible(algorithm));
-    found.map(|(_, encoded)| encoded).ok_or_else(|| "the CA's key type is not supported".to_owned())
+    found.map(|(_, encoded)| encoded).ok_or(SignError::UnsupportedKey)
 }
 
-fn der_time(second: i64) -> Result<Vec<u8>, String> {
-    let at = Timestamp::from_second(second).map_err(|error| error.to_string())?;
+fn der_time(second: i64) -> Result<Vec<u8>, SignError> {
+    let at = Timestamp::from_second(second)?;
     let text = at.strftime("%Y%m%d%H%M%SZ").to_string();
     // X.509 requires UTCTime, with two-digit years, up to 2049.
     Ok(match text.as_str() < "2050" {
@@ -129,41 +171,41 @@ fn der_extensions(
     request: &SigningRequest,
     usages: &[String],
     issuer_key_id: Option<&[u8]>,
-) -> Result<Vec<u8>, String> {
-    let (mut bits, mut purposes) = (0_u16, Vec::new());
+) -> Result<Vec<u8>, SignError> {
+    let mut bits = 0_u16;
+    let mut purposes = Vec::new();
     for usage in usages {
-        match parse_key_usage(usage).ok_or_else(|| format!("unrecognized usage value: {usage}"))? {
+        match parse_key_usage(usage).ok_or_else(|| SignError::UnknownUsage(usage.clone()))? {
             X509KeyUsage::Bit(bit) => bits |= 0x8000 >> bit,
             X509KeyUsage::Purpose(id) => purposes.push(der_element(OBJECT_IDENTIFIER, &[id])),
         }
     }
+
     let mut all = Vec::new();
     if bits != 0 {
         let bytes = bits.to_be_bytes();
         let used = if bytes[1] == 0 { &bytes[..1] } else { &bytes[..] };
         let unused = used.last().map_or(0, |last| last.trailing_zeros() as u8);
-        all.push(der_extension(
-            b"\x55\x1d\x0f",
-            true,
-            &der_element(BIT_STRING, &[&[unused], used]),
-        ));
+        all.push(der_extension(KEY_USAGE, true, &der_element(BIT_STRING, &[&[unused], used])));
     }
     if !purposes.is_empty() {
         let purposes: Vec<&[u8]> = purposes.iter().map(Vec::as_slice).collect();
-        all.push(der_extension(b"\x55\x1d\x25", false, &der_element(SEQUENCE, &purposes)));
+        all.push(der_extension(EXTENDED_KEY_USAGE, false, &der_element(SEQUENCE, &purposes)));
     }
+
     // Empty BasicConstraints: the certificate is not a CA.
-    all.push(der_extension(b"\x55\x1d\x13", true, &der_element(SEQUENCE, &[])));
+    all.push(der_extension(BASIC_CONSTRAINTS, true, &der_element(SEQUENCE, &[])));
     if let Some(id) = issuer_key_id {
         all.push(der_extension(
-            b"\x55\x1d\x23",
+            AUTHORITY_KEY_ID,
             false,
             &der_element(SEQUENCE, &[&der_element(0x80, &[id])]),
         ));
     }
     if let Some(names) = &request.alternative_names {
-        all.push(der_extension(b"\x55\x1d\x11", false, names));
+        all.push(der_extension(SUBJECT_ALT_NAME, false, names));
     }
+
     let all: Vec<&[u8]> = all.iter().map(Vec::as_slice).collect();
     Ok(der_element(SEQUENCE, &all))
 }

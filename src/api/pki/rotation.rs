@@ -15,7 +15,9 @@ use super::{Authority, Error, Leaf, Result};
 /// Reissues every leaf certificate in `dir` with a new key. Returns the names of those that were missing
 /// or corrupt, which the server issues at its next start. The caller must hold the store's lock.
 pub(crate) fn rotate_leaves(dir: &Path, now: Timestamp) -> Result<Vec<&'static str>> {
-    let (ca, front_proxy_ca) = (load_ca(dir, "ca", now)?, load_ca(dir, "front-proxy-ca", now)?);
+    let ca = load_ca(dir, "ca", now)?;
+    let front_proxy_ca = load_ca(dir, "front-proxy-ca", now)?;
+
     let mut skipped = Vec::new();
     for leaf in Leaf::ALL {
         let paths = CertKeyFiles::new(dir, leaf.stem());
@@ -24,10 +26,12 @@ pub(crate) fn rotate_leaves(dir: &Path, now: Timestamp) -> Result<Vec<&'static s
             skipped.push(leaf.stem());
             continue;
         };
+
         let authority = if leaf.is_front_proxy() { &front_proxy_ca } else { &ca };
         let key = KeyPair::generate()?;
         paths.write(&params.signed_by(&key, &authority.issuer)?.pem(), &key.serialize_pem())?;
     }
+
     Ok(skipped)
 }
 

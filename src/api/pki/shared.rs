@@ -36,6 +36,7 @@ impl Shared {
     /// Writes the missing files into `dir`. Fails without writing if an existing file differs.
     pub fn install(&self, dir: &Path) -> Result<()> {
         files::make_dir(dir)?;
+
         let mut missing = Vec::new();
         for name in FILES {
             let path = dir.join(name);
@@ -49,6 +50,7 @@ impl Shared {
                 None => missing.push((path, text)),
             }
         }
+
         missing.into_iter().try_for_each(|(path, text)| files::write(&path, text))
     }
 }

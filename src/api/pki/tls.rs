@@ -146,6 +146,7 @@ pub fn server_config(
         roots.add(authority.certificate().clone())?;
     }
     let verifier = KeyPossessionVerifier { hints: roots.subjects(), provider: provider() };
+
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -170,6 +171,7 @@ pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<Clien
         let certificate = certificate.map_err(|error| rustls::Error::General(error.to_string()))?;
         roots.add(certificate)?;
     }
+
     let builder = crate::stdx::tls::client_builder()?.with_root_certificates(roots);
     let mut config = match &options.identity {
         None => builder.with_no_client_auth(),
@@ -178,6 +180,7 @@ pub fn client_config(options: &ClientTlsOptions, alpn: &[&[u8]]) -> Result<Clien
             builder.with_client_auth_cert(chain, key)?
         }
     };
+
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     Ok(config)
 }

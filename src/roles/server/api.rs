@@ -116,7 +116,7 @@ fn fetch_through(api: &Arc<OnceLock<Weak<Api>>>, fetcher: JsonFetcher) -> FetchJ
         let (api, fetcher) = (api.get().and_then(Weak::upgrade), fetcher.clone());
         Box::pin(async move {
             let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
-            fetcher.get(&api, &url).await.map_err(|error| error.to_string())
+            Ok(fetcher.get(&api, &url).await?)
         })
     })
 }

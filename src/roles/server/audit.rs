@@ -41,9 +41,14 @@ impl AuditOptions {
             return Ok(None);
         };
         let policy = text::read(policy_path).map_err(|error| error.to_string());
-        let policy = policy.and_then(|text| AuditPolicy::parse(&text)).map_err(|error| {
-            config::Error::Value(format!("--audit-policy-file {}: {error}", policy_path.display()))
-        })?;
+        let policy = policy
+            .and_then(|text| AuditPolicy::parse(&text).map_err(|error| error.to_string()))
+            .map_err(|error| {
+                config::Error::Value(format!(
+                    "--audit-policy-file {}: {error}",
+                    policy_path.display()
+                ))
+            })?;
         let rotation = Rotation {
             bytes_max: u64::from(self.audit_log_maxsize) * 1024 * 1024,
             backups_max: self.audit_log_maxbackup,

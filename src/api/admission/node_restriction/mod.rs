@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::certificates::Subject;
 use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::authz::node::{NODE_PREFIX, ReferenceKind, node_of, references};
 use crate::api::authz::{Authorizer, Decision};
@@ -152,10 +153,12 @@ impl NodeRestriction {
                 "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
             ));
         }
+
         let only = |what: &str| reject(format!("node {node:?} can only create pods with {what}"));
         if meta::text(pod, &["spec", "nodeName"]) != node {
             return only("spec.nodeName set to itself");
         }
+
         let owner = match meta::owners(pod) {
             [] => return only("an owner reference set to itself"),
             [owner] => owner,
@@ -173,14 +176,17 @@ impl NodeRestriction {
                 "node {node:?} must not set blockOwnerDeletion on an owner reference"
             ));
         }
+
         let Some(stored) = self.objects.get("nodes", "", "", node) else {
             let gvr = Gvr::new("", "v1", "nodes");
             return Err(Rejection::Status(Status::not_found(&gvr, node)));
         };
         if text("uid") != meta::uid(&stored) {
-            let (expected, got) = (text("uid"), meta::uid(&stored));
+            let expected = text("uid");
+            let got = meta::uid(&stored);
             return reject(format!("node {node} UID mismatch: expected {expected} got {got}"));
         }
+
         match referenced_resource(pod) {
             Some(resource) => {
                 reject(format!("node {node:?} can not create pods that reference {resource}"))
@@ -198,6 +204,7 @@ impl NodeRestriction {
         if name.is_empty() {
             return reject("could not determine pod from request data");
         }
+
         let pod = self.stored_pod(request, name)?;
         if meta::text(&pod, &["spec", "nodeName"]) != node {
             return reject(format!(
@@ -216,6 +223,7 @@ impl NodeRestriction {
         if text("uid").is_empty() {
             return reject("node requested token with a pod binding without a uid");
         }
+
         let pod = self.stored_pod(request, text("name"))?;
         if meta::uid(&pod) != text("uid") {
             return reject(format!(
@@ -227,6 +235,7 @@ impl NodeRestriction {
         if meta::text(&pod, &["spec", "nodeName"]) != node {
             return reject("node requested token bound to a pod scheduled on a different node");
         }
+
         self.check_audience(request, body, &pod).await
     }
 
@@ -240,6 +249,7 @@ impl NodeRestriction {
         if self.pod_references_audience(pod, audience) {
             return Ok(());
         }
+
         let what = Attributes {
             verb: "request-serviceaccounts-token-audience".to_owned(),
             gvr: Some(Gvr::new("", "v1", audience)),
@@ -249,6 +259,7 @@ impl NodeRestriction {
         if matches!(self.authorizer.authorize(&what).await, Decision::Allow(_)) {
             return Ok(());
         }
+
         let user = &request.attributes.user.name;
         reject(format!(
             "audience {audience:?} not found in pod spec volume, {user} is not authorized to \
@@ -275,15 +286,12 @@ impl NodeRestriction {
             }
             claim => claim.to_owned(),
         };
-        let of_claim = || {
-            let get = |resource: &str, namespace: &str, name: &str| {
-                (!name.is_empty()).then(|| self.objects.get(resource, "", namespace, name))?
-            };
-            let claim = get("persistentvolumeclaims", meta::namespace(pod), &claim)?;
-            let volume = get("persistentvolumes", "", meta::text(&claim, &["spec", "volumeName"]))?;
-            Some(meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
+
+        let driver = if own.is_empty() {
+            self.csi_driver_of_claim(meta::namespace(pod), &claim).unwrap_or_default()
+        } else {
+            own
         };
-        let driver = if own.is_empty() { of_claim().unwrap_or_default() } else { own };
         let driver = (!driver.is_empty())
             .then(|| self.objects.get("csidrivers", "storage.k8s.io", "", &driver))
             .flatten();
@@ -292,6 +300,22 @@ impl NodeRestriction {
                 .iter()
                 .any(|token_request| meta::text(token_request, &["audience"]) == audience)
         })
+    }
+
+    /// Returns the CSI driver of the volume that a claim is bound to.
+    fn csi_driver_of_claim(&self, namespace: &str, claim: &str) -> Option<String> {
+        if claim.is_empty() {
+            return None;
+        }
+        let claim = self.objects.get("persistentvolumeclaims", "", namespace, claim)?;
+
+        let volume = meta::text(&claim, &["spec", "volumeName"]);
+        if volume.is_empty() {
+            return None;
+        }
+        let volume = self.objects.get("persistentvolumes", "", "", volume)?;
+
+        Some(meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
     }
 }
 
@@ -309,6 +333,7 @@ fn referenced_resource(pod: &Value) -> Option<&'static str> {
         .iter()
         .flat_map(|volume| list_at_path(volume, &["projected", "sources"]))
         .any(|source| source.get("serviceAccountToken").is_some_and(Value::is_object));
+
     let needs: BTreeSet<&str> = references(pod)
         .into_iter()
         .map(|(needs, _)| match needs {
@@ -332,6 +357,7 @@ fn check_pod_status(node: &str, request: &Request) -> Check {
             "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
         ));
     }
+
     let differs = |path: &[&str]| meta::at(old, path) != meta::at(new, path);
     for (path, what) in [
         (["metadata", "labels"], "labels through pod status"),
@@ -349,6 +375,7 @@ fn check_claim_status(node: &str, request: &Request) -> Check {
     let (Some(old), Some(new)) = (&request.old, &request.object) else {
         return reject("unexpected operation");
     };
+
     let rest = |object: &Value| {
         let mut object = object.clone();
         for path in [
@@ -363,6 +390,7 @@ fn check_claim_status(node: &str, request: &Request) -> Check {
         }
         object
     };
+
     if rest(old) == rest(new) {
         return Ok(());
     }
@@ -398,6 +426,7 @@ fn check_node(node: &str, request: &Request) -> Check {
     if name != node {
         return reject(format!("node {node:?} is not allowed to modify node {name:?}"));
     }
+
     let Some(new) = &request.object else { return Ok(()) };
     let differs = |path: &[&str]| {
         let old = request.old.as_deref().and_then(|old| meta::at(old, path));
@@ -405,6 +434,7 @@ fn check_node(node: &str, request: &Request) -> Check {
     };
     let source = ["spec", "configSource"];
     let has_source = meta::at(new, &source).is_some_and(|value| !value.is_null());
+
     match request.operation {
         Operation::Create if has_source => reject(format!(
             "node {node:?} is not allowed to create pods with a non-nil configSource"
@@ -453,6 +483,7 @@ pub fn is_forbidden_label(key: &str) -> bool {
     let is_kubelet_label = KUBELET_LABELS.contains(&key)
         || within("kubelet.kubernetes.io")
         || within("node.kubernetes.io");
+
     key == SERVING_LABEL
         || within("node-restriction.kubernetes.io")
         || ((within("kubernetes.io") || within("k8s.io")) && !is_kubelet_label)
@@ -491,9 +522,10 @@ fn check_csr(node: &str, request: &Request) -> Check {
     if request.operation != Operation::Create || !is_kubelet_signer {
         return Ok(());
     }
-    let name = super::certificates::common_name(object)
+
+    let subject = Subject::parse(object)
         .map_err(|error| Rejection::Forbidden(format!("unable to parse csr: {error}")))?;
-    if name != format!("{NODE_PREFIX}{node}") {
+    if subject.common_name != format!("{NODE_PREFIX}{node}") {
         return reject(format!("can only create a node CSR with CN={NODE_PREFIX}{node}"));
     }
     Ok(())
@@ -511,10 +543,12 @@ impl Plugin for NodeRestriction {
         if request.operation == Operation::Connect {
             return Ok(());
         }
+
         if node.is_empty() {
             let message = format!("could not determine node from user {:?}", user.name);
             return Err(request.forbidden(message));
         }
+
         self.check(node, request).await.map_err(|rejection| match rejection {
             Rejection::Forbidden(message) => request.forbidden(message),
             Rejection::Status(status) => status,

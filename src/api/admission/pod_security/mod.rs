@@ -53,6 +53,7 @@ impl PodSecurity {
     /// Returns warnings for existing pods that violate a namespace's new enforce level.
     fn existing_pod_warnings(&self, namespace: &str, standard: VersionedLevel) -> Vec<String> {
         let pods = self.objects.list("pods", "", namespace);
+        // For each combination of reasons: the first pod that has it, and the number of such pods.
         let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
         for pod in pods.iter().take(PODS_CHECKED_MAX) {
             let violations = evaluate(standard, &to_check_input(pod));
@@ -60,10 +61,11 @@ impl PodSecurity {
                 continue;
             }
             let reasons: Vec<&str> = violations.iter().map(|one| one.reason.as_str()).collect();
-            let first =
+            let (_, count) =
                 found.entry(reasons.join(", ")).or_insert_with(|| (meta::name(pod).to_owned(), 0));
-            first.1 += 1;
+            *count += 1;
         }
+
         let mut warnings = Vec::new();
         if pods.len() > PODS_CHECKED_MAX {
             warnings.push(format!(
@@ -79,6 +81,7 @@ impl PodSecurity {
                  level {standard:?}"
             ));
         }
+
         let mut texts: Vec<String> = found
             .into_iter()
             .map(|(reasons, (name, count))| match count {
@@ -101,14 +104,16 @@ fn pod_or_template(request: &Request) -> Option<(&Value, bool)> {
     if !is_write {
         return None;
     }
+
     let subresource = request.attributes.subresource.as_str();
     if gvr.group.is_empty() && gvr.resource == "pods" {
         return (!IGNORED.contains(&subresource)).then_some((object, true));
     }
-    let workload = WORKLOADS
+
+    let (_, _, template_path) = WORKLOADS
         .iter()
         .find(|(group, resource, _)| *group == gvr.group && *resource == gvr.resource)?;
-    let template = subresource.is_empty().then(|| meta::at(object, workload.2)).flatten()?;
+    let template = subresource.is_empty().then(|| meta::at(object, template_path)).flatten()?;
     Some((template, false))
 }
 
@@ -145,14 +150,17 @@ impl Plugin for PodSecurity {
             }
             return Ok(());
         }
+
         let Some((pod, is_pod)) = pod_or_template(request) else { return Ok(()) };
         let Policy { enforce, warn: standard, .. } =
             self.namespace_policy(&request.attributes.namespace);
+
         // Skip the warning if the pod is about to be rejected.
         let will_be_rejected = is_pod && !evaluate(enforce, &to_check_input(pod)).is_empty();
         let violations = evaluate(standard, &to_check_input(pod));
         if !violations.is_empty() && !will_be_rejected {
-            let (standard, details) = (standard.to_string(), format_violations(&violations));
+            let standard = standard.to_string();
+            let details = format_violations(&violations);
             let text = format!("would violate PodSecurity {standard:?}: {details}");
             request.warnings.push(text);
         }
@@ -163,21 +171,25 @@ impl Plugin for PodSecurity {
         if request.is("", "namespaces") {
             return check_labels(request);
         }
+
         let Some((pod, is_pod)) = pod_or_template(request) else { return Ok(()) };
         if is_pod && request.old.as_deref().is_some_and(|old| !is_significant_update(pod, old)) {
             return Ok(());
         }
+
         let policy = self.namespace_policy(&request.attributes.namespace);
         annotate_audit_violations(policy.audit, pod);
         if !is_pod {
             return Ok(());
         }
+
         let standard = policy.enforce;
         audit::annotate("pod-security.kubernetes.io/enforce-policy", || standard.to_string());
         let violations = evaluate(standard, &to_check_input(pod));
         if violations.is_empty() {
             return Ok(());
         }
+
         let standard = standard.to_string();
         let message =
             format!("violates PodSecurity {standard:?}: {}", format_violations(&violations));
@@ -192,7 +204,8 @@ fn annotate_audit_violations(standard: VersionedLevel, pod: &Value) {
     }
     let violations = evaluate(standard, &to_check_input(pod));
     if !violations.is_empty() {
-        let (standard, details) = (standard.to_string(), format_violations(&violations));
+        let standard = standard.to_string();
+        let details = format_violations(&violations);
         audit::annotate("pod-security.kubernetes.io/audit-violations", || {
             format!("would violate PodSecurity {standard:?}: {details}")
         });

@@ -6,7 +6,7 @@ use super::{GROUP, MUTATING, VALIDATING, params};
 use crate::api::admission::Request;
 use crate::api::admission::chain::AdmissionContext;
 use crate::api::authn::service_account;
-use crate::api::authz::Decision;
+use crate::api::authz::{Denied, decide};
 use crate::api::context::Attributes;
 use crate::api::{object_store, storage};
 use crate::client::User;
@@ -51,15 +51,11 @@ pub(super) async fn authorize_access(
             .filter(|it| Selector::parse(it).is_ok())
             .unwrap_or_default(),
     };
-    let mut reasons = Vec::new();
-    for authorizer in cx.authorizers {
-        match authorizer.authorize(&attributes).await {
-            Decision::Allow(reason) => return AuthorizationDecision { allowed: true, reason },
-            Decision::Deny(reason) => return AuthorizationDecision { allowed: false, reason },
-            Decision::NoOpinion(reason) => reasons.extend(Some(reason).filter(|it| !it.is_empty())),
-        }
+
+    match decide(cx.authorizers, &attributes).await {
+        Ok(reason) => AuthorizationDecision { allowed: true, reason },
+        Err(Denied { reason }) => AuthorizationDecision { allowed: false, reason },
     }
-    AuthorizationDecision { allowed: false, reason: reasons.join("\n") }
 }
 
 /// Requires the author of a policy or binding to have read access to its parameter object (`paramKind`,
@@ -68,6 +64,7 @@ pub(super) async fn check_param_access(cx: &AdmissionContext<'_>, request: &Requ
     let Some(spec) = request.object.as_ref().map(|object| &object["spec"]) else { return Ok(()) };
     let changed =
         |field: &str| request.old.as_ref().is_none_or(|old| old["spec"][field] != spec[field]);
+
     for resources in [VALIDATING, MUTATING] {
         if request.is(GROUP, resources.policies)
             && spec["paramKind"].is_object()
@@ -82,6 +79,7 @@ pub(super) async fn check_param_access(cx: &AdmissionContext<'_>, request: &Requ
             );
             return require_access(cx, request, &access, "spec.paramKind", &cause).await;
         }
+
         if request.is(GROUP, resources.bindings)
             && spec["paramRef"].is_object()
             && (changed("paramRef") || changed("policyName"))
@@ -91,6 +89,7 @@ pub(super) async fn check_param_access(cx: &AdmissionContext<'_>, request: &Requ
             let entry = cx.data.fresh().await?.get(&key);
             let policy =
                 entry.map_or(Ok(Value::Null), |entry| object_store::decode(&entry.value))?;
+
             let text = |field| meta::text(spec, &["paramRef", field]);
             let access = param_read_access(cx, &policy["spec"], text("namespace"), text("name"));
             let target = match access.resource.as_str() {
@@ -103,6 +102,7 @@ pub(super) async fn check_param_access(cx: &AdmissionContext<'_>, request: &Requ
             return require_access(cx, request, &access, "spec.paramRef", &cause).await;
         }
     }
+
     Ok(())
 }
 
@@ -136,6 +136,7 @@ async fn require_access(
     if authorize_access(cx, user, access).await.allowed {
         return Ok(());
     }
+
     let error = FieldError::forbidden(field, format!("user {:?} {cause}", user.name));
     Err(Status::invalid(GROUP, &request.gvk.kind, &request.name, &[error]))
 }

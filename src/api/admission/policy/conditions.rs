@@ -18,6 +18,25 @@ pub(crate) struct MatchConditions {
     uses_request: bool,
 }
 
+/// Why it is unknown whether the conditions match.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConditionError {
+    /// Evaluation stopped before the last condition.
+    #[error(transparent)]
+    Aborted(EvalError),
+    /// No condition is false, and these could not be evaluated.
+    #[error("{}", join_causes(.0))]
+    Failed(Vec<String>),
+}
+
+/// Formats several errors as Go's aggregate error does.
+fn join_causes(causes: &[String]) -> String {
+    match causes {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
+
 impl MatchConditions {
     /// Compiles a webhook's `matchConditions`, which may be null.
     pub(crate) fn compile(conditions: &Value) -> Self {
@@ -48,7 +67,7 @@ impl MatchConditions {
         request: &Request,
         at: &MatchedResource,
         objects: &VersionedObjects<'_>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ConditionError> {
         let input = CelInput { cx, request, at, objects, param: None, namespace: None };
         self.all_match(&input, CelDeclarations { variables: None, uses_request: self.uses_request })
             .await
@@ -58,27 +77,24 @@ impl MatchConditions {
         &self,
         input: &CelInput<'_>,
         scope: CelDeclarations<'_>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ConditionError> {
         if self.is_empty() {
             return Ok(true);
         }
         input.evaluate(scope, BUDGET, self, Self::run).await
     }
 
-    fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<bool, String> {
+    fn run<'e>(&'e self, evaluator: &mut Evaluator<'e>) -> Result<bool, ConditionError> {
         let mut errors = Vec::new();
         for program in &self.programs {
             match program.run(evaluator) {
                 Ok(Val::Bool(false)) => return Ok(false),
                 Ok(_) => {}
                 Err(EvalError::Failed(cause)) => errors.push(cause),
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(ConditionError::Aborted(error)),
             }
         }
-        match errors.len() {
-            0 => Ok(true),
-            1 => Err(errors.remove(0)),
-            _ => Err(format!("[{}]", errors.join(", "))),
-        }
+
+        if errors.is_empty() { Ok(true) } else { Err(ConditionError::Failed(errors)) }
     }
 }

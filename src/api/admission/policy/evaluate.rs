@@ -55,28 +55,29 @@ impl CelInput<'_> {
         let request =
             scope.uses_request.then(|| review::admission_request(self.cx, self.request, self.at));
         let mut decided: Vec<(AuthorizationAttributes, AuthorizationDecision)> = Vec::new();
+
         loop {
             let (result, undecided, work) = {
                 let undecided = OnceCell::new();
-                let authorize = |access: AuthorizationAttributes| match decided
-                    .iter()
-                    .find(|it| it.0 == access)
-                {
-                    Some((_, verdict)) => verdict.clone(),
-                    None => {
-                        undecided.get_or_init(|| access);
-                        AuthorizationDecision::default()
+                let authorize = |access: AuthorizationAttributes| {
+                    if let Some((_, verdict)) = decided.iter().find(|(known, _)| *known == access) {
+                        return verdict.clone();
                     }
+                    undecided.get_or_init(|| access);
+                    AuthorizationDecision::default()
                 };
+
                 let mut evaluator = Evaluator::new(self.global_variables(request.as_ref()), budget);
                 evaluator.variables = scope.variables;
                 evaluator.authorize = Some(&authorize);
                 let result = run(subject, &mut evaluator);
                 (result, undecided.get().cloned(), evaluator.bytes_processed())
             };
+
             // After one expensive evaluation, this request's remaining evaluations run off the async
             // worker threads.
             offload::offload_if_large(work / 16).await;
+
             let Some(undecided) = undecided else { return result };
             let verdict =
                 access::authorize_access(self.cx, &self.request.attributes.user, &undecided).await;
@@ -95,6 +96,7 @@ impl CelInput<'_> {
             name: self.request.name.clone(),
             ..AuthorizationAttributes::default()
         };
+
         let json = [
             Some(&*self.objects.object),
             Some(&*self.objects.old),

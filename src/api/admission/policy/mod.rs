@@ -21,6 +21,7 @@ pub(crate) use validating::validate;
 
 use self::compile::{CompiledExpression, Compiler, ExpressionPurpose};
 use self::conditions::MatchConditions;
+use self::params::ConfigError;
 use super::chain::AdmissionContext;
 use super::matching::{self, MatchedResource, Matcher};
 use super::{Request, list_at_path};
@@ -146,6 +147,7 @@ impl PolicyExpressions {
         let mut compile = |of: &Value, path: &[&str], role| {
             compiler.compile_or_keep_error(meta::text(of, path), role)
         };
+
         let validations = list_at_path(spec, &["validations"]).iter().map(|it| {
             let message = it
                 .get("messageExpression")
@@ -153,9 +155,11 @@ impl PolicyExpressions {
             (compile(it, &["expression"], ExpressionPurpose::Condition), message)
         });
         let validations = validations.collect();
+
         let audit_annotations = (list_at_path(spec, &["auditAnnotations"]).iter())
             .map(|it| compile(it, &["valueExpression"], ExpressionPurpose::AuditValue))
             .collect();
+
         let mutations =
             list_at_path(spec, &["mutations"]).iter().map(|it| match it["patchType"].as_str() {
                 Some("JSONPatch") => {
@@ -168,6 +172,7 @@ impl PolicyExpressions {
                 ),
             });
         let mutations = mutations.collect();
+
         Self { compiler, conditions, validations, audit_annotations, mutations }
     }
 
@@ -203,8 +208,8 @@ impl Binding {
         cx: &AdmissionContext<'_>,
         request: &Request,
         policy: &Policy,
-    ) -> std::result::Result<Vec<Arc<Value>>, String> {
-        match self.matcher.matches(cx, request).await.map_err(|status| status.message)? {
+    ) -> std::result::Result<Vec<Arc<Value>>, ConfigError> {
+        match self.matcher.matches(cx, request).await? {
             Some(_) => {
                 params::collect_params(cx, policy, self, &request.attributes.namespace).await
             }
@@ -227,7 +232,8 @@ fn is_exempt(request: &Request) -> bool {
 
 /// Returns false if no policy can match the request.
 pub(super) fn may_match(cx: &AdmissionContext<'_>, request: &Request) -> bool {
-    let (view, all) = (cx.data.cached(), cx.policies);
+    let view = cx.data.cached();
+    let all = cx.policies;
     [(&all.mutating, MUTATING), (&all.validating, VALIDATING)].into_iter().any(|(phase, names)| {
         let policies = phase.policies.get(&view, names.policies, GROUP, &Policy::new);
         policies.iter().any(|policy| policy.matcher.may_match(request))
@@ -245,16 +251,20 @@ impl PhasePolicies {
     ) -> (Vec<Invocation>, Option<Denial>) {
         let view = cx.data.cached();
         let bindings = self.bindings.get(&view, resources.bindings, GROUP, &Binding::new);
-        let (mut invocations, mut denial) = (Vec::new(), None);
+        let mut invocations = Vec::new();
+        let mut denial = None;
         if bindings.is_empty() || is_exempt(request) {
             return (invocations, denial);
         }
+
         for policy in self.policies.get(&view, resources.policies, GROUP, &Policy::new).iter() {
             let Some(at) = Box::pin(policy.matcher.matches(cx, request)).await.transpose() else {
                 continue;
             };
-            let at = (at.map_err(|status| status.message))
+            let at = at
+                .map_err(ConfigError::from)
                 .and_then(|at| params::resolve_param_kind(cx, &policy.spec).map(|_| at));
+
             for binding in bindings.iter() {
                 let failure = match &at {
                     _ if binding.policy != policy.name => continue,
@@ -283,6 +293,7 @@ impl PhasePolicies {
                 denial = denial.or(failure);
             }
         }
+
         (invocations, denial)
     }
 }
@@ -290,7 +301,8 @@ impl PhasePolicies {
 impl Denial {
     fn format_message(&self, subject: &str) -> String {
         let binding = self.binding.as_ref().map(|name| format!(" with binding '{name}'"));
-        let (policy, binding) = (&self.policy, binding.unwrap_or_default());
+        let policy = &self.policy;
+        let binding = binding.unwrap_or_default();
         format!("{subject} '{policy}'{binding} denied request: {}", self.message)
     }
 }

@@ -30,21 +30,43 @@ struct DecodedParams {
     bytes: usize,
 }
 
+/// Why a policy or a binding cannot be applied to a request.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConfigError {
+    #[error("failed to find resource referenced by paramKind: '{version}, Kind={kind}'")]
+    UnknownKind { version: String, kind: String },
+    #[error("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")]
+    UnexpectedNamespace,
+    #[error(
+        "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
+    )]
+    NoNamespace,
+    /// The selector parser's message about `paramRef.selector`.
+    #[error("{0}")]
+    InvalidSelector(String),
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NoParams,
+    /// Matching the request or reading a parameter object failed.
+    #[error(transparent)]
+    Lookup(#[from] Status),
+}
+
 /// Resolves a policy's `paramKind` to a served kind.
 pub(super) fn resolve_param_kind(
     cx: &AdmissionContext<'_>,
     policy_spec: &Value,
-) -> Result<Option<Arc<Kind>>, String> {
+) -> Result<Option<Arc<Kind>>, ConfigError> {
     let Some(named) = policy_spec.get("paramKind").filter(|it| it.is_object()) else {
         return Ok(None);
     };
+
     let kind = meta::gvk(named).and_then(|gvk| {
         let known = cx.registry.load().kind(&gvk).cloned();
         known.or_else(|| refresh_registry(cx.registry, cx.data, cx.virtuals).kind(&gvk).cloned())
     });
-    kind.map(Some).ok_or_else(|| {
-        let (version, kind) = (meta::text(named, &["apiVersion"]), meta::text(named, &["kind"]));
-        format!("failed to find resource referenced by paramKind: '{version}, Kind={kind}'")
+    kind.map(Some).ok_or_else(|| ConfigError::UnknownKind {
+        version: meta::text(named, &["apiVersion"]).to_owned(),
+        kind: meta::text(named, &["kind"]).to_owned(),
     })
 }
 
@@ -55,29 +77,33 @@ pub(super) async fn collect_params(
     policy: &Policy,
     binding: &Binding,
     namespace: &str,
-) -> Result<Vec<Arc<Value>>, String> {
+) -> Result<Vec<Arc<Value>>, ConfigError> {
     let reference = &binding.spec["paramRef"];
     let Some(kind) = resolve_param_kind(cx, &policy.spec)?.filter(|_| reference.is_object()) else {
         return Ok(vec![Arc::default()]);
     };
+
     let namespace = match (kind.namespaced, meta::text(reference, &["namespace"]), namespace) {
         (false, "", _) => "",
-        (false, ..) => return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into()),
-        (true, "", "") => return Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into()),
+        (false, ..) => return Err(ConfigError::UnexpectedNamespace),
+        (true, "", "") => return Err(ConfigError::NoNamespace),
         (true, "", namespace) | (true, namespace, _) => namespace,
     };
     let name = meta::text(reference, &["name"]);
     let selector = match name {
-        "" => Selector::from_label_selector(&reference["selector"])?,
+        "" => Selector::from_label_selector(&reference["selector"])
+            .map_err(ConfigError::InvalidSelector)?,
         _ => Selector::everything(),
     };
+
     let mut params = Vec::new();
     for entry in candidate_entries(cx, &kind, namespace, name) {
         let param = binding.params.get_or_decode(cx, &kind, &entry, &selector).await;
-        params.extend(param.map_err(|status| status.message)?);
+        params.extend(param?);
     }
+
     if params.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+        return Err(ConfigError::NoParams);
     }
     Ok(params)
 }
@@ -88,7 +114,8 @@ fn candidate_entries(
     namespace: &str,
     name: &str,
 ) -> Vec<Arc<Entry>> {
-    let (view, (resource, group)) = (cx.data.cached(), &kind.storage);
+    let view = cx.data.cached();
+    let (resource, group) = &kind.storage;
     let range = KeyRange::prefix(match (namespace, name) {
         ("", "") => storage::prefix(resource, group),
         (_, "") => storage::namespace_prefix(resource, group, namespace),
@@ -112,6 +139,7 @@ impl Cache {
         {
             return Ok(param.clone());
         }
+
         let object = match kind.crd_version() {
             Some(version) => {
                 let mut read = version
@@ -126,6 +154,7 @@ impl Cache {
             None => kind.strategy.convert(object_store::decode(&entry.value)?, &kind.gvk)?,
         };
         let param = selector.matches(meta::labels(&object)).then(|| Arc::new(object));
+
         let mut decoded = self.lock_for_kind(kind);
         decoded.bytes += entry.key.len() + param.as_ref().map_or(0, |_| entry.value.len());
         decoded

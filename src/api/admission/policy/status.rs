@@ -17,12 +17,13 @@ use crate::api::{custom, object_store, storage};
 use crate::client::{Client, PatchKind, Target, WriteOptions};
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 use crate::store::KeyRange;
 
 const ACCOUNT: &str = "validatingadmissionpolicy-status-controller";
 /// The retry delay after a failed status write.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Starts the type-checking task on this master.
 pub(crate) fn start(api: &Arc<Api>) {
@@ -50,6 +51,7 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
     let range = KeyRange::prefix(storage::prefix(VALIDATING.policies, GROUP));
     let mut watcher = api.data.watch(range.clone(), 0)?;
     let mut done: BTreeSet<(Bytes, u64)> = BTreeSet::new();
+    let mut retry = Retry::every(RETRY_DELAY);
 
     loop {
         let entries: Vec<_> = api.data.cached().range(&range, None).collect();
@@ -77,7 +79,7 @@ async fn watch_policies(api: &Arc<Api>, term: u64) -> Result<()> {
                 Some(Err(_)) => return Ok(()),
                 None => return Err(Status::unavailable("the store has stopped")),
             },
-            () = tokio::time::sleep(RETRY), if failed => {}
+            () = retry.sleep(), if failed => {}
         }
     }
 }

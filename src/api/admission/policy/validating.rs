@@ -20,14 +20,22 @@ const AUDIT_VALUE_MAX: usize = 10 * 1024;
 /// The result of evaluating a policy with one binding and parameter object.
 #[derive(Default)]
 struct ValidationOutcome {
-    /// The message, Status reason and expression index of each failed validation. The binding's
-    /// `validationActions` apply to them.
-    violations: Vec<(String, String, usize)>,
+    /// The failed validations. The binding's `validationActions` apply to them.
+    violations: Vec<Violation>,
     /// Audit annotations, as keys and values.
     annotations: Vec<(String, String)>,
     /// An error that denies the request regardless of `validationActions`, unless `failurePolicy` is
     /// `Ignore`.
     failure: Option<String>,
+}
+
+/// A validation that is false or could not be evaluated.
+struct Violation {
+    message: String,
+    /// The `reason` of the Status, if the request is denied.
+    reason: String,
+    /// The position in `spec.validations`.
+    index: usize,
 }
 
 /// The audit annotations that all policies produce for one request.
@@ -57,8 +65,10 @@ pub(crate) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
     if request.gvk.group == GROUP {
         Box::pin(access::check_param_access(cx, request)).await?;
     }
+
     let (invocations, mut denial) =
         cx.policies.validating.select_invocations(VALIDATING, cx, request).await;
+
     let mut annotations = AuditAnnotations::default();
     for invocation in &invocations {
         let outcome = Box::pin(invoke_policy(cx, request, invocation)).await?;
@@ -66,6 +76,7 @@ pub(crate) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
         tokio::task::coop::consume_budget().await;
     }
     annotations.publish();
+
     let Some(denial) = denial else { return Ok(()) };
     let mut status = forbidden(request, denial.format_message("ValidatingAdmissionPolicy"));
     (status.code, status.reason) = match denial.reason.as_str() {
@@ -93,6 +104,7 @@ async fn invoke_policy(
             return Ok(ValidationOutcome { failure: Some(cause), ..ValidationOutcome::default() });
         }
     };
+
     let namespace = programs.load_namespace_object(cx, request).await?;
     let input = CelInput {
         cx,
@@ -102,25 +114,29 @@ async fn invoke_policy(
         param: Some(param),
         namespace: namespace.as_deref(),
     };
-    let (scope, mut outcome) = (programs.compiler.cel_declarations(), ValidationOutcome::default());
+
+    let scope = programs.compiler.cel_declarations();
+    let mut outcome = ValidationOutcome::default();
     match programs.conditions.all_match(&input, scope).await {
         Ok(true) => outcome = input.evaluate(scope, COST_BUDGET, &**policy, run).await,
         Ok(false) => {}
-        Err(cause) => outcome.record_error(policy, cause, 0),
+        Err(cause) => outcome.record_error(policy, cause.to_string(), 0),
     }
     Ok(outcome)
 }
 
 impl ValidationOutcome {
     fn record_error(&mut self, policy: &Policy, cause: String, index: usize) {
-        self.violations.extend(
-            policy.apply_failure_policy(None, cause, "").map(|it| (it.message, it.reason, index)),
-        );
+        if let Some(Denial { message, reason, .. }) = policy.apply_failure_policy(None, cause, "") {
+            self.violations.push(Violation { message, reason, index });
+        }
     }
 }
 
 fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutcome {
-    let (programs, mut outcome) = (policy.compiled_expressions(), ValidationOutcome::default());
+    let programs = policy.compiled_expressions();
+    let mut outcome = ValidationOutcome::default();
+
     for (index, ((test, text), spec)) in
         programs.validations.iter().zip(list_at_path(&policy.spec, &["validations"])).enumerate()
     {
@@ -128,11 +144,8 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutco
             Ok(Val::Bool(true)) => {}
             Ok(_) => {
                 let reason = meta::text(spec, &["reason"]).to_owned();
-                outcome.violations.push((
-                    violation_message(spec, text.as_ref(), evaluator),
-                    reason,
-                    index,
-                ));
+                let message = violation_message(spec, text.as_ref(), evaluator);
+                outcome.violations.push(Violation { message, reason, index });
             }
             Err(EvalError::Failed(cause)) => outcome.record_error(policy, cause, index),
             Err(error) => {
@@ -141,6 +154,8 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutco
             }
         }
     }
+
+    // Audit annotations have a cost budget of their own.
     evaluator.budget = COST_BUDGET;
     for (program, spec) in
         programs.audit_annotations.iter().zip(list_at_path(&policy.spec, &["auditAnnotations"]))
@@ -158,6 +173,7 @@ fn run<'e>(policy: &'e Policy, evaluator: &mut Evaluator<'e>) -> ValidationOutco
             }
         }
     }
+
     outcome
 }
 
@@ -191,12 +207,14 @@ fn apply_actions(
         list_at_path(&binding.spec, &["validationActions"]).iter().any(|it| it == action)
     };
     let mut denial = None;
+
     // A message or an evaluation error can quote the object and the parameter.
     let sees_secret = request.is("", "secrets")
         || request.gvk.group == "authentication.k8s.io"
         || invocation.param["kind"] == "Secret";
     let redact = |text: &str| if sees_secret { "REDACTED" } else { text }.to_owned();
-    for (message, reason, index) in outcome.violations {
+
+    for Violation { message, reason, index } in outcome.violations {
         if takes("Audit") {
             log_unless_audited(request, invocation, "validation_failure", &redact(&message));
             annotations.failures.push(json!({
@@ -216,6 +234,7 @@ fn apply_actions(
             denial = Some(policy.deny(Some(binding), message, &reason));
         }
     }
+
     for (key, value) in &outcome.annotations {
         let value = redact(value);
         log_unless_audited(request, invocation, key, &value);
@@ -224,6 +243,7 @@ fn apply_actions(
             values.push(value);
         }
     }
+
     let denial =
         denial.or_else(|| policy.apply_failure_policy(Some(binding), outcome.failure?, ""));
     if denial.is_some() && sees_secret {
@@ -260,7 +280,8 @@ mod tests {
         let policy = Policy::new(&json!({"spec": spec}));
         let mut evaluator = Evaluator::new(Vec::new(), COST_BUDGET);
         evaluator.variables = policy.compiled_expressions().compiler.cel_declarations().variables;
-        run(&policy, &mut evaluator).violations
+        let violations = run(&policy, &mut evaluator).violations;
+        violations.into_iter().map(|it| (it.message, it.reason, it.index)).collect()
     }
 
     /// Earlier releases stored policies without checking that their CEL expressions compile.

@@ -54,6 +54,22 @@ struct Webhook {
     failing: AtomicBool,
 }
 
+/// The place of one webhook call in a request's admission, which audit annotation keys name.
+#[derive(Clone, Copy)]
+struct CallPosition {
+    /// The admission pass: 0, or 1 for a reinvocation.
+    round: u8,
+    index: usize,
+}
+
+impl CallPosition {
+    /// Returns upstream's audit annotation key for this call.
+    fn annotation_key(self, prefix: &str) -> String {
+        let Self { round, index } = self;
+        format!("{prefix}.webhook.admission.k8s.io/round_{round}_index_{index}")
+    }
+}
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct AdmissionReview<'a> {
@@ -82,10 +98,12 @@ fn webhook_configurations(
     if request.gvk.group == GROUP {
         return Arc::default();
     }
+
     let (cache, resource) = match mutating {
         true => (&cx.webhooks.mutating, "mutatingwebhookconfigurations"),
         false => (&cx.webhooks.validating, "validatingwebhookconfigurations"),
     };
+
     cache.get(&cx.data.cached(), resource, GROUP, &|configuration| {
         let compile = |webhook| Webhook::compile(meta::name(configuration), webhook, mutating);
         list_at_path(configuration, &["webhooks"]).iter().map(compile).collect()
@@ -108,17 +126,20 @@ pub(super) async fn mutate(
     state: &mut Reinvocation,
 ) -> Result<()> {
     let configurations = webhook_configurations(cx, request, true);
+
     let mut index = 0;
     for configuration in configurations.iter() {
         for webhook in configuration.iter() {
-            let position = (state.round(), index);
+            let position = CallPosition { round: state.round(), index };
             index += 1;
+
             if state.should_call(&webhook.id)
                 && let Some(at) = webhook.matcher.matches(cx, request).await?
                 && let Some(changed) = Box::pin(webhook.mutate(cx, request, &at, position)).await?
             {
-                audit::annotate(&annotation_key("mutation", position), || {
-                    let (configuration, name) = (&webhook.configuration, &webhook.name);
+                audit::annotate(&position.annotation_key("mutation"), || {
+                    let configuration = &webhook.configuration;
+                    let name = &webhook.name;
                     json!({"configuration": configuration, "webhook": name, "mutated": changed})
                         .to_string()
                 });
@@ -126,13 +147,8 @@ pub(super) async fn mutate(
             }
         }
     }
-    Ok(())
-}
 
-/// Returns upstream's audit annotation key for a mutating webhook call, from the admission pass (`round`)
-/// and the webhook's index.
-fn annotation_key(prefix: &str, (round, index): (u8, usize)) -> String {
-    format!("{prefix}.webhook.admission.k8s.io/round_{round}_index_{index}")
+    Ok(())
 }
 
 /// Calls the validating webhooks. Of several denials, the first in configuration order is returned.
@@ -148,6 +164,7 @@ pub(super) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
             }
         }
     }
+
     let mut responses = Vec::new();
     for batch in calls.chunks(CONCURRENT_CALLS_MAX) {
         let mut running = Vec::new();
@@ -156,10 +173,12 @@ pub(super) async fn validate(cx: &AdmissionContext<'_>, request: &mut Request) -
         }
         responses.extend(join_all(running).await);
     }
+
     for (index, ((webhook, ..), response)) in calls.iter().zip(&responses).enumerate() {
-        webhook.annotate_response(response, (0, index));
+        webhook.annotate_response(response, CallPosition { round: 0, index });
     }
     drop(calls);
+
     let mut denial = None;
     for response in responses {
         request.warnings.extend(response.warnings);
@@ -180,6 +199,7 @@ impl Webhook {
                 }
             });
         let timeout = webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+
         Self {
             name: name.to_owned(),
             configuration: configuration.to_owned(),
@@ -205,13 +225,14 @@ impl Webhook {
         at: &MatchedResource,
     ) -> Result<Option<VersionedObjects<'a>>> {
         let objects = review::convert_request_objects(cx, request, at).await?;
+
         if self.conditions.is_empty() {
             return Ok(Some(objects));
         }
         match self.conditions.evaluate(cx, request, at, &objects).await {
             Ok(matches) => Ok(matches.then_some(objects)),
             Err(_) if self.ignore_failure => Ok(None),
-            Err(cause) => Err(request.forbidden(cause)),
+            Err(cause) => Err(request.forbidden(cause.to_string())),
         }
     }
 
@@ -221,17 +242,20 @@ impl Webhook {
         cx: &AdmissionContext<'_>,
         request: &mut Request,
         at: &MatchedResource,
-        position: (u8, usize),
+        position: CallPosition,
     ) -> Result<Option<bool>> {
         let Some(objects) = self.objects_to_send(cx, request, at).await? else { return Ok(None) };
         let response = self.call(cx, request, at, &objects).await;
         self.annotate_response(&response, position);
+
         let patched = response.patch.map(|patch| self.apply_patch(&objects.object, &patch));
         drop(objects);
+
         request.warnings.extend(response.warnings);
         if let Some(denial) = response.denial {
             return Err(denial);
         }
+
         let Some(patched) = patched.transpose()? else { return Ok(Some(false)) };
         review::replace_object(cx, request, at, patched).await.map(Some).map_err(|mut status| {
             status.message += &format!(" (after the patch of admission webhook {:?})", self.name);
@@ -240,20 +264,21 @@ impl Webhook {
     }
 
     /// Adds a webhook's annotations, patch and ignored failure to the audit log.
-    fn annotate_response(&self, response: &Response, position: (u8, usize)) {
+    fn annotate_response(&self, response: &Response, position: CallPosition) {
         if !audit::is_recording() {
             return;
         }
+
         for (key, value) in &response.audit_annotations {
             audit::annotate_unless_secret(&format!("{}/{key}", self.name), value);
         }
         if response.failed_open {
             let prefix =
                 if self.mutating { "failed-open.mutation" } else { "failed-open.validating" };
-            audit::annotate(&annotation_key(prefix, position), || self.name.clone());
+            audit::annotate(&position.annotation_key(prefix), || self.name.clone());
         }
         if let Some(patch) = &response.patch {
-            audit::annotate_with_request_data(&annotation_key("patch", position), || {
+            audit::annotate_with_request_data(&position.annotation_key("patch"), || {
                 json!({"configuration": self.configuration, "webhook": self.name, "patch": patch,
                     "patchType": "JSONPatch"})
                 .to_string()
@@ -296,12 +321,14 @@ impl Webhook {
                 old_object: &objects.old,
             },
         };
+
         let body = serde_json::to_vec(&review).unwrap_or_default();
         let result = match cx.backends.post(&self.client, body, self.timeout).await {
             Ok(review) => Response::parse(self, &uid, review)
                 .map_err(|cause| format!("received invalid webhook response: {cause}")),
             Err(cause) => Err(format!("failed to call webhook: {cause}")),
         };
+
         let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
         result.unwrap_or_else(|cause| {
             let message = format!("failed calling webhook {:?}: {cause}", self.name);

@@ -41,40 +41,76 @@ struct AdmissionResponse {
     audit_annotations: Option<BTreeMap<String, String>>,
 }
 
+/// Why a webhook's response cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidResponse {
+    #[error("webhook response was absent")]
+    Absent,
+    #[error(transparent)]
+    Fields(serde_json::Error),
+    #[error("expected response.uid={expected:?}, got {found:?}")]
+    WrongUid { expected: String, found: String },
+    #[error("expected webhook response of {V1}, Kind=AdmissionReview, got {version}, Kind={kind}")]
+    WrongKind { version: String, kind: String },
+    #[error("response.patch is not base64: {0}")]
+    PatchEncoding(#[from] base64::DecodeError),
+    #[error("response.patch is not base64")]
+    PatchNotBytes,
+    #[error("undecodable patch: {0}")]
+    PatchOperations(#[source] serde_json::Error),
+    #[error("validating webhook may not return response.patch")]
+    UnexpectedPatch,
+    #[error("validating webhook may not return response.patchType")]
+    UnexpectedPatchType,
+    #[error("webhook returned response.patch but not response.patchType")]
+    MissingPatchType,
+    #[error("webhook returned response.patchType but not response.patch")]
+    MissingPatch,
+    #[error("unsupported patch type {0:?}")]
+    UnsupportedPatchType(String),
+}
+
 impl Response {
     /// Parses a webhook response. An error counts as a failed call, to which the failure policy applies.
-    pub(super) fn parse(webhook: &Webhook, uid: &str, mut review: Value) -> Result<Self, String> {
+    pub(super) fn parse(
+        webhook: &Webhook,
+        uid: &str,
+        mut review: Value,
+    ) -> Result<Self, InvalidResponse> {
         let response = meta::remove(&mut review, &["response"]).filter(Value::is_object);
-        let response = response.ok_or("webhook response was absent")?;
+        let response = response.ok_or(InvalidResponse::Absent)?;
         let mut response: AdmissionResponse =
-            serde_json::from_value(response).map_err(|error| error.to_string())?;
+            serde_json::from_value(response).map_err(InvalidResponse::Fields)?;
+
         let patch = patch_bytes(response.patch.take())?;
         if webhook.review_version == V1 {
             validate_v1_response(&review, &response, uid)?;
             check_patch_type(webhook.mutating, !patch.is_empty(), response.patch_type.as_deref())?;
         }
+
         let warnings = truncate_warnings(response.warnings.unwrap_or_default());
         let audit_annotations = response.audit_annotations.unwrap_or_default();
         let mut decision = Self { warnings, audit_annotations, ..Self::default() };
         if response.allowed != Some(true) {
             decision.denial = Some(denial_status(&webhook.name, &response.status));
         } else if webhook.mutating && !patch.is_empty() {
-            let operations: Option<Vec<Value>> = serde_json::from_slice(&patch)
-                .map_err(|error| format!("undecodable patch: {error}"))?;
+            let operations: Option<Vec<Value>> =
+                serde_json::from_slice(&patch).map_err(InvalidResponse::PatchOperations)?;
             decision.patch = operations.filter(|list| !list.is_empty()).map(Value::Array);
         }
+
         Ok(decision)
     }
 }
 
 /// Decodes `response.patch`. Like Go, accepts base64 or an array of numbers; kube-rs sends the latter.
-fn patch_bytes(patch: Value) -> Result<Vec<u8>, String> {
+fn patch_bytes(patch: Value) -> Result<Vec<u8>, InvalidResponse> {
     match patch {
         Value::Null => Ok(Vec::new()),
         Value::String(text) => base64::engine::general_purpose::STANDARD
             .decode(text.replace(['\r', '\n'], ""))
-            .map_err(|error| format!("response.patch is not base64: {error}")),
-        other => serde_json::from_value(other).map_err(|_| "response.patch is not base64".into()),
+            .map_err(InvalidResponse::PatchEncoding),
+        other => serde_json::from_value(other).map_err(|_| InvalidResponse::PatchNotBytes),
     }
 }
 
@@ -82,27 +118,35 @@ fn validate_v1_response(
     review: &Value,
     response: &AdmissionResponse,
     uid: &str,
-) -> Result<(), String> {
+) -> Result<(), InvalidResponse> {
     let returned = response.uid.as_deref().unwrap_or("");
     if returned != uid {
-        return Err(format!("expected response.uid={uid:?}, got {returned:?}"));
+        return Err(InvalidResponse::WrongUid {
+            expected: uid.to_owned(),
+            found: returned.to_owned(),
+        });
     }
+
     match (meta::text(review, &["apiVersion"]), meta::text(review, &["kind"])) {
         (V1, "AdmissionReview") => Ok(()),
-        (version, kind) => Err(format!(
-            "expected webhook response of {V1}, Kind=AdmissionReview, got {version}, Kind={kind}"
-        )),
+        (version, kind) => {
+            Err(InvalidResponse::WrongKind { version: version.to_owned(), kind: kind.to_owned() })
+        }
     }
 }
 
-fn check_patch_type(mutating: bool, has_patch: bool, kind: Option<&str>) -> Result<(), String> {
+fn check_patch_type(
+    mutating: bool,
+    has_patch: bool,
+    kind: Option<&str>,
+) -> Result<(), InvalidResponse> {
     Err(match (mutating, has_patch, kind) {
         (_, false, None) | (true, true, Some("JSONPatch")) => return Ok(()),
-        (false, true, _) => "validating webhook may not return response.patch".into(),
-        (false, false, _) => "validating webhook may not return response.patchType".into(),
-        (true, true, None) => "webhook returned response.patch but not response.patchType".into(),
-        (true, false, _) => "webhook returned response.patchType but not response.patch".into(),
-        (true, true, Some(other)) => format!("unsupported patch type {other:?}"),
+        (false, true, _) => InvalidResponse::UnexpectedPatch,
+        (false, false, _) => InvalidResponse::UnexpectedPatchType,
+        (true, true, None) => InvalidResponse::MissingPatchType,
+        (true, false, _) => InvalidResponse::MissingPatch,
+        (true, true, Some(other)) => InvalidResponse::UnsupportedPatchType(other.to_owned()),
     })
 }
 
@@ -113,6 +157,7 @@ fn denial_status(webhook: &str, result: &Value) -> Status {
         ("", "") => format!("{denied} without explanation"),
         ("", text) | (text, _) => format!("{denied}: {text}"),
     };
+
     let code = result["code"].as_u64().and_then(|code| u16::try_from(code).ok());
     let code = code.filter(|code| (400..1000).contains(code)).unwrap_or(400);
     let mut status = Status::failure(code, reason, message);
@@ -142,6 +187,7 @@ mod tests {
         let webhook = json!({"name": "w", "admissionReviewVersions": ["v9", version]});
         let review = json!({"apiVersion": V1, "kind": "AdmissionReview", "response": response});
         Response::parse(&Webhook::compile("c", &webhook, mutating), "u", review)
+            .map_err(|error| error.to_string())
     }
 
     #[test]

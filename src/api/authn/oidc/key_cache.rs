@@ -25,7 +25,30 @@ const KEYS_MAX: usize = 100;
 
 /// Fetches the JSON document at an HTTPS URL.
 pub(crate) type FetchJson =
-    Arc<dyn Fn(String) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
+    Arc<dyn Fn(String) -> BoxFuture<'static, Result<Value, FetchError>> + Send + Sync>;
+
+/// The error of whichever HTTP client is behind [`FetchJson`].
+type FetchError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why a refresh failed.
+#[derive(Debug, thiserror::Error)]
+enum RefreshError {
+    #[error(transparent)]
+    Fetch(FetchError),
+    #[error("no response within {REFRESH_TIMEOUT:?}")]
+    Timeout,
+    #[error("the server is shutting down")]
+    ShuttingDown,
+    #[error("the issuer calls itself {0:?}; --oidc-issuer-url must be exactly that")]
+    OtherIssuer(String),
+    #[error("the document at jwks_uri has no keys")]
+    NoKeys,
+}
+
+/// The failure of the last refresh, which all requests until the next one share.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("failed to fetch the OIDC issuer's keys: {0}")]
+pub(in crate::api::authn) struct KeysUnavailable(#[source] Arc<RefreshError>);
 
 /// The signing keys of one issuer.
 pub(super) struct KeyCache {
@@ -43,7 +66,7 @@ struct State {
     attempted_at: Option<Duration>,
     is_refreshing: bool,
     /// Why the last refresh failed.
-    error: Option<String>,
+    error: Option<KeysUnavailable>,
 }
 
 impl KeyCache {
@@ -63,11 +86,13 @@ impl KeyCache {
     }
 
     /// Refreshes the keys if the rate limit allows it. Returns the result of the last refresh.
-    pub(super) async fn refreshed(self: &Arc<Self>) -> Result<Arc<[PublicKey]>, String> {
+    pub(super) async fn refreshed(self: &Arc<Self>) -> Result<Arc<[PublicKey]>, KeysUnavailable> {
         self.refresh_if_older_than(REFRESH_INTERVAL_MIN);
+
+        // The channel cannot close while `self` holds its sender.
         let mut changes = self.state.subscribe();
         let state = changes.wait_for(|state| !state.is_refreshing).await;
-        let state = state.map_err(|error| error.to_string())?;
+        let state = state.map_err(|_| KeysUnavailable(Arc::new(RefreshError::ShuttingDown)))?;
         state.error.clone().map_or_else(|| Ok(state.keys.clone()), Err)
     }
 
@@ -79,6 +104,7 @@ impl KeyCache {
             let is_due = state.attempted_at.is_none_or(|time| now.saturating_sub(time) >= age);
             is_due && !std::mem::replace(&mut state.is_refreshing, true)
         });
+
         if begins {
             let cache = self.clone();
             self.tasks.spawn_once("OIDC key refresh", async move { cache.refresh().await });
@@ -90,38 +116,42 @@ impl KeyCache {
         let fetch = tokio::time::timeout(REFRESH_TIMEOUT, self.fetch_keys());
         let result = match stop.run_until_cancelled(fetch).await {
             Some(Ok(result)) => result,
-            Some(Err(_)) => Err(format!("no response within {REFRESH_TIMEOUT:?}")),
-            None => Err("the server is shutting down".to_owned()),
+            Some(Err(_)) => Err(RefreshError::Timeout),
+            None => Err(RefreshError::ShuttingDown),
         };
+
         let issuer = self.issuer.as_str();
         self.state.send_modify(|state| {
             let last_error = state.error.take();
             match result {
                 Ok(keys) => state.keys = keys,
                 Err(cause) => {
-                    let error = format!("failed to fetch the OIDC issuer's keys: {cause}");
-                    if last_error.as_ref() != Some(&error) && !stop.is_cancelled() {
+                    let error = KeysUnavailable(Arc::new(cause));
+                    let is_new =
+                        last_error.is_none_or(|last| last.to_string() != error.to_string());
+                    if is_new && !stop.is_cancelled() {
                         tracing::warn!(issuer, "{error}");
                     }
                     state.error = Some(error);
                 }
             }
+
             state.attempted_at = Some(self.clock.monotonic());
             state.is_refreshing = false;
         });
     }
 
-    async fn fetch_keys(&self) -> Result<Arc<[PublicKey]>, String> {
+    async fn fetch_keys(&self) -> Result<Arc<[PublicKey]>, RefreshError> {
         let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-        let discovery = (self.fetch)(url).await?;
+        let discovery = (self.fetch)(url).await.map_err(RefreshError::Fetch)?;
         let declared = meta::text(&discovery, &["issuer"]);
         if declared != self.issuer {
-            return Err(format!(
-                "the issuer calls itself {declared:?}; --oidc-issuer-url must be exactly that"
-            ));
+            return Err(RefreshError::OtherIssuer(declared.to_owned()));
         }
-        let key_set = (self.fetch)(meta::text(&discovery, &["jwks_uri"]).to_owned()).await?;
-        let keys = key_set["keys"].as_array().ok_or("the document at jwks_uri has no keys")?;
+
+        let url = meta::text(&discovery, &["jwks_uri"]).to_owned();
+        let key_set = (self.fetch)(url).await.map_err(RefreshError::Fetch)?;
+        let keys = key_set["keys"].as_array().ok_or(RefreshError::NoKeys)?;
         Ok(keys.iter().filter_map(PublicKey::parse).take(KEYS_MAX).collect())
     }
 }

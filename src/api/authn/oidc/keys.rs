@@ -19,6 +19,11 @@ pub(crate) enum Algorithm {
     Es384,
 }
 
+/// A name in `--oidc-signing-algs` that is not an [`Algorithm`].
+#[derive(Debug, thiserror::Error)]
+#[error("the supported algorithms are {}", Algorithm::ALL.map(Algorithm::name).join(", "))]
+pub(crate) struct UnsupportedAlgorithm;
+
 impl Algorithm {
     const ALL: [Self; 8] = [
         Self::Rs256,
@@ -31,11 +36,9 @@ impl Algorithm {
         Self::Es384,
     ];
 
-    pub(crate) fn parse(name: &str) -> Result<Self, String> {
+    pub(crate) fn parse(name: &str) -> Result<Self, UnsupportedAlgorithm> {
         let found = Self::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()));
-        found.ok_or_else(|| {
-            format!("the supported algorithms are {}", Self::ALL.map(Self::name).join(", "))
-        })
+        found.ok_or(UnsupportedAlgorithm)
     }
 
     pub(super) fn name(self) -> &'static str {
@@ -73,6 +76,7 @@ impl PublicKey {
         let integer = |name: &str| -> Option<Vec<u8>> {
             Some(bytes(name)?.into_iter().skip_while(|byte| *byte == 0).collect())
         };
+
         let material = match (text("use"), text("kty"), text("crv")) {
             ("" | "sig", "RSA", _) => {
                 KeyMaterial::Rsa(RsaPublicKeyComponents { n: integer("n")?, e: integer("e")? })
@@ -82,6 +86,7 @@ impl PublicKey {
             }
             _ => return None,
         };
+
         Some(Self { id: text("kid").to_owned(), material })
     }
 
@@ -96,6 +101,7 @@ impl PublicKey {
         if !key_id.is_empty() && key_id != self.id {
             return false;
         }
+
         match &self.material {
             KeyMaterial::Rsa(key) => {
                 let parameters = match algorithm {

@@ -57,7 +57,7 @@ fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer
         } else {
             issuer.key_set.clone()
         };
-        std::future::ready(document.ok_or_else(|| "connection refused".to_owned())).boxed()
+        std::future::ready(document.ok_or_else(|| "connection refused".into())).boxed()
     });
     let config = OidcConfig {
         issuer: ISSUER.to_owned(),
@@ -96,7 +96,7 @@ async fn claims_become_a_user_or_an_error() {
         ("ES256", json!({"hd": null}), "not present"),
         ("ES256", json!({"hd": "c"}), "does not match"),
     ] {
-        let found = oidc.authenticate(&key.token(algorithm, claims)).await.unwrap_err();
+        let found = oidc.authenticate(&key.token(algorithm, claims)).await.unwrap_err().to_string();
         assert!(found.contains(error), "{error}: {found}");
     }
     assert!(!oidc.is_issuer_of(&key.token("ES256", json!({"iss": "https://issuer.test"}))));
@@ -110,7 +110,9 @@ async fn keys_follow_the_issuer_at_a_limited_rate() {
     let (oidc, issuer) = authenticator(None);
     let wait = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
     for _ in 0..20 {
-        assert!(oidc.authenticate(&old).await.unwrap_err().contains("connection refused"));
+        assert!(
+            oidc.authenticate(&old).await.unwrap_err().to_string().contains("connection refused")
+        );
     }
     assert_eq!(issuer.lock().refreshes, 1);
 

@@ -74,6 +74,7 @@ impl Graph {
         let text = if kind == ReferenceKind::Claim { "" } else { name };
         let refers = |pod: &Value| granted_references(pod).contains(&key);
         let mounts = |pod: &Value| self.volumes_use_secret(node, pod, namespace, name);
+
         // Nearly every pod names its service account and mounts the cluster's CA from a ConfigMap. A part of
         // a pod grants no more than the whole, because it includes the mirror annotation.
         let refers_in = |field: &str| {
@@ -81,6 +82,7 @@ impl Graph {
             self.any_pod(node, namespace, text, Some(paths.as_slice()), &refers)
         };
         let refers_anywhere = || self.any_pod(node, namespace, text, None, &refers);
+
         !namespace.is_empty()
             && match kind {
                 ReferenceKind::ServiceAccount => refers_in("spec.serviceAccountName"),
@@ -104,6 +106,7 @@ impl Graph {
     ) -> bool {
         let holds =
             |pod: Arc<Value>| meta::text(&pod, &["spec", "nodeName"]) == node && predicate(&pod);
+
         let range = KeyRange::prefix(match namespace {
             "" => storage::prefix("pods", ""),
             _ => storage::namespace_prefix("pods", "", namespace),
@@ -114,6 +117,7 @@ impl Graph {
         let Some(pods) = indexed else {
             return self.objects.list("pods", "", namespace).into_iter().any(holds);
         };
+
         pods.iter()
             .filter(|pod| memmem::find(&pod.value, text.as_bytes()).is_some())
             .filter_map(|pod| storage::names(&pod.key))
@@ -128,16 +132,18 @@ impl Graph {
     pub fn needs_volume(&self, node: &str, name: &str) -> bool {
         let volume = self.objects.get("persistentvolumes", "", "", name);
         volume.is_some_and(|volume| {
-            let claim = |field: &str| meta::text(&volume, &["spec", "claimRef", field]).to_owned();
-            let (namespace, claim) = (claim("namespace"), claim("name"));
-            !claim.is_empty() && self.needs(node, ReferenceKind::Claim, &namespace, &claim)
+            let namespace = meta::text(&volume, &["spec", "claimRef", "namespace"]);
+            let claim = meta::text(&volume, &["spec", "claimRef", "name"]);
+            !claim.is_empty() && self.needs(node, ReferenceKind::Claim, namespace, claim)
         })
     }
 
     /// Returns whether a PersistentVolume used by `pod` refers to this Secret.
     fn volumes_use_secret(&self, node: &str, pod: &Value, namespace: &str, name: &str) -> bool {
-        let (at, secret) = (meta::namespace(pod), (namespace.to_owned(), name.to_owned()));
+        let at = meta::namespace(pod);
+        let secret = (namespace.to_owned(), name.to_owned());
         let references = granted_references(pod);
+
         references.iter().filter(|(kind, _)| *kind == ReferenceKind::Claim).any(|(_, claim)| {
             let claim = self.objects.get("persistentvolumeclaims", "", at, claim);
             let volume = claim
@@ -173,7 +179,7 @@ fn items_at_path<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &
 /// Returns the namespace and name of each Secret that a kubelet needs to mount a volume (upstream's
 /// `VisitPVSecretNames`). `claim_namespace` is the default namespace.
 fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedName> {
-    const REFERENCES: [(&str, &str); 9] = [
+    const REFERENCES: [(&str, &str); 11] = [
         ("azureFile", "secretName"),
         ("cephfs", "secretRef"),
         ("cinder", "secretRef"),
@@ -183,10 +189,12 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
         ("iscsi", "secretRef"),
         ("csi", "nodePublishSecretRef"),
         ("csi", "nodeStageSecretRef"),
+        ("csi", "nodeExpandSecretRef"),
+        ("storageos", "secretRef"),
     ];
-    const MORE: [(&str, &str); 2] = [("csi", "nodeExpandSecretRef"), ("storageos", "secretRef")];
+
     let mut names = Vec::new();
-    for (source, field) in REFERENCES.into_iter().chain(MORE) {
+    for (source, field) in REFERENCES {
         let Some(reference) = meta::at(volume, &["spec", source, field]) else { continue };
         let (namespace, name) = match reference.as_str() {
             Some(name) => (meta::text(volume, &["spec", source, "secretNamespace"]), name),
@@ -197,6 +205,7 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
             names.push((namespace.to_owned(), name.to_owned()));
         }
     }
+
     names
 }
 
@@ -216,6 +225,7 @@ pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
             needs.insert((kind, name.to_owned()));
         }
     };
+
     add(ReferenceKind::ServiceAccount, meta::text(pod, &["spec", "serviceAccountName"]));
     for secret in items_at_path(pod, &["spec", "imagePullSecrets"]) {
         add(ReferenceKind::Secret, meta::text(secret, &["name"]));
@@ -225,9 +235,11 @@ pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
             add_container_references(container, &mut add);
         }
     }
+
     for volume in items_at_path(pod, &["spec", "volumes"]) {
         add_volume_references(meta::name(pod), volume, &mut add);
     }
+
     for claim in items_at_path(pod, &["spec", "resourceClaims"]) {
         add(ReferenceKind::ResourceClaim, meta::text(claim, &["resourceClaimName"]));
     }
@@ -236,6 +248,7 @@ pub fn references(pod: &Value) -> HashSet<(ReferenceKind, String)> {
     }
     let extended = ["status", "extendedResourceClaimStatus", "resourceClaimName"];
     add(ReferenceKind::ResourceClaim, meta::text(pod, &extended));
+
     needs
 }
 
@@ -265,16 +278,19 @@ fn add_volume_references(pod: &str, volume: &Value, add: &mut impl FnMut(Referen
         ["iscsi", "secretRef"],
         ["storageos", "secretRef"],
     ];
+
     for path in SECRETS {
         add(ReferenceKind::Secret, meta::text(volume, &path));
         add(ReferenceKind::Secret, meta::text(volume, &[path[0], path[1], "name"]));
     }
     add(ReferenceKind::Secret, meta::text(volume, &["csi", "nodePublishSecretRef", "name"]));
+
     add(ReferenceKind::ConfigMap, meta::text(volume, &["configMap", "name"]));
     for source in items_at_path(volume, &["projected", "sources"]) {
         add(ReferenceKind::Secret, meta::text(source, &["secret", "name"]));
         add(ReferenceKind::ConfigMap, meta::text(source, &["configMap", "name"]));
     }
+
     add(ReferenceKind::Claim, meta::text(volume, &["persistentVolumeClaim", "claimName"]));
     if volume.get("ephemeral").is_some_and(Value::is_object) {
         add(ReferenceKind::Claim, &format!("{pod}-{}", meta::text(volume, &["name"])));

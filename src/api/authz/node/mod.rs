@@ -45,10 +45,29 @@ pub struct NodeAuthorizer {
     rules: Vec<Rule>,
 }
 
-type CheckResult = std::result::Result<(), String>;
+/// Why a node may not make a request.
+#[derive(Debug, thiserror::Error)]
+enum Denial {
+    /// No rule covers the request. The empty reason is left out of the 403.
+    #[error("")]
+    NoRule,
+    /// The request breaks a rule for its resource.
+    #[error("{0}")]
+    Rule(&'static str),
+    #[error("no relationship found between node '{node}' and this object")]
+    Unrelated { node: String },
+    #[error("node '{node}' cannot read all nodes, only its own Node object")]
+    AllNodes { node: String },
+    #[error("node '{node}' cannot read '{other}', only its own Node object")]
+    OtherNode { node: String, other: String },
+    #[error("can only access leases in the {LEASE_NAMESPACE:?} system namespace")]
+    LeaseNamespace,
+}
 
-fn deny(reason: &str) -> CheckResult {
-    Err(reason.to_owned())
+type CheckResult = Result<(), Denial>;
+
+fn deny(rule: &'static str) -> CheckResult {
+    Err(Denial::Rule(rule))
 }
 
 impl NodeAuthorizer {
@@ -117,7 +136,8 @@ impl NodeAuthorizer {
                 _ => {}
             }
         }
-        if self.rules.iter().any(|rule| rule.allows(attrs)) { Ok(()) } else { deny("") }
+
+        if self.rules.iter().any(|rule| rule.allows(attrs)) { Ok(()) } else { Err(Denial::NoRule) }
     }
 
     fn authorize_if_related(
@@ -132,7 +152,7 @@ impl NodeAuthorizer {
         if is_related(&self.graph) {
             return Ok(());
         }
-        Err(format!("no relationship found between node '{node}' and this object"))
+        Err(Denial::Unrelated { node: node.to_owned() })
     }
 
     fn authorize_referenced_read(
@@ -150,6 +170,7 @@ impl NodeAuthorizer {
         if attrs.namespace.is_empty() {
             return deny("can only read namespaced object of this type");
         }
+
         self.authorize_if_related(node, attrs, |graph| {
             graph.needs(node, needs, &attrs.namespace, &attrs.name)
         })
@@ -171,6 +192,7 @@ impl NodeAuthorizer {
         if !attrs.subresource.is_empty() {
             return deny("cannot get subresource");
         }
+
         self.authorize_if_related(node, attrs, is_related)
     }
 
@@ -193,6 +215,7 @@ impl NodeAuthorizer {
         if attrs.subresource != "token" {
             return deny("can only create token subresource of serviceaccount");
         }
+
         self.authorize_if_related(node, attrs, |graph| {
             graph.needs(node, ReferenceKind::ServiceAccount, &attrs.namespace, &attrs.name)
         })
@@ -202,6 +225,7 @@ impl NodeAuthorizer {
         if !attrs.subresource.is_empty() {
             return deny("cannot authorize ResourceSlice subresources");
         }
+
         match attrs.verb.as_str() {
             "create" => Ok(()),
             "get" | "update" | "patch" | "delete" => {
@@ -237,7 +261,7 @@ impl NodeAuthorizer {
             }
             ("", "create" | "delete") | ("status", "update" | "patch") => Ok(()),
             ("eviction", "create") => Ok(()),
-            _ => deny(""),
+            _ => Err(Denial::NoRule),
         }
     }
 }
@@ -254,12 +278,12 @@ fn check_own_node(node: &str, attrs: &Attributes) -> CheckResult {
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
         ("", "get" | "list" | "watch") if attrs.name == node => Ok(()),
         ("", "get" | "list" | "watch") if attrs.name.is_empty() => {
-            Err(format!("node '{node}' cannot read all nodes, only its own Node object"))
+            Err(Denial::AllNodes { node: node.to_owned() })
         }
         ("", "get" | "list" | "watch") => {
-            Err(format!("node '{node}' cannot read '{}', only its own Node object", attrs.name))
+            Err(Denial::OtherNode { node: node.to_owned(), other: attrs.name.clone() })
         }
-        _ => deny(""),
+        _ => Err(Denial::NoRule),
     }
 }
 
@@ -270,7 +294,7 @@ fn authorize_lease(node: &str, attrs: &Attributes) -> CheckResult {
         return deny("can only get, create, update, patch, or delete a node lease");
     }
     if attrs.namespace != LEASE_NAMESPACE {
-        return Err(format!("can only access leases in the {LEASE_NAMESPACE:?} system namespace"));
+        return Err(Denial::LeaseNamespace);
     }
     if attrs.verb != "create" && attrs.name != node {
         return deny("can only access node lease with the same name as the requesting node");
@@ -301,12 +325,14 @@ impl Authorizer for NodeAuthorizer {
             let name = &attrs.user.name;
             return Decision::NoOpinion(format!("unknown node for user {name:?}"));
         }
+
         if attrs.gvr.as_ref().is_some_and(|gvr| REFERENCED_RESOURCES.contains(&&*gvr.resource)) {
             self.graph.wait_for_index().await;
         }
+
         match self.authorize_node_request(node, attrs) {
             Ok(()) => Decision::Allow(String::new()),
-            Err(reason) => Decision::NoOpinion(reason),
+            Err(denial) => Decision::NoOpinion(denial.to_string()),
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::client::{PatchKind, SharedClient, Target, WriteOptions};
 use crate::object::selector::Selector;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Returns the desired rules of `role`, or `None` if it has no aggregation rule. `all` are all
@@ -27,6 +28,7 @@ pub fn aggregated<'a>(
     if selectors.is_empty() {
         return None;
     }
+
     let mut rules: Vec<Rule> = Vec::new();
     for selector in selectors {
         // An invalid selector matches nothing. Validation rejects such selectors anyway.
@@ -42,6 +44,7 @@ pub fn aggregated<'a>(
             }
         }
     }
+
     Some(rules)
 }
 
@@ -51,6 +54,7 @@ pub fn fill(roles: &mut [Value]) {
     for _ in 0..roles.len() {
         let next: Vec<Option<Vec<Rule>>> =
             roles.iter().map(|role| aggregated(role, roles.iter())).collect();
+
         let mut changed = false;
         for (role, rules) in roles.iter_mut().zip(next) {
             if let Some(rules) = rules
@@ -70,7 +74,8 @@ pub fn fill(roles: &mut [Value]) {
 /// `system:serviceaccount:kube-system:clusterrole-aggregation-controller`.
 pub fn spawn(tasks: &Tasks, objects: SharedObjects, client: SharedClient) {
     tasks.spawn("clusterrole-aggregation", RESTART, move |stop| {
-        let (objects, client) = (objects.clone(), client.clone());
+        let objects = objects.clone();
+        let client = client.clone();
         async move {
             tokio::select! {
                 result = run(&objects, &client) => result,
@@ -89,21 +94,24 @@ const CHANGES_PER_PASS_MAX: usize = 256;
 async fn run(objects: &SharedObjects, client: &SharedClient) -> anyhow::Result<()> {
     let mut changes = objects.follow("clusterroles", GROUP).ready_chunks(CHANGES_PER_PASS_MAX);
     let mut roles: BTreeMap<String, std::sync::Arc<Value>> = BTreeMap::new();
-    let mut failures = 0;
+    let mut retry = Retry::new(RETRY);
+    let mut retry_delay = None;
+
     loop {
-        let retry = async {
-            match failures {
-                0 => std::future::pending().await,
-                failures => tokio::time::sleep(RETRY.delay(failures)).await,
+        let retry_due = async {
+            match retry_delay {
+                None => std::future::pending().await,
+                Some(delay) => tokio::time::sleep(delay).await,
             }
         };
         let batch = tokio::select! {
-            batch = changes.next() => match batch {
-                Some(batch) => batch,
-                None => anyhow::bail!("the ClusterRole watch ended"),
-            },
-            () = retry => Vec::new(),
-        };
+                    batch = changes.next() => match batch {
+                        Some(batch) => batch,
+                        None => anyhow::bail!("the ClusterRole watch ended"),
+                    },
+        () = retry_due => Vec::new(),
+                };
+
         for change in batch {
             match change {
                 Change::Reset(all) => {
@@ -118,7 +126,9 @@ async fn run(objects: &SharedObjects, client: &SharedClient) -> anyhow::Result<(
                 }
             }
         }
-        failures = if update_roles(&roles, client).await { 0 } else { failures + 1 };
+
+        let is_done = update_roles(&roles, client).await;
+        retry_delay = retry.delay_if(!is_done);
     }
 }
 
@@ -129,17 +139,20 @@ async fn update_roles(
 ) -> bool {
     let gvr = Gvr::new(GROUP, "v1", "clusterroles");
     let mut done = true;
+
     for role in roles.values() {
         let all = roles.values().map(|role| &**role);
         let Some(rules) = aggregated(role, all).filter(|rules| *rules != rules_of(role)) else {
             continue;
         };
+
         // The resourceVersion makes the patch fail if the role has changed in the meantime.
         let version = meta::resource_version(role);
         let patch = json!({"metadata": {"resourceVersion": version}, "rules": rules});
         let target = Target::object(&gvr, "", meta::name(role));
         let options = WriteOptions::default();
         let result = client.patch(&target, PatchKind::Merge, patch, &options).await;
+
         if let Err(status) = result
             && !status.is_conflict()
             && !status.is_not_found()
@@ -154,6 +167,7 @@ async fn update_roles(
             done = false;
         }
     }
+
     done
 }
 

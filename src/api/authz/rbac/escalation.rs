@@ -8,19 +8,54 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::Rbac;
+use super::index::{self, RoleError};
 use super::rule::{Rule, first_missing, quoted, rules_of};
-use super::{Rbac, index};
 use crate::api::admission::{Operation, Plugin, Request};
 use crate::api::authn::MASTERS;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::object::status::Result;
 use crate::object::{Gvr, Status, Value, meta};
+use crate::stdx::budget::Exceeded;
 
 /// Rejects roles and bindings that grant more than the requesting user holds.
 pub struct Escalation {
     rbac: Arc<Rbac>,
     authorizer: Arc<dyn Authorizer>,
+}
+
+/// Why a user may not grant a set of rules.
+#[derive(Debug, thiserror::Error)]
+enum GrantError {
+    #[error("the role grants too many permissions: {0}")]
+    TooLarge(#[from] Exceeded),
+    #[error(
+        "user {user:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}{}",
+        quoted(.groups),
+        format_rules(.missing),
+        format_resolution_errors(.resolution_errors)
+    )]
+    NotHeld {
+        user: String,
+        groups: Vec<String>,
+        missing: Vec<Rule>,
+        resolution_errors: Vec<String>,
+    },
+}
+
+fn format_rules(rules: &[Rule]) -> String {
+    let mut texts: Vec<String> = rules.iter().map(ToString::to_string).collect();
+    texts.sort();
+    texts.dedup();
+    texts.join("\n")
+}
+
+fn format_resolution_errors(errors: &[String]) -> String {
+    match errors {
+        [] => String::new(),
+        errors => format!("; resolution errors: [{}]", errors.join(" ")),
+    }
 }
 
 impl Escalation {
@@ -46,56 +81,38 @@ impl Escalation {
         &self,
         request: &Request,
         rules: &[Rule],
-    ) -> std::result::Result<(), String> {
+    ) -> std::result::Result<(), GrantError> {
         let user = &request.attributes.user;
-        let (held, errors) = self.rbac.rules_for(user, &request.attributes.namespace);
-        let missing = first_missing(&held, rules)
-            .map_err(|exceeded| format!("the role grants too many permissions: {exceeded}"))?;
+        let (held, resolution_errors) = self.rbac.rules_for(user, &request.attributes.namespace);
+        let missing = first_missing(&held, rules)?;
         if missing.is_empty() {
             return Ok(());
         }
-        let mut texts: Vec<String> = missing.iter().map(ToString::to_string).collect();
-        texts.sort();
-        texts.dedup();
-        let mut message = format!(
-            "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
-            user.name,
-            quoted(&user.groups),
-            texts.join("\n")
-        );
-        if !errors.is_empty() {
-            message.push_str(&format!("; resolution errors: [{}]", errors.join(" ")));
-        }
-        Err(message)
+
+        Err(GrantError::NotHeld {
+            user: user.name.clone(),
+            groups: user.groups.clone(),
+            missing,
+            resolution_errors,
+        })
     }
 
     async fn check_role(&self, request: &Request, gvr: &Gvr, role: &Value) -> Result<()> {
         if self.is_allowed(request, "escalate", &gvr.resource, &request.attributes.name).await {
             return Ok(());
         }
+
         let forbidden = |reason: &str| Status::forbidden(gvr, meta::name(role), reason);
         self.check_user_holds_rules(request, &rules_of(role))
-            .map_err(|reason| forbidden(&reason))?;
-        let aggregates = |role: &Value| {
-            meta::at(role, &["aggregationRule", "clusterRoleSelectors"])
-                .and_then(Value::as_array)
-                .is_some_and(|list| !list.is_empty())
-        };
+            .map_err(|error| forbidden(&error.to_string()))?;
+
+        // An aggregation rule can select any ClusterRole, and so grant anything.
         if aggregates(role) || request.old.as_deref().is_some_and(aggregates) {
-            let everything = || vec!["*".to_owned()];
-            let full = [
-                Rule {
-                    verbs: everything(),
-                    api_groups: everything(),
-                    resources: everything(),
-                    ..Rule::default()
-                },
-                Rule { verbs: everything(), non_resource_urls: everything(), ..Rule::default() },
-            ];
-            self.check_user_holds_rules(request, &full).map_err(|_| {
+            self.check_user_holds_rules(request, &cluster_admin_rules()).map_err(|_| {
                 forbidden("must have cluster-admin privileges to use the aggregationRule")
             })?;
         }
+
         Ok(())
     }
 
@@ -106,17 +123,39 @@ impl Escalation {
         if self.is_allowed(request, "bind", resource, name).await {
             return Ok(());
         }
+
         let namespace = &request.attributes.namespace;
-        let rules = self.rbac.index().role(kind, namespace, name).map_err(|error| {
-            let singular = Gvr::new(index::GROUP, "v1", kind.to_lowercase());
-            match kind {
-                "Role" | "ClusterRole" => Status::not_found(&singular, name),
-                _ => Status::internal(error),
-            }
-        })?;
+        let rules =
+            self.rbac.index().resolve_role(kind, namespace, name).map_err(|error| match error {
+                RoleError::NotFound { .. } => {
+                    Status::not_found(&Gvr::new(index::GROUP, "v1", kind.to_lowercase()), name)
+                }
+                RoleError::UnsupportedKind(_) => Status::internal(error),
+            })?;
+
         self.check_user_holds_rules(request, &rules)
-            .map_err(|reason| Status::forbidden(gvr, meta::name(binding), &reason))
+            .map_err(|error| Status::forbidden(gvr, meta::name(binding), &error.to_string()))
     }
+}
+
+fn aggregates(role: &Value) -> bool {
+    meta::at(role, &["aggregationRule", "clusterRoleSelectors"])
+        .and_then(Value::as_array)
+        .is_some_and(|list| !list.is_empty())
+}
+
+/// Returns rules that allow everything.
+fn cluster_admin_rules() -> [Rule; 2] {
+    let everything = || vec!["*".to_owned()];
+    [
+        Rule {
+            verbs: everything(),
+            api_groups: everything(),
+            resources: everything(),
+            ..Rule::default()
+        },
+        Rule { verbs: everything(), non_resource_urls: everything(), ..Rule::default() },
+    ]
 }
 
 /// Returns whether an update changes only metadata that the garbage collector writes.
@@ -141,14 +180,17 @@ impl Plugin for Escalation {
         let (Some(gvr), Some(object)) = (&request.attributes.gvr, &request.object) else {
             return Ok(());
         };
+
         let is_write = matches!(request.operation, Operation::Create | Operation::Update);
         let is_master = request.attributes.user.groups.iter().any(|group| group == MASTERS);
         if gvr.group != index::GROUP || !is_write || is_master {
             return Ok(());
         }
+
         if request.old.as_ref().is_some_and(|old| changes_only_gc_fields(object, old)) {
             return Ok(());
         }
+
         match gvr.resource.as_str() {
             "roles" | "clusterroles" => self.check_role(request, gvr, object).await,
             "rolebindings" | "clusterrolebindings" => {

@@ -75,6 +75,7 @@ impl State {
     pub fn apply(&mut self, source: Source, change: Change) {
         let is_cluster = matches!(source, Source::ClusterRoles | Source::ClusterRoleBindings);
         let is_role = matches!(source, Source::ClusterRoles | Source::Roles);
+
         match change {
             Change::Reset(objects) => {
                 let stays = |(namespace, _): &NamespacedName| namespace.is_empty() != is_cluster;
@@ -114,7 +115,10 @@ impl State {
         let mut index = Index { roles: self.roles.clone(), grants: HashMap::new() };
         for ((namespace, name), binding) in &self.bindings {
             let role_namespace = if binding.role_kind == "Role" { namespace.as_str() } else { "" };
-            let rules = self.role_rules(&binding.role_kind, role_namespace, &binding.role_name);
+            let rules =
+                find_rules(&self.roles, &binding.role_kind, role_namespace, &binding.role_name)
+                    .map_err(|error| error.to_string());
+
             let name = shortened(name);
             let (kind, full) = if namespace.is_empty() {
                 ("ClusterRoleBinding", name.to_owned())
@@ -126,18 +130,25 @@ impl State {
                 binding.role_kind,
                 shortened(&binding.role_name)
             );
+
             for (subject, text) in &binding.subjects {
                 let grant = Grant { reason: format!("{head}{text}"), rules: rules.clone() };
                 let subjects = index.grants.entry(namespace.clone()).or_default();
                 subjects.entry(subject.clone()).or_default().push(grant);
             }
         }
+
         index
     }
+}
 
-    fn role_rules(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
-        find_rules(&self.roles, kind, namespace, name)
-    }
+/// Why a binding's `roleRef` leads to no rules.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RoleError {
+    #[error("unsupported role reference kind: {0:?}")]
+    UnsupportedKind(String),
+    #[error("{}.{GROUP} {name:?} not found", .kind.to_lowercase())]
+    NotFound { kind: String, name: String },
 }
 
 fn find_rules(
@@ -145,14 +156,14 @@ fn find_rules(
     kind: &str,
     namespace: &str,
     name: &str,
-) -> Result<Arc<[Rule]>, String> {
+) -> Result<Arc<[Rule]>, RoleError> {
     if kind != "Role" && kind != "ClusterRole" {
-        return Err(format!("unsupported role reference kind: {kind:?}"));
+        return Err(RoleError::UnsupportedKind(kind.to_owned()));
     }
-    roles
-        .get(&(namespace.to_owned(), name.to_owned()))
-        .cloned()
-        .ok_or_else(|| format!("{}.{GROUP} {:?} not found", kind.to_lowercase(), shortened(name)))
+
+    roles.get(&(namespace.to_owned(), name.to_owned())).cloned().ok_or_else(|| {
+        RoleError::NotFound { kind: kind.to_owned(), name: shortened(name).to_owned() }
+    })
 }
 
 /// Cuts a name for the texts that each subject of a binding gets. Names of RBAC objects have no limit.
@@ -160,29 +171,30 @@ fn shortened(name: &str) -> &str {
     name.char_indices().nth(NAME_CHARACTERS_MAX).map_or(name, |(end, _)| &name[..end])
 }
 
+/// Returns a subject with its description. `namespace` is the binding's, the default for a service account.
+fn parse_subject(subject: &Value, namespace: &str) -> Option<(Subject, String)> {
+    let name = meta::text(subject, &["name"]);
+    match meta::text(subject, &["kind"]) {
+        "User" => Some((Subject::User(name.to_owned()), format!("User {name:?}"))),
+        "Group" => Some((Subject::Group(name.to_owned()), format!("Group {name:?}"))),
+        "ServiceAccount" => {
+            let own = meta::text(subject, &["namespace"]);
+            let namespace = if own.is_empty() { namespace } else { own };
+            let user = format!("{}{namespace}:{name}", service_account::USER_PREFIX);
+            let text = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
+            (!namespace.is_empty()).then_some((Subject::User(user), text))
+        }
+        _ => None,
+    }
+}
+
 fn parse_binding(object: &Value) -> Binding {
     let namespace = meta::namespace(object);
     let list = meta::at(object, &["subjects"]).and_then(Value::as_array);
-    let subject = |value: &Value| {
-        let name = meta::text(value, &["name"]);
-        let describe = |kind: &str| format!("{kind} {name:?}");
-        match meta::text(value, &["kind"]) {
-            "User" => Some((Subject::User(name.to_owned()), describe("User"))),
-            "Group" => Some((Subject::Group(name.to_owned()), describe("Group"))),
-            "ServiceAccount" => {
-                let own = meta::text(value, &["namespace"]);
-                let namespace = if own.is_empty() { namespace } else { own };
-                let user = format!("{}{namespace}:{name}", service_account::USER_PREFIX);
-                let text = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
-                (!namespace.is_empty()).then_some((Subject::User(user), text))
-            }
-            _ => None,
-        }
-    };
 
     // A subject that is repeated would have the role's rules searched as often for each request.
     let mut seen = HashSet::new();
-    let subjects = list.into_iter().flatten().filter_map(subject);
+    let subjects = list.into_iter().flatten().filter_map(|it| parse_subject(it, namespace));
     Binding {
         subjects: subjects.filter(|(subject, _)| seen.insert(subject.clone())).collect(),
         role_kind: meta::text(object, &["roleRef", "kind"]).to_owned(),
@@ -231,6 +243,16 @@ impl Index {
 
     /// The rules of a role that a binding in `namespace` refers to.
     pub fn role(&self, kind: &str, namespace: &str, name: &str) -> Result<Arc<[Rule]>, String> {
+        self.resolve_role(kind, namespace, name).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Self::role`], with a typed error.
+    pub(super) fn resolve_role(
+        &self,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Arc<[Rule]>, RoleError> {
         let namespace = if kind == "Role" { namespace } else { "" };
         find_rules(&self.roles, kind, namespace, name)
     }

@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream;
+use tokio_util::sync::CancellationToken;
 
 use self::index::{Index, Source, State};
 use self::rule::Rule;
@@ -45,38 +46,47 @@ impl Rbac {
     /// Builds the index and starts a task that keeps it up to date.
     pub fn start(objects: &SharedObjects, tasks: &Tasks) -> Arc<Self> {
         let this = Arc::new(Self::load(objects));
-        let (rbac, objects) = (this.clone(), objects.clone());
+        let rbac = this.clone();
+        let objects = objects.clone();
         tasks.spawn("rbac-index", RESTART, move |stop| {
-            let (rbac, objects) = (rbac.clone(), objects.clone());
-            async move {
-                let streams = Source::ALL.map(|source| {
-                    let changes = objects.follow(source.resource(), index::GROUP);
-                    changes.map(move |change| (source, change)).boxed()
-                });
-                let mut changes = stream::select_all(streams).ready_chunks(CHANGES_PER_INDEX_MAX);
-                let mut state = State::default();
-                let mut synced = Vec::new();
-                loop {
-                    let batch = tokio::select! {
-                        batch = changes.next() => batch,
-                        () = stop.cancelled() => return Ok(()),
-                    };
-                    let Some(batch) = batch else { anyhow::bail!("the RBAC watches ended") };
-                    for (source, change) in batch {
-                        if !synced.contains(&source) {
-                            synced.push(source);
-                        }
-                        state.apply(source, change);
-                    }
-                    // Publish the index only after all four RBAC resources have synced. A partial index
-                    // would deny permitted requests.
-                    if synced.len() == Source::ALL.len() {
-                        rbac.index.store(Arc::new(state.compile()));
-                    }
-                }
-            }
+            rbac.clone().keep_indexed(objects.clone(), stop)
         });
         this
+    }
+
+    async fn keep_indexed(
+        self: Arc<Self>,
+        objects: SharedObjects,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let streams = Source::ALL.map(|source| {
+            let changes = objects.follow(source.resource(), index::GROUP);
+            changes.map(move |change| (source, change)).boxed()
+        });
+        let mut changes = stream::select_all(streams).ready_chunks(CHANGES_PER_INDEX_MAX);
+        let mut state = State::default();
+        let mut synced = Vec::new();
+
+        loop {
+            let batch = tokio::select! {
+                batch = changes.next() => batch,
+                () = stop.cancelled() => return Ok(()),
+            };
+            let Some(batch) = batch else { anyhow::bail!("the RBAC watches ended") };
+
+            for (source, change) in batch {
+                if !synced.contains(&source) {
+                    synced.push(source);
+                }
+                state.apply(source, change);
+            }
+
+            // Publish the index only after all four RBAC resources have synced. A partial index would
+            // deny permitted requests.
+            if synced.len() == Source::ALL.len() {
+                self.index.store(Arc::new(state.compile()));
+            }
+        }
     }
 
     /// Returns the current index.
@@ -86,8 +96,10 @@ impl Rbac {
 
     /// Returns all rules that a user has in a namespace, and the errors from resolving roles.
     pub fn rules_for(&self, user: &User, namespace: &str) -> (Vec<Rule>, Vec<String>) {
-        let (mut rules, mut errors) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut errors = Vec::new();
         let mut listed = std::collections::HashSet::new();
+
         for grant in self.index.load().grants(user, namespace) {
             match &grant.rules {
                 // Many small bindings of one large role would otherwise each copy it.
@@ -97,6 +109,7 @@ impl Rbac {
                 Err(_) => {}
             }
         }
+
         (rules, errors)
     }
 
@@ -113,11 +126,13 @@ impl Rbac {
             field_selector: String::new(),
             label_selector: String::new(),
         };
+
         let index = self.index();
         let is_allowed_in = |namespace: &str| {
             let mut roles = index.grants(user, namespace).filter_map(|it| it.rules.as_ref().ok());
             roles.any(|rules| rules.iter().any(|rule| rule.allows(&request)))
         };
+
         if is_allowed_in("") {
             return Namespaces::All;
         }
@@ -148,6 +163,7 @@ impl Authorizer for Rbac {
                 _ => {}
             }
         }
+
         if errors.is_empty() {
             return Decision::NoOpinion(String::new());
         }

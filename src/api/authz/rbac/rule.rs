@@ -91,6 +91,7 @@ impl Rule {
         let Some(gvr) = &attrs.gvr else {
             return self.non_resource_urls.iter().any(|url| url_matches(url, &attrs.path));
         };
+
         has_or_star(&self.api_groups, &gvr.group)
             && self
                 .resources
@@ -143,23 +144,27 @@ impl Rule {
         let all = |own: &[String], other: &[String]| {
             contains_exact(own, "*") || other.iter().all(|text| contains_exact(own, text))
         };
+
         let resources = atom.resources.iter().all(|resource| {
             has_or_star(&self.resources, resource)
                 || resource.split_once('/').is_some_and(|(_, subresource)| {
                     self.resources.iter().any(|own| own.strip_prefix("*/") == Some(subresource))
                 })
         });
+
         let names = self.resource_names.is_empty()
             || (!atom.resource_names.is_empty()
                 && atom
                     .resource_names
                     .iter()
                     .all(|name| contains_exact(&self.resource_names, name)));
+
         let urls = atom.non_resource_urls.iter().all(|url| {
             self.non_resource_urls.iter().any(|own| {
                 own == url || (own.ends_with('*') && url.starts_with(own.trim_end_matches('*')))
             })
         });
+
         all(&self.verbs, &atom.verbs)
             && all(&self.api_groups, &atom.api_groups)
             && resources
@@ -240,6 +245,7 @@ fn group_by_resource(atoms: impl Iterator<Item = Rule>) -> Vec<Rule> {
             _ => rest.push(atom),
         }
     }
+
     let joined = joined.into_iter().map(|((group, resource, name), verbs)| Rule {
         api_groups: vec![group],
         resources: vec![resource],
