@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use super::{Agent, Error, Server};
+use super::{AgentOptions, Error, ServerOptions};
 use crate::client::servers;
 
 /// How long a service waits for an address, because DHCP may finish after the service has started.
@@ -32,8 +32,13 @@ pub(super) fn toward_masters(urls: &[String]) -> Option<IpAddr> {
     masters.find_map(|master| route_source_address((master.host.as_str(), master.port)))
 }
 
-pub(super) fn on_default_route() -> Option<IpAddr> {
+fn on_default_route() -> Option<IpAddr> {
     route_source_address((Ipv4Addr::new(192, 0, 2, 1), 9))
+}
+
+/// Returns the source address of the route to a master, else that of the default route, else loopback.
+pub(super) fn default_server_address(masters: &[String]) -> IpAddr {
+    toward_masters(masters).or_else(on_default_route).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 fn is_external_link(name: &str) -> bool {
@@ -56,21 +61,31 @@ fn attached_networks(table: &str) -> Vec<(&str, Ipv4Addr)> {
             networks.extend((!network.is_link_local()).then_some((link, network)));
         }
     }
+
     networks.sort();
     networks
 }
 
+/// Reads a table of /proc/net. If that fails, the machine is taken to have no such entries.
+fn read_network_table(name: &str) -> String {
+    let path = format!("/proc/thread-self/net/{name}");
+    std::fs::read_to_string(&path).unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to read {path}");
+        String::new()
+    })
+}
+
 /// Returns the address of the first external link that has one.
 fn on_external_link() -> Option<IpAddr> {
-    let table = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
+    let table = read_network_table("route");
     let networks = attached_networks(&table);
+
     let mut sources = networks.iter().filter_map(|(_, ip)| route_source_address((*ip, 9)));
     sources.find(|ip| !ip.is_loopback())
 }
 
 fn has_external_link() -> bool {
-    let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
-    table
+    read_network_table("dev")
         .lines()
         .filter_map(|line| line.split_once(':'))
         .any(|(name, _)| is_external_link(name.trim()))
@@ -87,6 +102,7 @@ async fn wait_for<T: Send + 'static>(
     if found.is_some() || std::env::var_os("NOTIFY_SOCKET").is_none() || !has_external_link() {
         return found;
     }
+
     tracing::info!("waiting up to {ADDRESS_TIMEOUT:?} for {what}");
     let deadline = Instant::now() + ADDRESS_TIMEOUT;
     while found.is_none() && Instant::now() < deadline {
@@ -116,6 +132,7 @@ async fn choose(preferred: impl Fn() -> Option<IpAddr> + Clone + Send + 'static)
         Some(ip) => Some((ip, true)),
         None => on_external_link().map(|ip| (ip, false)),
     };
+
     match wait_for("a network address", find).await {
         Some((ip, true)) if !ip.is_loopback() => ip,
         Some((ip, false)) => {
@@ -133,11 +150,12 @@ async fn choose(preferred: impl Fn() -> Option<IpAddr> + Clone + Send + 'static)
 }
 
 /// Sets the server's node address, and its advertised address if it listens only on another one.
-pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), Error> {
+pub(crate) async fn resolve_server_addresses(server: &mut ServerOptions) -> Result<(), Error> {
     let bound = Some(server.bind_address).filter(|ip| !ip.is_unspecified());
     if let Some(ip) = bound {
         require_local("--bind-address", ip).await?;
     }
+
     let node_ip = match server.node_ip {
         // With `--disable-agent` the IP is only advertised, so it may be a NAT gateway's.
         Some(ip) if server.disable_agent => ip,
@@ -150,6 +168,7 @@ pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), 
             choose(move || toward_masters(&urls).or_else(on_default_route).or(bound)).await
         }
     };
+
     if server.node_ip.is_none() && server.advertise_address.is_none() {
         server.advertise_address = bound.filter(|ip| !ip.is_loopback());
     }
@@ -158,7 +177,7 @@ pub(crate) async fn resolve_server_addresses(server: &mut Server) -> Result<(), 
 }
 
 /// Warns if the agent's `--node-ip` is not an address of this machine.
-pub(crate) async fn check_agent_address(agent: &Agent) {
+pub(crate) async fn check_agent_address(agent: &AgentOptions) {
     if let Some(ip) = agent.node_ip {
         warn_unless_local(ip).await;
     }
@@ -172,10 +191,11 @@ async fn warn_unless_local(ip: IpAddr) {
 }
 
 /// Returns the agent's node address.
-pub(crate) async fn agent_address(agent: &Agent) -> IpAddr {
+pub(crate) async fn agent_address(agent: &AgentOptions) -> IpAddr {
     if let Some(ip) = agent.node_ip {
         return ip;
     }
+
     // A master on loopback is a local load balancer, which says nothing about this machine's address.
     let urls = agent.join.clone();
     choose(move || toward_masters(&urls).filter(|ip| !ip.is_loopback())).await

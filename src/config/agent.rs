@@ -3,22 +3,27 @@
 //! It has few flags, because an agent reads the cluster settings (CIDRs, DNS, domain) from a master.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::{DATA_DIR, Error, LogFormat, ProxyMode, address, checks, host_name};
+use super::{DATA_DIR, Error, KUBELET_PORT, LogFormat, ProxyMode, checks, node_name_or_host_name};
 use crate::api::admission::is_forbidden_label;
+use crate::ingress::options::IngressOptions;
+use crate::logging::options::LoggingOptions;
+use crate::monitoring::options::MonitoringOptions;
+use crate::net::options::NetworkOptions;
 use crate::object::selector::{is_label_value, is_qualified_name};
+use crate::runtime::options::KubeletOptions;
 
 /// The effects that a taint may have.
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-/// The configuration of `clusterd agent`. Every flag is also a key of the configuration file.
+/// The flags of `clusterd agent`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
-pub struct Agent {
+pub(crate) struct AgentOptions {
     /// URL of a master, such as https://10.0.0.1:6443 (comma-separated or repeated). One is enough: the
     /// others are discovered
     #[arg(long, value_name = "URL", env = "CLUSTERD_JOIN", value_delimiter = ',', required = true)]
@@ -62,79 +67,93 @@ pub struct Agent {
     /// Increase log verbosity (-v debug, -vv trace)
     #[arg(short, action = clap::ArgAction::Count)]
     pub verbose: u8,
+    /// Port of the kubelet API, for scraping this node's metrics; 0 disables the port
+    #[arg(long, value_name = "PORT", default_value_t = KUBELET_PORT)]
+    pub kubelet_port: u16,
+    #[command(flatten)]
+    pub kubelet: KubeletOptions,
+    #[command(flatten)]
+    pub network: NetworkOptions,
+    #[command(flatten)]
+    pub ingress: IngressOptions,
+    #[command(flatten)]
+    pub monitoring: MonitoringOptions,
+    #[command(flatten)]
+    pub logging: LoggingOptions,
 }
 
-impl Agent {
-    /// Checks the constraints on the agent's flags that the flag parser cannot enforce.
-    pub fn validate(&self) -> Result<(), Error> {
-        checks::unicast_address("--node-ip", self.node_ip).map_err(Error::Value)?;
-        self.join.iter().try_for_each(|url| checks::master_url(url)).map_err(Error::Value)?;
-        checks::node_name(&self.node_name()?, self.node_name.is_some()).map_err(Error::Value)?;
-        checks::docker_host(&self.docker_host).map_err(Error::Value)?;
-        checks::data_dir(&self.data_dir).map_err(Error::Value)?;
+impl AgentOptions {
+    /// Checks the constraints that the flag parser cannot, such as those between flags.
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        checks::unicast_address("--node-ip", self.node_ip)?;
+        self.join.iter().try_for_each(|url| checks::master_url(url))?;
+        checks::node_name(&self.node_name()?, self.node_name.is_some())?;
+        checks::docker_host(&self.docker_host)?;
+        checks::data_dir(&self.data_dir)?;
         self.labels()?;
         self.taints()?;
-        Ok(())
+
+        self.proxy_mode.validate(&self.network)?;
+        checks::ingress_ports(&self.ingress, self.kubelet_port)?;
+        self.kubelet.validate().map_err(Error::Value)
     }
 
     /// Returns `--node-name`, or the host name in lower case.
-    pub fn node_name(&self) -> Result<String, Error> {
-        self.node_name.clone().map_or_else(host_name, Ok)
-    }
-
-    /// Returns `--node-ip`, or the source address of the route to a master, or loopback.
-    pub fn node_ip(&self) -> IpAddr {
-        let route_to_master = || address::toward_masters(&self.join);
-        self.node_ip.or_else(route_to_master).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    pub(crate) fn node_name(&self) -> Result<String, Error> {
+        node_name_or_host_name(self.node_name.as_deref())
     }
 
     /// Parses and validates `--node-label`.
-    pub fn labels(&self) -> Result<BTreeMap<String, String>, Error> {
+    pub(crate) fn labels(&self) -> Result<BTreeMap<String, String>, Error> {
         parse_labels(&self.node_label)
     }
 
     /// Parses and validates `--node-taint`.
-    pub fn taints(&self) -> Result<Vec<Taint>, Error> {
+    pub(crate) fn taints(&self) -> Result<Vec<Taint>, Error> {
         parse_taints(&self.node_taint)
     }
 }
 
 /// Parses the values of `--node-label`.
 pub(super) fn parse_labels(values: &[String]) -> Result<BTreeMap<String, String>, Error> {
-    let read = |text: &String| {
-        let (key, value) = text.split_once('=').unwrap_or((text, ""));
-        let invalid = |reason: &str| Error::Value(format!("--node-label {text:?}: {reason}"));
-        if !is_qualified_name(key) || !is_label_value(value) {
-            return Err(invalid("must look like key=value"));
-        }
-        if is_forbidden_label(key) {
-            return Err(invalid(
-                "a node may not set this label on itself; use `clusterd ctl label node`",
-            ));
-        }
-        Ok((key.to_owned(), value.to_owned()))
+    values.iter().map(|text| parse_label(text)).collect()
+}
+
+fn parse_label(text: &str) -> Result<(String, String), Error> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+
+    let reason = if !is_qualified_name(key) || !is_label_value(value) {
+        "must look like key=value"
+    } else if is_forbidden_label(key) {
+        "a node may not set this label on itself; use `clusterd ctl label node`"
+    } else {
+        return Ok((key.to_owned(), value.to_owned()));
     };
-    values.iter().map(read).collect()
+    Err(Error::Value(format!("--node-label {text:?}: {reason}")))
 }
 
 /// Parses the values of `--node-taint`.
 pub(super) fn parse_taints(values: &[String]) -> Result<Vec<Taint>, Error> {
-    let read = |text: &String| {
-        let (what, effect) = text.rsplit_once(':')?;
-        let (key, value) = what.split_once('=').unwrap_or((what, ""));
-        let is_valid = is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
-        is_valid.then(|| Taint {
-            key: key.to_owned(),
-            value: (!value.is_empty()).then(|| value.to_owned()),
-            effect: effect.to_owned(),
-            time_added: None,
+    let taints = values.iter().map(|text| {
+        parse_taint(text).ok_or_else(|| {
+            let reason = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
+            Error::Value(format!("--node-taint {text:?}: {reason}"))
         })
-    };
-    let parse_taint = |text: &String| {
-        let reason = format!("must look like key=value:effect, effect one of {EFFECTS:?}");
-        read(text).ok_or_else(|| Error::Value(format!("--node-taint {text:?}: {reason}")))
-    };
-    values.iter().map(parse_taint).collect()
+    });
+    taints.collect()
+}
+
+fn parse_taint(text: &str) -> Option<Taint> {
+    let (pair, effect) = text.rsplit_once(':')?;
+    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+
+    let is_valid = is_qualified_name(key) && is_label_value(value) && EFFECTS.contains(&effect);
+    is_valid.then(|| Taint {
+        key: key.to_owned(),
+        value: (!value.is_empty()).then(|| value.to_owned()),
+        effect: effect.to_owned(),
+        time_added: None,
+    })
 }
 
 #[cfg(test)]
@@ -145,10 +164,10 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        agent: Agent,
+        agent: AgentOptions,
     }
 
-    fn parse(arguments: &[&str]) -> Agent {
+    fn parse(arguments: &[&str]) -> AgentOptions {
         let all = ["clusterd", "--join=https://a:1", "--node-name=n"].iter().chain(arguments);
         TestCli::try_parse_from(all).map_err(|error| error.to_string()).unwrap().agent
     }

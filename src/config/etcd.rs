@@ -23,12 +23,14 @@ impl FromStr for EtcdListen {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         let address: SocketAddr =
             rest.parse().map_err(|_| format!("{rest:?} is not an address and port"))?;
+
         let tls = match scheme {
             "https" => true,
             "http" => false,
             "" => !address.ip().is_loopback(),
             other => return Err(format!("{other:?} is neither http nor https")),
         };
+
         if !tls && !address.ip().is_loopback() {
             return Err(format!(
                 "http on {address} would let anyone who can reach it change every key: use \

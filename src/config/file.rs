@@ -50,6 +50,7 @@ impl Entry {
 pub(crate) fn files(path: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut directory = path.as_os_str().to_owned();
     directory.push(".d");
+
     let list = || -> std::io::Result<Vec<PathBuf>> {
         std::fs::read_dir(&directory)?.map(|entry| Ok(entry?.path())).collect()
     };
@@ -61,6 +62,7 @@ pub(crate) fn files(path: &Path) -> Result<Vec<PathBuf>, Error> {
         }
         Err(source) => return Err(Error::Read { path: directory.into(), source }),
     };
+
     found.retain(|file| {
         let name = file.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         !name.starts_with('.') && (name.ends_with(".yaml") || name.ends_with(".yml"))
@@ -95,7 +97,9 @@ fn merge_entries(
     let mut entries: Vec<Entry> = Vec::new();
     for (file_index, path) in paths.into_iter().enumerate() {
         let text = read(&path).map_err(|source| Error::Read { path: path.clone(), source })?;
-        let keys = parse_keys(&text).map_err(|what| Error::File { path: path.clone(), what })?;
+        let keys = parse_keys(&text)
+            .map_err(|error| Error::File { path: path.clone(), what: error.to_string() })?;
+
         for (written, node) in keys {
             let key = written.trim_end_matches('+').to_owned();
             let (mut items, form) = node.into_items();
@@ -111,22 +115,33 @@ fn merge_entries(
     Ok(entries)
 }
 
-fn parse_keys(text: &str) -> Result<Vec<(String, Node)>, String> {
+/// Why the text of a configuration file is refused.
+#[derive(Debug, thiserror::Error)]
+enum SyntaxError {
+    #[error("invalid YAML: {0}")]
+    Yaml(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("must be a map of flag names to values, such as `https-port: 6443`")]
+    NotMap,
+    #[error("{0} is set twice, with different values: keep one, or write one list")]
+    DuplicateKey(String),
+}
+
+fn parse_keys(text: &str) -> Result<Vec<(String, Node)>, SyntaxError> {
     let parsed = Node::deserialize(yaml_deserializer(text)).and_then(|shape| match shape {
         Node::Map(_) => WithSpelling(&shape).deserialize(yaml_deserializer(text)),
         other => Ok(other),
     });
-    let keys = match parsed.map_err(|error| format!("invalid YAML: {error}"))? {
+
+    let keys = match parsed.map_err(|error| SyntaxError::Yaml(error.into()))? {
         Node::Null => Vec::new(),
         Node::Map(keys) => keys,
-        _ => return Err("must be a map of flag names to values, such as `https-port: 6443`".into()),
+        _ => return Err(SyntaxError::NotMap),
     };
+
     for (index, (key, node)) in keys.iter().enumerate() {
         let conflicts = |(other, value): &(String, Node)| other == key && value != node;
         if !key.ends_with('+') && keys[..index].iter().any(conflicts) {
-            return Err(format!(
-                "{key} is set twice, with different values: keep one, or write one list"
-            ));
+            return Err(SyntaxError::DuplicateKey(key.clone()));
         }
     }
     Ok(keys)
@@ -150,6 +165,7 @@ impl Node {
             Self::List(elements) => elements,
             other => vec![other],
         };
+
         let mut items = Vec::new();
         for element in elements {
             match element {
@@ -172,6 +188,7 @@ impl Node {
                 }
             }
         }
+
         (items, form)
     }
 }
@@ -316,6 +333,8 @@ mod tests {
     #[test]
     fn only_duplicate_keys_that_disagree_are_refused() {
         assert!(parse_keys("a: 1\na: 1\n").is_ok());
-        assert!(parse_keys("a: 1\nb: 2\na: 3\n").err().unwrap().contains("a is set twice"));
+        assert!(
+            parse_keys("a: 1\nb: 2\na: 3\n").err().unwrap().to_string().contains("a is set twice")
+        );
     }
 }

@@ -8,8 +8,29 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, Args as _, Command};
 
-use super::{Agent, Server};
 use crate::runtime::options::KubeletOptions;
+
+/// Why a flag's value is refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("invalid value {0:?}: must be true or false")]
+    NotBoolean(String),
+    #[error("takes one value, not a list of {0}")]
+    List(usize),
+    #[error("invalid value {0:?}: must be IPv4, without a port")]
+    NotIpv4(String),
+    // The next two omit the value, because it contains a secret.
+    #[error("must be a URL without credentials; put them in the headers file")]
+    CredentialsInExportUrl,
+    #[error("must be a URL without credentials; pass the token with token-file")]
+    CredentialsInMasterUrl,
+    #[error("cannot expand the ~ in {0:?}: write the full path")]
+    UnknownHome(String),
+    #[error("{path:?}: {source}")]
+    RelativePath { path: String, source: std::io::Error },
+    #[error("invalid value {value:?}: {reason}")]
+    RefusedByParser { value: String, reason: String },
+}
 
 /// The flags of one command.
 pub(crate) struct Flags(Vec<Arg>);
@@ -23,13 +44,6 @@ impl Flags {
     /// Returns the flags that servers and agents pass to the kubelet.
     pub(super) fn kubelet() -> Self {
         Self::new(&KubeletOptions::augment_args(Command::new("kubelet")))
-    }
-
-    /// Returns the flags of [`Server`] and [`Agent`], whose names are clusterd's and not upstream's.
-    pub(super) fn general() -> Self {
-        let mut flags = Self::new(&Server::augment_args(Command::new("server")));
-        flags.0.extend(Self::new(&Agent::augment_args(Command::new("agent"))).0);
-        flags
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Arg> {
@@ -70,36 +84,39 @@ pub(super) fn takes_pairs(flag: &Arg) -> bool {
 }
 
 /// Parses the spellings of a boolean in YAML 1.1 and in Go's flags.
-pub(super) fn parse_boolean(text: &str) -> Result<bool, String> {
+pub(super) fn parse_boolean(text: &str) -> Result<bool, ValueError> {
     match text.trim().to_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
         "false" | "f" | "no" | "n" | "off" | "0" | "" => Ok(false),
-        _ => Err(format!("invalid value {text:?}: must be true or false")),
+        _ => Err(ValueError::NotBoolean(text.to_owned())),
     }
 }
 
 /// Returns the values of a flag in a spelling that its parser accepts. No values mean that it is not set.
-pub(super) fn normalize(flag: &Arg, values: &[String]) -> Result<Vec<String>, String> {
+pub(super) fn normalize(flag: &Arg, values: &[String]) -> Result<Vec<String>, ValueError> {
     let mut values = values.to_vec();
     if let Some(delimiter) = flag.get_value_delimiter() {
         let parts = values.iter().flat_map(|value| value.split(delimiter)).map(str::trim);
         values = parts.filter(|part| !part.is_empty()).map(str::to_owned).collect();
     }
+
     if values.len() > 1 && !is_repeatable(flag) {
         // Flags such as `eviction-hard` take one comma-separated list of pairs.
         if is_path(flag) || !values.iter().all(|value| value.contains(['=', '<'])) {
-            return Err(format!("takes one value, not a list of {}", values.len()));
+            return Err(ValueError::List(values.len()));
         }
         values = vec![values.join(",")];
     }
+
     let normalized = values.iter().map(|value| normalize_value(flag, value).transpose());
     normalized.flatten().collect()
 }
 
-fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
+fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, ValueError> {
     if is_switch(flag) {
         return Ok(parse_boolean(value)?.then(|| "true".to_owned()));
     }
+
     let trimmed = value.trim();
     let value = match flag.get_long().unwrap_or_default() {
         // As in upstream Kubernetes, an empty address or 0.0.0.0 selects the default.
@@ -108,13 +125,11 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
             return Ok(None);
         }
         "node-ip" | "cluster-cidr" | "service-cidr" | "cluster-dns" if value.contains(':') => {
-            return Err(format!("invalid value {value:?}: must be IPv4, without a port"));
+            return Err(ValueError::NotIpv4(value.to_owned()));
         }
         // The parser's message would quote the password.
         "remote-write-url" | "log-export-url" if has_user_info(value) => {
-            return Err(
-                "must be a URL without credentials; put them in the headers file".to_owned()
-            );
+            return Err(ValueError::CredentialsInExportUrl);
         }
         "join" => master_url(trimmed)?,
         "tls-san" => subject_alternative_name(trimmed),
@@ -125,11 +140,12 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, String> {
         _ if is_path(flag) && !["", "-"].contains(&value) => absolute(value)?,
         _ => value.to_owned(),
     };
+
     let Some(reason) = parse_error(flag, &value) else { return Ok(Some(value)) };
     let mut spellings = other_spellings(flag, &value).into_iter();
     match spellings.find(|spelling| parse_error(flag, spelling).is_none()) {
         Some(spelling) => Ok(Some(spelling)),
-        None => Err(format!("invalid value {value:?}: {reason}")),
+        None => Err(ValueError::RefusedByParser { value, reason }),
     }
 }
 
@@ -148,6 +164,7 @@ fn other_spellings(flag: &Arg, value: &str) -> Vec<String> {
     if !flag.get_possible_values().is_empty() {
         spellings.push(value.to_lowercase());
     }
+
     for (prefix, radix) in [("0x", 16), ("0o", 8)] {
         let number = value.strip_prefix(prefix).map(|digits| u64::from_str_radix(digits, radix));
         spellings.extend(number.and_then(Result::ok).map(|number| number.to_string()));
@@ -161,6 +178,7 @@ fn parse_error(flag: &Arg, value: &str) -> Option<String> {
     let command = Command::new("flag").arg(alone.value_parser(flag.get_value_parser().clone()));
     let error =
         command.try_get_matches_from(["flag".to_owned(), format!("--value={value}")]).err()?;
+
     let choices = flag.get_possible_values();
     let choices: Vec<&str> = choices.iter().map(|choice| choice.get_name()).collect();
     Some(match error.source() {
@@ -175,18 +193,19 @@ fn parse_error(flag: &Arg, value: &str) -> Option<String> {
 }
 
 /// Expands a leading `~`, and makes a path absolute with the working directory.
-pub(super) fn absolute(path: &str) -> Result<String, String> {
+pub(super) fn absolute(path: &str) -> Result<String, ValueError> {
     let expanded = match path.strip_prefix('~') {
         // Earlier releases created a directory with the name `~`, which may hold a cluster.
         Some(rest) if !Path::new(path).exists() => {
             let home = std::env::var("HOME").ok().filter(|home| !home.is_empty());
             let home = home.filter(|_| rest.is_empty() || rest.starts_with('/'));
-            home.ok_or_else(|| format!("cannot expand the ~ in {path:?}: write the full path"))?
-                + rest
+            home.ok_or_else(|| ValueError::UnknownHome(path.to_owned()))? + rest
         }
         _ => path.to_owned(),
     };
-    let absolute = std::path::absolute(expanded).map_err(|error| format!("{path:?}: {error}"))?;
+
+    let absolute = std::path::absolute(expanded)
+        .map_err(|source| ValueError::RelativePath { path: path.to_owned(), source })?;
     Ok(absolute.to_string_lossy().into_owned())
 }
 
@@ -196,11 +215,11 @@ pub(crate) fn cluster_domain(domain: &str) -> String {
 }
 
 /// Completes `HOST` and `HOST:PORT` to a master's URL.
-fn master_url(value: &str) -> Result<String, String> {
-    // These messages omit the value, because it may contain a secret.
+fn master_url(value: &str) -> Result<String, ValueError> {
     if value.contains('@') || value.starts_with("K10") {
-        return Err("must be a URL without credentials; pass the token with token-file".to_owned());
+        return Err(ValueError::CredentialsInMasterUrl);
     }
+
     Ok(match value.split_once("://") {
         Some((scheme, rest)) => format!("{}://{rest}", scheme.to_lowercase()),
         None if value.parse::<Ipv6Addr>().is_ok() => format!("https://[{value}]:6443"),

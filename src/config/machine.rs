@@ -36,12 +36,16 @@ fn parse_mode(text: &str) -> Result<u32, &'static str> {
 }
 
 fn parse_group(name: &str) -> Result<u32, &'static str> {
-    let find = || {
-        let groups = std::fs::read_to_string("/etc/group").ok()?;
-        let line = groups.lines().find(|line| line.split(':').next() == Some(name))?;
-        line.split(':').nth(2)?.parse().ok()
-    };
-    name.parse().ok().or_else(find).ok_or("/etc/group has no such group: use the group's number")
+    name.parse()
+        .ok()
+        .or_else(|| group_id(name))
+        .ok_or("/etc/group has no such group: use the group's number")
+}
+
+fn group_id(name: &str) -> Option<u32> {
+    let groups = std::fs::read_to_string("/etc/group").ok()?;
+    let line = groups.lines().find(|line| line.split(':').next() == Some(name))?;
+    line.split(':').nth(2)?.parse().ok()
 }
 
 impl MachineOptions {
@@ -73,9 +77,11 @@ impl MachineOptions {
             std::os::unix::fs::chown(path, None, Some(group))
                 .with_context(|| format!("cannot change the group of {}", path.display()))?;
         }
+
         let Some(mode) = self.write_kubeconfig_mode else { return Ok(()) };
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .with_context(|| format!("cannot change the mode of {}", path.display()))?;
+
         let is_private = |dir: &&Path| dir.metadata().is_ok_and(|dir| dir.mode() & 0o011 == 0);
         if let Some(dir) = path.ancestors().skip(1).find(is_private).filter(|_| mode & 0o044 != 0) {
             let dir = dir.display();

@@ -11,9 +11,8 @@ use serde_json::{Map, Value};
 
 use super::file::{Entry, Form};
 use super::flags::{self, Flags};
-use super::{DEFAULT_CLUSTER_DNS, Error, k3s};
+use super::{DEFAULT_CLUSTER_DNS, Error};
 use crate::stdx::cidr::Cidr;
-use crate::stdx::text::closest_name;
 
 /// The name under which [`Settings`] holds the number of `-v` flags.
 pub(crate) const VERBOSITY: &str = "verbose";
@@ -67,22 +66,9 @@ pub(crate) struct RoleFlags {
 }
 
 impl Merged {
-    /// Adds the keys of the configuration files to `given`, which takes precedence.
-    pub(crate) fn new(given: Settings, entries: &[Entry], role: &RoleFlags) -> Self {
-        let mut merged = Self { settings: given, warnings: Vec::new(), problems: Vec::new() };
-        for entry in entries {
-            if entry.form == Form::Nested {
-                merged.refuse(entry, "must be a value or a list of values");
-            } else if entry.key == "config" {
-                merged.refuse(entry, "cannot name another file: use a drop-in directory, FILE.d");
-            } else if role.own.contains(&entry.key) {
-                merged.set_from_entry(&entry.key, entry, &role.own);
-            } else if !k3s::translate_key(entry, role, &mut merged) {
-                merged.refuse_unknown_key(entry, role);
-            }
-        }
-        k3s::translate_key_groups(entries, role, &mut merged);
-        merged
+    /// Starts with the flags of the command line and the environment, which take precedence over keys.
+    pub(super) fn new(given: Settings) -> Self {
+        Self { settings: given, warnings: Vec::new(), problems: Vec::new() }
     }
 
     /// Keeps only the flags that another command shares with the server, and forgets the problems of the
@@ -117,12 +103,14 @@ impl Merged {
         if values.is_empty() {
             return;
         }
+
         let Entry { path, key, file_index, .. } = entry;
         if let Some(earlier) = self.settings.get_mut(name) {
             let Origin::File { key: earlier_key, file_index: earlier_index, .. } = &earlier.origin
             else {
                 return;
             };
+
             // Upstream's flags for lists of pairs, such as `eviction-hard`, accumulate when repeated.
             let repeats_pairs =
                 earlier_key == key && values.iter().all(|it| it.contains(['=', '<']));
@@ -130,6 +118,7 @@ impl Merged {
                 earlier.values.extend(values);
                 return;
             }
+
             if earlier_index > file_index {
                 return;
             }
@@ -138,27 +127,18 @@ impl Merged {
                 return self.refuse(entry, reason);
             }
         }
+
         let origin = Origin::File { path: path.clone(), key: key.clone(), file_index: *file_index };
         self.settings.insert(name.to_owned(), Setting { values, origin });
     }
 
     /// Records that a key cannot be used. `reason` must not contain a secret.
     pub(super) fn refuse(&mut self, entry: &Entry, reason: impl fmt::Display) {
-        let text = format!("{}: {reason}", entry.key);
-        self.problems.push(Problem { path: Some(entry.path.clone()), text });
+        self.refuse_in_file(entry, format!("{}: {reason}", entry.key));
     }
 
-    fn refuse_unknown_key(&mut self, entry: &Entry, role: &RoleFlags) {
-        let known = role.own.names().chain(k3s::keys()).filter(|name| *name != "config");
-        // A line such as `token=SECRET: x` makes a secret part of the key.
-        let key = entry.key.split('=').next().unwrap_or_default();
-        let advice = match closest_name(key, known) {
-            _ if role.other.contains(key) && role.is_server => ": only agents have it".to_owned(),
-            _ if role.other.contains(key) => ": only servers have it".to_owned(),
-            Some(name) => format!(": did you mean {name:?}?"),
-            None => ": see --help for the flags, which are also the keys".to_owned(),
-        };
-        let text = format!("unknown key {key:?}{advice}");
+    /// Records a problem of the file that has `entry`, without quoting its key.
+    pub(super) fn refuse_in_file(&mut self, entry: &Entry, text: String) {
         self.problems.push(Problem { path: Some(entry.path.clone()), text });
     }
 
@@ -172,6 +152,7 @@ impl Merged {
                 Origin::File { path, key, .. } if key == name => (Some(path.clone()), key.clone()),
                 Origin::File { path, key, .. } => (Some(path.clone()), format!("{key} ({name})")),
             };
+
             let values = match flags::normalize(flag, &setting.values) {
                 Ok(values) => values,
                 Err(reason) => {
@@ -179,6 +160,7 @@ impl Merged {
                     continue;
                 }
             };
+
             if let ([written], [value]) = (setting.values.as_slice(), values.as_slice()) {
                 let is_path = flags::is_path(flag) || name == "snapshot-dir";
                 if is_path && path.is_some() && written != value && !written.starts_with(['/', '~'])
@@ -197,6 +179,7 @@ impl Merged {
             }
             setting.values = values;
         }
+
         self.settings.retain(|_, setting| !setting.values.is_empty());
         if flags.contains("cluster-dns") {
             self.derive_cluster_dns();
@@ -227,6 +210,7 @@ impl Merged {
                 for Problem { path, text } in problems {
                     by_file.entry(path).or_default().push_str(&format!("\n  {text}"));
                 }
+
                 let mut message = format!("the configuration has {} problems", problems.len());
                 for (path, lines) in by_file {
                     message += &match path {
@@ -262,6 +246,7 @@ impl Merged {
             if name == "config" || !matches!(origin, Origin::CommandLine | Origin::Environment(_)) {
                 continue;
             }
+
             match flags.get(name) {
                 None => keys.insert("debug".to_owned(), true.into()),
                 Some(flag) if flags::is_switch(flag) => keys.insert(name.clone(), true.into()),
@@ -279,6 +264,7 @@ impl Merged {
         let Error::Value(mut message) = error else { return error };
         let words = message.split(|letter: char| !letter.is_alphanumeric() && letter != '-');
         let named: Vec<&str> = words.filter_map(|word| word.strip_prefix("--")).collect();
+
         let mut notes = String::new();
         for (name, setting) in
             self.settings.iter().filter(|(name, _)| named.contains(&name.as_str()))
@@ -291,6 +277,7 @@ impl Merged {
                 }
             };
         }
+
         message += &notes;
         Error::Value(message)
     }

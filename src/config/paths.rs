@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use super::file::{Entry, read_entries};
-use super::{DATA_DIR, Error, FILE, KUBECONFIG, absolute_path, default_config_file, flags, k3s};
+use super::{DATA_DIR, Error, FILE, KUBECONFIG, absolute_path, default_config_file, k3s};
 
 /// The data and snapshot directories, as set by the environment and the configuration file.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,18 +28,22 @@ impl LocalPaths {
     fn from_config(entries: &[Entry], from_env: Option<&str>) -> Result<Self, Error> {
         let text = |key: &str| entries.iter().find(|entry| entry.key == key)?.scalar();
         let data_dir = absolute_path(from_env.or_else(|| text("data-dir")).unwrap_or(DATA_DIR))?;
+
         let snapshot_dir = match text("snapshot-dir").filter(|location| *location != "false") {
             Some(location) => Some(location.to_owned()),
             None => match k3s::snapshot_location(entries) {
-                Ok(found) => found.map(|(_, location)| location),
-                Err((entry, reason)) => {
+                Ok(found) => found.map(|location| location.value),
+                Err(k3s::Refusal { entry, reason }) => {
                     let what = format!("{}: {reason}", entry.key);
                     return Err(Error::File { path: entry.path.clone(), what });
                 }
             },
         };
+
         let snapshot_dir = match snapshot_dir {
-            Some(dir) if dir.starts_with('~') => Some(flags::absolute(&dir).map_err(Error::Value)?),
+            Some(dir) if dir.starts_with('~') => {
+                Some(absolute_path(&dir)?.to_string_lossy().into_owned())
+            }
             other => other,
         };
         Ok(Self { data_dir, snapshot_dir })

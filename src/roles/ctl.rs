@@ -1,12 +1,13 @@
 //! `clusterd ctl`: sets up logging and runs the client.
 
+use super::log_output::start_logging;
 use crate::config::LogFormat;
 pub use crate::ctl::Ctl;
 
 /// Runs one `clusterd ctl` subcommand and returns the exit code.
 pub async fn run(options: Ctl) -> anyhow::Result<i32> {
     if options.verbosity() > 0 {
-        super::start_logging(LogFormat::Text, options.verbosity());
+        start_logging(LogFormat::Text, options.verbosity());
     }
     crate::ctl::run(options).await
 }

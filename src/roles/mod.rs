@@ -8,8 +8,10 @@ mod cli;
 mod commands;
 mod configuration;
 pub mod ctl;
+mod exit_code;
 #[cfg(test)]
 mod flag_reference;
+mod log_output;
 #[cfg(test)]
 mod multiplying_objects;
 mod node;
@@ -19,26 +21,20 @@ mod server;
 mod settings;
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write as _};
+use std::io::Write as _;
 
 use clap::CommandFactory;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::merge::Merged;
-use crate::config::{self, LogFormat, address};
-use crate::logging::own_log;
+use crate::config::{self, address};
 use cli::{Cli, Command};
 use commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
 };
 use configuration::{LoadError, ParsedCommand};
+use log_output::start_logging;
 
-/// Exit code of a runtime failure.
-pub const EXIT_FAILURE: i32 = crate::ctl::EXIT_FAILURE;
-/// Exit code of an invalid configuration; nothing was started.
-pub const EXIT_BAD_CONFIG: i32 = 64;
+pub use exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 
 /// Sets the commit that `--version`, `/version` and the Node report. Call it before [`main`].
 #[doc(hidden)]
@@ -52,24 +48,25 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Ok(parsed) => parsed,
         Err(error) => return error.report(),
     };
-    let with_origins = |error: config::Error| match &merged {
-        Some(merged) => merged.with_origins(error),
-        None => error,
-    };
+
     match cli.command {
-        Command::Server(flags) => {
-            let cli::ServerOptions { mut options, additional } = *flags;
+        Command::Server(mut options) => {
             start_logging(options.log_format, options.verbose);
             run_service(merged.as_ref(), async {
-                address::resolve_server_addresses(&mut options).await.map_err(with_origins)?;
-                server::run(options, additional).await
+                let resolved = address::resolve_server_addresses(&mut options).await;
+                resolved.map_err(|error| match &merged {
+                    Some(merged) => merged.with_origins(error),
+                    None => error,
+                })?;
+
+                server::run(*options).await
             })
         }
-        Command::Agent(flags) => {
-            start_logging(flags.options.log_format, flags.options.verbose);
+        Command::Agent(options) => {
+            start_logging(options.log_format, options.verbose);
             run_service(merged.as_ref(), async {
-                address::check_agent_address(&flags.options).await;
-                agent::run(*flags).await
+                address::check_agent_address(&options).await;
+                agent::run(*options).await
             })
         }
         Command::Install(options) => run(install::run(*options), 2),
@@ -116,6 +113,7 @@ fn run_service(merged: Option<&Merged>, role: impl Future<Output = anyhow::Resul
     for warning in merged.iter().flat_map(|merged| &merged.warnings) {
         tracing::warn!("{warning}");
     }
+
     process::raise_descriptor_limit();
     process::lower_oom_score();
     run(process::extend_start_timeout_during(role), 0)
@@ -125,6 +123,7 @@ fn run_service(merged: Option<&Merged>, role: impl Future<Output = anyhow::Resul
 fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = if threads == 0 { processors.max(2) } else { threads };
+
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let result = match runtime {
@@ -136,6 +135,7 @@ fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
         }
         Err(error) => Err(error.into()),
     };
+
     match result.map_err(anyhow::Error::downcast::<LoadError>) {
         Ok(code) => code,
         Err(Ok(error)) => error.report(),
@@ -143,25 +143,5 @@ fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
             eprintln!("error: {error:#}");
             if error.is::<config::Error>() { EXIT_BAD_CONFIG } else { EXIT_FAILURE }
         }
-    }
-}
-
-fn start_logging(format: LogFormat, verbose: u8) {
-    let level = match verbose {
-        0 => "info",
-        1 => "debug",
-        _ => "trace",
-    };
-    // rustls warns about handshakes that any client can send, such as one with an IP address as SNI.
-    let filter = EnvFilter::try_from_env("CLUSTERD_LOG_FILTER")
-        .unwrap_or_else(|_| EnvFilter::new(format!("warn,rustls=error,clusterd={level}")));
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    match format {
-        LogFormat::Text => {
-            // ANSI colours break searches in log files and the journal.
-            let logs = if std::io::stderr().is_terminal() { logs } else { logs.with_ansi(false) };
-            logs.finish().with(own_log::layer()).init();
-        }
-        LogFormat::Json => logs.json().finish().with(own_log::layer()).init(),
     }
 }

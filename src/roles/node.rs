@@ -16,7 +16,7 @@ use crate::client::node::SharedNodeStreams;
 use crate::client::{SharedClient, User};
 use crate::ingress::options::IngressOptions;
 use crate::logging::NodeLogs;
-use crate::net::options::{IpvsScheduler, PodNetworkBackend};
+use crate::net::options::IpvsScheduler;
 use crate::object::Value;
 use crate::object::ingress::{NODE_PORTS_ANNOTATION, NodePorts};
 use crate::reconcile::{Informer, Informers};
@@ -82,10 +82,14 @@ impl Started {
 pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
     let network = start_network(&options, tasks).await?;
     let proxy = start_ingress(&options, &network, tasks);
-    let (http, https) = (options.ingress.ingress_http_port, options.ingress.ingress_https_port);
+
+    let http = options.ingress.ingress_http_port;
+    let https = options.ingress.ingress_https_port;
     let ports = NodePorts { http, https }.to_annotation();
     options.annotations.insert(NODE_PORTS_ANNOTATION.to_owned(), ports);
-    let (cluster, flags) = (options.cluster, options.kubelet_options);
+
+    let cluster = options.cluster;
+    let flags = options.kubelet_options;
     let config = runtime::NodeConfig {
         name: options.name,
         ip: options.ip,
@@ -98,6 +102,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
         port: options.kubelet_port,
         version: crate::object::version::git_version(),
     };
+
     let engine = Arc::new(runtime::engine::docker::DockerEngine::new(&options.docker_host)?);
     let path = flags.pod_manifest_path.clone();
     let settings = Settings {
@@ -130,7 +135,9 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     if options.api_port.is_none() {
         node.add_metrics(background_job::write_metrics);
     }
-    let (streams, pods) = (node.streams(), node.pods());
+
+    let streams = node.streams();
+    let pods = node.pods();
     super::scrape_targets::add_network_metrics(&node, proxy);
     if let Some(listener) = options.kubelet {
         node.listen(listener);
@@ -160,8 +167,9 @@ fn start_ingress(
 }
 
 async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::Network> {
-    let (cluster, resolv_conf) = (&options.cluster, options.kubelet_options.resolv_conf.clone());
-    let config = net::Config {
+    let cluster = &options.cluster;
+    let resolv_conf = options.kubelet_options.resolv_conf.clone();
+    let config = net::NetworkConfig {
         node_name: options.name.clone(),
         cluster_cidr: cluster.cluster_cidr,
         service_cidr: cluster.service_cidr,
@@ -169,18 +177,16 @@ async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::
         cluster_domain: cluster.cluster_domain.clone(),
         directory: options.data_dir.join("network"),
         resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
-        pod_network: cluster.pod_network.mode(),
-    };
-    let settings = net::NodeSettings {
+        pod_network: cluster.pod_network,
         ipvs: options.ipvs,
-        wireguard: cluster.pod_network == PodNetworkBackend::Wireguard,
         disable_network_policy: options.disable_network_policy,
-        client: Some(options.client.clone()),
+        client: options.client.clone(),
         proxy_health_port: unless_configured(net::proxy::status::HEALTH_PORT, options),
         proxy_metrics_port: unless_configured(net::proxy::status::METRICS_PORT, options),
     };
-    let (informers, clock) = (&options.informers, options.clock.clone());
-    let network = net::Network::build_with(config, settings, informers, tasks, clock).await?;
+    let network =
+        net::Network::start(config, &options.informers, tasks, options.clock.clone()).await?;
+
     let firewall = net::firewall::Requirements {
         cluster_cidr: cluster.cluster_cidr,
         service_cidr: cluster.service_cidr,
@@ -203,10 +209,13 @@ fn unless_configured(port: u16, options: &Options) -> Option<u16> {
 fn prepare_static_pod(mut pod: Value) -> Result<Value, String> {
     let kinds = api::resources::all();
     let kind = kinds.iter().find(|kind| kind.gvk.kind == "Pod").ok_or("no Pod kind")?;
-    let (request, user) = (&RequestContext::default(), &User::default());
+    let request = &RequestContext::default();
+    let user = &User::default();
     let write = Write { kind, request, user, now: jiff::Timestamp::now(), subresource: "" };
+
     kind.strategy.default(&mut pod);
     kind.strategy.prepare_create(&write, &mut pod);
+
     let mut errors = api::metadata::validate_create(kind, &pod);
     errors.extend(kind.strategy.validate_create(&write, &pod));
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();

@@ -48,16 +48,19 @@ impl Metrics for JobMetrics {
 
 /// Returns what a master's `/metrics` has besides the API server's own metrics.
 pub(super) fn control_plane_metrics(store: &Store) -> Vec<Arc<dyn Metrics>> {
-    let (store, alarms) = (store.clone(), AlarmMetrics(store.clone()));
+    let alarms = AlarmMetrics(store.clone());
+    let store = store.clone();
     let write_store = move |out: &mut String| {
         alarms.write(out);
         store.write_metrics(out);
     };
+
     let write_controllers = |out: &mut String| {
         queue_metrics::write(out);
         request_metrics::IN_PROCESS.write(out);
         background_job::write_metrics(out);
     };
+
     vec![
         Arc::new(JobMetrics { job: STORE_JOB, write: Box::new(write_store) }),
         Arc::new(JobMetrics { job: SCHEDULER_JOB, write: Box::new(scheduler::metrics::write) }),
@@ -93,10 +96,13 @@ pub(super) fn machine_target(name: &str) -> LocalTarget {
 pub(super) fn node_targets(name: &str, streams: &SharedNodeStreams) -> Vec<LocalTarget> {
     let target = |job: &str, path: &str| {
         let labels = target_labels(job, name, if job == KUBELET_JOB { path } else { "" });
-        let (streams, name, uri) = (streams.clone(), name.to_owned(), format!("{path}?job={job}"));
+        let streams = streams.clone();
+        let name = name.to_owned();
+        let uri = format!("{path}?job={job}");
         let collect = move || get_from_kubelet(streams.clone(), name.clone(), uri.clone()).boxed();
         LocalTarget { labels, collect: Arc::new(collect) }
     };
+
     let kubelet = ["/metrics", "/metrics/cadvisor", "/metrics/probes"];
     let kubelet = kubelet.map(|path| target(KUBELET_JOB, path));
     let network = [PROXY_JOB, DNS_JOB, INGRESS_JOB].map(|job| target(job, "/metrics"));

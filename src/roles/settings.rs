@@ -10,13 +10,14 @@ use serde_json::json;
 use crate::api::objects::SharedObjects;
 use crate::api::pki;
 use crate::client::{SharedClient, Target};
-use crate::config::Server;
+use crate::config::ServerOptions;
 use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
 use crate::net::options::PodNetworkBackend;
 use crate::object::{Gvr, Value, meta};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::cidr::Cidr;
+use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
@@ -45,13 +46,13 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    pub fn of(options: &Server, pod_network: PodNetworkBackend) -> Self {
+    pub fn of(options: &ServerOptions) -> Self {
         Self {
             cluster_cidr: options.cluster_cidr,
             service_cidr: options.service_cidr,
             cluster_dns: options.cluster_dns,
             cluster_domain: options.cluster_domain.clone(),
-            pod_network,
+            pod_network: options.pod_network,
         }
     }
 
@@ -73,6 +74,7 @@ impl ClusterSettings {
             anyhow::ensure!(!text.is_empty(), "{name} is missing");
             Ok(text.to_owned())
         };
+
         Ok(Self {
             cluster_cidr: text("clusterCIDR")?.parse()?,
             service_cidr: text("serviceCIDR")?.parse()?,
@@ -116,25 +118,27 @@ impl TelemetrySettings {
 
 /// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value.
 pub fn apply_cluster_settings(
-    options: &mut Server,
-    pod_network: PodNetworkBackend,
+    options: &mut ServerOptions,
     cluster: &ClusterSettings,
 ) -> anyhow::Result<()> {
-    let own = ClusterSettings::of(options, pod_network).to_config_map_data();
-    let defaults = ClusterSettings::of(&Server::defaults()?, PodNetworkBackend::default());
-    let (theirs, defaults) = (cluster.to_config_map_data(), defaults.to_config_map_data());
+    let own = ClusterSettings::of(options).to_config_map_data();
+    let defaults = ClusterSettings::of(&ServerOptions::defaults()?).to_config_map_data();
+    let theirs = cluster.to_config_map_data();
+
     for (name, flag) in SETTINGS {
-        let (own, theirs) = (&own[name], &theirs[name]);
+        let own = &own[name];
+        let theirs = &theirs[name];
         anyhow::ensure!(
             own == theirs || *own == defaults[name],
             "--{flag} is {own}, but the cluster has {theirs}: remove the flag"
         );
     }
+
     options.cluster_cidr = cluster.cluster_cidr;
     options.service_cidr = cluster.service_cidr;
     options.cluster_dns = cluster.cluster_dns;
     options.cluster_domain.clone_from(&cluster.cluster_domain);
-    options.pod_network = cluster.pod_network.mode();
+    options.pod_network = cluster.pod_network;
     Ok(())
 }
 
@@ -147,12 +151,15 @@ pub fn check_settings(
 ) -> anyhow::Result<()> {
     let known = objects.get("configmaps", "", "kube-system", CONFIG_MAP);
     let Some(known) = known.filter(|_| store.members().voters.len() > 1) else { return Ok(()) };
+
     let own = own.to_config_map_data();
     // Parsing normalizes the spelling, which earlier releases stored as it was typed.
     let known = ClusterSettings::read(&known["data"])
         .map_or_else(|_| known["data"].clone(), |known| known.to_config_map_data());
+
     for (name, flag) in SETTINGS {
-        let (own, theirs) = (&own[name], &known[name]);
+        let own = &own[name];
+        let theirs = &known[name];
         anyhow::ensure!(own == theirs, "--{flag} is {own}, but the other masters have {theirs}");
     }
     Ok(())
@@ -176,9 +183,12 @@ pub async fn load_agent_settings(
         pki::write_secret(&file, &data.to_string())?;
         return ClusterSettings::read(&data).context("invalid cluster settings from the master");
     };
+
     let cluster = ClusterSettings::read(&cached)?;
+
     let client = client.clone();
-    let (tasks, known) = (tasks.clone(), cluster.clone());
+    let known = cluster.clone();
+    let tasks = tasks.clone();
     tasks.clone().spawn_once("cluster settings refresh", async move {
         let refresh = async {
             let data = fetch(&client).await?;
@@ -188,6 +198,7 @@ pub async fn load_agent_settings(
             }
             anyhow::Ok(())
         };
+
         let stop = tasks.stop_token();
         tokio::select! {
             end = refresh => if let Err(error) = end {
@@ -196,21 +207,23 @@ pub async fn load_agent_settings(
             () = stop.cancelled() => {}
         }
     });
+
     Ok(cluster)
 }
 
 async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
     let config_maps = Gvr::new("", "v1", "configmaps");
     let target = Target::object(&config_maps, "kube-system", CONFIG_MAP);
-    let (mut failures, mut outage) = (0, MasterOutageTracker::default());
+    let mut retry = Retry::new(RETRY);
+    let mut outage = MasterOutageTracker::default();
+
     loop {
         match client.get(&target).await {
             Ok(mut object) => return Ok(object["data"].take()),
             Err(status) if status.code < 500 => anyhow::bail!(status),
             Err(status) => {
-                failures += 1;
                 outage.log("failed to fetch the cluster settings, retrying", "any", &status);
-                tokio::time::sleep(RETRY.delay(failures)).await;
+                retry.sleep().await;
             }
         }
     }
@@ -237,19 +250,21 @@ mod tests {
 
     #[test]
     fn cluster_settings_override_defaults_but_not_explicit_flags() {
-        let mut options = Server::defaults().unwrap();
+        let mut options = ServerOptions::defaults().unwrap();
         let cluster = ClusterSettings {
             service_cidr: "10.99.0.0/16".parse().unwrap(),
             cluster_dns: "10.99.0.10".parse().unwrap(),
-            ..ClusterSettings::of(&options, PodNetworkBackend::Wireguard)
+            pod_network: PodNetworkBackend::Wireguard,
+            ..ClusterSettings::of(&options)
         };
-        apply_cluster_settings(&mut options, PodNetworkBackend::Vxlan, &cluster).unwrap();
-        assert_eq!(ClusterSettings::of(&options, cluster.pod_network), cluster);
-        let error = apply_cluster_settings(&mut options, PodNetworkBackend::HostGw, &cluster);
+        apply_cluster_settings(&mut options, &cluster).unwrap();
+        assert_eq!(ClusterSettings::of(&options), cluster);
+        options.pod_network = PodNetworkBackend::HostGw;
+        let error = apply_cluster_settings(&mut options, &cluster);
         assert!(error.unwrap_err().to_string().contains("--pod-network"));
+        options.pod_network = cluster.pod_network;
         options.cluster_domain = "example.org".to_owned();
-        let error =
-            apply_cluster_settings(&mut options, cluster.pod_network, &cluster).unwrap_err();
+        let error = apply_cluster_settings(&mut options, &cluster).unwrap_err();
         assert!(error.to_string().contains("--cluster-domain"), "{error}");
     }
 }

@@ -13,7 +13,7 @@ use crate::membership::token::JoinToken;
 use crate::stdx::files::memory_file;
 use crate::stdx::text::closest_name;
 
-pub(super) use snapshots::snapshot_location;
+pub(super) use snapshots::{Refusal, snapshot_location};
 
 /// k3s configuration keys that map directly to a clusterd flag with a different name.
 const RENAMED: [(&str, &str); 5] = [
@@ -70,7 +70,57 @@ const API_SERVER_ARGUMENTS: [(&str, &str); 4] = [
     ("service-cluster-ip-range", "service-cidr"),
 ];
 
+/// Flags whose names are clusterd's own. An upstream flag of the same name, such as `config`, means
+/// something else or is listed above.
+const OWN_NAMES: [&str; 28] = [
+    "join",
+    "token-file",
+    "data-dir",
+    "node-name",
+    "node-ip",
+    "bind-address",
+    "advertise-address",
+    "https-port",
+    "kubelet-port",
+    "tls-san",
+    "disable-agent",
+    "write-kubeconfig",
+    "cluster-cidr",
+    "service-cidr",
+    "cluster-dns",
+    "cluster-domain",
+    "docker-host",
+    "proxy-mode",
+    "pod-network",
+    "snapshot-schedule",
+    "snapshot-retention",
+    "snapshot-dir",
+    "snapshot-passphrase-file",
+    "etcd-listen",
+    "config",
+    "log-format",
+    "node-label",
+    "node-taint",
+];
+
 const SERVERS_ONLY: &str = "only servers have this setting: remove it from an agent's file";
+
+/// Why the key `token` is refused.
+#[derive(Debug, thiserror::Error)]
+enum TokenError {
+    #[error(
+        "is not a join token of clusterd: copy /var/lib/clusterd/token from a server for an agent, \
+         or run `clusterd token create --master` for a server"
+    )]
+    NotJoinToken,
+    #[error(
+        "the first server creates the join token, which includes the hash of its CA: remove the \
+         key, and give agents the content of /var/lib/clusterd/token"
+    )]
+    OnFirstServer,
+    #[error(transparent)]
+    MemoryFile(#[from] std::io::Error),
+}
 
 /// Lists the keys of k3s that clusterd understands.
 pub(super) fn keys<'a>() -> impl Iterator<Item = &'a str> {
@@ -90,7 +140,7 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
     if entry.items.iter().all(String::is_empty) {
         return true;
     }
-    let switch = parse_boolean(&entry.items.join(","));
+
     if let Some((_, name)) = RENAMED.iter().find(|(renamed, _)| *renamed == key) {
         match role.own.contains(name) {
             true => merged.set_from_entry(name, entry, &role.own),
@@ -98,7 +148,9 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
         }
         return true;
     }
+
     let verbosity = |count: u32| vec![count.to_string()];
+    let switch = parse_boolean(&entry.items.join(","));
     match (key, switch) {
         ("token", _) => {}
         ("kubelet-arg" | "kube-apiserver-arg", _) => translate_arguments(entry, role, merged),
@@ -144,25 +196,21 @@ pub(super) fn translate_key_groups(entries: &[Entry], role: &RoleFlags, merged: 
 }
 
 /// Passes the token on as `--token-file`, through a file that exists only in this process's memory.
-fn translate_token(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> Result<(), String> {
+fn translate_token(entry: &Entry, role: &RoleFlags, merged: &mut Merged) -> Result<(), TokenError> {
     let token_file = merged.settings.get("token-file").map(|setting| &setting.origin);
     let is_overridden = token_file.is_some_and(|origin| !matches!(origin, Origin::File { .. }))
         || std::env::var_os("CLUSTERD_TOKEN").is_some_and(|token| !token.is_empty());
     if is_overridden || entry.items.iter().all(String::is_empty) {
         return Ok(());
     }
+
     let token = entry.scalar().filter(|token| JoinToken::parse(token).is_ok());
     let token = token.ok_or(match merged.settings.contains_key("join") {
-        true => {
-            "is not a join token of clusterd: copy /var/lib/clusterd/token from a server for an \
-             agent, or run `clusterd token create --master` for a server"
-        }
-        false => {
-            "the first server creates the join token, which includes the hash of its CA: remove \
-             the key, and give agents the content of /var/lib/clusterd/token"
-        }
+        true => TokenError::NotJoinToken,
+        false => TokenError::OnFirstServer,
     })?;
-    let path = memory_file("token", token.as_bytes()).map_err(|error| error.to_string())?;
+
+    let path = memory_file("token", token.as_bytes())?;
     merged.set("token-file", vec![path], entry, &role.own);
     Ok(())
 }
@@ -181,31 +229,39 @@ fn translate_proxy_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merge
     }
 }
 
+/// Returns the upstream flags of the kubelet or the API server, each with the flag that it sets.
+fn known_arguments(own: &Flags, is_kubelet: bool) -> Vec<(&str, &str)> {
+    let kubelet = Flags::kubelet();
+    let same_name = own
+        .names()
+        .filter(|name| !OWN_NAMES.contains(name) && kubelet.contains(name) == is_kubelet);
+
+    let mut known = Vec::new();
+    for name in same_name {
+        let aliases = own.get(name).and_then(clap::Arg::get_all_aliases).unwrap_or_default();
+        known.extend(aliases.into_iter().chain([name]).map(|upstream| (upstream, name)));
+    }
+
+    let renamed = if is_kubelet { &KUBELET_ARGUMENTS[..] } else { &API_SERVER_ARGUMENTS[..] };
+    known.extend_from_slice(renamed);
+    known
+}
+
 /// Translates `NAME=VALUE` arguments for the kubelet or the API server into the flags of the same name.
 fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
     let is_kubelet = entry.key == "kubelet-arg";
     if !is_kubelet && !role.is_server {
         return merged.refuse(entry, SERVERS_ONLY);
     }
-    let (kubelet, general) = (Flags::kubelet(), Flags::general());
-    let renamed = if is_kubelet { &KUBELET_ARGUMENTS[..] } else { &API_SERVER_ARGUMENTS[..] };
-    // clusterd's own flags, such as `config`, differ from upstream's of the same name.
-    let same_name = role
-        .own
-        .names()
-        .filter(|name| !general.contains(name) && kubelet.contains(name) == is_kubelet);
-    let mut known: Vec<(&str, &str)> = Vec::new();
-    for name in same_name {
-        let aliases = role.own.get(name).and_then(clap::Arg::get_all_aliases).unwrap_or_default();
-        known.extend(aliases.into_iter().chain([name]).map(|upstream| (upstream, name)));
-    }
-    known.extend_from_slice(renamed);
+
+    let known = known_arguments(&role.own, is_kubelet);
     for argument in entry.items.iter().filter(|argument| !argument.is_empty()) {
         let argument = argument.trim().trim_start_matches('-');
         let (name, value) = match argument.split_once(['=', ' ']) {
             Some((name, value)) => (name, Some(value)),
             None => (argument, None),
         };
+
         let target = known.iter().find(|(upstream, _)| *upstream == name);
         let target = target.and_then(|(_, own)| Some((*own, role.own.get(own)?)));
         match (target, value) {

@@ -1,7 +1,7 @@
 //! Translates k3s's `etcd-snapshot-*` and `etcd-s3-*` keys into a snapshot schedule and location.
 
 use crate::config::file::Entry;
-use crate::config::flags::{Flags, absolute, parse_boolean};
+use crate::config::flags::{Flags, ValueError, absolute, parse_boolean};
 use crate::config::merge::Merged;
 use crate::stdx::files::memory_file;
 use crate::stdx::percent::encode_segment;
@@ -26,8 +26,31 @@ pub(super) const KEYS: [&str; 13] = [
 /// The schedule of k3s if none is configured.
 const DEFAULT_SCHEDULE: &str = "0 */12 * * *";
 
-/// A key whose value cannot be used, and the reason.
-type Refusal<'a> = (&'a Entry, String);
+/// A key whose value cannot be used.
+pub(in crate::config) struct Refusal<'a> {
+    pub entry: &'a Entry,
+    pub reason: Reason,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::config) enum Reason {
+    #[error("takes one value")]
+    NotScalar,
+    #[error("needs etcd-s3-bucket")]
+    NoBucket,
+    #[error("needs both etcd-s3-access-key and etcd-s3-secret-key")]
+    IncompleteCredentials,
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    #[error(transparent)]
+    MemoryFile(#[from] std::io::Error),
+}
+
+/// A value for `snapshot-dir`, and the key that selects it.
+pub(in crate::config) struct Location<'a> {
+    entry: &'a Entry,
+    pub value: String,
+}
 
 fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Entry> {
     let is_set = |entry: &Entry| entry.items.iter().any(|item| !item.is_empty());
@@ -35,27 +58,29 @@ fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Entry> {
 }
 
 fn text<'a>(entries: &'a [Entry], key: &str) -> Result<Option<&'a str>, Refusal<'a>> {
-    let read = |entry: &'a Entry| entry.scalar().ok_or((entry, "takes one value".to_owned()));
-    find(entries, key).map(read).transpose()
+    let Some(entry) = find(entries, key) else { return Ok(None) };
+    entry.scalar().map(Some).ok_or(Refusal { entry, reason: Reason::NotScalar })
 }
 
 /// Returns the entry of a switch if it is true.
 fn enabled<'a>(entries: &'a [Entry], key: &str) -> Result<Option<&'a Entry>, Refusal<'a>> {
     let Some(entry) = find(entries, key) else { return Ok(None) };
-    let is_on = parse_boolean(&entry.items.join(",")).map_err(|reason| (entry, reason))?;
+    let is_on = parse_boolean(&entry.items.join(","))
+        .map_err(|error| Refusal { entry, reason: error.into() })?;
     Ok(is_on.then_some(entry))
 }
 
 /// Sets `snapshot-dir` and `snapshot-schedule`.
 pub(super) fn translate(entries: &[Entry], flags: &Flags, merged: &mut Merged) {
     let location = match snapshot_location(entries) {
-        Ok(Some((entry, location))) => {
-            merged.set("snapshot-dir", vec![location], entry, flags);
+        Ok(Some(Location { entry, value })) => {
+            merged.set("snapshot-dir", vec![value], entry, flags);
             Some(entry)
         }
         Ok(None) => None,
-        Err((entry, reason)) => return merged.refuse(entry, reason),
+        Err(Refusal { entry, reason }) => return merged.refuse(entry, reason),
     };
+
     if let Some(bucket) = location.filter(|entry| entry.key == "etcd-s3")
         && find(entries, "etcd-snapshot-dir").is_some()
     {
@@ -68,11 +93,13 @@ pub(super) fn translate(entries: &[Entry], flags: &Flags, merged: &mut Merged) {
     {
         merged.refuse(entry, "has no effect without `etcd-s3: true`");
     }
+
     match enabled(entries, "etcd-disable-snapshots") {
         Ok(None) => {}
         Ok(Some(entry)) => return turn_off_default_schedule(entry, flags, merged),
-        Err((entry, reason)) => return merged.refuse(entry, reason),
+        Err(Refusal { entry, reason }) => return merged.refuse(entry, reason),
     }
+
     let retention = || find(entries, "etcd-snapshot-retention");
     if let Some(entry) = find(entries, "etcd-snapshot-schedule-cron") {
         merged.set_from_entry("snapshot-schedule", entry, flags);
@@ -95,21 +122,23 @@ fn turn_off_default_schedule(entry: &Entry, flags: &Flags, merged: &mut Merged) 
     }
 }
 
-/// Returns the value for `snapshot-dir`, and the key that selects it.
 pub(in crate::config) fn snapshot_location(
     entries: &[Entry],
-) -> Result<Option<(&Entry, String)>, Refusal<'_>> {
+) -> Result<Option<Location<'_>>, Refusal<'_>> {
     if let Some(entry) = enabled(entries, "etcd-s3")? {
-        return Ok(Some((entry, bucket_url(entries, entry)?)));
+        return Ok(Some(Location { entry, value: bucket_url(entries, entry)? }));
     }
-    let directory = text(entries, "etcd-snapshot-dir")?.map(str::to_owned);
-    Ok(find(entries, "etcd-snapshot-dir").zip(directory))
+
+    let directory = text(entries, "etcd-snapshot-dir")?;
+    let found = find(entries, "etcd-snapshot-dir").zip(directory);
+    Ok(found.map(|(entry, directory)| Location { entry, value: directory.to_owned() }))
 }
 
 fn bucket_url<'a>(entries: &'a [Entry], switch: &'a Entry) -> Result<String, Refusal<'a>> {
-    let refuse = |reason: String| (switch, reason);
+    let refuse = |reason: Reason| Refusal { entry: switch, reason };
     let value = |key: &str| text(entries, &format!("etcd-s3-{key}"));
-    let bucket = value("bucket")?.ok_or_else(|| refuse("needs etcd-s3-bucket".to_owned()))?;
+    let bucket = value("bucket")?.ok_or_else(|| refuse(Reason::NoBucket))?;
+
     let scheme = if enabled(entries, "etcd-s3-insecure")?.is_some() { "http" } else { "https" };
     let mut parameters = Vec::new();
     // Amazon's global endpoint is the default of k3s, and stands for the region's endpoint.
@@ -120,22 +149,25 @@ fn bucket_url<'a>(entries: &'a [Entry], switch: &'a Entry) -> Result<String, Ref
     }
     parameters.extend(value("region")?.map(|region| ("region", region.to_owned())));
     if let Some(path) = value("endpoint-ca")? {
-        parameters.push(("ca", absolute(path).map_err(refuse)?));
+        parameters.push(("ca", absolute(path).map_err(|error| refuse(error.into()))?));
     }
+
     match (value("access-key")?, value("secret-key")?) {
         (Some(id), Some(secret)) => {
-            let (id, secret) = (id.trim(), secret.trim());
+            let id = id.trim();
+            let secret = secret.trim();
             let mut file =
                 format!("[default]\naws_access_key_id={id}\naws_secret_access_key={secret}\n");
             file.extend(
                 value("session-token")?.map(|token| format!("aws_session_token={token}\n")),
             );
             let path = memory_file("s3-credentials", file.as_bytes());
-            parameters.push(("credentials", path.map_err(|error| refuse(error.to_string()))?));
+            parameters.push(("credentials", path.map_err(|error| refuse(error.into()))?));
         }
         (None, None) => {}
-        _ => return Err(refuse("needs both etcd-s3-access-key and etcd-s3-secret-key".to_owned())),
+        _ => return Err(refuse(Reason::IncompleteCredentials)),
     }
+
     let mut url = format!("s3://{bucket}/{}", value("folder")?.unwrap_or_default());
     for (index, (name, value)) in parameters.iter().enumerate() {
         let separator = if index == 0 { '?' } else { '&' };

@@ -34,6 +34,7 @@ pub(super) async fn try_open_listener(
     if port == 0 {
         return None;
     }
+
     let warn = |error: &anyhow::Error| {
         tracing::warn!(
             "cannot open kubelet port {port}, so collectors cannot scrape this node directly; \
@@ -50,13 +51,16 @@ async fn listen(
     tasks: &Tasks,
 ) -> anyhow::Result<Listener> {
     let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
+
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(owner.ca_pem.as_bytes())?)?;
     let clients =
         Certificates::with_roots(roots, owner.clock.clone()).map_err(anyhow::Error::msg)?;
+
     let serving = Arc::new(ServingCertificate::load(owner, directory)?);
     let tls = pki::server_config(serving.current.clone(), &[], &[b"h2", b"http/1.1"])?;
     tasks.spawn_loop("kubelet serving certificate", RETRY, move || serving.clone().renew());
+
     Ok(Listener {
         socket: Arc::new(socket),
         tls: Arc::new(tls),

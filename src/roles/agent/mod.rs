@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::cli::AgentOptions;
 use super::process::{ShutdownSignals, finish_startup, notify_systemd};
 use super::{node, settings};
 use crate::client::SharedClient;
@@ -18,6 +17,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::node::SharedNodeStreams;
 use crate::client::watch_cache::CachingClient;
+use crate::config::AgentOptions;
 use crate::logging::NodeLogs;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
@@ -32,26 +32,29 @@ use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
 /// Runs the agent until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(flags: AgentOptions) -> anyhow::Result<i32> {
+pub async fn run(options: AgentOptions) -> anyhow::Result<i32> {
     let tasks = Tasks::new();
     let mut signals = ShutdownSignals::new()?;
     let stop = tasks.stop_token();
+
     let end = tokio::select! {
-        started = start(&flags, &tasks) => match started {
-            Ok(()) => tokio::select! {
-                () = signals.next() => Ok(()),
-                () = stop.cancelled() => Ok(()),
+    started = start(&options, &tasks) => match started {
+                Ok(()) => tokio::select! {
+                    () = signals.next() => Ok(()),
+                    () = stop.cancelled() => Ok(()),
+                },
+                Err(error) => Err(error),
             },
-            Err(error) => Err(error),
-        },
-        () = signals.next() => Ok(()),
-        () = stop.cancelled() => Ok(()),
-    };
+            () = signals.next() => Ok(()),
+            () = stop.cancelled() => Ok(()),
+        };
+
     notify_systemd("STOPPING=1");
     tokio::select! {
         () = tasks.shutdown() => {}
         () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
+
     // If a background task failed, report that failure: it is the root cause of any other error here.
     match tasks.failure() {
         Some(reason) => anyhow::bail!(reason),
@@ -59,25 +62,29 @@ pub async fn run(flags: AgentOptions) -> anyhow::Result<i32> {
     }
 }
 
-async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
-    let (options, port) = (&flags.options, flags.kubelet_port);
+async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
+
     crate::stdx::format::check_format_version(&options.data_dir)?;
     let directory = options.data_dir.join(DIRECTORY);
     let files = Files::open(directory.clone())?;
     lock_directory(&directory)?;
+
     let masters = MasterList::open(&directory, &options.join)?;
-    let (join, token) = (&options.join, options.token_file.as_deref());
+    let join = &options.join;
+    let token = options.token_file.as_deref();
     let identity =
         load_or_bootstrap(join, token, &files, &masters, &directory, &name, &clock).await?;
+
     let agent = concat!("clusterd-agent/", env!("CARGO_PKG_VERSION"));
     let mut urls = masters.all()?.into_iter();
     let server = urls.next().context("--join is empty")?;
     let access = Access { server, others: urls.collect(), ..identity.api_client_credentials() };
     let http = Http::for_node(&access, agent, tasks.clone())?;
     identity.spawn_renewal(http.clone(), clock.clone(), tasks);
+
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
     let client: SharedClient = Arc::new(cached);
     let informers = Informers::new(client.clone(), tasks);
@@ -86,11 +93,14 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         http.clone(),
         tasks,
     );
+
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
     let ip = crate::config::address::agent_address(options).await;
     let ca_pem = identity.client_tls_options().ca_pem;
     let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
+    let port = options.kubelet_port;
     let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
+
     let node_options = node::Options {
         name: name.clone(),
         ip,
@@ -98,25 +108,27 @@ async fn start(flags: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         docker_host: options.docker_host.clone(),
         kubelet_port: if kubelet.is_some() { port } else { 0 },
         kubelet,
-        kubelet_options: flags.kubelet.clone(),
-        ipvs: options.proxy_mode.ipvs_scheduler(&flags.network),
+        kubelet_options: options.kubelet.clone(),
+        ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
         disable_network_policy: false,
-        ingress: flags.ingress.clone(),
+        ingress: options.ingress.clone(),
         api_port: None,
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
         cluster,
         ca_pem: identity.client_tls_options().ca_pem,
-        logs: NodeLogs::new(&name, &options.data_dir, &flags.logging, clock.clone()),
+        logs: NodeLogs::new(&name, &options.data_dir, &options.logging, clock.clone()),
         informers,
         client,
         clock,
     };
-    let (started, served) = start_node(node_options, flags, tasks).await?;
+    let (started, served) = start_node(node_options, options, tasks).await?;
+
     let credentials: tunnel::node::Credentials =
         Arc::new(move || Ok(identity.client_tls_options()));
     tunnel::node::start(&name, served, credentials, masters, tasks);
+
     started.ready().await;
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
     finish_startup();
@@ -136,13 +148,16 @@ async fn start_node(
         informers: options.informers.clone(),
         clock: options.clock.clone(),
     };
+
     let client = options.client.clone();
     let recorder = Recorder::new(client, options.clock.clone(), tasks, "clusterd", &options.name);
     job_events::spawn(Registry::of_process(), &options.name, recorder, tasks);
 
     let logs = options.logs.clone();
     let started = node::start(options, tasks).await?;
-    let (kubelet, pods) = (started.streams.clone(), started.pods.clone());
+
+    let kubelet = started.streams.clone();
+    let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
     Ok((started, served))
 }

@@ -34,15 +34,20 @@ impl Telemetry {
     pub(super) fn spawn(self, tasks: &Tasks) -> SharedNodeStreams {
         let services = Arc::new(NodeServices::default());
         services.set_kubelet(self.kubelet.clone());
-        let (client, by_name) =
-            (self.monitoring.informers.client(), format!("metadata.name={CONFIG_MAP}"));
+
+        let client = self.monitoring.informers.client();
+        let by_name = format!("metadata.name={CONFIG_MAP}");
         // Masters of earlier releases refuse this watch, and could not query the data either.
         let config =
             Informer::<ConfigMap>::start_optional(tasks, client, "kube-system", "", &by_name);
-        let (served, parent) = (services.clone(), tasks.clone());
+
+        let served = services.clone();
+        let parent = tasks.clone();
         tasks.spawn_once("monitoring and logging", async move {
-            let (stop, mut changes, mut running) =
-                (parent.stop_token(), config.changes(), Running::default());
+            let stop = parent.stop_token();
+            let mut changes = config.changes();
+            let mut running = Running::default();
+
             loop {
                 changes.mark_unchanged();
                 if let Some(config) = config.get("kube-system", CONFIG_MAP) {
@@ -50,13 +55,16 @@ impl Telemetry {
                     running.stop_unwanted(&wanted, &served).await;
                     self.start_missing(&mut running, wanted, &served, &parent);
                 }
+
                 tokio::select! {
                     Ok(()) = changes.changed() => {}
                     () = stop.cancelled() => break,
                 }
             }
+
             running.stop_unwanted(&TelemetrySettings::default(), &served).await;
         });
+
         services
     }
 
@@ -71,9 +79,12 @@ impl Telemetry {
             self.logs.start(running.logging.insert(parent.child()));
             services.insert(logging::NODE_SERVICE, Arc::new(self.logs.clone()));
         }
+
         if wanted.has_monitoring && running.monitoring.is_none() {
-            let (group, trusted) = (parent.child(), wanted.trusted_namespaces);
+            let group = parent.child();
+            let trusted = wanted.trusted_namespaces;
             let started = Monitoring::start(self.monitoring.clone(), trusted.clone(), &group);
+
             let name = &self.monitoring.node_name;
             started.add_targets(vec![scrape_targets::machine_target(name)], &group);
             started.add_targets(scrape_targets::node_targets(name, &self.kubelet), &group);
@@ -93,6 +104,7 @@ impl Running {
             services.remove(monitoring::api::NODE_SERVICE);
             group.shutdown().await;
         }
+
         if let Some(group) = self.logging.take_if(|_| !wanted.has_logging) {
             services.remove(logging::NODE_SERVICE);
             group.shutdown().await;

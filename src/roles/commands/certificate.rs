@@ -78,12 +78,14 @@ pub async fn run(options: CertificateOptions) -> anyhow::Result<i32> {
     let data_dir =
         options.data_dir.map_or_else(|| LocalPaths::find().map(|paths| paths.data_dir), Ok)?;
     let kubeconfig = options.write_kubeconfig.map_or_else(config::admin_kubeconfig_path, Ok)?;
+
     let dir = data_dir.display();
     std::fs::read_dir(&data_dir)
         .with_context(|| format!("cannot read {dir}: run this as root, or pass --data-dir"))?;
     format::check_format_version(&data_dir)?;
     let role = Role::from_data_dir(&data_dir)
         .with_context(|| format!("no server or agent has run in {dir}: pass --data-dir"))?;
+
     let installation = Installation { role, data_dir, kubeconfig };
     match options.action {
         CertificateSubcommand::Check { warn_days } => {
@@ -92,6 +94,7 @@ pub async fn run(options: CertificateOptions) -> anyhow::Result<i32> {
             let problems: Vec<&str> = problems.map(|report| report.name).collect();
             let json = json!({"valid": problems.is_empty(), "certificates": to_json(&reports)});
             options.output.print(&to_table(&reports)?, &json)?;
+
             if !problems.is_empty() {
                 bail!(
                     "invalid, or expiring within {warn_days} days: {}. Check the clock, then restart \
@@ -103,6 +106,7 @@ pub async fn run(options: CertificateOptions) -> anyhow::Result<i32> {
         CertificateSubcommand::Rotate { join } => {
             let deferred = installation.rotate(&join).await?;
             let reports = installation.check(WARNING_DAYS)?;
+
             let json = json!({"certificates": to_json(&reports), "issuedAtNextStart": deferred});
             let mut text = to_table(&reports)? + "\nRotated. Start clusterd again.\n";
             if !deferred.is_empty() {
@@ -121,6 +125,7 @@ impl Installation {
             let directory = self.data_dir.join(agent::DIRECTORY);
             return agent::rotation::check_certificates(&directory, &check);
         }
+
         let mut reports = check.check_master(&self.data_dir.join("pki"))?;
         if let Some(Access { identity: Some((certificate, key)), authority, .. }) =
             self.admin_access()?
@@ -148,14 +153,17 @@ impl Installation {
                 self.data_dir.display()
             );
         }
+
         if self.role == Role::Agent {
             let directory = self.data_dir.join(agent::DIRECTORY);
             agent::lock_directory(&directory)?;
             agent::rotation::rotate_keys(&directory, servers).await?;
             return Ok(vec!["kubelet"]);
         }
+
         anyhow::ensure!(servers.is_empty(), "--join is only for agents, and this is a server");
         let _lock = store::lock_data_dir(&self.data_dir.join(STORE))?;
+
         let pki = self.data_dir.join("pki");
         let old = read_admin_files(&pki)?;
         let mut deferred = rotation::rotate_leaves(&pki, Timestamp::now())?;
@@ -169,7 +177,12 @@ impl Installation {
     /// Returns false if the file does not have the old ones.
     fn update_kubeconfig(&self, old: &Identity, new: &Identity) -> anyhow::Result<bool> {
         let path = &self.kubeconfig;
-        let content = text::read(path).unwrap_or_default();
+        let content = text::read(path).unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                eprintln!("warning: cannot read {}: {error}", path.display());
+            }
+            String::new()
+        });
 
         // The server writes the key with its algorithm's label, and does so again at its next start.
         let old_keys = [with_algorithm_label(&old.key_pem), old.key_pem.clone()];

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use http::{Method, Request};
 use http_body_util::Full;
+use serde_json::json;
 
 use super::output::Output;
 use crate::ctl::GlobalFlags;
 use crate::membership::encryption::{MasterEncryptionStatus, PATH};
 use crate::object::Value;
-use serde_json::json;
 
 /// The arguments of `clusterd encryption`.
 #[derive(Args, Debug)]
@@ -36,16 +36,19 @@ enum EncryptionSubcommand {
 pub async fn run(options: Command) -> anyhow::Result<i32> {
     let agent = concat!("clusterd-encryption/", env!("CARGO_PKG_VERSION"));
     let http = options.global.client(agent)?;
+
     let method =
         if options.action == EncryptionSubcommand::Rotate { Method::POST } else { Method::GET };
     let request = Request::builder().method(method).uri(PATH).body(Full::new(Bytes::new()))?;
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
+
     options.output.print(&format_status_table(&response)?, &to_json(&response)?)?;
     Ok(0)
 }
 
 fn format_status_table(response: &Value) -> anyhow::Result<String> {
     let masters: Vec<MasterEncryptionStatus> = serde_json::from_value(response["masters"].clone())?;
+
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "MASTER\tKEY\tSINCE\tSTATE")?;
     for report in masters {
@@ -56,6 +59,7 @@ fn format_status_table(response: &Value) -> anyhow::Result<String> {
         };
         writeln!(table, "{}\t{}\t{}\t{state}", report.name, report.key, report.since)?;
     }
+
     Ok(String::from_utf8(table.into_inner()?)?)
 }
 
@@ -69,6 +73,7 @@ fn to_json(response: &Value) -> anyhow::Result<Value> {
         };
         json!({"name": report.name, "keyId": report.key, "keyCreatedAt": report.since, "state": state})
     };
+
     Ok(json!({"masters": reports.into_iter().map(master).collect::<Value>()}))
 }
 

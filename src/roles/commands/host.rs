@@ -42,11 +42,13 @@ pub(super) fn running_role(data: &Path) -> anyhow::Result<Option<Role>> {
     if agent::is_running(data)? {
         return Ok(Some(Role::Agent));
     }
+
     let path = data.join("store/state/LOCK");
     let lock = match rustix::fs::open(&path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()) {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => return Ok(None),
         lock => lock?,
     };
+
     // If the lock is acquired, closing the file releases it.
     match rustix::fs::fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(None),

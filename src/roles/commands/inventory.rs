@@ -4,8 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use super::host_options::HostOptions;
 use super::install;
-use crate::roles::cli::HostOptions;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
@@ -39,6 +39,7 @@ fn user_data_dirs(dir: &Path) -> Vec<(&'static str, PathBuf)> {
         Ok(mut entries) => entries.next().is_some(),
         Err(_) => path.symlink_metadata().is_ok(),
     };
+
     let snapshots = backup::non_empty_dir_in(dir).map(|dir| ("snapshots", dir));
     let others = USER_FILE_DIRS.map(|name| (name, dir.join(name)));
     let others = [("volumes", storage)].into_iter().chain(others);
@@ -49,12 +50,15 @@ impl HostInventory {
     /// Inspects the host. The directories in `preserved` are reported as preserved.
     pub(super) async fn inspect_host(options: &HostOptions, preserved: &[PathBuf]) -> Self {
         let mut found = Self::default();
+
         match list_containers_and_images(options).await {
             Ok(lines) => found.lines.extend(lines),
             Err(error) => found.unknown.push(format!("containers and images: {error:#}")),
         }
+
         let cgroups = cgroups::list_hierarchy(&node_dir(options));
         found.lines.extend(cgroups.iter().map(|path| format!("cgroup {}", path.display())));
+
         match cleanup::mounts_below(&options.data_dir) {
             Ok(mounts) => {
                 let preserved: Vec<PathBuf> =
@@ -66,11 +70,13 @@ impl HostInventory {
             }
             Err(error) => found.unknown.push(format!("mounts: {error}")),
         }
+
         found.lines.extend(LogLinks::for_data_dir(&options.data_dir).describe());
         match net::inventory() {
             Ok(lines) => found.lines.extend(lines),
             Err(error) => found.unknown.push(format!("network: {error:#}")),
         }
+
         found.lines.extend(describe_data_dir(&options.data_dir));
         for (what, dir) in user_data_dirs(&options.data_dir) {
             let line = format!("{what} in {}", dir.display());
@@ -83,9 +89,11 @@ impl HostInventory {
                 found.lines.push(line);
             }
         }
+
         if kubelet_dir::is_mounted(&node_dir(options)) {
             found.lines.push(format!("mount {}", kubelet_dir::PATH));
         }
+
         let mut files = vec![options.write_kubeconfig.clone(), LOGIND_DROP_IN.into()];
         files.retain(|file| file.exists());
         files.extend(install::installed_files(&options.data_dir));
@@ -146,6 +154,7 @@ pub(super) fn describe_data_dir(dir: &Path) -> Option<String> {
     let (names, preserved): (Vec<&str>, Vec<PathBuf>) = user_data_dirs(dir).into_iter().unzip();
     let except = (!names.is_empty()).then(|| format!(" except its {}", names.join(" and ")));
     let is_empty = || entries_except(dir, &preserved).is_ok_and(|paths| paths.is_empty());
+
     match (dir.exists(), mounted || except.is_some()) {
         (false, _) => None,
         (true, false) => Some(format!("directory {}", dir.display())),

@@ -95,9 +95,11 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
         MemberSubcommand::Promote { member } => (Method::POST, json!({"promote": member})),
         MemberSubcommand::Remove { member } => (Method::DELETE, json!({"member": member})),
     };
+
     let is_version = matches!(options.action, MemberSubcommand::Version { .. });
     let agent = concat!("clusterd-member/", env!("CARGO_PKG_VERSION"));
     let http = options.global.client(agent)?;
+
     let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(&body)?.into() };
     let request = Request::builder()
         .method(method)
@@ -105,6 +107,7 @@ pub async fn run(options: Member) -> anyhow::Result<i32> {
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::new(body))?;
     let response: Value = serde_json::from_slice(&http.call(request).await?)?;
+
     match is_version {
         true => options.output.print(&version_table(&response)?, &version_json(&response))?,
         false => {
@@ -134,6 +137,7 @@ impl RecoveryReport {
 
     fn text(&self) -> String {
         let position = format!("term {}, index {}", self.position.term, self.position.index);
+
         let (summary, next_steps) = match &self.log_error {
             Some(error) => (
                 format!(
@@ -143,6 +147,7 @@ impl RecoveryReport {
             ),
             None => (format!("This master's log ends at {position}."), NEXT_STEPS),
         };
+
         match &self.cluster_id {
             None => format!("{summary} Nothing was changed.\n{next_steps}\n"),
             Some(id) => format!(
@@ -174,9 +179,11 @@ fn recover(options: &RecoverOptions) -> anyhow::Result<RecoveryReport> {
         }
         position => RecoveryReport { position: position?, log_error: None, cluster_id: None },
     };
+
     if !options.others_are_gone {
         return Ok(recovery);
     }
+
     files::prepare_recovery(&options.data_dir)?;
     let id = match store::force_new_cluster(&dir) {
         Err(store::Error::Corrupt(error)) if options.without_log => {
@@ -188,39 +195,43 @@ fn recover(options: &RecoverOptions) -> anyhow::Result<RecoveryReport> {
         }
         result => result?,
     };
+
     files::set_cluster_id(&options.data_dir, &id)?;
     Ok(RecoveryReport { cluster_id: Some(id), ..recovery })
 }
 
 fn members_json(response: &Value) -> Value {
-    let member = |member: &Value| {
-        let non_empty = |key: &str| member[key].as_str().filter(|text| !text.is_empty());
-        let state = match (member["leader"].as_bool(), member["active"].as_bool()) {
-            (Some(true), _) => Some("leader"),
-            (_, Some(true)) if member["role"] == "learner" => Some("learner"),
-            (_, Some(true)) => Some("follower"),
-            (_, Some(false)) => Some("unreachable"),
-            _ => None,
-        };
-        json!({
-            "name": non_empty("name"),
-            "id": member["id"],
-            "url": non_empty("url"),
-            "role": member["role"],
-            "state": state,
-            "lagEntries": member["behind"],
-            "consistent": member["consistent"],
-        })
-    };
     let members: Vec<Value> =
-        response["members"].as_array().into_iter().flatten().map(member).collect();
+        response["members"].as_array().into_iter().flatten().map(member_json).collect();
+
     json!({"clusterId": response["clusterId"], "members": members})
+}
+
+fn member_json(member: &Value) -> Value {
+    let state = match (member["leader"].as_bool(), member["active"].as_bool()) {
+        (Some(true), _) => Some("leader"),
+        (_, Some(true)) if member["role"] == "learner" => Some("learner"),
+        (_, Some(true)) => Some("follower"),
+        (_, Some(false)) => Some("unreachable"),
+        _ => None,
+    };
+
+    json!({
+        "name": member["name"].as_str().filter(|name| !name.is_empty()),
+        "id": member["id"],
+        "url": member["url"].as_str().filter(|url| !url.is_empty()),
+        "role": member["role"],
+        "state": state,
+        "lagEntries": member["behind"],
+        "consistent": member["consistent"],
+    })
 }
 
 fn version_json(response: &Value) -> Value {
     let member = |member: &Value| json!({"name": member["name"], "id": member["id"], "supportedVersion": member["supports"]});
     let members: Vec<Value> =
         response["members"].as_array().into_iter().flatten().map(member).collect();
+
     let mut json = json!({"clusterVersion": response["clusterVersion"], "members": members});
     if response["snapshot"].is_object() {
         json["snapshot"] = response["snapshot"].clone();
@@ -232,6 +243,7 @@ fn version_json(response: &Value) -> Value {
 fn format_member_table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tID\tROLE\tSTATE\tBEHIND\tCOPY\tURL")?;
+
     for member in response["members"].as_array().into_iter().flatten() {
         let text = |name: &str| meta::text(member, &[name]);
         let state = match (member["leader"].as_bool(), member["active"].as_bool()) {
@@ -240,16 +252,22 @@ fn format_member_table(response: &Value) -> anyhow::Result<String> {
             (_, Some(false)) => "silent",
             _ => "unknown",
         };
+
         let behind = member["behind"].as_u64().map_or("-".to_owned(), |count| count.to_string());
         let copy = match member["consistent"].as_bool() {
             Some(true) => "same",
             Some(false) => "DIFFERS",
             None => "-",
         };
-        let (name, id, role, url) = (text("name"), text("id"), text("role"), text("url"));
+
+        let name = text("name");
+        let id = text("id");
+        let role = text("role");
+        let url = text("url");
         let name = if name.is_empty() { "-" } else { name };
         writeln!(table, "{name}\t{id}\t{role}\t{state}\t{behind}\t{copy}\t{url}")?;
     }
+
     Ok(String::from_utf8(table.into_inner()?)?)
 }
 
@@ -257,11 +275,14 @@ fn format_member_table(response: &Value) -> anyhow::Result<String> {
 fn version_table(response: &Value) -> anyhow::Result<String> {
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "Cluster version: {}\nNAME\tID\tSUPPORTS", response["clusterVersion"])?;
+
     for member in response["members"].as_array().into_iter().flatten() {
-        let (name, id) = (meta::text(member, &["name"]), meta::text(member, &["id"]));
+        let name = meta::text(member, &["name"]);
+        let id = meta::text(member, &["id"]);
         let supports = member["supports"].as_u64().map(|version| version.to_string());
         writeln!(table, "{name}\t{id}\t{}", supports.as_deref().unwrap_or("unknown"))?;
     }
+
     if response["snapshot"].is_object() {
         let [master, path] = ["master", "path"].map(|key| meta::text(response, &["snapshot", key]));
         writeln!(table, "The state before the version was raised is in {path} on {master}.")?;

@@ -4,6 +4,7 @@ pub mod certificate;
 pub mod check;
 pub mod encryption;
 mod host;
+pub mod host_options;
 pub mod install;
 mod inventory;
 pub mod member;

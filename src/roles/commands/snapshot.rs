@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use futures::TryStreamExt;
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
+use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::host;
@@ -28,7 +29,6 @@ use crate::roles::process::ShutdownSignals;
 use crate::roles::settings::ClusterSettings;
 use crate::stdx::limits::REQUEST_BODY_BYTES_MAX;
 use crate::stdx::progress;
-use serde_json::json;
 
 /// The arguments of `clusterd snapshot`.
 #[derive(Args, Debug)]
@@ -98,6 +98,7 @@ pub async fn run(options: Snapshot) -> anyhow::Result<i32> {
             Storage::parse(&backup::snapshot_location(snapshot_dir, &data_dir))?
         }
     };
+
     let output = options.output;
     match options.action {
         SnapshotSubcommand::Save { passphrase_file, stale } => {
@@ -166,6 +167,7 @@ async fn save(
     output: Output,
 ) -> anyhow::Result<()> {
     let passphrase = read_passphrase_file(passphrase_file)?;
+
     let agent = concat!("clusterd-snapshot/", env!("CARGO_PKG_VERSION"));
     let http = global.client(agent)?;
     let path = format!("{}{}", backup::PATH, if stale { "?stale=true" } else { "" });
@@ -176,6 +178,7 @@ async fn save(
         let body = body.map_err(|error| anyhow::anyhow!("failed to read the response: {error}"))?;
         return Err(status_from_response(code.as_u16(), &body.to_bytes()).into());
     }
+
     // The snapshot is streamed to its destination, so the progress bar also covers an S3 upload.
     let bar = progress::byte_progress_bar("Saving snapshot", None);
     let body = response.into_body().into_data_stream().map_err(std::io::Error::other);
@@ -183,6 +186,7 @@ async fn save(
     let mut reader = tokio::task::spawn_blocking(move || Reader::open(input)).await??;
     let header = reader.header().clone();
     let name = Name { manual: true, ..Name::of(&header)? };
+
     let json = json!({
         "name": name.to_string(),
         "location": storage.to_string(),
@@ -190,6 +194,7 @@ async fn save(
         "takenAt": header.taken_at,
         "encrypted": passphrase.is_some(),
     });
+
     let copy = move |out: &mut dyn Write| {
         let mut writer = Writer::begin(out, &header, passphrase.as_ref())?;
         while let Some(compressed) = reader.read_compressed_part()? {
@@ -199,6 +204,7 @@ async fn save(
     };
     save_until_interrupted(storage, &name, Box::new(copy)).await?;
     bar.finish_and_clear();
+
     output.print(&format!("{name}\n"), &json)?;
     if !output.is_json() {
         eprintln!("saved in {storage}");
@@ -228,6 +234,7 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
     if !output.is_json() {
         eprintln!("snapshots in {storage}:");
     }
+
     let now = jiff::Timestamp::now().as_second();
     let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
     writeln!(table, "NAME\tREVISION\tSIZE\tAGE")?;
@@ -237,6 +244,7 @@ async fn list(storage: &Storage, output: Output) -> anyhow::Result<()> {
         writeln!(table, "{name}\t{}\t{}\t{age}", name.revision, format_size(size))?;
         snapshots.push(entry_json(&name, size));
     }
+
     let json = json!({"location": storage.to_string(), "snapshots": snapshots});
     Ok(output.print(&String::from_utf8(table.into_inner()?)?, &json)?)
 }
@@ -273,12 +281,14 @@ fn print_deleted(names: &[Name], output: Output) -> anyhow::Result<()> {
 async fn inspect(input: OpenedSnapshot, output: Output) -> anyhow::Result<()> {
     let bar = progress::byte_progress_bar("Verifying snapshot", input.size);
     let input = bar.wrap_read(input.reader);
+
     let verify = tokio::task::spawn_blocking(move || {
         let reader = Reader::open(input)?;
         let header = reader.header().clone();
         anyhow::Ok((header, reader.verify()))
     });
     let (header, verified) = verify.await??;
+
     bar.finish_and_clear();
     output.print(&inspect_text(&header, &verified)?, &inspect_json(&header, &verified))?;
     verified.map(drop)
@@ -291,14 +301,17 @@ fn inspect_text(header: &Header, verified: &anyhow::Result<u64>) -> anyhow::Resu
         writeln!(text, "cluster id:  {id}")?;
     }
     writeln!(text, "masters at:  {}", format_master_list(header))?;
+
     writeln!(text, "taken at:    {}", header.taken_at)?;
     writeln!(text, "version:     {}", header.version)?;
     writeln!(text, "revision:    {}", header.revision)?;
     writeln!(text, "passphrase:  {}", if header.passphrase.is_some() { "needed" } else { "none" })?;
+
     writeln!(text, "objects:     {}", header.objects.values().sum::<u64>())?;
     for (resource, count) in &header.objects {
         writeln!(text, "  {resource}: {count}")?;
     }
+
     if let Ok(size) = verified {
         writeln!(text, "whole:       yes, {} of content", format_size(*size))?;
     }
@@ -345,14 +358,17 @@ async fn restore_into_data_dir(
 ) -> anyhow::Result<()> {
     let passphrase = read_passphrase_file(passphrase_file)?;
     let target = data.clone();
+
     crate::stdx::format::check_format_version(&data)?;
     ensure!(!host::is_running(&data)?, "clusterd is running on {}: stop it first", data.display());
+
     let validate = |settings: &Value| ClusterSettings::read(settings).map(drop);
     let bar = progress::byte_progress_bar("Restoring snapshot", input.size);
     let input = Box::new(bar.wrap_read(input.reader));
     let work = move || restore::restore(input, passphrase.as_ref(), &target, validate);
     let (header, old_config) = tokio::task::spawn_blocking(work).await??;
     bar.finish_and_clear();
+
     let mut text = format!(
         "Restored the snapshot taken at {}. Start the server:\n  clusterd server --data-dir {}\n\
          Keep the old masters stopped: they belong to another cluster now. To reuse one, move \
@@ -367,6 +383,7 @@ async fn restore_into_data_dir(
     if let Some(path) = &old_config {
         text += &format!("The old master's configuration file is {path}, for reference.\n");
     }
+
     let json = json!({
         "dataDir": data.display().to_string(),
         "takenAt": header.taken_at,

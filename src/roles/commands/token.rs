@@ -97,12 +97,14 @@ pub async fn run(options: TokenCommand) -> anyhow::Result<i32> {
     let access = options.global.load_cluster_access()?;
     let authority = CertificateDer::from_pem_slice(&access.authority)
         .map_err(|error| anyhow::anyhow!("the kubeconfig has no valid CA certificate: {error}"))?;
+
     let agent = concat!("clusterd-token/", env!("CARGO_PKG_VERSION"));
     let cluster = TokenClient {
         http: options.global.client(agent)?,
         pin: ca_cert_hash(&authority),
         output: options.output,
     };
+
     match options.action {
         TokenSubcommand::Create(create) => cluster.create(&create).await,
         TokenSubcommand::List => cluster.list().await,
@@ -117,10 +119,12 @@ impl TokenClient {
         let token = JoinToken::generate(&self.pin);
         let lifetime = create.lifetime()?;
         let end = lifetime.map(|lifetime| Timestamp::now().checked_add(lifetime)).transpose()?;
+
         let mut secret = token.to_secret(&create.description, end, json!({}));
         if create.master {
             secret["stringData"][GROUPS] = json!(join::GROUP);
         }
+
         self.create_token_secret(&secret).await?;
         self.print_token(&token, end)
     }
@@ -140,14 +144,18 @@ impl TokenClient {
         let options =
             ListOptions { field_selector: format!("type={SECRET_TYPE}"), ..ListOptions::default() };
         let list = self.http.list(&Target::all(&secrets(), NAMESPACE), &options).await?;
+
         let mut table = tabwriter::TabWriter::new(Vec::new()).padding(3);
         writeln!(table, "ID\tTTL\tEXPIRES\tUSAGES\tDESCRIPTION")?;
-        let (now, mut tokens) = (Timestamp::now(), Vec::new());
+
+        let now = Timestamp::now();
+        let mut tokens = Vec::new();
         for item in &list.items {
             let secret: Value = serde_json::from_slice(item)?;
             writeln!(table, "{}", format_token_row(&secret, now))?;
             tokens.push(to_json(&secret, now));
         }
+
         Ok(self
             .output
             .print(&String::from_utf8(table.into_inner()?)?, &json!({"tokens": tokens}))?)
@@ -163,6 +171,7 @@ impl TokenClient {
             Ok(())
         }
         .await;
+
         let text: String = deleted.iter().map(|id| format!("token {id:?} deleted\n")).collect();
         self.output.print(&text, &json!({"deleted": deleted}))?;
         result
@@ -184,13 +193,16 @@ impl TokenClient {
     async fn rotate(&self) -> anyhow::Result<()> {
         let target = Target::all(&secrets(), NAMESPACE);
         let old = self.http.list(&target, &cluster::default_token_list_options()).await?;
+
         let token = JoinToken::generate(&self.pin);
         self.create_token_secret(&cluster::secret(&token)).await?;
+
         for item in &old.items {
             let secret: Value = serde_json::from_slice(item)?;
             let target = Target::object(&secrets(), NAMESPACE, meta::name(&secret));
             self.http.delete(&target, &DeleteOptions::default()).await?;
         }
+
         self.print_token(&token, None)
     }
 }
@@ -204,6 +216,7 @@ fn format_token_row(secret: &Value, now: Timestamp) -> String {
         None if end.is_empty() => ("<forever>".to_owned(), "<never>".to_owned()),
         None => ("<invalid>".to_owned(), end),
     };
+
     let usages = usages(secret).join(",");
     format!("{}\t{ttl}\t{end}\t{usages}\t{}", text("token-id"), text("description"))
 }
@@ -222,8 +235,10 @@ fn usages(secret: &Value) -> Vec<&'static str> {
 fn to_json(secret: &Value, now: Timestamp) -> Value {
     let expiration = field(secret, "expiration");
     let expires_at = expiration.as_deref().and_then(time::parse);
+
     // If the expiration cannot be parsed, it is unknown whether the token has expired.
     let expired = if expiration.is_some() { expires_at.map(|at| at <= now) } else { Some(false) };
+
     json!({
         "id": field(secret, "token-id"),
         "expiresAt": expires_at.map(time::seconds),

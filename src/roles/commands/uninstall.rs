@@ -11,11 +11,11 @@ use anyhow::Context as _;
 use rustix::mount::UnmountFlags;
 
 use super::host::running_role;
+use super::host_options::{HostOptions, UninstallOptions};
 use super::install;
 use super::inventory::{HostInventory, entries_except, node_dir, preserved_dirs};
 use crate::membership::agent;
-use crate::roles::EXIT_FAILURE;
-use crate::roles::cli::{HostOptions, UninstallOptions};
+use crate::roles::exit_code::EXIT_FAILURE;
 use crate::runtime::cgroups;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::docker::DockerEngine;
@@ -34,36 +34,44 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
         ensure_stopped(&host.data_dir)?;
     }
     check_is_data_dir(&host.data_dir)?;
+
     let preserved = preserved_dirs(&host.data_dir, options.snapshots, options.volumes);
     let before = HostInventory::inspect_host(host, &preserved).await;
     if before.lines.is_empty() && before.unknown.is_empty() {
         print!("No clusterd resources found on this host.\n{}", before.preserved_note);
         return Ok(0);
     }
+
     println!("To be removed:\n{}{}", before.to_text(), before.preserved_note);
     if has_service {
         println!("The systemd service is stopped and disabled first.");
     }
+
     if !options.yes && !confirm()? {
         eprintln!("nothing was removed");
         return Ok(EXIT_FAILURE);
     }
+
     install::stop_service(&host.data_dir)?;
     ensure_stopped(&host.data_dir)?;
+
     report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
     let has_images_left = remove_containers_and_images(host).await.unwrap_or_else(|error| {
         eprintln!("containers and images: {error:#}");
         true
     });
     remove_host_resources(host, &preserved).await?;
+
     let mut after = HostInventory::inspect_host(host, &preserved).await;
     if !has_images_left {
         after.ignore_embedded_images();
     }
+
     if after.lines.is_empty() && after.unknown.is_empty() {
         println!("Removed.");
         return Ok(0);
     }
+
     eprintln!("error: failed to remove:\n{}", after.to_text());
     Ok(EXIT_FAILURE)
 }
@@ -82,6 +90,7 @@ async fn remove_containers_and_images(host: &HostOptions) -> anyhow::Result<bool
     let engine = DockerEngine::new(&host.docker_host)?;
     let find = || CreatedContainersAndImages::find(&engine, &host.node_name);
     CreatedContainersAndImages { images: Vec::new(), ..find().await? }.remove(&engine).await?;
+
     // Stopping containers takes seconds, in which other nodes may have come or gone.
     let has_images_left = find().await?.remove_unless_in_use(&engine).await?;
     remove_pulled_images(&engine, &node_dir(host)).await?;
@@ -96,6 +105,7 @@ async fn remove_host_resources(host: &HostOptions, preserved: &[PathBuf]) -> any
         "cannot remove the pods' cgroups, so the data is kept; check that Docker is running, and \
          repeat the command",
     )?;
+
     report_error(kubelet_dir::PATH, kubelet_dir::remove(&node_dir(host)));
     report_error("data", remove_data(&host.data_dir, preserved));
     if let Err(error) = net::uninstall() {
@@ -103,9 +113,11 @@ async fn remove_host_resources(host: &HostOptions, preserved: &[PathBuf]) -> any
     }
     report_error("kubeconfig", std::fs::remove_file(&host.write_kubeconfig));
     report_error(LOGIND_DROP_IN, std::fs::remove_file(LOGIND_DROP_IN));
+
     if let Err(error) = install::remove_service(&host.data_dir) {
         eprintln!("systemd service: {error:#}");
     }
+
     // Remove the default configuration directory only if it is empty.
     if let Some(parent) = host.write_kubeconfig.parent()
         && parent == Path::new("/etc/clusterd")
@@ -152,16 +164,19 @@ fn check_is_data_dir(data: &Path) -> anyhow::Result<()> {
     if !data.exists() {
         return Ok(());
     }
+
     let real: PathBuf = data.canonicalize()?;
     let names = ["store", "pki", "node", "cluster-id", "member-id"];
     let has_clusterd_files = names
         .iter()
         .chain(&[agent::DIRECTORY, backup::RESTORING])
         .any(|name| real.join(name).exists());
+
     // Recognize volumes left by an earlier `uninstall`. A directory named "storage" alone proves nothing.
     let mut entries = std::fs::read_dir(real.join(STORAGE)).into_iter().flatten().flatten();
     let has_volumes = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"));
     let empty = entries_except(&real, &preserved_dirs(&real, false, !has_volumes))?.is_empty();
+
     anyhow::ensure!(
         real.components().count() > 2 && (has_clusterd_files || empty),
         "{} is not a clusterd data directory",
@@ -173,8 +188,10 @@ fn check_is_data_dir(data: &Path) -> anyhow::Result<()> {
 fn confirm() -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     anyhow::ensure!(stdin.is_terminal(), "standard input is not a terminal: use --yes to confirm");
+
     print!("Remove all of this? [y/N] ");
     std::io::stdout().flush()?;
+
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer)?;
     Ok(answer.trim().eq_ignore_ascii_case("y"))

@@ -11,17 +11,13 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, ValueEnum as _};
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
 use serde_json::{Map, Value};
 
-use super::cli::{AgentOptions, Cli, Command, ServerOptions};
-use crate::backup::format::read_passphrase_file;
-use crate::backup::storage::Storage;
+use super::cli::{Cli, Command};
+use super::exit_code::EXIT_BAD_CONFIG;
 use crate::config::merge::{Merged, Origin, RoleFlags, Setting, Settings, VERBOSITY};
-use crate::config::{self, Flags};
-use crate::ingress::options::IngressOptions;
-use crate::net::options::PodNetworkBackend;
-use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
+use crate::config::{self, AgentOptions, Flags, ServerOptions};
 
 /// The commands that read the configuration file.
 const CONFIGURED_COMMANDS: [&str; 4] = ["server", "agent", "check", "uninstall"];
@@ -53,7 +49,7 @@ impl LoadError {
             }
             Self::Config(error) => {
                 eprintln!("error: {:#}", anyhow::Error::new(error));
-                super::EXIT_BAD_CONFIG
+                EXIT_BAD_CONFIG
             }
         }
     }
@@ -79,17 +75,19 @@ pub(crate) struct Configuration {
 pub(crate) fn load_for_install(role: &str, flags: &[OsString]) -> Result<Configuration, LoadError> {
     let arguments = [&["clusterd".into(), role.into()], flags].concat();
     let ParsedCommand { cli, merged } = parse(&arguments, false)?;
+
     let (options, path, merged) = match (cli.command, merged) {
         (Command::Server(it), Some(merged)) => {
-            let path = it.options.config.clone();
+            let path = it.config.clone();
             (RoleOptions::Server(it), path, merged)
         }
         (Command::Agent(it), Some(merged)) => {
-            let path = it.options.config.clone();
+            let path = it.config.clone();
             (RoleOptions::Agent(it), path, merged)
         }
         _ => return Err(config::Error::Value(format!("{role} is not a role")).into()),
     };
+
     Ok(Configuration {
         role: options,
         given: merged.given_keys(&role_flags(&Cli::command(), role)),
@@ -103,7 +101,7 @@ pub(crate) fn load_for_install(role: &str, flags: &[OsString]) -> Result<Configu
 pub(crate) fn validate_file(role: &str, path: &Path, text: &str) -> Result<(), LoadError> {
     let root = Cli::command();
     let entries = config::read_entries_with_text(path, text)?;
-    let merged = Merged::new(Settings::new(), &entries, &flags_of_both_roles(&root, role));
+    let merged = config::merge_keys(Settings::new(), &entries, &flags_of_both_roles(&root, role));
     parse_merged(root, role, merged).map(drop)
 }
 
@@ -120,6 +118,7 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         let cli = Cli::from_arg_matches(&root.try_get_matches_from(arguments)?)?;
         return Ok(ParsedCommand { cli, merged: None });
     };
+
     let given = match given_settings(command, &arguments[1..]) {
         Ok(given) => given,
         // Parse with the unmodified clap definition, which prints the complete help and usage.
@@ -127,6 +126,7 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
             return Err(root.try_get_matches_from(arguments).err().unwrap_or(error).into());
         }
     };
+
     let merged = merge_files(&root, name, given, named_file_must_exist)?;
     parse_merged(root, name, merged)
 }
@@ -142,6 +142,8 @@ fn parse_merged(
         merged.restrict_to(&flags);
     }
     merged.normalize(&flags)?;
+
+    // The environment is already merged, and must not be read a second time.
     let without_environment =
         |command: clap::Command| command.mut_args(|flag| flag.env(None::<&str>));
     let line =
@@ -156,33 +158,18 @@ fn parse_merged(
             return Err(merged.with_origins(error).into());
         }
     };
-    let mut cli = Cli::from_arg_matches(&matches)?;
-    if let Command::Server(server) = &mut cli.command
-        && let Some(setting) = merged.settings.get("pod-network")
-    {
-        let backend = PodNetworkBackend::from_str(&setting.values.concat(), true);
-        server.additional.pod_network = backend.map_err(config::Error::Value)?;
-    }
-    if let Command::Server(server) = &mut cli.command {
-        let off = server.options.snapshot_schedule.take_if(|schedule| means_off(schedule));
-        server.additional.snapshots.is_off = off.is_some();
-    }
+
+    let cli = Cli::from_arg_matches(&matches)?;
     validate(&cli.command, &mut merged.warnings).map_err(|error| merged.with_origins(error))?;
     Ok(ParsedCommand { cli, merged: Some(merged) })
-}
-
-fn means_off(value: &str) -> bool {
-    ["off", "false", "no", "none", "never"].iter().any(|word| value.eq_ignore_ascii_case(word))
 }
 
 /// Converts the parser's message about flags that require or exclude each other. That message does not say
 /// which flag has the requirement, so each of `arguments` is parsed alone to find it.
 fn flag_conflict(error: &clap::Error, command: &str, arguments: &[String]) -> config::Error {
-    let cause = |error: &clap::Error| {
-        let text = error.to_string();
-        text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ").to_owned()
-    };
-    let (mut root, mut message) = (Cli::command(), cause(error));
+    let mut root = Cli::command();
+    let mut message = cause(error);
+
     let requiring = arguments.iter().find(|argument| {
         let alone = root.try_get_matches_from_mut(["clusterd", command, argument.as_str()]);
         alone.is_err_and(|error| cause(&error) == message)
@@ -190,7 +177,28 @@ fn flag_conflict(error: &clap::Error, command: &str, arguments: &[String]) -> co
     if let Some(flag) = requiring.and_then(|argument| argument.split('=').next()) {
         message += &format!("\n  (required by {flag})");
     }
+
     config::Error::Value(message)
+}
+
+/// Returns the first paragraph of the parser's message, without the usage.
+fn cause(error: &clap::Error) -> String {
+    let text = error.to_string();
+    text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+}
+
+/// Makes a flag accept any text and require nothing, because a configuration file may complete it.
+fn accept_any_text(flag: Arg) -> Arg {
+    let flag = flag.required(false).requires(Resettable::<clap::Id>::Reset);
+
+    // As for Docker, an empty environment variable is one that is not set.
+    let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|it| it.is_empty());
+    let flag = if is_empty { flag.env(None::<&str>) } else { flag };
+
+    match flag.get_action().takes_values() {
+        true => flag.value_parser(clap::value_parser!(String)),
+        false => flag,
+    }
 }
 
 /// Collects the flags from the command line and the environment as text. `arguments` starts with the
@@ -199,17 +207,8 @@ fn given_settings(
     command: &clap::Command,
     arguments: &[OsString],
 ) -> clap::error::Result<Settings> {
-    let as_text = |flag: Arg| {
-        let flag = flag.required(false).requires(Resettable::<clap::Id>::Reset);
-        // As for Docker, an empty environment variable is one that is not set.
-        let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|it| it.is_empty());
-        let flag = if is_empty { flag.env(None::<&str>) } else { flag };
-        match flag.get_action().takes_values() {
-            true => flag.value_parser(clap::value_parser!(String)),
-            false => flag,
-        }
-    };
-    let matches = command.clone().mut_args(as_text).try_get_matches_from(arguments)?;
+    let matches = command.clone().mut_args(accept_any_text).try_get_matches_from(arguments)?;
+
     let mut given = Settings::new();
     for flag in command.get_arguments() {
         let id = flag.get_id().as_str();
@@ -220,6 +219,7 @@ fn given_settings(
             }
             _ => continue,
         };
+
         let values = match flag.get_action() {
             ArgAction::Count => vec![matches.get_count(id).to_string()],
             ArgAction::SetTrue => vec![matches.get_flag(id).to_string()],
@@ -228,6 +228,7 @@ fn given_settings(
                 raw.map(|value| value.to_string_lossy().into_owned()).collect()
             }
         };
+
         given.insert(flag.get_long().unwrap_or(VERBOSITY).to_owned(), Setting { values, origin });
     }
     Ok(given)
@@ -244,6 +245,7 @@ fn merge_files(
     let named = named.map(|path| config::absolute_path(path)).transpose()?;
     let must_exist = named.is_some() && named_file_must_exist;
     let path = named.unwrap_or_else(|| PathBuf::from(config::FILE));
+
     let entries = match config::read_entries(&path, must_exist) {
         // Users other than root can check the host, although the file may hold a token.
         Err(error @ config::Error::Read { .. }) if name == "check" && !must_exist => {
@@ -252,14 +254,14 @@ fn merge_files(
         }
         entries => entries?,
     };
-    Ok(Merged::new(given, &entries, &flags_of_both_roles(root, name)))
+
+    Ok(config::merge_keys(given, &entries, &flags_of_both_roles(root, name)))
 }
 
 fn flags_of_both_roles(root: &clap::Command, name: &str) -> RoleFlags {
-    let flags = |role: &str| role_flags(root, role);
     let is_server = name != "agent";
     let (own, other) = if is_server { ("server", "agent") } else { ("agent", "server") };
-    RoleFlags { own: flags(own), other: flags(other), is_server }
+    RoleFlags { own: role_flags(root, own), other: role_flags(root, other), is_server }
 }
 
 fn role_flags(root: &clap::Command, role: &str) -> Flags {
@@ -268,58 +270,8 @@ fn role_flags(root: &clap::Command, role: &str) -> Flags {
 
 fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config::Error> {
     match command {
-        Command::Server(server) => validate_server(server, warnings),
-        Command::Agent(agent) => {
-            agent.options.validate()?;
-            agent.options.proxy_mode.validate(&agent.network)?;
-            check_ingress_ports(&agent.ingress, agent.kubelet_port)?;
-            agent.kubelet.validate().map_err(config::Error::Value)
-        }
+        Command::Server(server) => server.validate(warnings),
+        Command::Agent(agent) => agent.validate(),
         _ => Ok(()),
     }
-}
-
-/// The API's port is not checked: a server may have it on 443, and then reports the conflict as an event.
-fn check_ingress_ports(ingress: &IngressOptions, kubelet_port: u16) -> Result<(), config::Error> {
-    let (http, https) = (ingress.ingress_http_port, ingress.ingress_https_port);
-    let is_moved_to_kubelet = [(http, HTTP_PORT), (https, HTTPS_PORT)]
-        .iter()
-        .any(|(port, default)| *port == kubelet_port && port != default);
-    if http == https || is_moved_to_kubelet {
-        return Err(config::Error::Value(format!(
-            "--ingress-http-port {http}, --ingress-https-port {https} and --kubelet-port \
-             {kubelet_port} must differ"
-        )));
-    }
-    Ok(())
-}
-
-fn validate_server(flags: &ServerOptions, warnings: &mut Vec<String>) -> Result<(), config::Error> {
-    let server = &flags.options;
-    server.validate()?;
-    server.proxy_mode.validate(&flags.additional.network)?;
-    flags
-        .additional
-        .check_node_cidr_mask_size(server.cluster_cidr, warnings)
-        .map_err(config::Error::Value)?;
-    flags.additional.kubelet.validate().map_err(config::Error::Value)?;
-    check_ingress_ports(&flags.additional.ingress, server.kubelet_port)?;
-    flags.additional.acme.load().map_err(config::Error::Value)?;
-    let rules = flags.additional.cluster_monitoring.rules.validate();
-    rules.map_err(|error| config::Error::Value(format!("{error:#}")))?;
-    flags.additional.machine.validate(!server.disable_agent)?;
-    let invalid =
-        |flag: &str, error: anyhow::Error| config::Error::Value(format!("{flag}: {error:#}"));
-    if let Some(location) = &server.snapshot_dir {
-        Storage::parse(location).map_err(|error| invalid("--snapshot-dir", error))?;
-    }
-    if server.snapshot_schedule.is_some() {
-        read_passphrase_file(server.snapshot_passphrase_file.as_deref())
-            .map_err(|error| invalid("--snapshot-passphrase-file", error))?;
-    }
-    let is_new = !server.data_dir.join(crate::api::masters::files::CLUSTER).exists();
-    if is_new && server.token_file.is_some() && server.join.is_none() {
-        warnings.push("the join token is not used: without --join, this is a new cluster".into());
-    }
-    Ok(())
 }

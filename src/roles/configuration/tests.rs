@@ -1,7 +1,8 @@
 //! Tests of what configuration files mean, with the real flags of servers and agents.
 
 use super::*;
-use crate::config::Server;
+use crate::config::SnapshotSchedule;
+use crate::net::options::PodNetworkBackend;
 
 const PIN: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
@@ -25,8 +26,8 @@ fn server_flags(file: &str, flags: &[&str]) -> ServerOptions {
     }
 }
 
-fn server(file: &str) -> Server {
-    server_flags(file, &[]).options
+fn server(file: &str) -> ServerOptions {
+    server_flags(file, &[])
 }
 
 fn refusal(role: &str, file: &str) -> String {
@@ -46,7 +47,7 @@ fn scalars_mean_what_was_typed() {
     for port in ["7443", "\"7443\"", "[7443]", "0x1d13", "\"7443 \""] {
         assert_eq!(server(&format!("https-port: {port}")).https_port, 7443, "{port}");
     }
-    assert_eq!(server("snapshot-schedule: false").snapshot_schedule, None);
+    assert_eq!(server("snapshot-schedule: false").snapshot_schedule, Some(SnapshotSchedule::Off));
     assert_eq!(server("node-ip: \"\"\nadvertise-address: 0.0.0.0").advertise_address, None);
     assert_eq!(server("log-format: JSON").log_format, config::LogFormat::Json);
 }
@@ -64,7 +65,7 @@ fn snapshots_are_on_unless_they_are_turned_off() {
         ("etcd-disable-snapshots: true\nsnapshot-schedule: 6h", &[], false),
     ] {
         assert_eq!(
-            server_flags(file, flags).additional.snapshots.is_off,
+            server_flags(file, flags).snapshot_schedule == Some(SnapshotSchedule::Off),
             is_off,
             "{file} {flags:?}"
         );
@@ -87,7 +88,7 @@ fn names_urls_and_paths_are_completed() {
     let (home, cwd) = (std::env::var("HOME").unwrap(), std::env::current_dir().unwrap());
     assert_eq!(server("data-dir: ~/data").data_dir, PathBuf::from(home).join("data"));
     assert_eq!(server("data-dir: data").data_dir, cwd.join("data"));
-    let docker = server_flags("", &["--docker-host=/run/d.sock"]).options.docker_host;
+    let docker = server_flags("", &["--docker-host=/run/d.sock"]).docker_host;
     assert_eq!(docker, "unix:///run/d.sock");
 }
 
@@ -151,7 +152,7 @@ fn the_command_line_overrides_the_file_and_becomes_keys() {
     let file = "https-listen-port: nonsense\ntls-san: [a]\nnode-name: file";
     let flags =
         ["--https-port=1", "--tls-san=b,c", "--disable-agent", "--service-cidr=10.9.0.0/16", "-v"];
-    let server = server_flags(file, &flags).options;
+    let server = server_flags(file, &flags);
     assert_eq!((server.https_port, server.node_name.as_deref()), (1, Some("file")));
     assert_eq!(server.tls_san, ["b", "c"]);
     let mut given = load_role("server", file, &flags).unwrap().given;
@@ -173,13 +174,13 @@ fn network_settings_are_read_from_flags_and_k3s_keys() {
         ("pod-network: host-gw", &["--pod-network", "wireguard"], PodNetworkBackend::Wireguard),
         ("flannel-backend: wireguard-native", &[], PodNetworkBackend::Wireguard),
     ] {
-        assert_eq!(server_flags(file, flags).additional.pod_network, backend, "{file}");
+        assert_eq!(server_flags(file, flags).pod_network, backend, "{file}");
     }
     let flags = server_flags("kube-proxy-arg: [proxy-mode=ipvs, ipvs-scheduler=lc]", &[]);
-    let scheduler = flags.options.proxy_mode.ipvs_scheduler(&flags.additional.network);
+    let scheduler = flags.proxy_mode.ipvs_scheduler(&flags.network);
     assert_eq!(scheduler, Some(crate::net::options::IpvsScheduler::Lc));
     let flags = server_flags("disable: [servicelb]\ndisable-network-policy: true", &[]);
-    let disabled = format!("{:?}", flags.additional.disable);
+    let disabled = format!("{:?}", flags.disable);
     assert!(disabled.contains("servicelb") && disabled.contains("network-policy"), "{disabled}");
 }
 
@@ -198,16 +199,16 @@ fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
     let flags = server_flags(&file, &[]);
     let described = format!("{flags:?}");
     assert!(!described.contains("hidden") && !described.contains(&token), "{described}");
-    let ServerOptions { options: server, additional } = flags;
+    let server = flags;
     assert_eq!(server.join.unwrap(), "https://m1:6443");
     assert_eq!(std::fs::read_to_string(server.token_file.unwrap()).unwrap(), token);
     assert_eq!((server.https_port, server.kubelet_port, server.verbose), (7443, 10260, 1));
-    assert_eq!(server.pod_network, crate::net::PodNetworkMode::HostGw);
-    assert!(additional.machine.labels().unwrap().into_keys().eq(["tier", "x", "y"]));
-    assert_eq!(additional.machine.taints().unwrap()[0].key, "a");
+    assert_eq!(server.pod_network, PodNetworkBackend::HostGw);
+    assert!(server.machine.labels().unwrap().into_keys().eq(["tier", "x", "y"]));
+    assert_eq!(server.machine.taints().unwrap()[0].key, "a");
     assert_eq!(
-        (server.snapshot_schedule.unwrap().as_str(), server.snapshot_retention),
-        ("0 */12 * * *", 3)
+        (server.snapshot_schedule.unwrap(), server.snapshot_retention),
+        (SnapshotSchedule::At("0 */12 * * *".to_owned()), 3)
     );
     let location = url::Url::parse(&server.snapshot_dir.unwrap()).unwrap();
     let query: std::collections::BTreeMap<_, _> = location.query_pairs().collect();
@@ -218,7 +219,7 @@ fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
 
 #[test]
 fn a_node_cidr_must_fit_into_the_cluster_cidr_and_should_hold_all_pods() {
-    assert_eq!(server_flags("node-cidr-mask-size: 25", &[]).additional.node_cidr_mask_size, 25);
+    assert_eq!(server_flags("node-cidr-mask-size: 25", &[]).node_cidr_mask_size, 25);
     let problem = refusal("server", "cluster-cidr: 10.42.0.0/22\nnode-cidr-mask-size: 20");
     assert!(problem.contains("at least the prefix length of --cluster-cidr"), "{problem}");
     let warnings = load_role("server", "node-cidr-mask-size: 26", &[]).unwrap().warnings;
@@ -229,7 +230,7 @@ fn a_node_cidr_must_fit_into_the_cluster_cidr_and_should_hold_all_pods() {
 fn kubelet_arguments_set_the_flags_with_that_name_or_alias() {
     let file =
         "kubelet-arg: [max-pods=1, minimum-image-ttl-duration=1h]\nkubelet-arg+: max-pods=200";
-    let kubelet = server_flags(file, &[]).additional.kubelet;
+    let kubelet = server_flags(file, &[]).kubelet;
     assert_eq!((kubelet.max_pods, kubelet.images.image_minimum_gc_age.as_secs()), (200, 3600));
     assert!(refusal("server", "kube-apiserver-arg: max-pods=1").contains("not supported"));
 }

@@ -50,6 +50,7 @@ fn find_unmodified_ranges(
             mapping.is_modified |= size.trim() != "0 kB";
         }
     }
+
     let code = mappings.last().filter(|it| it.addresses.contains(&code_address) && it.inode != 0);
     let inode = code.map(|code| code.inode);
     mappings.retain(|it| Some(it.inode) == inode && !it.is_writable && !it.is_modified);
@@ -60,6 +61,7 @@ fn find_unmodified_ranges(
 fn unmap_unmodified_ranges() -> io::Result<usize> {
     let smaps = BufReader::new(File::open("/proc/self/smaps")?);
     let ranges = find_unmodified_ranges(smaps, (unmap as *const ()).addr())?;
+
     for range in &ranges {
         let start = std::ptr::without_provenance_mut(range.start);
         // SAFETY: The range is read-only, equals the executable's file, and stays mapped until the process
@@ -70,6 +72,7 @@ fn unmap_unmodified_ranges() -> io::Result<usize> {
             return Err(io::Error::last_os_error());
         }
     }
+
     Ok(ranges.iter().map(Range::len).sum())
 }
 

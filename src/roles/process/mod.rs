@@ -90,15 +90,18 @@ pub(crate) fn finish_startup() {
 pub fn notify_systemd(state: &str) {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
+
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if state.contains("READY=1") || state.contains("STOPPING=1") {
         STARTUP_ENDED.store(true, Ordering::Relaxed);
     }
+
     let text = path.to_string_lossy();
     let address = match text.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&*text),
     };
+
     let sent = address
         .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {

@@ -4,12 +4,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
 
-use super::disable;
 use super::host_claims::HostClaims;
-use super::options::AdditionalOptions;
-use super::snapshots::SnapshotOptions;
 use super::warnings::NetworkingWarnings;
-use super::{Master, advertised_url, backup_source, components};
+use super::{Master, backup_source, components};
 use crate::api::authn::oidc::{FetchJson, OidcAuthenticator, OidcConfig};
 use crate::api::authn::{Authentication, MASTERS};
 use crate::api::authz::{Authorization, Authorizer};
@@ -21,6 +18,7 @@ use crate::api::server::{Api, Check, Parts};
 use crate::api::{admission, aggregation, bootstrap, metrics, resources, reviews};
 use crate::backup;
 use crate::client::{SharedClient, User};
+use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
 use crate::membership::endpoints::{join, members, version};
@@ -31,12 +29,12 @@ use crate::store::{self, Store};
 
 pub(super) fn build_api(
     master: &Master,
-    flags: &AdditionalOptions,
     oidc: Option<(OidcConfig, JsonFetcher)>,
     tasks: &Tasks,
 ) -> anyhow::Result<(Arc<Api>, Arc<Authorization>)> {
     let Master { options, clock, store, objects, pki, .. } = master;
     let node_rules = bootstrap::rules_of_default("system:node").map_err(anyhow::Error::msg)?;
+
     let authentication =
         Authentication::new(pki, &options.cluster_domain, objects.clone(), clock.clone());
     let built_api = Arc::new(OnceLock::new());
@@ -44,34 +42,22 @@ pub(super) fn build_api(
         OidcAuthenticator::new(config, fetch_through(&built_api, fetcher), clock.clone(), tasks)
     });
     let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?.with_oidc(oidc));
+
     let mut virtuals = resources::VIRTUAL.to_vec();
-    if flags.disable.contains(disable::METRICS_SERVER) {
+    if options.disable.contains(disable::METRICS_SERVER) {
         virtuals.retain(|resource| resource.gvk.0 != metrics::GROUP);
     }
+
     let authorization = Arc::new(Authorization::start(objects, node_rules, tasks));
     let authorizer: Arc<dyn Authorizer> = authorization.clone();
+
     let mut plugins = admission::plugins(objects, &authorizer, &authorization.rbac());
     plugins.push(Arc::new(NetworkingWarnings {
         objects: objects.clone(),
-        disabled: flags.disable.clone(),
+        disabled: options.disable.clone(),
     }));
     plugins.push(Arc::new(HostClaims::new(objects.clone(), store.clone(), clock.clone())));
-    let masters = Arc::new(endpoints::EndpointState {
-        store: store.clone(),
-        pki: pki.clone(),
-        objects: objects.clone(),
-        settings: master.settings.to_config_map_data(),
-        own: master.peers.record().clone(),
-    });
-    let join: Arc<dyn Endpoint> = Arc::new(join::JoinEndpoint(masters.clone()));
-    let endpoints: [(&str, Arc<dyn Endpoint>); 6] = [
-        (version::PATH, Arc::new(super::open::version_endpoint(master))),
-        (join::JOIN, join),
-        (members::MEMBERS, Arc::new(members::MembersEndpoint(masters))),
-        (backup::PATH, Arc::new(backup_source(master))),
-        (backup::stored::PATH, Arc::new(stored_snapshots(master, &flags.snapshots))),
-        (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(store.clone()))),
-    ];
+
     let api = Api::new(Parts {
         data: ObjectStore::new(store.clone()),
         kinds: resources::all(),
@@ -81,8 +67,10 @@ pub(super) fn build_api(
         authenticator: authentication.clone(),
         authorizers: vec![Arc::new(join::JoinAuthorizer), authorizer],
         admission: plugins,
-        documents: reviews::documents(&authentication, &advertised_url(options)),
-        endpoints: endpoints.map(|(path, endpoint)| (path.to_owned(), endpoint)).into(),
+        documents: reviews::documents(&authentication, &options.advertised_url()),
+        endpoints: master_endpoints(master)
+            .map(|(path, endpoint)| (path.to_owned(), endpoint))
+            .into(),
         nodes: Some(master.nodes.clone()),
         checks: vec![
             Arc::new(StoreReadinessCheck(store.clone())),
@@ -92,16 +80,37 @@ pub(super) fn build_api(
         clock: clock.clone(),
         tasks: tasks.clone(),
     });
+
     authorization.use_pod_index(&api);
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok((api, authorization))
 }
 
-fn stored_snapshots(master: &Master, flags: &SnapshotOptions) -> backup::stored::StoredSnapshots {
+/// Returns the endpoints that manage the masters, each with its path.
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 6] {
+    let state = Arc::new(endpoints::EndpointState {
+        store: master.store.clone(),
+        pki: master.pki.clone(),
+        objects: master.objects.clone(),
+        settings: master.settings.to_config_map_data(),
+        own: master.peers.record().clone(),
+    });
+
+    [
+        (version::PATH, Arc::new(super::open::version_endpoint(master))),
+        (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
+        (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
+        (backup::PATH, Arc::new(backup_source(master))),
+        (backup::stored::PATH, Arc::new(stored_snapshots(master))),
+        (encryption::PATH, Arc::new(encryption::EncryptionEndpoint(master.store.clone()))),
+    ]
+}
+
+fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {
     let options = &master.options;
     let settings = backup::stored::Settings {
         location: backup::snapshot_location(options.snapshot_dir.clone(), &options.data_dir),
-        schedule: flags.schedule(options),
+        schedule: options.effective_snapshot_schedule().map(str::to_owned),
         retention: options.snapshot_retention,
         passphrase_file: options.snapshot_passphrase_file.clone(),
     };
@@ -111,9 +120,11 @@ fn stored_snapshots(master: &Master, flags: &SnapshotOptions) -> backup::stored:
 /// Returns a function that fetches through the API server's backend connections. The server is built
 /// after its authenticators, so it is looked up at each call.
 fn fetch_through(api: &Arc<OnceLock<Weak<Api>>>, fetcher: JsonFetcher) -> FetchJson {
-    let (api, fetcher) = (api.clone(), Arc::new(fetcher));
+    let api = api.clone();
+    let fetcher = Arc::new(fetcher);
     Arc::new(move |url: String| {
-        let (api, fetcher) = (api.get().and_then(Weak::upgrade), fetcher.clone());
+        let api = api.get().and_then(Weak::upgrade);
+        let fetcher = fetcher.clone();
         Box::pin(async move {
             let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
             Ok(fetcher.get(&api, &url).await?)
@@ -160,6 +171,7 @@ pub(super) fn component_client_factory(api: &Arc<Api>) -> components::Clients {
         if name != user.name {
             user = User { name: name.to_owned(), ..User::default() };
         }
+
         let account = name.strip_prefix("system:serviceaccount:");
         if let Some((namespace, account)) = account.and_then(|rest| rest.split_once(':')) {
             user = crate::api::authn::service_account::user(namespace, account, "");
@@ -168,6 +180,7 @@ pub(super) fn component_client_factory(api: &Arc<Api>) -> components::Clients {
         } else if name == manifests::USER || name == crate::federation::USER {
             user.groups.push(MASTERS.to_owned());
         }
+
         let agent = name.rsplit(':').next().unwrap_or(name).to_owned();
         let client = LocalClient::new(api.clone(), user, agent);
         let client = match term {
@@ -183,6 +196,7 @@ pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
     let api = api.clone();
     Arc::new(move || {
         let stored = crate::api::custom::kinds_for_controllers(&api);
+
         let mut visited = std::collections::HashSet::new();
         let mut kinds = Vec::new();
         for kind in stored.iter().filter(|kind| visited.insert(kind.storage.clone())) {
@@ -194,17 +208,20 @@ pub(super) fn served_kinds(api: &Arc<Api>) -> Kinds {
                 deletable: can("list") && can("watch") && can("delete"),
             });
         }
+
         kinds.extend(aggregated_kinds(&api));
         kinds
     })
 }
 
 pub(super) fn resource_lookup(api: &Arc<Api>) -> ResourceOf {
-    let (api, kinds) = (api.clone(), served_kinds(api));
+    let kinds = served_kinds(api);
+    let api = api.clone();
     Arc::new(move |gvk: &Gvk| {
         if let Some(kind) = crate::api::custom::refresh_registry(&api).kind(gvk) {
             return Some((kind.gvr(), kind.namespaced));
         }
+
         let other = kinds().into_iter().find(|it| it.gvr.group == gvk.group && it.kind == gvk.kind);
         other.map(|it| (it.gvr, it.namespaced))
     })

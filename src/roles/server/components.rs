@@ -10,13 +10,12 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::disable;
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::masters::records;
 use crate::api::objects::SharedObjects;
 use crate::client::SharedClient;
-use crate::config::Server;
+use crate::config::{ServerOptions, disable};
 use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers, manifests};
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
@@ -38,9 +37,8 @@ pub type Clients = Arc<dyn Fn(&str, Option<u64>) -> SharedClient + Send + Sync>;
 /// The clients, stores and configuration that a master's components need.
 #[derive(Clone)]
 pub struct Dependencies {
-    pub options: Server,
+    pub options: ServerOptions,
     pub settings: settings::ClusterSettings,
-    pub additional: super::options::AdditionalOptions,
     /// The ACME settings, if automatic certificates are on.
     pub acme: Option<Arc<AcmeConfig>>,
     pub clients: Clients,
@@ -143,7 +141,8 @@ impl Dependencies {
     }
 
     fn client_factory(&self) -> ClientFor {
-        let (clients, term) = (self.clients.clone(), self.term);
+        let clients = self.clients.clone();
+        let term = self.term;
         Arc::new(move |user: &str| clients(user, term))
     }
 }
@@ -151,11 +150,13 @@ impl Dependencies {
 async fn create_default_objects(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let client = deps.client(&bootstrap::apiserver_user().name);
     bootstrap::run(&*client, &deps.defaults).await?;
-    if !deps.additional.disable.contains(disable::INGRESS)
+
+    if !deps.options.disable.contains(disable::INGRESS)
         && let Err(error) = control::create_class_if_missing(&client).await
     {
         tracing::debug!(%error, "failed to create the IngressClass; its controller will retry");
     }
+
     bootstrap::flow_control::spawn(tasks, deps.objects.clone(), client, deps.clock.clone());
     deps.bootstrapped.send_replace(true);
     Ok(())
@@ -187,13 +188,15 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         cluster_cidr: deps.options.cluster_cidr,
         sign: deps.sign.clone(),
     };
+
     let optional = OptionalControllers {
-        local_storage: !deps.additional.disable.contains(disable::LOCAL_STORAGE),
-        load_balancer: !deps.additional.disable.contains(disable::SERVICE_LB),
-        network_policy: !deps.additional.disable.contains(disable::NETWORK_POLICY),
+        local_storage: !deps.options.disable.contains(disable::LOCAL_STORAGE),
+        load_balancer: !deps.options.disable.contains(disable::SERVICE_LB),
+        network_policy: !deps.options.disable.contains(disable::NETWORK_POLICY),
     };
-    controllers::run_enabled(&context, optional, deps.additional.node_cidr_mask_size, tasks);
-    if !deps.additional.disable.contains(disable::QUEUES) {
+    controllers::run_enabled(&context, optional, deps.options.node_cidr_mask_size, tasks);
+
+    if !deps.options.disable.contains(disable::QUEUES) {
         controllers::queues::start(&context, tasks);
     }
     controllers::token_secrets::start(&context, deps.sign_token.clone(), tasks);
@@ -206,7 +209,7 @@ async fn start_ingress_control(deps: &Dependencies, tasks: &Tasks) -> anyhow::Re
         informers: deps.informers.clone(),
         client: deps.client(control::USER),
         clock: deps.clock.clone(),
-        is_enabled: !deps.additional.disable.contains(disable::INGRESS),
+        is_enabled: !deps.options.disable.contains(disable::INGRESS),
         acme: deps.acme.clone().map(|config| (config, deps.client(control::ACME_USER))),
     };
     control::start(&context, tasks);
@@ -216,12 +219,16 @@ async fn start_ingress_control(deps: &Dependencies, tasks: &Tasks) -> anyhow::Re
 /// Returns a predicate for the IPs that a kubelet serving certificate must not contain: Service, pod and
 /// API server addresses.
 fn reserved_ip_predicate(deps: &Dependencies) -> controllers::kubelet_serving::Reserved {
-    let (options, store) = (deps.options.clone(), deps.store.clone());
+    let options = deps.options.clone();
+    let store = deps.store.clone();
     let cidrs = deps.informers.of::<k8s_openapi::api::networking::v1::ServiceCIDR>();
+
     Box::new(move |ip| {
-        let (masters, cidrs) = (records::list(&store), cidrs.list(""));
+        let masters = records::list(&store);
+        let cidrs = cidrs.list("");
         let ranges = cidrs.iter().filter_map(|cidr| cidr.spec.as_ref()?.cidrs.as_ref()).flatten();
         let mut ranges = ranges.filter_map(|range| range.parse::<crate::stdx::cidr::Cidr>().ok());
+
         options.service_cidr.contains(ip)
             || ranges.any(|range| range.contains(ip))
             || options.cluster_cidr.contains(ip)
@@ -244,10 +251,13 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 }
 
 async fn start_federation(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
-    let resource_of = deps.resource_of.clone();
-    let (informers, clock) = (deps.informers.clone(), deps.clock.clone());
-    let client = deps.client(federation::USER);
-    federation::start(federation::Dependencies { client, informers, clock, resource_of }, tasks);
+    let dependencies = federation::Dependencies {
+        client: deps.client(federation::USER),
+        informers: deps.informers.clone(),
+        clock: deps.clock.clone(),
+        resource_of: deps.resource_of.clone(),
+    };
+    federation::start(dependencies, tasks);
     Ok(())
 }
 
@@ -265,10 +275,12 @@ async fn start_telemetry(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
 
 /// Starts alarm reporting. Each master reports its own alarms and failing background jobs.
 async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
-    let (store, name) = (&deps.store, deps.options.node_name()?);
+    let store = &deps.store;
+    let name = deps.options.node_name()?;
     let client = deps.client(&bootstrap::apiserver_user().name);
     let recorder = Recorder::new(client, deps.clock.clone(), tasks, "clusterd", &name);
     job_events::spawn(Registry::of_process(), &name, recorder.clone(), tasks);
+
     alarms::spawn_consistency_reporter(
         store.watch_consistency(),
         store.member_id(),
@@ -281,12 +293,14 @@ async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Re
 
 /// Starts applying this master's manifest directory.
 async fn start_manifests(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
-    let (store, name) = (deps.store.clone(), deps.options.node_name()?);
+    let store = deps.store.clone();
+    let name = deps.options.node_name()?;
     let client = deps.client(manifests::USER);
-    deps.additional.disable.log_unused_names(&deps.options.data_dir).await;
+    deps.options.disable.log_unused_names(&deps.options.data_dir).await;
+
     let context = manifests::ManifestsContext {
         data_dir: deps.options.data_dir.clone(),
-        disabled: deps.additional.disable.manifest_names(),
+        disabled: deps.options.disable.manifest_names(),
         current_masters: Arc::new(move || {
             let masters = records::list(&store).into_values();
             masters.filter(|master| !master.removed).map(|master| master.name).collect()
@@ -307,6 +321,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         deps.telemetry.serve_without_node(deps, tasks);
         return Ok(());
     }
+
     let name = options.node_name()?;
     let plan = node::Options {
         name: name.clone(),
@@ -315,14 +330,14 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         docker_host: options.docker_host.clone(),
         kubelet_port: options.kubelet_port,
         api_port: Some(options.https_port),
-        labels: deps.additional.machine.labels()?,
+        labels: options.machine.labels()?,
         annotations: BTreeMap::new(),
-        taints: deps.additional.machine.taints()?,
-        ingress: deps.additional.ingress.clone(),
+        taints: options.machine.taints()?,
+        ingress: options.ingress.clone(),
         kubelet: deps.kubelet.clone(),
-        kubelet_options: deps.additional.kubelet.clone(),
-        ipvs: options.proxy_mode.ipvs_scheduler(&deps.additional.network),
-        disable_network_policy: deps.additional.disable.contains(disable::NETWORK_POLICY),
+        kubelet_options: options.kubelet.clone(),
+        ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
+        disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
         logs: deps.telemetry.logs.clone(),
         cluster: deps.settings.clone(),
         ca_pem: deps.defaults.ca_pem.clone(),
@@ -330,15 +345,19 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),
     };
+
     let client = deps.client(&bootstrap::apiserver_user().name);
     control_plane_label::spawn(name.clone(), deps.informers.of(), client, tasks);
+
     let started = node::start(plan, tasks).await?;
     deps.telemetry.add_node(&name, &started, tasks);
+
     let served = deps.telemetry.node_services.clone();
     deps.nodes.register(&name, served.clone());
-    let (credentials, masters) = (deps.node_credentials.clone(), deps.other_masters.clone());
+    let credentials = deps.node_credentials.clone();
+    let masters = deps.other_masters.clone();
     tunnel::node::start(&name, served, credentials, masters, tasks);
-    // Wait until the Service proxy has programmed its rules.
+
     started.ready().await;
     Ok(())
 }

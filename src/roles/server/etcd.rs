@@ -3,7 +3,6 @@
 //! Not every certificate of the cluster is accepted: each node has one, and a compromised node must not
 //! read or change what administrators and tools store here.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -11,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
-use crate::config::{EtcdListen, Server};
+use crate::config::{EtcdListen, ServerOptions};
 use crate::etcd::{self, ClientVerifier, Listener, Options, Tls};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -41,7 +40,7 @@ pub async fn listen(listen: Option<EtcdListen>) -> anyhow::Result<Option<Socket>
 
 /// Serves etcd's API from `store`.
 pub async fn start(
-    options: &Server,
+    options: &ServerOptions,
     store: &Store,
     pki: &pki::Pki,
     clock: &SharedClock,
@@ -55,11 +54,12 @@ pub async fn start(
             judge: client_verifier(pki, clock)?,
         }),
     };
+
     let mut advertised = EtcdListen { address: socket.local_addr()?, ..listen };
     if advertised.address.ip().is_unspecified() {
-        let ip: IpAddr = options.advertise_address.unwrap_or_else(|| options.node_ip());
-        advertised.address.set_ip(ip);
+        advertised.address.set_ip(options.advertised_ip());
     }
+
     let endpoint_options = Options {
         name: options.node_name()?,
         url: advertised.to_string(),
@@ -74,6 +74,7 @@ fn client_verifier(pki: &pki::Pki, clock: &SharedClock) -> anyhow::Result<Client
     Ok(Arc::new(move |presented| {
         let user = certificates.authenticate(presented).map_err(|refusal| refusal.0)?;
         let user = user.ok_or("a client certificate signed by the cluster CA is required")?;
+
         match user.groups.iter().any(|group| GROUPS.contains(&group.as_str())) {
             true => Ok(()),
             false => Err(format!("{} is in none of the groups {}", user.name, GROUPS.join(", "))),

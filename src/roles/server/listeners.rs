@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
-use crate::config::Server;
+use crate::config::ServerOptions;
 use crate::membership::{peers, tunnel};
 use crate::runtime;
 use crate::stdx::clock::SharedClock;
@@ -30,11 +30,16 @@ pub(super) fn api_tls_config(pki: &pki::Pki) -> anyhow::Result<rustls::ServerCon
     Ok(pki::server_config(Arc::new(presented), &authorities, API_PROTOCOLS)?)
 }
 
-pub(super) async fn listen(options: &Server, port: u16, flag: &str) -> anyhow::Result<TcpListener> {
+pub(super) async fn listen(
+    options: &ServerOptions,
+    port: u16,
+    flag: &str,
+) -> anyhow::Result<TcpListener> {
     let address = SocketAddr::new(options.bind_address, port);
     let socket = TcpListener::bind(address).await.with_context(|| {
         format!("cannot listen on {address}: stop the process that uses the port, or change {flag}")
     })?;
+
     // Nodes connect while the store loads. With the default backlog of 128, the kernel would drop most
     // attempts, and later ones would overtake them. The kernel caps the value.
     rustix::net::listen(&socket, i32::MAX)

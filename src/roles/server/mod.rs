@@ -4,20 +4,14 @@
 //! component starts. `/readyz` succeeds only after the default objects exist.
 
 mod api;
-mod audit;
 pub(super) mod components;
-mod disable;
 mod etcd;
 mod host_claims;
 mod listeners;
-mod oidc;
 mod open;
-pub mod options;
-mod snapshots;
 mod telemetry;
 mod warnings;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -35,7 +29,7 @@ use crate::api::objects::SharedObjects;
 use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
-use crate::config::{self, Server};
+use crate::config::{self, ServerOptions};
 use crate::controllers::Sign;
 use crate::controllers::token_secrets::SignToken;
 use crate::membership::peers::Peers;
@@ -90,14 +84,16 @@ impl TaskGroups {
 }
 
 /// Runs the server until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(options: Server, additional: options::AdditionalOptions) -> anyhow::Result<i32> {
+pub async fn run(options: ServerOptions) -> anyhow::Result<i32> {
     let groups = TaskGroups::default();
     let mut signals = ShutdownSignals::new()?;
+
     let master = tokio::select! {
-        started = start(options, additional, &groups) => started.map(Some),
-        () = signals.next() => Ok(None),
-        () = groups.wait_for_failure() => Ok(None),
-    };
+    started = start(options, &groups) => started.map(Some),
+            () = signals.next() => Ok(None),
+            () = groups.wait_for_failure() => Ok(None),
+        };
+
     let end = match master {
         Err(error) => Err(error),
         Ok(None) => Ok(0),
@@ -106,16 +102,19 @@ pub async fn run(options: Server, additional: options::AdditionalOptions) -> any
                 () = signals.next() => {}
                 () = groups.wait_for_failure() => {}
             }
+
             master.api.begin_shutdown();
             notify_systemd("STOPPING=1");
             lifecycle::transfer_leadership(&master.store).await;
             Ok(0)
         }
     };
+
     tokio::select! {
         () = groups.shutdown() => {}
         () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
     }
+
     match groups.fatal_error() {
         Some(reason) => anyhow::bail!(reason),
         None => end,
@@ -124,7 +123,7 @@ pub async fn run(options: Server, additional: options::AdditionalOptions) -> any
 
 /// State shared by the components of a master.
 struct Master {
-    options: Server,
+    options: ServerOptions,
     settings: settings::ClusterSettings,
     clock: SharedClock,
     store: Store,
@@ -140,66 +139,82 @@ struct RunningServer {
     store: Store,
 }
 
-async fn start(
-    options: Server,
-    additional: options::AdditionalOptions,
-    groups: &TaskGroups,
-) -> anyhow::Result<RunningServer> {
+/// The parts that are prepared early in the start, and that components take over.
+struct PreparedParts {
+    kubelet: Option<runtime::server::listener::Listener>,
+    snapshot_schedule: Option<backup::ScheduleConfig>,
+    telemetry: Telemetry,
+}
+
+async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<RunningServer> {
     let started_at = std::time::Instant::now();
     let tasks = &groups.components;
-    let plan = additional.snapshots.schedule_config(&options)?;
-    let oidc = additional.oidc.load(&options.cluster_domain)?;
-    let audit = additional.audit.open()?;
+
+    let snapshot_schedule = options.schedule_config()?;
+    let oidc = options.oidc.load(&options.cluster_domain)?;
+    let audit = options.audit.open()?;
+
     let socket = listen(&options, options.https_port, "--https-port").await?;
     let kubelet = match options.disable_agent || options.kubelet_port == 0 {
         true => None,
         false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
     };
     let etcd = etcd::listen(options.etcd_listen).await?;
-    let (master, state) = open_data_dir(options, additional.pod_network, groups).await?;
+
+    let (master, state) = open_data_dir(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
-    let (api, access) = build_api(&master, &additional, oidc, tasks)?;
-    let telemetry = Telemetry::start(&master, &api, access, &additional, tasks)?;
+
+    let (api, access) = build_api(&master, oidc, tasks)?;
+    let telemetry = Telemetry::start(&master, &api, access, tasks)?;
     if let Some((policy, file)) = audit {
         // The audit log writer stops after the components, so that it logs their last requests.
         api.enable_audit_log(AuditLog::start(policy, file, master.clock.clone(), &groups.storage));
     }
+
     pki.spawn_renewal(tasks);
     aggregation::start(&api, pki.clone());
+
     // Listen before startup has finished: reaching a quorum may require peer connections.
     api.hold();
     let tunnels = Arc::new(TunnelAcceptor::new(master.nodes.clone(), tasks.clone()));
     let sessions = Arc::new(TunnelAcceptor::with_sessions(master.nodes.clone(), tasks.clone()));
     let protocols: Vec<Arc<dyn Protocol>> = vec![sessions, tunnels, peers.clone()];
     server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
+
     if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
         peers.rediscover(url).await?;
     }
     lifecycle::become_voter(store, &state, peers).await?;
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     settings::check_settings(&master.settings, &master.objects, store)?;
+
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
-    let parts = (kubelet, plan, telemetry);
-    let deps = component_dependencies(&master, &api, parts, additional, &slice, tasks)?;
+    let parts = PreparedParts { kubelet, snapshot_schedule, telemetry };
+    let deps = component_dependencies(&master, &api, parts, &slice, tasks)?;
+
     let leader_deps = deps.clone();
     let start_leader: leader::Start = Arc::new(move |term, group| {
         let deps = leader_deps.in_term(term);
         Box::pin(async move { components::start(Placement::Leader, &deps, &group).await })
     });
     leader::spawn(store.leadership(), tasks, start_leader);
+
     if let Some(socket) = etcd {
         etcd::start(options, store, pki, &master.clock, socket, tasks).await?;
     }
+
     wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
+
     let url = format!("https://{}:{}", admin_kubeconfig_host(options), options.https_port);
     let path = options.write_kubeconfig.clone();
     let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
     kubeconfig.write()?;
-    deps.additional.machine.set_kubeconfig_permissions(&options.write_kubeconfig)?;
+    options.machine.set_kubeconfig_permissions(&options.write_kubeconfig)?;
     kubeconfig.spawn_updater(discovery::watch_masters(slice, "", tasks), tasks);
+
     components::start(Placement::ControlPlane, &deps, tasks).await?;
     components::start(Placement::Node, &deps, tasks).await?;
     announce_ready(options, started_at);
@@ -213,7 +228,9 @@ async fn wait_for_bootstrap(
     bootstrapped: &watch::Sender<bool>,
 ) -> anyhow::Result<()> {
     let own = store.member_id();
-    let (mut leadership, mut bootstrapped) = (store.leadership(), bootstrapped.subscribe());
+    let mut leadership = store.leadership();
+    let mut bootstrapped = bootstrapped.subscribe();
+
     tokio::select! {
         known = leadership.wait_for(|now| now.leader_id.is_some_and(|id| id != own)) => {
             known.map(drop).map_err(Into::into)
@@ -226,25 +243,25 @@ async fn wait_for_bootstrap(
 fn component_dependencies(
     master: &Master,
     api: &Arc<Api>,
-    (kubelet, plan, telemetry): (
-        Option<runtime::server::listener::Listener>,
-        Option<backup::ScheduleConfig>,
-        Telemetry,
-    ),
-    additional: options::AdditionalOptions,
+    parts: PreparedParts,
     slice: &Informer<EndpointSlice>,
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
+    let PreparedParts { kubelet, snapshot_schedule, telemetry } = parts;
     let clients = component_client_factory(api);
     let node_config = telemetry.settings.add_to(master.settings.to_config_map_data());
+
     Ok(components::Dependencies {
         options: options.clone(),
         settings: master.settings.clone(),
         clients,
         term: None,
-        acme: additional.acme.load().map_err(config::Error::Value)?.map(Arc::new),
-        additional,
+        acme: options
+            .acme
+            .load()
+            .map_err(|error| config::Error::Value(error.to_string()))?
+            .map(Arc::new),
         informers: telemetry.informers.clone(),
         telemetry,
         objects: master.objects.clone(),
@@ -253,7 +270,7 @@ fn component_dependencies(
         nodes: master.nodes.clone(),
         kubelet,
         masters: master.peers.watch_reachable_voter_ips(tasks)?,
-        other_masters: discovery::watch_masters(slice.clone(), &advertised_url(options), tasks),
+        other_masters: discovery::watch_masters(slice.clone(), &options.advertised_url(), tasks),
         node_credentials: node_credentials(pki),
         defaults: bootstrap::Options {
             service_cidr: options.service_cidr.to_string(),
@@ -267,7 +284,7 @@ fn component_dependencies(
         sign_token: token_signer(pki)?,
         kinds: served_kinds(api),
         resource_of: resource_lookup(api),
-        snapshots: plan.map(|plan| (backup_source(master), plan)),
+        snapshots: snapshot_schedule.map(|schedule| (backup_source(master), schedule)),
     })
 }
 
@@ -283,15 +300,9 @@ fn backup_source(master: &Master) -> backup::Source {
     }
 }
 
-/// Returns the URL at which other machines reach this server.
-fn advertised_url(options: &Server) -> String {
-    let ip = options.advertise_address.unwrap_or_else(|| options.node_ip());
-    format!("https://{}", SocketAddr::new(ip, options.https_port))
-}
-
 /// Returns the host for the administrator's kubeconfig. Loopback is preferred because it survives network
 /// changes.
-fn admin_kubeconfig_host(options: &Server) -> String {
+fn admin_kubeconfig_host(options: &ServerOptions) -> String {
     if options.bind_address.is_unspecified() || options.bind_address.is_loopback() {
         "127.0.0.1".to_owned()
     } else {
@@ -320,13 +331,16 @@ fn token_signer(pki: &pki::Pki) -> anyhow::Result<SignToken> {
     Ok(Arc::new(move |claims| signer.sign_payload(claims).map_err(Status::internal)))
 }
 
-fn announce_ready(options: &Server, started_at: std::time::Instant) {
+fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
     let elapsed = started_at.elapsed();
     let path = options.write_kubeconfig.display();
     tracing::info!(?elapsed, kubeconfig = %path, "server is ready");
-    let (url, token) = (advertised_url(options), options.data_dir.join(token::cluster::FILE));
+
+    let url = options.advertised_url();
+    let token = options.data_dir.join(token::cluster::FILE);
     eprintln!("clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes");
-    if options.advertise_address.unwrap_or_else(|| options.node_ip()).is_loopback() {
+
+    if options.advertised_ip().is_loopback() {
         eprintln!(
             "Other machines cannot join: this server has only a loopback address. To change \
              that, restart it with --node-ip ADDRESS."
@@ -341,5 +355,6 @@ fn announce_ready(options: &Server, started_at: std::time::Instant) {
             token.display()
         );
     }
+
     finish_startup();
 }

@@ -5,20 +5,19 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::{Master, TaskGroups, advertised_url, backup_source};
+use super::{Master, TaskGroups, backup_source};
 use crate::api::masters::files::{STORE, has_store};
 use crate::api::masters::records::MemberRecord;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::pki;
 use crate::backup;
 use crate::backup::upgrade::{self, UpgradeSnapshots};
-use crate::config::Server;
+use crate::config::ServerOptions;
 use crate::membership::addresses::AddressBook;
 use crate::membership::endpoints::version::VersionEndpoint;
 use crate::membership::member_state::{self, MemberState};
 use crate::membership::peers::{LocalMember, Peers};
 use crate::membership::tunnel::registry::NodeRegistry;
-use crate::net::options::PodNetworkBackend;
 use crate::roles::settings::{self, ClusterSettings};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::tasks::Tasks;
@@ -26,20 +25,21 @@ use crate::store::{self, Store};
 
 /// Opens the data directory, after joining a cluster if `--join` is set.
 pub(super) async fn open_data_dir(
-    mut options: Server,
-    pod_network: PodNetworkBackend,
+    mut options: ServerOptions,
     groups: &TaskGroups,
 ) -> anyhow::Result<(Master, MemberState)> {
     make_dir(&options.data_dir)?;
     crate::stdx::format::check_format_version(&options.data_dir)?;
     crate::stdx::format::check_format_version(&options.data_dir.join(STORE))?;
+
     backup::finish_pending_restore(&options.data_dir)?;
     options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
     let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
+
     let record = MemberRecord {
         name: options.node_name()?,
-        url: advertised_url(&options),
+        url: options.advertised_url(),
         ..MemberRecord::default()
     };
     let entry = member_state::Options {
@@ -48,23 +48,31 @@ pub(super) async fn open_data_dir(
         token_file: options.token_file.clone(),
     };
     let state = MemberState::open(&entry, &record).await?;
-    let mut settings = ClusterSettings::of(&options, pod_network);
+
+    let mut settings = ClusterSettings::of(&options);
     if let Some(stored) = &state.settings {
         settings = ClusterSettings::read(stored)?;
-        settings::apply_cluster_settings(&mut options, pod_network, &settings)?;
+        settings::apply_cluster_settings(&mut options, &settings)?;
     }
+
     let book = Arc::new(AddressBook::open(&options.data_dir)?);
-    let (cluster, former_clusters) = (state.cluster.clone(), state.former_clusters.clone());
-    let own = LocalMember { id: state.member, cluster, former_clusters, record };
+    let own = LocalMember {
+        id: state.member,
+        cluster: state.cluster.clone(),
+        former_clusters: state.former_clusters.clone(),
+        record,
+    };
     let peers = Peers::new(own, book, &groups.peers);
     let store = open_store(&options, &state, &peers, &groups.storage).await?;
     state.finish_join()?;
+
     // Open the PKI only while holding the store's lock, so that a second process cannot renew the
     // certificates of a running one.
     let pki = Arc::new(open_pki(&options, state.member, &clock)?);
     let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let nodes = Arc::new(NodeRegistry::with_startup_grace());
     let master = Master { options, settings, clock, store, objects, pki, nodes, peers };
+
     if is_new {
         upgrade::record_executable(&master.options.data_dir)?;
     } else if let Err(error) = upgrade_snapshots(&master).save_if_executable_changed().await {
@@ -72,6 +80,7 @@ pub(super) async fn open_data_dir(
         tracing::warn!("failed to save an upgrade snapshot, starting without it: {error:#}");
         upgrade::report_failure(&error, &groups.components);
     }
+
     master.peers.start(&master.store, &master.pki);
     Ok((master, state))
 }
@@ -97,7 +106,7 @@ pub(super) fn version_endpoint(master: &Master) -> VersionEndpoint {
 }
 
 async fn open_store(
-    options: &Server,
+    options: &ServerOptions,
     state: &MemberState,
     peers: &Arc<Peers>,
     storage: &Tasks,
@@ -109,6 +118,7 @@ async fn open_store(
         transport: Some(peers.clone()),
         ..store::Config::new(options.data_dir.join(STORE))
     };
+
     Store::open(config, storage).await.map_err(|error| {
         let hint = store_error_hint(&error);
         anyhow::anyhow!("cannot open the store in {}: {error}{hint}", options.data_dir.display())
@@ -140,11 +150,12 @@ fn make_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create --data-dir {}", dir.display()))
 }
 
-fn open_pki(options: &Server, member: u64, clock: &SharedClock) -> anyhow::Result<pki::Pki> {
+fn open_pki(options: &ServerOptions, member: u64, clock: &SharedClock) -> anyhow::Result<pki::Pki> {
     let node_ip = options.node_ip();
     let mut addresses = vec![node_ip];
     addresses.extend(options.advertise_address.filter(|ip| *ip != node_ip));
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+
     let options = pki::Options {
         dir: options.data_dir.join("pki"),
         hostname,
@@ -167,33 +178,29 @@ mod tests {
     #[tokio::test]
     async fn losing_the_store_during_a_join_requires_a_new_token() {
         let ((_keys_dir, _, keys), dir) = (temporary_pki(), tempfile::tempdir().unwrap());
-        let (data, default) = (dir.path(), Server::defaults().unwrap());
-        let backend = PodNetworkBackend::default();
+        let (data, default) = (dir.path(), ServerOptions::defaults().unwrap());
         let response = JoinResponse {
             cluster_id: "theirs".to_owned(),
             keys: keys.shared().unwrap(),
-            settings: ClusterSettings::of(&default, backend).to_config_map_data(),
+            settings: ClusterSettings::of(&default).to_config_map_data(),
             members: std::collections::BTreeMap::new(),
         };
         let response = serde_json::to_string(&response).unwrap();
         std::fs::write(data.join("joining.json"), response).unwrap();
-        let options = Server {
+        let options = ServerOptions {
             data_dir: data.to_owned(),
             join: Some("https://192.0.2.1:6443".to_owned()),
             token_file: Some(data.join("token")),
             ..default
         };
         let groups = TaskGroups::default();
-        let (_, state) = open_data_dir(options.clone(), backend, &groups).await.unwrap();
+        let (_, state) = open_data_dir(options.clone(), &groups).await.unwrap();
         assert!(state.joining);
         groups.shutdown().await;
 
         std::fs::rename(data.join("store"), data.join("old")).unwrap();
-        let rejected = open_data_dir(options, backend, &TaskGroups::default())
-            .await
-            .err()
-            .unwrap()
-            .to_string();
+        let rejected =
+            open_data_dir(options, &TaskGroups::default()).await.err().unwrap().to_string();
         assert!(rejected.contains("--token-file"), "{rejected}");
     }
 }

@@ -9,8 +9,6 @@ use sha2::{Digest, Sha256};
 use super::Master;
 use super::api::component_client_factory;
 use super::components::Dependencies;
-use super::disable::{DASHBOARD, LOGGING, MONITORING};
-use super::options::AdditionalOptions;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::pki::{self, member};
 use crate::api::server::Api;
@@ -19,6 +17,7 @@ use crate::client::fan_out::{FanOut, NodeServices};
 use crate::client::node::NodeBody;
 use crate::client::service::{AccessReview, HttpService, ServiceRequest, SharedHttpService};
 use crate::client::session::Sessions;
+use crate::config::disable::{DASHBOARD, LOGGING, MONITORING};
 use crate::dashboard::Dashboard;
 use crate::logging::{self, NodeLogs};
 use crate::membership::tunnel;
@@ -75,34 +74,39 @@ impl Telemetry {
         master: &Master,
         api: &Arc<Api>,
         access: Arc<dyn AccessReview>,
-        flags: &AdditionalOptions,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
         let Master { options, clock, store, nodes, pki, .. } = master;
-        let (name, cluster_flags) = (options.node_name()?, &flags.cluster_monitoring);
+        let name = options.node_name()?;
+        let cluster_flags = &options.cluster_monitoring;
+
         let settings = TelemetrySettings {
-            has_monitoring: !flags.disable.contains(MONITORING),
-            has_logging: !flags.disable.contains(LOGGING),
+            has_monitoring: !options.disable.contains(MONITORING),
+            has_logging: !options.disable.contains(LOGGING),
             trusted_namespaces: cluster_flags.monitoring_trusted_namespaces.clone(),
         };
-        if !settings.has_monitoring && flags.monitoring.remote_write.remote_write_url.is_some() {
+
+        if !settings.has_monitoring && options.monitoring.remote_write.remote_write_url.is_some() {
             tracing::warn!("--remote-write-url has no effect with --disable monitoring");
         }
-        if !settings.has_logging && flags.logging.has_export() {
+        if !settings.has_logging && options.logging.has_export() {
             tracing::warn!("--log-export-url has no effect with --disable logging");
         }
+
         let admin = component_client_factory(api)(&apiserver_user().name, None);
         let informers = Informers::new(admin, tasks);
         let node_services = Arc::new(NodeServices::default());
-        let logs = NodeLogs::new(&name, &options.data_dir, &flags.logging, clock.clone());
+
+        let logs = NodeLogs::new(&name, &options.data_dir, &options.logging, clock.clone());
         if settings.has_logging {
             logs.start(tasks);
             node_services.insert(logging::NODE_SERVICE, Arc::new(logs.clone()));
         }
+
         let context = monitoring::NodeContext {
             node_name: name.clone(),
             data_dir: options.data_dir.clone(),
-            options: flags.monitoring.clone(),
+            options: options.monitoring.clone(),
             informers: informers.clone(),
             clock: clock.clone(),
         };
@@ -113,6 +117,7 @@ impl Telemetry {
             monitoring.add_targets(vec![scrape_targets::machine_target(&name)], tasks);
             monitoring.add_targets(scrape_targets::master_targets(&name, api), tasks);
         }
+
         let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
         let fan_out = FanOut::new(Arc::new(directory));
         let querier = ClusterQuerier::new(
@@ -120,20 +125,17 @@ impl Telemetry {
             informers.clone(),
             cluster_flags.monitoring_query_max_samples,
         );
+
         let pki = pki.clone();
         let this =
             Self { settings, logs, node_services, informers, monitoring, querier, fan_out, pki };
-        api.mount_services(this.http_services(master, access, flags));
+        api.mount_services(this.http_services(master, access));
         Ok(this)
     }
 
-    fn http_services(
-        &self,
-        master: &Master,
-        access: Arc<dyn AccessReview>,
-        flags: &AdditionalOptions,
-    ) -> Services {
+    fn http_services(&self, master: &Master, access: Arc<dyn AccessReview>) -> Services {
         let clock = &master.clock;
+        let options = &master.options;
         let key = Sha256::digest(master.pki.signing_key_pkcs8()).into();
         let dashboard = Dashboard::new(self.informers.client(), key, clock.clone());
         let prometheus = PrometheusApi { querier: self.querier.clone(), clock: clock.clone() };
@@ -141,18 +143,20 @@ impl Telemetry {
             logging::api::service(self.fan_out.clone(), self.informers.clone(), clock.clone());
         let features: [(&'static str, SharedHttpService); 3] =
             [(MONITORING, Arc::new(prometheus)), (LOGGING, logs), (DASHBOARD, dashboard.clone())];
+
         let mount = |(feature, service): (&'static str, SharedHttpService)| {
             let disabled = DisabledService { feature, prefix: service.prefix() };
-            match flags.disable.contains(feature) {
+            match options.disable.contains(feature) {
                 true => MountedService::new(Arc::new(disabled)),
                 false => MountedService::new(service),
             }
         };
+
         let sessions: Arc<dyn Sessions> = dashboard;
         Services {
             mounted: features.into_iter().map(mount).collect(),
             access,
-            sessions: (!flags.disable.contains(DASHBOARD)).then_some(sessions),
+            sessions: (!options.disable.contains(DASHBOARD)).then_some(sessions),
             computed_apis: match self.settings.has_monitoring {
                 true => monitoring::metrics_api::apis(
                     self.querier.for_controllers(),
@@ -178,13 +182,17 @@ impl Telemetry {
         if !self.settings.has_monitoring && !self.settings.has_logging {
             return;
         }
+
         // With a node, these metrics are part of the kubelet's.
         if let Some(monitoring) = self.monitoring.as_ref().filter(|_| self.settings.has_logging) {
             let logs = self.logs.clone();
             monitoring.add_job("clusterd-logging", move |out| logs.write_metrics(out), tasks);
         }
-        let (name, pki) = (member::user(deps.store.member_id()), self.pki.clone());
+
+        let name = member::user(deps.store.member_id());
+        let pki = self.pki.clone();
         deps.nodes.register(&name, self.node_services.clone());
+
         let credentials: tunnel::node::Credentials = Arc::new(move || {
             let identity = Some(pki.identity(pki::Leaf::Member)?);
             Ok(pki::ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity })
@@ -197,14 +205,16 @@ impl Telemetry {
     pub(super) fn start_leader(&self, deps: &Dependencies, tasks: &Tasks) {
         if let Some(monitoring) = &self.monitoring {
             let context = monitoring::LeaderContext {
-                options: &deps.additional.cluster_monitoring,
+                options: &deps.options.cluster_monitoring,
                 querier: &self.querier,
                 client_for: &|user: &str| (deps.clients)(user, deps.term),
             };
             monitoring.start_leader(&context, tasks);
         }
+
         if self.settings.has_logging {
-            let (logs, fan_out) = (self.logs.clone(), self.fan_out.clone());
+            let logs = self.logs.clone();
+            let fan_out = self.fan_out.clone();
             let client = self.informers.client();
             tasks.spawn_loop("event collection", RESTART, move || {
                 logs.clone().collect_events(client.clone(), fan_out.clone())

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
-use super::disable::{self, DisableOptions};
 use crate::api::admission::{Plugin, Request};
 use crate::api::objects::SharedObjects;
+use crate::config::disable::{self, DisableOptions};
 use crate::ingress::acme;
 use crate::ingress::node::{Classes, try_translation};
 use crate::object::Value;
@@ -33,8 +33,10 @@ impl NetworkingWarnings {
                            needs another controller";
             return is_unserved.then(|| message.to_owned()).into_iter().collect();
         }
+
         let decode = |class: &Arc<Value>| IngressClass::from_value(Value::clone(class)).ok();
         let classes: Vec<IngressClass> = classes.iter().filter_map(decode).collect();
+
         match Ingress::from_value(object.clone()) {
             Ok(ingress) if Classes::new(&classes).serves(&ingress) => {
                 let ingress = Arc::new(ingress);

@@ -5,15 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::{Map, Value};
 
-use super::service::{HEADER, write_private_file};
+use super::service::{BACKUP_INFIX, HEADER, write_private_file};
 use crate::config;
 use crate::roles::configuration;
 use crate::stdx::text;
 
 type Settings = Map<String, Value>;
 
-/// Separates the name of the configuration file from the number of a backup.
-const BACKUP_INFIX: &str = ".backup-";
 /// Pairs of a clusterd configuration key and its k3s equivalent.
 const ALIASES: [(&str, &str); 7] = [
     ("join", "server"),
@@ -47,6 +45,7 @@ impl ConfigUpdate {
                 return Err(config::Error::Value(problem).into());
             }
         }
+
         let text = match path.exists() {
             true => merge(&read(path)?, settings).with_context(|| path.display().to_string())?,
             false => {
@@ -54,6 +53,7 @@ impl ConfigUpdate {
                 Some(format!("{HEADER}\n{hint}\n{}", to_yaml(settings)?))
             }
         };
+
         // A flag overrides the keys that set it, but a saved flag can conflict with them.
         let content = text.clone().map_or_else(|| read(path), Ok)?;
         configuration::validate_file(role, path, &content).map_err(|error| {
@@ -62,12 +62,14 @@ impl ConfigUpdate {
                  flags are saved: {error}"
             ))
         })?;
+
         Ok(Self { path: path.to_owned(), text })
     }
 
     /// Writes the new content, after copying the old file to a backup.
     pub(super) fn write(self) -> anyhow::Result<()> {
         let Some(text) = self.text else { return Ok(()) };
+
         if self.path.exists() {
             let mut names = (1..u32::MAX).map(|number| {
                 let mut name = self.path.clone().into_os_string();
@@ -77,17 +79,10 @@ impl ConfigUpdate {
             let backup = names.find(|name| !name.exists()).context("too many backups")?;
             write_private_file(&backup, &std::fs::read(&self.path)?)?;
         }
+
         // If the configuration file is a symlink, write to its target and keep the link.
         write_private_file(&self.path.canonicalize().unwrap_or(self.path), text.as_bytes())
     }
-}
-
-/// Lists the backups of the configuration file `path`.
-pub(super) fn backups(path: &Path) -> Vec<PathBuf> {
-    let prefix = format!("{}{BACKUP_INFIX}", path.display());
-    let entries = path.parent().and_then(|parent| parent.read_dir().ok()).into_iter().flatten();
-    let paths = entries.flatten().map(|entry| entry.path());
-    paths.filter(|path| path.to_string_lossy().starts_with(&prefix)).collect()
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
@@ -131,10 +126,12 @@ fn merge(text: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
     if changed.is_empty() {
         return Ok(None);
     }
+
     let replaced: Vec<&str> =
         changed.keys().flat_map(|key| [Some(key.as_str()), alias(key)]).flatten().collect();
     merged.retain(|key, _| !replaced.contains(&key.as_str()));
     merged.extend(changed.clone());
+
     // Editing lines keeps comments. It works for block style, so the result is verified.
     let edited = remove_keys(text, &replaced) + &to_yaml(&changed)?;
     if parse(&edited).is_ok_and(|parsed| parsed == merged) {
@@ -145,7 +142,8 @@ fn merge(text: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
 
 /// Removes top-level keys with their values from YAML in block style.
 fn remove_keys(text: &str, keys: &[&str]) -> String {
-    let (mut kept, mut is_removed) = (String::new(), false);
+    let mut kept = String::new();
+    let mut is_removed = false;
     for line in text.lines() {
         let is_comment = line.trim_start().starts_with('#') || line.trim().is_empty();
         if !is_comment && !line.starts_with([' ', '-']) {

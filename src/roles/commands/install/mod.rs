@@ -4,70 +4,32 @@
 //! executable, applies changed flags and restarts the service, which does not affect pods.
 
 mod config_file;
+mod options;
 mod readiness;
 mod service;
 mod unit;
 
-use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Context as _;
-use clap::{Args, ValueEnum};
+use clap::Args as _;
 
+use super::host_options::CheckOptions;
 use super::{check, host};
 use crate::config;
 use crate::membership::agent::{self, identity::read_token};
 use crate::membership::token::JoinToken;
 use crate::net::firewall;
-use crate::roles::cli::CheckOptions;
 use crate::roles::configuration::{self, Configuration, RoleOptions};
 use crate::roles::settings::ClusterSettings;
 use config_file::ConfigUpdate;
+use options::Role;
 use unit::Installation;
 
+pub use options::InstallOptions;
 pub(super) use service::{ENVIRONMENT_FILE, installed_files, remove_service, stop_service};
 
 const SKIP_CHECKS: &str = "--skip-checks";
-
-/// The arguments of `clusterd install`.
-#[derive(Args, Debug)]
-pub struct InstallOptions {
-    /// Install even if `clusterd check` reports failures
-    #[arg(long)]
-    skip_checks: bool,
-    /// What to run on this host
-    #[arg(value_enum)]
-    role: Role,
-    /// Flags of `clusterd server` or `clusterd agent`, to be saved in the configuration file
-    #[arg(value_name = "FLAGS", trailing_var_arg = true, allow_hyphen_values = true)]
-    flags: Vec<OsString>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Role {
-    /// A master that also runs pods
-    Server,
-    /// A worker node
-    Agent,
-}
-
-impl Role {
-    fn from_data_dir(data_dir: &Path) -> Option<Self> {
-        host::Role::from_data_dir(data_dir).map(|role| match role {
-            host::Role::Server => Self::Server,
-            host::Role::Agent => Self::Agent,
-        })
-    }
-
-    fn subcommand(self) -> &'static str {
-        match self {
-            Self::Server => "server",
-            Self::Agent => "agent",
-        }
-    }
-}
 
 /// Runs `clusterd install` and returns the exit code.
 pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
@@ -75,10 +37,12 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     // clap puts `--skip-checks` into `flags` if it follows a server or agent flag.
     let skip_checks = skip_checks || flags.iter().any(|flag| flag == SKIP_CHECKS);
     flags.retain(|flag| flag != SKIP_CHECKS);
+
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
         "installing a service needs root: run this command with sudo"
     );
+
     let configuration = configuration::load_for_install(role.subcommand(), &flags)?;
     configuration.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     anyhow::ensure!(
@@ -86,6 +50,7 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
         "this host does not run systemd: have its init system run `clusterd {}` instead",
         role.subcommand()
     );
+
     let checks = check_options(&configuration.role)?;
     let installation = Installation {
         role,
@@ -95,16 +60,21 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     };
     let unit = installation.to_unit()?;
     refuse_conflicts(&installation)?;
+
     let token = join_token(&configuration, &installation.data_dir)?;
     let mut settings = configuration.given.clone();
     if token.is_some() {
         settings.insert("token-file".to_owned(), service::TOKEN_FILE.into());
     }
     let update = ConfigUpdate::prepare(role.subcommand(), &installation.config, &settings)?;
+
     if !skip_checks {
-        let (report, failed) = check::check_prerequisites(&checks).await?;
-        println!("{report}");
-        anyhow::ensure!(!failed, "nothing was installed: fix the failures, or pass {SKIP_CHECKS}");
+        let report = check::check_prerequisites(&checks).await?;
+        println!("{}", report.text);
+        anyhow::ensure!(
+            !report.has_failed,
+            "nothing was installed: fix the failures, or pass {SKIP_CHECKS}"
+        );
     }
 
     service::install_executable(&installation.executable)?;
@@ -114,6 +84,7 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
     update.write()?;
     service::save_environment(uses_s3(&configuration.role))?;
     service::install_unit(&unit)?;
+
     let started = readiness::restart_and_wait(&configuration.role).await;
     // Only now does an agent know the cluster's address ranges. A firewall may also explain a failure.
     print_firewall_commands(&check_options(&configuration.role)?);
@@ -127,10 +98,10 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
     let command = CheckOptions::augment_args(clap::Command::new("check"));
     let defaults = command.try_get_matches_from(["check"])?;
     let mut checks = <CheckOptions as clap::FromArgMatches>::from_arg_matches(&defaults)?;
+
     let host = &mut checks.host;
     match role {
-        RoleOptions::Server(flags) => {
-            let server = &flags.options;
+        RoleOptions::Server(server) => {
             host.data_dir.clone_from(&server.data_dir);
             host.docker_host.clone_from(&server.docker_host);
             host.https_port = server.https_port;
@@ -138,18 +109,19 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             host.cluster_cidr = server.cluster_cidr;
             host.service_cidr = server.service_cidr;
             host.cluster_dns = server.cluster_dns;
-            host.pod_network = flags.additional.pod_network;
+            host.pod_network = server.pod_network;
             host.proxy_mode = server.proxy_mode;
-            host.network = flags.additional.network.clone();
+            host.network = server.network.clone();
             host.node_ip = server.node_ip;
         }
         RoleOptions::Agent(agent) => {
-            host.data_dir.clone_from(&agent.options.data_dir);
-            host.docker_host.clone_from(&agent.options.docker_host);
+            host.data_dir.clone_from(&agent.data_dir);
+            host.docker_host.clone_from(&agent.docker_host);
             host.kubelet_port = agent.kubelet_port;
-            host.node_ip = agent.options.node_ip;
-            host.proxy_mode = agent.options.proxy_mode;
+            host.node_ip = agent.node_ip;
+            host.proxy_mode = agent.proxy_mode;
             host.network = agent.network.clone();
+
             if let Ok(cluster) = cached_cluster_settings(&host.data_dir) {
                 host.cluster_cidr = cluster.cluster_cidr;
                 host.service_cidr = cluster.service_cidr;
@@ -159,6 +131,7 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             checks.agent = true;
         }
     }
+
     Ok(checks)
 }
 
@@ -173,6 +146,7 @@ fn refuse_conflicts(wanted: &Installation) -> anyhow::Result<()> {
             role.subcommand()
         );
     }
+
     match Installation::read()? {
         None if Path::new(unit::PATH).symlink_metadata().is_ok() => anyhow::bail!(
             "{} was not written by `clusterd install`: move its flags to {}, remove it, and run this \
@@ -195,6 +169,7 @@ fn refuse_conflicts(wanted: &Installation) -> anyhow::Result<()> {
             );
         }
     }
+
     anyhow::ensure!(
         !host::is_running(&wanted.data_dir)? || service::is_running()?,
         "clusterd is already running on {data_dir} outside the service: stop that process first; pods \
@@ -206,9 +181,10 @@ fn refuse_conflicts(wanted: &Installation) -> anyhow::Result<()> {
 /// Returns the join token that was passed to this command, which the service needs in a file.
 fn join_token(configuration: &Configuration, data_dir: &Path) -> anyhow::Result<Option<JoinToken>> {
     let (joins, token_file) = match &configuration.role {
-        RoleOptions::Server(server) => (server.options.join.is_some(), &server.options.token_file),
-        RoleOptions::Agent(agent) => (true, &agent.options.token_file),
+        RoleOptions::Server(server) => (server.join.is_some(), &server.token_file),
+        RoleOptions::Agent(agent) => (true, &agent.token_file),
     };
+
     let given = configuration.given.get("token-file").and_then(|path| path.as_str());
     let text = if joins || given.is_some() { read_token(given.map(Path::new)) } else { Ok(None) };
     let Some(text) = text.map_err(|error| config::Error::Value(format!("{error:#}")))? else {
@@ -220,13 +196,14 @@ fn join_token(configuration: &Configuration, data_dir: &Path) -> anyhow::Result<
         }
         return Ok(None);
     };
+
     let token = JoinToken::parse(&text).map_err(|error| config::Error::Value(error.to_owned()))?;
     Ok(Some(token))
 }
 
 fn uses_s3(role: &RoleOptions) -> bool {
     let RoleOptions::Server(server) = role else { return false };
-    server.options.snapshot_dir.as_ref().is_some_and(|place| place.starts_with("s3://"))
+    server.snapshot_dir.as_ref().is_some_and(|place| place.starts_with("s3://"))
 }
 
 fn next_steps(role: &RoleOptions) -> String {
@@ -236,9 +213,8 @@ fn next_steps(role: &RoleOptions) -> String {
             "\nThe agent is ready. On a master, `clusterd ctl get nodes` lists it.\n{logs}"
         );
     };
-    let server = &server.options;
-    let ip = server.advertise_address.unwrap_or_else(|| server.node_ip());
-    let url = format!("https://{}", SocketAddr::new(ip, server.https_port));
+
+    let url = server.advertised_url();
     format!(
         "\nThe server is ready. As root, run a sample that needs no registry:\n    \
          export KUBECONFIG={}\n    \

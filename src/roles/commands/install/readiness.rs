@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::unit;
 use crate::client::http::Http;
 use crate::client::kubeconfig;
-use crate::config::Server;
+use crate::config::ServerOptions;
 use crate::roles::configuration::RoleOptions;
 use crate::stdx::tasks::Tasks;
 
@@ -24,18 +24,19 @@ const FAILURE_LOG_LINES: usize = 30;
 
 /// Restarts the service and waits for it and its node. Prints the journal if that fails.
 pub(super) async fn restart_and_wait(role: &RoleOptions) -> anyhow::Result<()> {
-    let (since, started_at) = (jiff::Timestamp::now().as_second(), Instant::now());
+    let since = jiff::Timestamp::now().as_second();
+    let started_at = Instant::now();
     println!("Starting {}", unit::NAME);
+
     let ready = async {
         restart().await?;
         match role {
-            RoleOptions::Server(server) if !server.options.disable_agent => {
-                wait_for_node(&server.options).await
-            }
+            RoleOptions::Server(server) if !server.disable_agent => wait_for_node(server).await,
             // An agent notifies systemd only when its node is ready.
             _ => Ok(()),
         }
     };
+
     let progress = async {
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -43,15 +44,18 @@ pub(super) async fn restart_and_wait(role: &RoleOptions) -> anyhow::Result<()> {
             println!("Waiting for {} s: {}", started_at.elapsed().as_secs(), last_line.trim());
         }
     };
+
     let result = tokio::select! {
         result = tokio::time::timeout(READY_TIMEOUT, ready) => result,
         never = progress => never,
     };
+
     let error = match result {
         Ok(Ok(())) => return Ok(()),
         Ok(Err(error)) => error,
         Err(_) => anyhow::anyhow!("it is not ready after {} s", READY_TIMEOUT.as_secs()),
     };
+
     eprintln!("\nThe end of the journal:\n{}", journal(since, FAILURE_LOG_LINES).await);
     anyhow::bail!(
         "the service is installed, but {error:#}. It keeps trying: follow it with `journalctl -u \
@@ -64,33 +68,38 @@ async fn restart() -> anyhow::Result<()> {
     let mut command = Command::new("systemctl");
     command.args(["restart", unit::NAME]).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.context("systemctl cannot be run")?;
+
     let reason = String::from_utf8_lossy(&output.stderr);
     let reason = reason.lines().next().unwrap_or_default().trim_end_matches('.');
     anyhow::ensure!(output.status.success(), "it did not start: {reason}");
     Ok(())
 }
 
-async fn wait_for_node(server: &Server) -> anyhow::Result<()> {
+async fn wait_for_node(server: &ServerOptions) -> anyhow::Result<()> {
     let access = kubeconfig::load(&server.write_kubeconfig, None)?;
     let agent = concat!("clusterd-install/", env!("CARGO_PKG_VERSION"));
     let http = Http::new(&access, agent, Tasks::new())?;
     let path = format!("/api/v1/nodes/{}", server.node_name()?);
+
     let mut last_message = String::new();
     loop {
         // Errors are expected until the node has registered.
         let body = http.call(http::Request::get(&path).body(Full::default())?).await;
         let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+
         let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
         if let Some(ready) = conditions.find(|condition| condition["type"] == "Ready") {
             if ready["status"] == "True" {
                 return Ok(());
             }
+
             let message = ready["message"].as_str().unwrap_or_default();
             if message != last_message {
                 println!("Waiting for the node: {message}");
                 message.clone_into(&mut last_message);
             }
         }
+
         tokio::time::sleep(NODE_POLL_INTERVAL).await;
     }
 }

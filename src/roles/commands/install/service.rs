@@ -7,13 +7,14 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 
-use super::config_file;
 use super::unit::{self, Installation};
 use crate::membership::token::JoinToken;
 use crate::stdx::{files, text};
 
 /// The first line of the text files that `install` creates. `uninstall` keeps files without it.
 pub(super) const HEADER: &str = "# Created by `clusterd install`; `clusterd uninstall` removes it.";
+/// Separates the name of the configuration file from the number of a backup.
+pub(super) const BACKUP_INFIX: &str = ".backup-";
 pub(super) const TOKEN_FILE: &str = "/etc/clusterd/join-token";
 pub(in crate::roles::commands) const ENVIRONMENT_FILE: &str = "/etc/clusterd/clusterd.env";
 /// Where the Debian and RPM packages put the executable.
@@ -32,23 +33,27 @@ pub(super) fn install_executable(path: &Path) -> anyhow::Result<()> {
     if path == Path::new(PACKAGED_EXECUTABLE) && Path::new(LOCAL_EXECUTABLE).exists() {
         eprintln!("warning: the service does not use {LOCAL_EXECUTABLE}; remove that file");
     }
+
     if path.canonicalize().ok() == Some(std::env::current_exe()?) {
         return Ok(());
     }
+
     let temporary = path.with_extension("new");
-    let copy = || {
-        create_parent(path)?;
-        fs::copy("/proc/self/exe", &temporary)?;
-        fs::set_permissions(&temporary, Permissions::from_mode(0o755))?;
-        File::open(&temporary)?.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    if let Err(error) = copy() {
+    if let Err(error) = copy_executable(&temporary, path) {
         let _ = fs::remove_file(&temporary);
         return Err(error).with_context(|| format!("cannot install {}", path.display()));
     }
+
     println!("Installed {}", path.display());
     Ok(())
+}
+
+fn copy_executable(temporary: &Path, path: &Path) -> std::io::Result<()> {
+    create_parent(path)?;
+    fs::copy("/proc/self/exe", temporary)?;
+    fs::set_permissions(temporary, Permissions::from_mode(0o755))?;
+    File::open(temporary)?.sync_all()?;
+    fs::rename(temporary, path)
 }
 
 fn create_parent(path: &Path) -> std::io::Result<()> {
@@ -80,6 +85,7 @@ pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<()> {
     if variables.is_empty() {
         return Ok(());
     }
+
     let path = Path::new(ENVIRONMENT_FILE);
     let old = match path.exists() {
         true => text::read(path).with_context(|| format!("cannot read {ENVIRONMENT_FILE}"))?,
@@ -94,6 +100,7 @@ fn set_variables(text: &str, variables: &[(String, String)]) -> String {
         let name = line.split_once('=').map(|(name, _)| name.trim());
         variables.iter().any(|(new, _)| Some(new.as_str()) == name)
     };
+
     let kept = text.lines().filter(|line| !is_replaced(line)).map(|line| format!("{line}\n"));
     let added = variables.iter().map(|(name, value)| {
         format!("{name}=\"{}\"\n", value.replace('\\', r"\\").replace('"', "\\\""))
@@ -118,6 +125,7 @@ pub(super) fn is_running() -> anyhow::Result<bool> {
 fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
     let output = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
     let output = output.context("cannot run systemctl")?;
+
     anyhow::ensure!(
         output.status.success(),
         "systemctl {} failed: {}",
@@ -129,16 +137,29 @@ fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
 
 fn installation_for(data_dir: &Path) -> Option<Installation> {
     let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
-    let installation = Installation::read().ok().flatten()?;
+    let installation = Installation::read().unwrap_or_else(|error| {
+        eprintln!("warning: {error:#}");
+        None
+    })?;
     (resolve(&installation.data_dir) == resolve(data_dir)).then_some(installation)
+}
+
+/// Lists the backups of the configuration file `path`.
+fn backups(path: &Path) -> Vec<PathBuf> {
+    let prefix = format!("{}{BACKUP_INFIX}", path.display());
+    let entries = path.parent().and_then(|parent| parent.read_dir().ok()).into_iter().flatten();
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.to_string_lossy().starts_with(&prefix)).collect()
 }
 
 /// Lists the files that `install` created for the service that uses `data_dir`, with the unit last.
 pub(in crate::roles::commands) fn installed_files(data_dir: &Path) -> Vec<PathBuf> {
     let Some(installation) = installation_for(data_dir) else { return Vec::new() };
-    let mut paths = config_file::backups(&installation.config);
+
+    let mut paths = backups(&installation.config);
     paths.extend([installation.config, ENVIRONMENT_FILE.into()]);
     paths.retain(|path| text::read(path).is_ok_and(|text| text.starts_with(HEADER)));
+
     paths.push(TOKEN_FILE.into());
     if installation.executable == Path::new(LOCAL_EXECUTABLE) {
         paths.push(installation.executable);
@@ -162,9 +183,11 @@ pub(in crate::roles::commands) fn remove_service(data_dir: &Path) -> anyhow::Res
     if paths.is_empty() {
         return Ok(());
     }
+
     for path in paths {
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
+
     // This fails unless the unit is in the failed state, in which systemd would keep listing it.
     let _ = systemctl(&["reset-failed", unit::NAME]);
     systemctl(&["daemon-reload"]).map(drop)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-use super::Role;
+use super::options::Role;
 use super::service::{ENVIRONMENT_FILE, HEADER};
 use crate::config;
 
@@ -41,7 +41,8 @@ impl Installation {
     }
 
     pub(super) fn to_unit(&self) -> anyhow::Result<String> {
-        let (role, executable) = (self.role.subcommand(), self.executable.display());
+        let role = self.role.subcommand();
+        let executable = self.executable.display();
         let data_dir = quote(&self.data_dir)?;
         let arguments = match self.config == Path::new(config::FILE) {
             true => String::new(),
@@ -49,6 +50,7 @@ impl Installation {
             false => format!(" --config {}", quote(&self.config)?.replace('$', "$$")),
         };
         let record = serde_json::to_string(self)?;
+
         Ok(format!(
             "\
 {HEADER}

@@ -7,7 +7,7 @@ mod redact;
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -96,6 +96,7 @@ pub async fn run(options: SupportBundleOptions) -> anyhow::Result<i32> {
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
     let name = format!("clusterd-support-{host}-{time}");
     let path = options.output.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
+
     let log = options.log_file.as_deref().map(read_log_end).transpose()?;
     if let Some(config) = &options.config {
         File::open(config).with_context(|| format!("cannot read --config {}", config.display()))?;
@@ -113,6 +114,7 @@ pub async fn run(options: SupportBundleOptions) -> anyhow::Result<i32> {
         let _ = std::fs::remove_file(&path);
         error.context(format!("cannot write {}", path.display()))
     })?;
+
     if !problems.is_empty() {
         eprint!("Incomplete parts:\n{problems}");
     }
@@ -173,16 +175,11 @@ impl Bundle {
     /// Adds the redacted configuration file and its drop-ins, and returns their settings.
     fn add_configuration(&mut self, path: &Path) -> Map<String, Value> {
         let mut settings = Map::new();
+
         let files = config::files(path).unwrap_or_else(|_| vec![path.to_owned()]);
         for (index, file) in files.iter().enumerate().filter(|(_, file)| file.exists()) {
-            // Parsing drops comments, which may hold old secrets. A syntax error may quote a secret.
-            let parsed = text::read(file).map_err(|error| error.to_string()).and_then(|text| {
-                serde_yaml::from_str::<Option<Map<String, Value>>>(&text)
-                    .map_err(|_| "left out, because it is not a YAML map".to_owned())
-            });
-            match parsed {
-                Ok(parsed) => {
-                    let mut parsed = parsed.unwrap_or_default();
+            match read_settings(file) {
+                Ok(mut parsed) => {
                     settings.extend(parsed.clone());
                     self.redactor.redact_settings(&mut parsed);
                     let yaml = serde_yaml::to_string(&parsed).unwrap_or_default();
@@ -192,14 +189,27 @@ impl Bundle {
                 Err(problem) => self.problems.push(format!("{}: {problem}", file.display())),
             }
         }
-        let variables = text::read(Path::new(super::install::ENVIRONMENT_FILE)).unwrap_or_default();
+
+        self.learn_environment();
+        settings
+    }
+
+    /// Remembers the secrets in the environment of the service and of this process.
+    fn learn_environment(&mut self) {
+        let path = super::install::ENVIRONMENT_FILE;
+        let variables = text::read(Path::new(path)).unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                self.problems.push(format!("{path}: {error}"));
+            }
+            String::new()
+        });
         for (name, value) in variables.lines().filter_map(|line| line.split_once('=')) {
             self.redactor.learn_variable(name, value.trim_matches(['"', '\'']));
         }
+
         for (name, value) in std::env::vars_os() {
             self.redactor.learn_variable(&name.to_string_lossy(), &value.to_string_lossy());
         }
-        settings
     }
 
     /// Adds the standard output of `command`, and returns whether the command succeeded.
@@ -210,6 +220,7 @@ impl Bundle {
             Ok(captured) => captured,
             Err(error) => (String::new(), Some(format!("{error:#}"))),
         };
+
         if !output.is_empty() {
             self.parts.push((name.to_owned(), output));
         }
@@ -228,6 +239,7 @@ impl Bundle {
             header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
             archive.append_data(&mut header, format!("{name}/{path}"), content.as_bytes())
         };
+
         // Redact API objects first, so that secrets found in them are removed from the logs too.
         self.parts.sort_stable_by_key(|(path, _)| !path.ends_with(".json"));
         for (path, content) in self.parts {
@@ -246,12 +258,23 @@ impl Bundle {
             };
             append(&path, &self.redactor.redact_text(&content))?;
         }
+
         let problems: String = self.problems.iter().map(|line| format!("  {line}\n")).collect();
         let problems = self.redactor.redact_text(&problems);
         append("problems.txt", &problems)?;
         archive.into_inner()?.finish()?.sync_all()?;
         Ok(problems)
     }
+}
+
+/// Parses a configuration file. That drops its comments, which may hold old secrets.
+fn read_settings(file: &Path) -> anyhow::Result<Map<String, Value>> {
+    let text = text::read(file)?;
+
+    // The parser's error is not kept, because it may quote a secret.
+    let parsed: Option<Map<String, Value>> =
+        serde_yaml::from_str(&text).ok().context("left out, because it is not a YAML map")?;
+    Ok(parsed.unwrap_or_default())
 }
 
 /// Builds a command that also finds programs in the `sbin` directories, which a user's `PATH` may lack.
@@ -271,9 +294,11 @@ async fn capture(mut command: Command) -> anyhow::Result<(String, Option<String>
         stream.context("no pipe")?.take(PART_BYTES_MAX).read_to_end(&mut bytes).await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
+
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let program = command.as_std().get_program().to_string_lossy().into_owned();
     let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
+
     let (output, errors) = tokio::try_join!(read(child.stdout.take()), read(child.stderr.take()))?;
     let status = child.wait().await?;
     let reason = errors.lines().next().map_or_else(|| status.to_string(), str::to_owned);
@@ -282,7 +307,8 @@ async fn capture(mut command: Command) -> anyhow::Result<(String, Option<String>
 
 fn read_log_end(path: &Path) -> anyhow::Result<String> {
     let read = || {
-        let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+        let mut file = File::open(path)?;
+        let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(PART_BYTES_MAX)))?;
         file.take(PART_BYTES_MAX).read_to_end(&mut bytes)?;
         std::io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())

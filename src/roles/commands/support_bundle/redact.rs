@@ -96,6 +96,7 @@ impl Redactor {
     /// Redacts a list of nodes, pods or events. Pods must be passed before events.
     pub(super) fn redact_objects(&mut self, objects: &mut Value) {
         visit_objects(objects, &mut |fields| redact_fields(fields, &mut self.pod_values));
+
         visit_objects(objects, &mut |fields| {
             let reason = fields.get("reason").and_then(Value::as_str).unwrap_or_default();
             let has_output = CONTAINER_OUTPUT_REASONS.contains(&reason);

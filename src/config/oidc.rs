@@ -7,14 +7,14 @@ use clap::builder::NonEmptyStringValueParser;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use super::Error;
 use crate::api::authn::oidc::{Algorithm, OidcConfig};
 use crate::api::backend::JsonFetcher;
-use crate::config;
 use crate::stdx::text;
 
 /// The flags of OpenID Connect login, with kube-apiserver's names and defaults.
 #[derive(Args, Clone, Debug)]
-pub struct OidcOptions {
+pub(crate) struct OidcOptions {
     /// URL of the OpenID Connect issuer whose ID tokens are accepted
     #[arg(long, value_name = "URL", value_parser = parse_issuer_url)]
     #[arg(requires = "oidc_client_id", help_heading = HEADING)]
@@ -77,9 +77,8 @@ fn parse_required_claim(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-fn read_ca_file(path: &Path) -> Result<String, config::Error> {
-    let invalid =
-        |what: String| config::Error::Value(format!("--oidc-ca-file {}: {what}", path.display()));
+fn read_ca_file(path: &Path) -> Result<String, Error> {
+    let invalid = |what: String| Error::Value(format!("--oidc-ca-file {}: {what}", path.display()));
     let pem = text::read(path).map_err(|error| invalid(error.to_string()))?;
     let has_certificate =
         matches!(CertificateDer::pem_slice_iter(pem.as_bytes()).next(), Some(Ok(_)));
@@ -88,17 +87,19 @@ fn read_ca_file(path: &Path) -> Result<String, config::Error> {
 
 impl OidcOptions {
     /// Returns the token settings and the client for the issuer, if OIDC login is enabled.
-    pub(super) fn load(
+    pub(crate) fn load(
         &self,
         cluster_domain: &str,
-    ) -> Result<Option<(OidcConfig, JsonFetcher)>, config::Error> {
+    ) -> Result<Option<(OidcConfig, JsonFetcher)>, Error> {
         let (Some(issuer), Some(client_id)) = (&self.oidc_issuer_url, &self.oidc_client_id) else {
             return Ok(None);
         };
+
         if *issuer == format!("https://kubernetes.default.svc.{cluster_domain}") {
             let text = "--oidc-issuer-url must not be the issuer of service account tokens";
-            return Err(config::Error::Value(text.to_owned()));
+            return Err(Error::Value(text.to_owned()));
         }
+
         let username_prefix = match self.oidc_username_prefix.as_deref().unwrap_or("") {
             "" if self.oidc_username_claim != "email" => format!("{issuer}#"),
             "-" => String::new(),
@@ -114,6 +115,7 @@ impl OidcOptions {
             required_claims: self.oidc_required_claim.clone(),
             algorithms: self.oidc_signing_algs.clone(),
         };
+
         let ca_pem = self.oidc_ca_file.as_deref().map(read_ca_file).transpose()?;
         Ok(Some((config, JsonFetcher::new(&ca_pem.unwrap_or_default(), cluster_domain))))
     }

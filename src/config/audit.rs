@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::Error;
 use crate::api::audit::{AuditPolicy, LogFile, Rotation};
-use crate::config;
 use crate::stdx::text;
 
 /// The flags of the audit log, with kube-apiserver's names and defaults.
 #[derive(Args, Clone, Debug)]
-pub struct AuditOptions {
+pub(crate) struct AuditOptions {
     /// File with the audit.k8s.io/v1 Policy that selects the requests to log
     #[arg(long, value_name = "FILE", requires = "audit_log_path", help_heading = HEADING)]
     audit_policy_file: Option<PathBuf>,
@@ -35,27 +35,25 @@ const HEADING: &str = "Audit log";
 
 impl AuditOptions {
     /// Reads the policy and opens the log file, if the audit log is enabled.
-    pub(super) fn open(&self) -> Result<Option<(AuditPolicy, LogFile)>, config::Error> {
+    pub(crate) fn open(&self) -> Result<Option<(AuditPolicy, LogFile)>, Error> {
         let (Some(policy_path), Some(log_path)) = (&self.audit_policy_file, &self.audit_log_path)
         else {
             return Ok(None);
         };
-        let policy = text::read(policy_path).map_err(|error| error.to_string());
-        let policy = policy
-            .and_then(|text| AuditPolicy::parse(&text).map_err(|error| error.to_string()))
-            .map_err(|error| {
-                config::Error::Value(format!(
-                    "--audit-policy-file {}: {error}",
-                    policy_path.display()
-                ))
-            })?;
+
+        let invalid_policy = |error: &dyn std::fmt::Display| {
+            Error::Value(format!("--audit-policy-file {}: {error}", policy_path.display()))
+        };
+        let policy = text::read(policy_path).map_err(|error| invalid_policy(&error))?;
+        let policy = AuditPolicy::parse(&policy).map_err(|error| invalid_policy(&error))?;
+
         let rotation = Rotation {
             bytes_max: u64::from(self.audit_log_maxsize) * 1024 * 1024,
             backups_max: self.audit_log_maxbackup,
             age_days_max: self.audit_log_maxage,
         };
         let file = LogFile::open(log_path, rotation).map_err(|error| {
-            config::Error::Value(format!("--audit-log-path {}: {error}", log_path.display()))
+            Error::Value(format!("--audit-log-path {}: {error}", log_path.display()))
         })?;
         Ok(Some((policy, file)))
     }

@@ -7,23 +7,23 @@ use clap::Args;
 use crate::controllers::manifests;
 
 /// The StorageClass `local-path` and its provisioner.
-pub(super) const LOCAL_STORAGE: &str = "local-storage";
+pub(crate) const LOCAL_STORAGE: &str = "local-storage";
 /// The built-in load balancer.
-pub(super) const SERVICE_LB: &str = "servicelb";
+pub(crate) const SERVICE_LB: &str = "servicelb";
 /// The built-in `metrics.k8s.io` API. The name is that of the component that k3s ships for it.
-pub(super) const METRICS_SERVER: &str = "metrics-server";
+pub(crate) const METRICS_SERVER: &str = "metrics-server";
 /// The enforcement of NetworkPolicies.
-pub(super) const NETWORK_POLICY: &str = "network-policy";
+pub(crate) const NETWORK_POLICY: &str = "network-policy";
 /// The built-in ingress, with the Gateway API and automatic certificates.
-pub(super) const INGRESS: &str = "ingress";
+pub(crate) const INGRESS: &str = "ingress";
 const FEATURES: [&str; 5] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER, INGRESS, NETWORK_POLICY];
 /// Scraping, the Prometheus API, rules and the custom metrics APIs.
-pub(super) const MONITORING: &str = "monitoring";
+pub(crate) const MONITORING: &str = "monitoring";
 /// The collection and search of logs.
-pub(super) const LOGGING: &str = "logging";
-pub(super) const DASHBOARD: &str = "dashboard";
+pub(crate) const LOGGING: &str = "logging";
+pub(crate) const DASHBOARD: &str = "dashboard";
 /// The Queue kind and the admission of Jobs that name one.
-pub(super) const QUEUES: &str = "queues";
+pub(crate) const QUEUES: &str = "queues";
 /// Features whose names also disable a manifest, as they did in releases without these features.
 const FEATURES_AND_MANIFESTS: [&str; 4] = [MONITORING, LOGGING, DASHBOARD, QUEUES];
 /// Components that clusterd does not include, but that configurations from k3s and others turn off.
@@ -35,7 +35,7 @@ fn feature_list() -> String {
 
 /// The built-in components and manifests that `--disable` turns off.
 #[derive(Args, Clone, Debug)]
-pub struct DisableOptions {
+pub(crate) struct DisableOptions {
     /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
     /// network-policy, monitoring, logging, dashboard, queues, or a file or directory in manifests/. Use
     /// the same list on every master
@@ -56,19 +56,19 @@ fn parse_name(text: &str) -> Result<String, String> {
 }
 
 impl DisableOptions {
-    pub(super) fn contains(&self, feature: &str) -> bool {
+    pub(crate) fn contains(&self, feature: &str) -> bool {
         self.disable.iter().any(|name| name == feature)
     }
 
     /// Returns the names that apply to manifests. A feature's name does not, so that a manifest such as
     /// `metrics-server.yaml` can replace the feature.
-    pub(super) fn manifest_names(&self) -> Vec<String> {
+    pub(crate) fn manifest_names(&self) -> Vec<String> {
         self.disable.iter().filter(|name| !FEATURES.contains(&name.as_str())).cloned().collect()
     }
 
     /// Logs the `--disable` values that match no component or manifest. They are not errors: deleting a
     /// disabled manifest must not keep the server from starting.
-    pub(super) async fn log_unused_names(&self, data_dir: &Path) {
+    pub(crate) async fn log_unused_names(&self, data_dir: &Path) {
         for name in manifests::unmatched_names(data_dir, self.manifest_names()).await {
             if FEATURES_AND_MANIFESTS.contains(&name.as_str()) {
                 continue;

@@ -1,0 +1,274 @@
+//! The configuration of `clusterd server`.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use clap::{Args, FromArgMatches};
+
+use super::audit::AuditOptions;
+use super::checks::{self, refuse};
+use super::disable::DisableOptions;
+use super::machine::MachineOptions;
+use super::oidc::OidcOptions;
+use super::snapshots::{SnapshotSchedule, parse_schedule};
+use super::{
+    DATA_DIR, DEFAULT_CLUSTER_DNS, Error, EtcdListen, KUBECONFIG, KUBELET_PORT, LogFormat,
+    ProxyMode, address, node_name_or_host_name,
+};
+use crate::api::masters::files::CLUSTER;
+use crate::backup::format::read_passphrase_file;
+use crate::backup::storage::Storage;
+use crate::controllers::DEFAULT_NODE_PREFIX_LENGTH;
+use crate::ingress::acme::AcmeOptions;
+use crate::ingress::options::IngressOptions;
+use crate::logging::options::LoggingOptions;
+use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
+use crate::net::options::{NetworkOptions, PodNetworkBackend};
+use crate::runtime::options::KubeletOptions;
+use crate::stdx::cidr::Cidr;
+
+/// The flags of `clusterd server`. Every flag is also a key of the configuration file.
+#[derive(Args, Clone, Debug)]
+// `mut_arg` moves the flag to the end of docs/flags.md. It keeps its place in `--help`.
+#[command(mut_arg("pod_network", std::convert::identity))]
+pub(crate) struct ServerOptions {
+    /// URL of an existing master, such as https://10.0.0.1:6443, to join its cluster as an additional
+    /// master. Required only on the first start; later it is a fallback if all known master addresses
+    /// have changed
+    #[arg(long, value_name = "URL", env = "CLUSTERD_JOIN")]
+    pub join: Option<String>,
+    /// File with a master join token, or - for standard input; alternatively set $CLUSTERD_TOKEN
+    #[arg(long, value_name = "FILE", env = "CLUSTERD_TOKEN_FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Data directory for the store, certificates and pod volumes
+    #[arg(long, value_name = "DIR", env = "CLUSTERD_DATA_DIR", default_value = DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// Name of this node [default: the host name]
+    #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
+    pub node_name: Option<String>,
+    /// IP address of this node [default: the source address of the default route]
+    #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
+    pub node_ip: Option<IpAddr>,
+    /// Address to listen on
+    #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
+    pub bind_address: IpAddr,
+    /// IP address at which other machines reach this server [default: the node's IP address]
+    #[arg(long, value_name = "IP", env = "CLUSTERD_ADVERTISE_ADDRESS")]
+    pub advertise_address: Option<IpAddr>,
+    /// Port of the API server
+    #[arg(long, value_name = "PORT", env = "CLUSTERD_HTTPS_PORT", default_value_t = 6443)]
+    pub https_port: u16,
+    /// Port of the kubelet API (metrics, logs, exec), published in the Node object; 0 disables the port
+    #[arg(long, value_name = "PORT", default_value_t = KUBELET_PORT)]
+    pub kubelet_port: u16,
+    /// Additional host name or IP address for the serving certificate (comma-separated or repeated)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub tls_san: Vec<String>,
+    /// Do not run pods on this machine
+    #[arg(long)]
+    pub disable_agent: bool,
+    /// Where to write the administrator's kubeconfig
+    #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG", default_value = KUBECONFIG)]
+    pub write_kubeconfig: PathBuf,
+    /// CIDR range for pod IPs
+    #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
+    pub cluster_cidr: Cidr,
+    /// CIDR range for Service IPs
+    #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
+    pub service_cidr: Cidr,
+    /// IP address of the cluster DNS, within the Service CIDR [default: the CIDR's tenth address]
+    #[arg(long, value_name = "IP", default_value_t = DEFAULT_CLUSTER_DNS, hide_default_value = true)]
+    pub cluster_dns: Ipv4Addr,
+    /// DNS domain of the cluster
+    #[arg(long, value_name = "DOMAIN", default_value = "cluster.local")]
+    pub cluster_domain: String,
+    /// Address of the Docker daemon
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "DOCKER_HOST",
+        default_value = "unix:///var/run/docker.sock"
+    )]
+    pub docker_host: String,
+    /// Service proxy implementation
+    #[arg(long, value_enum, default_value = "nftables")]
+    pub proxy_mode: ProxyMode,
+    /// How pod traffic reaches other nodes
+    #[arg(long, value_enum, default_value = "vxlan")]
+    pub pod_network: PodNetworkBackend,
+    /// When to take snapshots: a cron expression in UTC, an interval such as 6h, or off [default: 12h]
+    #[arg(long, value_name = "CRON|TIME")]
+    pub snapshot_schedule: Option<SnapshotSchedule>,
+    /// Number of automatic snapshots to keep
+    #[arg(long, value_name = "N", default_value_t = 14)]
+    pub snapshot_retention: usize,
+    /// Snapshot location: a directory, or s3://BUCKET/PREFIX?endpoint=URL&region=NAME
+    /// [default: snapshots in --data-dir]
+    #[arg(long, value_name = "PLACE", env = "CLUSTERD_SNAPSHOT_DIR")]
+    pub snapshot_dir: Option<String>,
+    /// Encrypt automatic snapshots with the passphrase in this file
+    #[arg(long, value_name = "FILE")]
+    pub snapshot_passphrase_file: Option<PathBuf>,
+    /// Serve the etcd v3 API on a separate keyspace at this address. Loopback (127.0.0.1:2379) uses plain
+    /// HTTP; other addresses and https:// require the cluster's certificates [default: disabled]
+    #[arg(long, value_name = "[SCHEME://]IP:PORT")]
+    pub etcd_listen: Option<EtcdListen>,
+    /// YAML configuration file whose keys are flag names
+    #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
+    pub config: Option<PathBuf>,
+    /// Log format
+    #[arg(long, value_enum, default_value = "text")]
+    pub log_format: LogFormat,
+    /// Increase log verbosity (-v debug, -vv trace)
+    #[arg(short, action = clap::ArgAction::Count)]
+    pub verbose: u8,
+    #[command(flatten)]
+    pub disable: DisableOptions,
+    /// Total size of the automatic snapshots to keep; the newest is always kept [default: 1Gi, or no limit
+    /// with --snapshot-schedule]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub snapshot_max_size: Option<u64>,
+    #[command(flatten)]
+    pub machine: MachineOptions,
+    #[command(flatten)]
+    pub kubelet: KubeletOptions,
+    #[command(flatten)]
+    pub network: NetworkOptions,
+    /// The prefix length of each node's part of --cluster-cidr, 16 to 28
+    #[arg(long, value_name = "BITS", default_value_t = DEFAULT_NODE_PREFIX_LENGTH)]
+    #[arg(value_parser = clap::value_parser!(u8).range(16..=28))]
+    pub node_cidr_mask_size: u8,
+    #[command(flatten)]
+    pub ingress: IngressOptions,
+    #[command(flatten)]
+    pub monitoring: MonitoringOptions,
+    #[command(flatten)]
+    pub cluster_monitoring: ServerMonitoringOptions,
+    #[command(flatten)]
+    pub logging: LoggingOptions,
+    #[command(flatten)]
+    pub audit: AuditOptions,
+    #[command(flatten)]
+    pub oidc: OidcOptions,
+    #[command(flatten)]
+    pub acme: AcmeOptions,
+}
+
+impl ServerOptions {
+    /// Returns the options of a server without flags, configuration file and environment variables.
+    pub(crate) fn defaults() -> clap::error::Result<Self> {
+        let command = Self::augment_args(clap::Command::new("server"));
+        let command = command.mut_args(|flag| flag.env(None::<&str>));
+        Self::from_arg_matches(&command.try_get_matches_from(["server"])?)
+    }
+
+    /// Returns `--node-name`, or the host name in lower case.
+    pub(crate) fn node_name(&self) -> Result<String, Error> {
+        node_name_or_host_name(self.node_name.as_deref())
+    }
+
+    /// Returns `--node-ip`, or the address that the routes suggest.
+    pub(crate) fn node_ip(&self) -> IpAddr {
+        self.node_ip.unwrap_or_else(|| address::default_server_address(self.join.as_slice()))
+    }
+
+    /// Returns the address at which other machines reach this server.
+    pub(crate) fn advertised_ip(&self) -> IpAddr {
+        self.advertise_address.unwrap_or_else(|| self.node_ip())
+    }
+
+    /// Returns the URL at which other machines reach this server.
+    pub(crate) fn advertised_url(&self) -> String {
+        format!("https://{}", std::net::SocketAddr::new(self.advertised_ip(), self.https_port))
+    }
+
+    /// Returns the ClusterIP of the `kubernetes` Service.
+    pub(crate) fn service_ip(&self) -> Ipv4Addr {
+        api_service_ip(self.service_cidr)
+    }
+
+    /// Checks the constraints that the flag parser cannot, such as those between flags.
+    pub(crate) fn validate(&self, warnings: &mut Vec<String>) -> Result<(), Error> {
+        self.check_addresses_and_paths()?;
+
+        self.proxy_mode.validate(&self.network)?;
+        self.check_node_cidr_mask_size(warnings)?;
+        self.kubelet.validate().map_err(Error::Value)?;
+        checks::ingress_ports(&self.ingress, self.kubelet_port)?;
+        self.acme.load().map_err(|error| Error::Value(error.to_string()))?;
+        let rules = self.cluster_monitoring.rules.validate();
+        rules.map_err(|error| Error::Value(format!("{error:#}")))?;
+        self.machine.validate(!self.disable_agent)?;
+
+        if let Some(location) = &self.snapshot_dir {
+            Storage::parse(location)
+                .map_err(|error| Error::Value(format!("--snapshot-dir: {error:#}")))?;
+        }
+        if self.given_snapshot_schedule().is_some() {
+            read_passphrase_file(self.snapshot_passphrase_file.as_deref())
+                .map_err(|error| Error::Value(format!("--snapshot-passphrase-file: {error:#}")))?;
+        }
+
+        let is_new = !self.data_dir.join(CLUSTER).exists();
+        if is_new && self.token_file.is_some() && self.join.is_none() {
+            warnings
+                .push("the join token is not used: without --join, this is a new cluster".into());
+        }
+        Ok(())
+    }
+
+    /// Checks the server's addresses, paths and name, and when it takes snapshots. It opens no file.
+    pub(super) fn check_addresses_and_paths(&self) -> Result<(), Error> {
+        checks::cluster_network(self)?;
+        checks::server_endpoints(self)?;
+        checks::data_dir(&self.data_dir)?;
+        self.join.as_deref().map_or(Ok(()), checks::master_url)?;
+        if !self.disable_agent {
+            checks::docker_host(&self.docker_host)?;
+        }
+
+        if self.write_kubeconfig.is_dir() {
+            let path = self.write_kubeconfig.display();
+            return refuse(format!("--write-kubeconfig {path} is a directory: name a file in it"));
+        }
+
+        let location = self.snapshot_dir.as_deref().unwrap_or_default();
+        if location.contains("://") && !location.starts_with("s3:") {
+            return refuse("--snapshot-dir: must be a directory or s3://BUCKET/PREFIX");
+        }
+        self.given_snapshot_schedule().map(parse_schedule).transpose()?;
+        if self.snapshot_retention == 0 {
+            return refuse("--snapshot-retention 0 would delete each snapshot at once");
+        }
+
+        checks::node_name(&self.node_name()?, self.node_name.is_some())
+    }
+
+    /// Checks that a node's pod CIDR fits into the cluster CIDR. Warns if it has too few addresses.
+    fn check_node_cidr_mask_size(&self, warnings: &mut Vec<String>) -> Result<(), Error> {
+        let cluster = self.cluster_cidr;
+        let length = self.node_cidr_mask_size;
+        if length < cluster.length() {
+            return refuse(format!(
+                "--node-cidr-mask-size {length}: must be at least the prefix length of \
+                 --cluster-cidr {cluster}"
+            ));
+        }
+
+        // The network address, the gateway and the broadcast address are not for pods.
+        let addresses = Cidr::new(cluster.base(), length).size() - 3;
+        let max_pods = self.kubelet.max_pods;
+        if length > DEFAULT_NODE_PREFIX_LENGTH && addresses < u64::from(max_pods) {
+            warnings.push(format!(
+                "--node-cidr-mask-size {length} leaves addresses for {addresses} pods on a node, but \
+                 --max-pods is {max_pods}: lower --max-pods on every node"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the ClusterIP of the `kubernetes` Service, the first address of the Service CIDR.
+pub(super) fn api_service_ip(service_cidr: Cidr) -> Ipv4Addr {
+    service_cidr.nth(1).unwrap_or(service_cidr.base())
+}
