@@ -14,7 +14,7 @@
 //!
 //! | layer | folder | contents |
 //! |---|---|---|
-//! | L0 | [`stdx`] | clock, task supervisor, backoff, limits, budgets, metrics, CIDRs, SPDY |
+//! | L0 | [`stdx`] | clock, task supervisor, retries, dialling and TLS, budgets, metrics, CIDRs, SPDY |
 //! | L1 | [`object`] | objects as plain values: metadata, selectors, Status, schemas, patches, CEL |
 //! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB; knows no Kubernetes kind |
 //! | L2 | [`client`] | the `Client` trait: over HTTPS, with a persistent watch cache, and a fake |
@@ -165,6 +165,7 @@
 //! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`.
 //! - **A scheduler plugin**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line in `mod.rs`.
 //! - **A ctl command**: a file in `ctl/commands/` and its line in `commands!`.
+//! - **Nothing** in a `compat.rs`, unless a released item needs an adapter (see CONTRIBUTING.md).
 //!
 //! # Invariants
 //!
@@ -183,6 +184,11 @@
 //!   entries need no database, and a sync is faster when the file's length does not change.
 //! - State rows are written only when they leave the watch history or the log grows long
 //!   (`store::disk::deferred_writes`). Many are obsolete by then, and a restart replays the log.
+//! - warp's filters route the version, health and `/metrics` paths (`api::server_info`) and the dashboard's
+//!   sign-in (`client::service_routes`). The resource API and the ingress use hyper directly: their routes
+//!   are data that changes at run time, and warp cannot stream our bodies or hand over a connection.
+//!   The query APIs for metrics and logs, and joining, get a request that is already parsed and
+//!   authenticated, so one `match` on its path is clearer than filters.
 //! - The dev profile does not optimize this crate, to keep builds short on two cores.
 //! - This is one crate, so that `pub(crate)` spans the layers. `scripts/test unit` gets a workspace's short
 //!   rebuilds by compiling one folder with only its imports.

@@ -10,9 +10,11 @@ lint_scripts() {
   check_types benches/*.py scripts/soak.d/*.py
   check_types scripts/upgrade-test.d/*.py scripts/compose-compare
   check_types scripts/tenant-test.d/*.py scripts/package.d/*.py
+  check_types scripts/public-api.d/*.py
 
   shellcheck --external-sources scripts/{audit,browser-test,build-rocksdb,cargo,e2e,federation-test,fuzz} \
     scripts/{install.sh,minimum-rust,package,release,soak,stack-test,tenant-test,test,up,upgrade-test,vm-test} \
+    scripts/{public-api,public-api.d/rustdoc-json,stack-test.d/*.sh,tutorial-test,tutorial-test.d/entrypoint} \
     scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
     scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh
 
@@ -35,4 +37,5 @@ lint() {
   ! command -v cargo-deny >/dev/null || part "Licences and sources" check_dependencies
   ! has_recent_node || part "Dashboard source" check_dashboard
   part "Clippy" cargo clippy --locked --all-targets --quiet -- -D warnings
+  part "Public items" scripts/public-api
 }

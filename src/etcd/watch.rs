@@ -351,7 +351,7 @@ impl Watch {
             }
 
             response.events.push(next);
-            bytes = bytes + size;
+            bytes += size;
             revision = event.revision;
         }
 

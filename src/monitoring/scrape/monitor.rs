@@ -53,7 +53,8 @@ pub(super) struct FieldError {
 
 impl FieldError {
     fn new(path: &str, reason: impl Display) -> Self {
-        Self { path: path.to_owned(), reason: reason.to_string() }
+        // The error is kept for as long as the monitor exists.
+        Self { path: shorten(path), reason: shorten(&reason.to_string()) }
     }
 }
 

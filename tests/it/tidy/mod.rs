@@ -279,13 +279,22 @@ fn lines_fit_the_width_limit() {
         for (number, line) in text.lines().enumerate() {
             let comment = line.trim_start().starts_with("//");
             let max = if comment { COMMENT_COLUMNS_MAX } else { COLUMNS_MAX };
-            // String literals may be longer, so that they stay searchable.
-            if line.chars().count() > max && !line.contains('"') {
+            if columns_outside_strings(line) > max {
                 errors.push(format!("{path}:{}: over {max} columns", number + 1));
             }
         }
     }
     report(errors);
+}
+
+/// String literals may be of any length, so that they stay searchable.
+fn columns_outside_strings(line: &str) -> usize {
+    let parts: Vec<_> = line.split('"').map(|part| part.chars().count()).collect();
+    let even: usize = parts.iter().step_by(2).sum();
+    let odd: usize = parts.iter().skip(1).step_by(2).sum();
+
+    // A line with an unpaired quote starts or ends a literal, so either side may be the code.
+    if parts.len() % 2 == 0 { even.min(odd) } else { even }
 }
 
 /// `scripts/mutants` takes minutes, so a stale list would otherwise go unnoticed.
