@@ -187,8 +187,8 @@
 //! - warp's filters route the version, health and `/metrics` paths (`api::server_info`) and the dashboard's
 //!   sign-in (`client::service_routes`). The resource API and the ingress use hyper directly: their routes
 //!   are data that changes at run time, and warp cannot stream our bodies or hand over a connection.
-//!   The query APIs for metrics and logs, and joining, get a request that is already parsed and
-//!   authenticated, so one `match` on its path is clearer than filters.
+//!   The kubelet API needs both for logs and exec. The query APIs for metrics and logs, and joining, get a
+//!   request that is already parsed and authenticated, so one `match` on its path is clearer than filters.
 //! - The dev profile does not optimize this crate, to keep builds short on two cores.
 //! - This is one crate, so that `pub(crate)` spans the layers. `scripts/test unit` gets a workspace's short
 //!   rebuilds by compiling one folder with only its imports.

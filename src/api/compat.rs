@@ -39,3 +39,6 @@ impl Request {
         self.negotiate(formats)
     }
 }
+
+// The first release derived this, before the type got further fields.
+impl std::panic::UnwindSafe for super::state::request_metrics::RequestMetrics {}

@@ -38,3 +38,6 @@ impl FakeServer {
         self.snapshot()
     }
 }
+
+// The first release derived this, before the type got further fields.
+impl std::panic::UnwindSafe for super::servers::Server {}

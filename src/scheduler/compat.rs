@@ -214,3 +214,9 @@ impl Queue {
         self.mark_binding_failed(uid, now)
     }
 }
+
+// The first release derived these, before the types got fields with interior mutability.
+impl std::panic::UnwindSafe for Cluster {}
+impl std::panic::RefUnwindSafe for Cluster {}
+impl std::panic::UnwindSafe for NodeTable {}
+impl std::panic::RefUnwindSafe for NodeTable {}
