@@ -116,7 +116,8 @@
 //! # Federation, stacks and queues
 //!
 //! - **Federation**: on the leader, `federation::propagation` applies copies to members. Workload controllers
-//!   see only the hub's share (`reconcile::hub_view`). Any master forwards requests (`api::member_proxy`).
+//!   see only the hub's share (`controllers::common::workload`). Any master forwards requests
+//!   (`api::member_proxy`).
 //! - **Stacks** exist only in the client: `ctl::compose` loads the files, and `ctl::stack` applies ordinary
 //!   objects. `controllers::deployment::rollback` and `scheduler::rebalance` follow annotations.
 //! - **Queues**: `controllers::queues` admits a Job by a condition, and `scheduler::gangs` binds its pods.
@@ -162,7 +163,8 @@
 //!   `object/pod_support.rs`, which warns about the fields that nodes do not implement.
 //! - **A kind**: a strategy in `api/resources/<group>/` (often only data, see
 //!   `apps/controllerrevision.rs`) and its row in `api/resources/list.rs`.
-//! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`.
+//! - **A controller**: a file in `controllers/` (see `node_taints.rs`) and its line in `all`. If its kind
+//!   runs pods, implement `WorkloadController`, so that federation applies.
 //! - **A scheduler plugin**: a file in `scheduler/plugins/` (see `node_name.rs`) and its line in `mod.rs`.
 //! - **A ctl command**: a file in `ctl/commands/` and its line in `commands!`.
 //! - **Nothing** in a `compat.rs`, unless a released item needs an adapter (see CONTRIBUTING.md).

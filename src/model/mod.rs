@@ -3,6 +3,7 @@
 
 pub(crate) mod container_logs;
 pub(crate) mod grants;
+pub(crate) mod hub_view;
 pub mod local_path;
 pub(crate) mod network_policy;
 pub(crate) mod policy_budget;

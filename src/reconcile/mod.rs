@@ -16,7 +16,6 @@ pub(crate) mod definitions;
 pub mod driver;
 mod encoded;
 pub(crate) mod errors;
-pub(crate) mod hub_view;
 pub mod informer;
 pub(crate) mod job_events;
 mod key;

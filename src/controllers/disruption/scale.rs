@@ -13,9 +13,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::client::{SharedClient, Target};
 use crate::controllers::Kinds;
+use crate::model::hub_view::local_replicas;
 use crate::object::meta;
 use crate::object::status::{Result, Status};
-use crate::reconcile::hub_view::local_replicas;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{CachedPod, Informer, Informers, Object};
 

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 
 use super::common::admission;
 use super::{ACCOUNTS, ControllerContext, job};
+use crate::model::hub_view::running_copy;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::definitions::{self, Definition};
@@ -113,7 +114,7 @@ impl QueueController {
 
     fn decide(&self, jobs: Vec<Arc<Job>>) -> Report {
         // A propagated Job counts in the queues of the clusters that run it.
-        let jobs = jobs.into_iter().filter_map(reconcile::hub_view::running_copy);
+        let jobs = jobs.into_iter().filter_map(running_copy);
         let jobs: Vec<_> = jobs.filter(|job| is_queued(job)).collect();
 
         let now = self.clock.now();

@@ -21,10 +21,10 @@ use super::cycle::{Decision, schedule};
 use super::pod::PodInfo;
 use super::run::{self, Context, NAME, Scheduler, SchedulerSlot};
 use crate::client::SharedClient;
+use crate::model::hub_view::running_copy;
 use crate::object::rollout::REBALANCE;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
-use crate::reconcile::hub_view::running_copy;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{
     Action, CachedPod, Change, Controller, EventType, Executor, Informer, Object, ObjectKey, Queue,

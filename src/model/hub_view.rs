@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use super::Object;
 use crate::object::federation::workload::{self, HUB_COPY, HubCopy};
 use crate::object::raw_json;
+use crate::reconcile::Object;
 
 /// Returns what this cluster runs of a workload, if anything. The result is only for reading and patching.
 pub(crate) fn running_copy<T: Object>(workload: Arc<T>) -> Option<Arc<T>> {
