@@ -60,7 +60,6 @@ fn cycle_errors(graph: &Graph) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "controllers, scheduler, reconcile, roles and config still have such cycles"]
 fn import_cycles_are_small_and_stay_in_one_folder() {
     let sources = product_code();
     let files = sources.iter().map(|(path, code)| (path.as_str(), code.as_str()));

@@ -30,7 +30,6 @@ fn code_lines(code: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 #[test]
-#[ignore = "runtime still has its own dialling and gRPC clients"]
 fn each_mechanism_has_one_implementation() {
     let mut errors = Vec::new();
 
@@ -60,7 +59,6 @@ fn is_qualified_name(text: &str) -> bool {
 }
 
 #[test]
-#[ignore = "controllers, scheduler and model do not use object::well_known yet"]
 fn each_label_and_annotation_name_is_spelled_once() {
     let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (path, code) in product_code() {
