@@ -29,8 +29,6 @@ use crate::stdx::cidr::Cidr;
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
-// `mut_arg` moves the flag to the end of docs/flags.md. It keeps its place in `--help`.
-#[command(mut_arg("pod_network", std::convert::identity))]
 pub(crate) struct ServerOptions {
     /// URL of an existing master, such as https://10.0.0.1:6443, to join its cluster as an additional
     /// master. Required only on the first start; later it is a fallback if all known master addresses

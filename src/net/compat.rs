@@ -53,16 +53,6 @@ impl PodNetworkMode {
     }
 }
 
-impl PodNetworkBackend {
-    /// Returns the nearest released value. [`PodNetworkMode`] has none for WireGuard.
-    pub(crate) fn mode(self) -> PodNetworkMode {
-        match self {
-            Self::Vxlan | Self::Wireguard => PodNetworkMode::Vxlan,
-            Self::HostGw => PodNetworkMode::HostGw,
-        }
-    }
-}
-
 /// Configuration of the node's network.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -96,10 +86,6 @@ pub struct NodeSettings {
     pub disable_network_policy: bool,
     /// The client for the node's API writes. The default is that of the informers.
     pub client: Option<SharedClient>,
-    /// The port of the Service proxy's health, on all addresses.
-    pub(crate) proxy_health_port: Option<u16>,
-    /// The port of the Service proxy's metrics, on loopback.
-    pub(crate) proxy_metrics_port: Option<u16>,
 }
 
 impl Config {
@@ -122,8 +108,8 @@ impl Config {
             ipvs: settings.ipvs,
             disable_network_policy: settings.disable_network_policy,
             client: settings.client.unwrap_or_else(|| informers.client()),
-            proxy_health_port: settings.proxy_health_port,
-            proxy_metrics_port: settings.proxy_metrics_port,
+            proxy_health_port: None,
+            proxy_metrics_port: None,
         }
     }
 }

@@ -470,9 +470,8 @@ mod tests {
             panic!("expected the pod to block the drain")
         };
         assert_eq!(reason, "Pods that declare no controller (use --force to override)");
-        assert!(
-            matches!(pod_action_for_flags("--force", &bare, None), PodAction::Evict(reason) if !reason.is_empty())
-        );
+        let forced = pod_action_for_flags("--force", &bare, None);
+        assert!(matches!(forced, PodAction::Evict(reason) if !reason.is_empty()));
 
         let mut local = owned.clone();
         local["spec"] = json!({"volumes": [{"name": "v", "emptyDir": {}}]});

@@ -58,7 +58,11 @@ impl Shared {
             let entry = entry?;
             let path = entry.path();
             let name = entry.file_name();
-            let length = entry.metadata().map(|metadata| metadata.len()).unwrap_or_else(|error| { tracing::warn!(path = %path.display(), %error, "failed to read the size of a metrics file"); 0 });
+            let length = entry.metadata().map(|metadata| metadata.len()).unwrap_or_else(|error| {
+                let path = path.display();
+                tracing::warn!(%path, %error, "failed to read the size of a metrics file");
+                0
+            });
 
             if let Some(segment) = Segment::from_file_name(&name.to_string_lossy(), length) {
                 self.segments.insert(segment);

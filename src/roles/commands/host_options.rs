@@ -57,7 +57,8 @@ pub struct HostOptions {
     #[command(flatten)]
     pub network: NetworkOptions,
     /// IP address of the cluster DNS [default: the Service CIDR's tenth address]
-    #[arg(long, value_name = "IP", default_value_t = config::DEFAULT_CLUSTER_DNS, hide_default_value = true)]
+    #[arg(long, value_name = "IP", default_value_t = config::DEFAULT_CLUSTER_DNS)]
+    #[arg(hide_default_value = true)]
     pub cluster_dns: Ipv4Addr,
     /// IP address of this node
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
