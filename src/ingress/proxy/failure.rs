@@ -42,6 +42,9 @@ pub(crate) enum Failure {
     InvalidResponse,
     #[error("the backend did not respond in time")]
     BackendTimeout,
+    /// The backend's host has not acknowledged the request. It may still have processed it.
+    #[error("the backend's host does not answer")]
+    BackendSilent,
 }
 
 /// Why a TLS handshake with a backend failed.
@@ -101,7 +104,9 @@ impl Failure {
             | Self::NotAccepted
             | Self::BackendClosed
             | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
-            Self::ConnectTimeout | Self::BackendTimeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::ConnectTimeout | Self::BackendTimeout | Self::BackendSilent => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
         }
     }
 
@@ -113,7 +118,7 @@ impl Failure {
             | Self::ClosedToPods
             | Self::ConnectTimeout
             | Self::NotAccepted => true,
-            Self::BackendClosed => is_idempotent,
+            Self::BackendClosed | Self::BackendSilent => is_idempotent,
             _ => false,
         }
     }

@@ -8,8 +8,10 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::pool::AVOID_AFTER_TIMEOUT;
+use super::silence::{SILENCE_LIMIT, SILENCE_MIN};
 use super::{Attempt, Target, has_endpoint, legacy_tls};
 use crate::ingress::proxy::failure::{Failure, TlsCause};
 use crate::ingress::proxy::transport::{ALPN_HTTP1, ALPN_HTTP2, Transport};
@@ -17,20 +19,11 @@ use crate::stdx::connector::{self, dial_with_mark};
 use crate::stdx::tls::unverified_client_config;
 
 /// How often a pending connect checks that its endpoint still exists. A deleted pod answers no packet.
-const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long other endpoints are preferred after a connect failed, or timed out.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long other endpoints are preferred after a connect failed.
 const AVOID_AFTER_ERROR: Duration = Duration::from_secs(1);
-const AVOID_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Failed handshakes are logged as warnings at most this often.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-#[derive(Debug, thiserror::Error)]
-enum OpenError {
-    #[error(transparent)]
-    Tcp(io::Error),
-    #[error("TLS: {0}")]
-    Tls(io::Error),
-}
 
 pub(super) async fn connect(
     attempt: &Attempt<'_>,
@@ -42,36 +35,97 @@ pub(super) async fn connect(
         None => None,
     };
 
-    let started = Instant::now();
-    let removed = async {
-        loop {
-            sleep(REMOVAL_CHECK_INTERVAL).await;
-            if attempt.backend.is_some_and(|backend| !has_endpoint(backend, address)) {
-                return;
-            }
-        }
-    };
+    let socket = timeout_at(deadline, dial(attempt, mark)).await;
+    let socket = socket.map_err(|_| Failure::ConnectTimeout)??;
+    if !attempt.target.uses_tls {
+        return Ok(Transport::Plain(socket));
+    }
 
+    let started = Instant::now();
     tokio::select! {
         biased;
-        result = open(&attempt.target, mark, attempt.is_http2) => result.map_err(|error| {
+        result = handshake(&attempt.target, socket, mark, attempt.is_http2) => result.map_err(|error| {
             tracing::debug!(endpoint = %address, %error, "failed to connect to an ingress backend");
-            // An unreachable host is reported only after seconds, which costs as much as a timeout.
             let was_slow = started.elapsed() > AVOID_AFTER_ERROR;
             let duration = if was_slow { AVOID_AFTER_TIMEOUT } else { AVOID_AFTER_ERROR };
             attempt.pool.mark_failed(&attempt.target, duration);
 
-            match error {
-                OpenError::Tcp(_) => Failure::Connect,
-                OpenError::Tls(error) => report_handshake_failure(attempt, &error),
-            }
+            report_handshake_failure(attempt, &error)
         }),
-        () = removed => Err(Failure::Connect),
+        () = until_removed(attempt) => Err(Failure::Connect),
         () = sleep_until(deadline) => {
             if !attempt.timeouts.is_past_deadline() {
                 attempt.pool.mark_failed(&attempt.target, AVOID_AFTER_TIMEOUT);
             }
             Err(Failure::ConnectTimeout)
+        }
+    }
+}
+
+/// Opens the TCP connection, unless the endpoint is removed, or is silent while another one is not.
+async fn dial(attempt: &Attempt<'_>, mark: Option<u32>) -> Result<TcpStream, Failure> {
+    let address = attempt.target.address;
+    let mut pending = PendingDial { attempt, started: Instant::now(), is_answered: false };
+
+    let result = tokio::select! {
+        biased;
+        result = dial_with_mark(address, mark) => result,
+        () = until_removed(attempt) => return Err(Failure::Connect),
+        () = pending.until_hopeless() => return Err(Failure::ConnectTimeout),
+    };
+
+    // An unreachable host is reported by a router, often after seconds.
+    let error_kind = result.as_ref().err().map(io::Error::kind);
+    pending.is_answered = matches!(error_kind, None | Some(io::ErrorKind::ConnectionRefused));
+
+    result.map_err(|error| {
+        tracing::debug!(endpoint = %address, %error, "failed to connect to an ingress backend");
+        attempt.pool.mark_failed(&attempt.target, AVOID_AFTER_ERROR);
+        Failure::Connect
+    })
+}
+
+async fn until_removed(attempt: &Attempt<'_>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if attempt.backend.is_some_and(|backend| !has_endpoint(backend, attempt.target.address)) {
+            return;
+        }
+    }
+}
+
+/// Reports a connect that ends without an answer, also if that is because the client has left.
+struct PendingDial<'a> {
+    attempt: &'a Attempt<'a>,
+    started: Instant,
+    is_answered: bool,
+}
+
+impl PendingDial<'_> {
+    /// Returns once the endpoint counts as silent, and the request has a better one.
+    async fn until_hopeless(&self) {
+        let attempt = self.attempt;
+        let mut is_reported = false;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !is_reported && self.started.elapsed() >= SILENCE_LIMIT {
+                attempt.report_silence();
+                is_reported = true;
+            }
+
+            // Another request may have found it out first.
+            let is_silent = is_reported || attempt.pool.is_silent(attempt.target.address);
+            if is_silent && attempt.has_alternative() {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for PendingDial<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered && self.started.elapsed() >= SILENCE_MIN {
+            self.attempt.report_silence();
         }
     }
 }
@@ -90,22 +144,20 @@ fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure
     failure
 }
 
-async fn open(target: &Target, mark: Option<u32>, is_http2: bool) -> Result<Transport, OpenError> {
-    let socket = dial_with_mark(target.address, mark).await.map_err(OpenError::Tcp)?;
-    if !target.uses_tls {
-        return Ok(Transport::Plain(socket));
-    }
-
-    let config = tls_config(is_http2).map_err(OpenError::Tls)?;
-    match start_tls(target, socket, config).await {
-        Ok(transport) => Ok(transport),
+async fn handshake(
+    target: &Target,
+    socket: TcpStream,
+    mark: Option<u32>,
+    is_http2: bool,
+) -> io::Result<Transport> {
+    match start_tls(target, socket, tls_config(is_http2)?).await {
         // Some servers close the connection without an alert if they like none of the algorithms.
         Err(error)
             if matches!(TlsCause::of(&error), TlsCause::NoCommonAlgorithm | TlsCause::Closed) =>
         {
-            open_with_legacy_tls(target, mark, is_http2).await.map_err(|_| OpenError::Tls(error))
+            open_with_legacy_tls(target, mark, is_http2).await.map_err(|_| error)
         }
-        Err(error) => Err(OpenError::Tls(error)),
+        result => result,
     }
 }
 

@@ -20,6 +20,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::connect::connect;
 use super::http1_response::{ResponseHead, parse_head};
+use super::silence::{SILENCE_LIMIT, is_retransmitting};
 use super::{Attempt, BackendBody, BackendRequest, Pool, Target, Timeouts};
 use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::framing::BodyFraming;
@@ -89,10 +90,11 @@ pub(super) async fn send(
         framing: BodyFraming::UntilClose,
         timeouts,
         has_progressed: true,
+        remaining_wait: Duration::ZERO,
         has_response_bytes: false,
         is_keep_alive: false,
     };
-    let head = poll_fn(|context| stream.poll_head(request, context)).await?;
+    let head = PendingResponse { attempt, stream: &mut stream }.read_head(request).await?;
     stream.framing = head.framing;
     stream.is_keep_alive = head.is_keep_alive;
 
@@ -115,6 +117,45 @@ pub(super) async fn send(
     Ok(response)
 }
 
+/// Reports an endpoint that does not acknowledge a request, also if the client leaves first.
+struct PendingResponse<'a> {
+    attempt: &'a Attempt<'a>,
+    stream: &'a mut Http1Stream,
+}
+
+impl PendingResponse<'_> {
+    async fn read_head(
+        &mut self,
+        request: &mut BackendRequest<'_>,
+    ) -> Result<ResponseHead, Failure> {
+        loop {
+            let result = poll_fn(|context| self.stream.poll_head(request, context)).await;
+            if !matches!(result, Err(Failure::BackendSilent)) {
+                return result;
+            }
+
+            if self.report_if_silent() && self.attempt.may_abandon(request) {
+                return result;
+            }
+        }
+    }
+
+    fn report_if_silent(&self) -> bool {
+        let is_silent = !self.stream.has_response_bytes
+            && is_retransmitting(self.stream.connection.transport.socket());
+        if is_silent {
+            self.attempt.report_silence();
+        }
+        is_silent
+    }
+}
+
+impl Drop for PendingResponse<'_> {
+    fn drop(&mut self) {
+        self.report_if_silent();
+    }
+}
+
 /// One request and its response on a connection.
 pub(in crate::ingress::proxy) struct Http1Stream {
     connection: Box<Http1Connection>,
@@ -125,12 +166,16 @@ pub(in crate::ingress::proxy) struct Http1Stream {
     timeouts: Timeouts,
     /// Whether anything was transferred since the timer was set.
     has_progressed: bool,
+    /// How much of the timeout is left when the timer fires.
+    remaining_wait: Duration,
     has_response_bytes: bool,
     is_keep_alive: bool,
 }
 
 impl Http1Stream {
     /// Continues to send the request, and returns the backend's next bytes, or none if it has closed.
+    ///
+    /// A wait for the response is interrupted once by [`Failure::BackendSilent`]. Poll again to continue it.
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, Failure>> {
         let connection = &mut *self.connection;
         self.has_progressed |= self.upload.send(&mut connection.transport, context)?;
@@ -150,9 +195,18 @@ impl Http1Stream {
         };
 
         if std::mem::take(&mut self.has_progressed) {
-            connection.timer.as_mut().reset(timeouts.end_of(wait));
+            let first_wait = if self.has_response_bytes { wait } else { wait.min(SILENCE_LIMIT) };
+            self.remaining_wait = wait - first_wait;
+            connection.timer.as_mut().reset(timeouts.end_of(first_wait));
         }
-        connection.timer.as_mut().poll(context).map(|()| Err(failure))
+
+        ready!(connection.timer.as_mut().poll(context));
+        if self.remaining_wait.is_zero() {
+            return Poll::Ready(Err(failure));
+        }
+
+        connection.timer.as_mut().reset(timeouts.end_of(std::mem::take(&mut self.remaining_wait)));
+        Poll::Ready(Err(Failure::BackendSilent))
     }
 
     fn closed_failure(&self) -> Failure {

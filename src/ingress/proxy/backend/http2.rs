@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::future::poll_fn;
+use std::os::fd::{AsFd, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
@@ -17,9 +18,10 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioIo;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::connect::connect;
+use super::silence::{SILENCE_LIMIT, is_retransmitting};
 use super::{Attempt, BackendBody, BackendRequest, Timeouts};
 use crate::ingress::proxy::failure::Failure;
 use crate::ingress::proxy::request_body::{BodyReader, RequestBody};
@@ -34,18 +36,24 @@ const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 
 pub(super) struct Http2Connection {
-    sender: OnceCell<SendRequest<BodyReader>>,
+    opened: OnceCell<Opened>,
     /// The backend for which it was opened.
     pub backend: Option<Weak<Backend>>,
 }
 
+struct Opened {
+    sender: SendRequest<BodyReader>,
+    /// A duplicate of the socket that hyper owns, to ask the kernel about it.
+    socket: OwnedFd,
+}
+
 impl Http2Connection {
     pub(super) fn new(backend: Option<Weak<Backend>>) -> Self {
-        Self { sender: OnceCell::new(), backend }
+        Self { opened: OnceCell::new(), backend }
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.sender.get().is_some_and(SendRequest::is_closed)
+        self.opened.get().is_some_and(|opened| opened.sender.is_closed())
     }
 }
 
@@ -58,20 +66,23 @@ pub(super) async fn send(
 
     let connection = attempt.pool.share_http2(attempt);
     let timeouts = attempt.timeouts;
-    attempt.has_reused_connection = connection.sender.initialized();
+    attempt.has_reused_connection = connection.opened.initialized();
     let attempt = &*attempt;
     let deadline = timeouts.end_of(timeouts.connect);
-    let mut sender =
-        connection.sender.get_or_try_init(|| Box::pin(open(attempt, deadline))).await?.clone();
+    let opened = connection.opened.get_or_try_init(|| Box::pin(open(attempt, deadline))).await?;
 
+    let mut sender = opened.sender.clone();
     let mut response = pin!(sender.try_send_request(outgoing));
     let mut timer = ReadTimer::new(timeouts, request.body.clone());
     let result = poll_fn(|context| match response.as_mut().poll(context) {
         Poll::Ready(result) => Poll::Ready(result.map_err(send_failure)),
         Poll::Pending => timer.poll_elapsed(context).map(|()| Err(Failure::BackendTimeout)),
     });
+
+    let pending = PendingResponse { attempt, connection: &connection, is_answered: false };
+    let response = pending.wait(request, result).await;
     let response =
-        result.await.inspect_err(|_| attempt.pool.remove_http2(&attempt.target, &connection))?;
+        response.inspect_err(|_| attempt.pool.remove_http2(&attempt.target, &connection))?;
 
     let (mut head, incoming) = response.into_parts();
     head.version = Version::HTTP_11;
@@ -85,11 +96,57 @@ pub(super) async fn send(
     Ok(Response::from_parts(head, body))
 }
 
-async fn open(
-    attempt: &Attempt<'_>,
-    deadline: Instant,
-) -> Result<SendRequest<BodyReader>, Failure> {
+/// Reports an endpoint that does not acknowledge a request, also if the client leaves first.
+struct PendingResponse<'a> {
+    attempt: &'a Attempt<'a>,
+    connection: &'a Arc<Http2Connection>,
+    is_answered: bool,
+}
+
+impl PendingResponse<'_> {
+    async fn wait(
+        mut self,
+        request: &BackendRequest<'_>,
+        response: impl Future<Output = Result<Response<Incoming>, Failure>>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let mut response = pin!(response);
+        let result = match timeout(SILENCE_LIMIT, &mut response).await {
+            Ok(result) => result,
+            Err(_) if self.report_if_silent() && self.attempt.may_abandon(request) => {
+                Err(Failure::BackendSilent)
+            }
+            Err(_) => response.await,
+        };
+
+        self.is_answered = result.is_ok();
+        result
+    }
+
+    fn report_if_silent(&self) -> bool {
+        let opened = self.connection.opened.get();
+        let is_silent = opened.is_some_and(|opened| is_retransmitting(&opened.socket));
+        if is_silent {
+            self.attempt.report_silence();
+            self.attempt.pool.remove_http2(&self.attempt.target, self.connection);
+        }
+        is_silent
+    }
+}
+
+impl Drop for PendingResponse<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            self.report_if_silent();
+        }
+    }
+}
+
+async fn open(attempt: &Attempt<'_>, deadline: Instant) -> Result<Opened, Failure> {
     let transport = connect(attempt, deadline).await?;
+    let socket = transport.socket().as_fd().try_clone_to_owned().map_err(|error| {
+        tracing::debug!(%error, "failed to duplicate the socket of an ingress backend");
+        Failure::Connect
+    })?;
 
     let executor = InlineExecutor::default();
     let mut builder = Builder::new(executor.clone());
@@ -105,7 +162,7 @@ async fn open(
     // This future ends at a GOAWAY, but the executor's others continue until their streams end.
     executor.execute(async move { drop(connection.await) });
     attempt.pool.tasks.spawn_once("ingress HTTP/2 backend", executor.run_all());
-    Ok(sender)
+    Ok(Opened { sender, socket })
 }
 
 fn build_request(

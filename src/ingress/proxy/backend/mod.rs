@@ -7,6 +7,7 @@ mod http1_response;
 mod http2;
 mod legacy_tls;
 mod pool;
+mod silence;
 mod subrequest;
 
 use std::net::SocketAddr;
@@ -150,6 +151,45 @@ struct Attempt<'a> {
     timeouts: Timeouts,
     may_reuse_connection: bool,
     has_reused_connection: bool,
+    /// The endpoints of earlier attempts.
+    tried: &'a [SocketAddr],
+    settings: &'a RouteSettings,
+}
+
+impl Attempt<'_> {
+    /// Makes other requests avoid the endpoint, which answers no packet.
+    fn report_silence(&self) {
+        self.pool.mark_silent(&self.target, self.backend);
+    }
+
+    /// Whether a further attempt would be made, and go to an endpoint that seems to work.
+    fn has_alternative(&self) -> bool {
+        let Some(backend) = self.backend else { return false };
+        let endpoints = backend.endpoints();
+        if self.tried.len() + 1 >= allowed_tries(self.settings, TRIES)
+            || endpoints.cluster_address == Some(self.target.address)
+        {
+            return false;
+        }
+
+        endpoints.addresses.iter().any(|address| {
+            *address != self.target.address
+                && !self.tried.contains(address)
+                && !self.pool.has_failed_recently(*address, self.target.chosen_by)
+        })
+    }
+
+    /// Whether to stop waiting for a silent endpoint that may have received the request. The network may
+    /// still deliver it much later, so even an idempotent write could overwrite a newer one.
+    fn may_abandon(&self, request: &BackendRequest<'_>) -> bool {
+        request.head.method.is_safe()
+            && matches!(request.body, RequestBody::Complete(_))
+            && self.has_alternative()
+    }
+}
+
+fn allowed_tries(settings: &RouteSettings, default: usize) -> usize {
+    settings.tries.filter(|tries| *tries > 0).map_or(default, usize::from)
 }
 
 /// Returns the response of the first endpoint that gives one. `endpoint` is set to each that is tried.
@@ -185,6 +225,8 @@ pub(super) async fn forward(
             timeouts,
             may_reuse_connection,
             has_reused_connection: false,
+            tried: &tried,
+            settings,
         };
 
         let result = if attempt.is_http2 {
@@ -209,15 +251,18 @@ pub(super) async fn forward(
         }
 
         // A server may close an idle connection at any time, so that is not the endpoint's fault.
-        if attempt.has_reused_connection && std::mem::take(&mut may_reuse_connection) {
+        if attempt.has_reused_connection
+            && failure != Failure::BackendSilent
+            && std::mem::take(&mut may_reuse_connection)
+        {
             continue;
         }
 
-        tried.push(attempt.target.address);
+        let address = attempt.target.address;
+        tried.push(address);
         let is_refused = matches!(failure, Failure::Connect | Failure::Tls(TlsCause::Closed));
         let default_tries = if is_refused { TRIES_WHILE_REFUSED } else { TRIES };
-        let tries = settings.tries.filter(|tries| *tries > 0).map_or(default_tries, usize::from);
-        if tried.len() >= tries {
+        if tried.len() >= allowed_tries(settings, default_tries) {
             return Err(failure);
         }
     }

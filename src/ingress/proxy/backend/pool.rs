@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::http1::Http1Connection;
 use super::http2::Http2Connection;
+use super::silence::SilentEndpoints;
 use super::{AddressGuard, Attempt, Target, has_endpoint};
 use crate::ingress::table::{Backend, NamespaceId};
 use crate::stdx::tasks::Tasks;
@@ -24,6 +25,8 @@ const HTTP2_STREAMS_MAX: usize = 100;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is closed after it was unused for this many intervals.
 const IDLE_INTERVALS_MAX: u64 = 60;
+/// How long other endpoints are preferred after a timeout, unless a probe tells when the endpoint is back.
+pub(super) const AVOID_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
 thread_local! {
@@ -39,6 +42,7 @@ pub(in crate::ingress::proxy) struct Pool {
     failed: Mutex<BTreeMap<(SocketAddr, Option<NamespaceId>), Instant>>,
     /// Whether `failed` has entries, so that requests normally need not lock it.
     has_failed: AtomicBool,
+    silent: Arc<SilentEndpoints>,
     /// The number of expiry runs. It serves as a clock that costs nothing to read.
     interval: AtomicU64,
     is_expiry_running: AtomicBool,
@@ -150,13 +154,30 @@ impl Pool {
         self.start_expiry();
     }
 
+    /// Avoids an endpoint that answers no packet, and closes its idle connections.
+    pub(super) fn mark_silent(self: &Arc<Self>, target: &Target, backend: Option<&Arc<Backend>>) {
+        self.close_idle(target);
+
+        // An address that a tenant chose may be closed to that tenant alone, and probes bypass the guard.
+        let is_probed = target.chosen_by.is_none()
+            && backend.is_some_and(|backend| self.silent.add(target.address, backend, &self.tasks));
+        if !is_probed {
+            self.mark_failed(target, AVOID_AFTER_TIMEOUT);
+        }
+    }
+
+    pub(super) fn is_silent(&self, address: SocketAddr) -> bool {
+        self.silent.contains(address)
+    }
+
     pub(super) fn has_failed_recently(
         &self,
         address: SocketAddr,
         chosen_by: Option<NamespaceId>,
     ) -> bool {
-        self.has_failed.load(Ordering::Relaxed)
-            && self.failed.lock().contains_key(&(address, chosen_by))
+        let has_failed = self.has_failed.load(Ordering::Relaxed)
+            && self.failed.lock().contains_key(&(address, chosen_by));
+        has_failed || self.is_silent(address)
     }
 
     /// Call it after adding an entry.

@@ -4,6 +4,7 @@ mod endpoints;
 mod http1;
 mod http2;
 mod listeners;
+mod silence;
 mod targets;
 
 use std::net::{Ipv4Addr, SocketAddr};
