@@ -38,6 +38,7 @@ pub struct LocalClient {
     user: Arc<User>,
     agent: String,
     term: Option<u64>,
+    allows_stale_watches: bool,
     account: Arc<Account>,
 }
 
@@ -110,7 +111,14 @@ impl LocalClient {
     pub fn new(api: Arc<Api>, mut user: User, agent: impl Into<String>) -> Self {
         authn::add_group(&mut user, authn::AUTHENTICATED);
         let account = api.flow_control.pacer.new_internal_account();
-        Self { api, user: Arc::new(user), agent: agent.into(), term: None, account }
+        Self {
+            api,
+            user: Arc::new(user),
+            agent: agent.into(),
+            term: None,
+            allows_stale_watches: false,
+            account,
+        }
     }
 
     /// Ties the client to a Raft term, for leader-only components. Its writes fail once `term` has ended,
@@ -118,6 +126,13 @@ impl LocalClient {
     #[must_use]
     pub fn in_term(self, term: u64) -> Self {
         Self { term: Some(term), ..self }
+    }
+
+    /// Lets watches start from this master's own state, which needs no quorum. They deliver what it has
+    /// missed once it catches up.
+    #[must_use]
+    pub(crate) fn with_stale_watches(self) -> Self {
+        Self { allows_stale_watches: true, ..self }
     }
 
     pub(crate) fn request_attributes(&self, target: &Target, verb: &str) -> Attributes {
@@ -278,6 +293,10 @@ impl Client for LocalClient {
         let (request, scope) = self.begin_request(target, "watch", RequestQuery::List(options));
         let handler = pin!(async move {
             let call = self.authorize_call(target, request, Some(options)).await?;
+            if self.allows_stale_watches && options.resource_version.is_empty() {
+                let any_version = ListOptions { resource_version: "0".into(), ..options.clone() };
+                return watch::watch(&call, &any_version).await;
+            }
             watch::watch(&call, options).await
         });
         let events = scope.run(200, handler).await?;

@@ -19,6 +19,7 @@ mod process;
 mod scrape_targets;
 mod server;
 mod settings;
+mod traffic;
 
 use std::ffi::OsString;
 use std::io::Write as _;

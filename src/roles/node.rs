@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::settings::ClusterSettings;
+use super::traffic::{Traffic, TrafficOptions};
 use crate::api::context::RequestContext;
 use crate::api::kind::Write;
 use crate::client::node::SharedNodeStreams;
@@ -25,7 +26,7 @@ use crate::runtime::static_pods::{self, ManifestSource};
 use crate::stdx::background_job;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
-use crate::{api, ingress, net, runtime};
+use crate::{api, runtime};
 
 /// The configuration and dependencies of a node.
 pub struct Options {
@@ -59,6 +60,28 @@ pub struct Options {
     pub client: SharedClient,
     pub informers: Informers,
     pub clock: SharedClock,
+    /// The network and the ingress, if they run already.
+    pub traffic: Option<Arc<Traffic>>,
+}
+
+impl Options {
+    fn for_traffic(&self) -> TrafficOptions {
+        TrafficOptions {
+            name: self.name.clone(),
+            ip: self.ip,
+            data_dir: self.data_dir.clone(),
+            kubelet_port: self.kubelet_port,
+            api_port: self.api_port,
+            resolv_conf: self.kubelet_options.resolv_conf.clone(),
+            ipvs: self.ipvs,
+            disable_network_policy: self.disable_network_policy,
+            ingress: self.ingress.clone(),
+            cluster: self.cluster.clone(),
+            client: self.client.clone(),
+            informers: self.informers.clone(),
+            clock: self.clock.clone(),
+        }
+    }
 }
 
 /// A running node.
@@ -67,21 +90,23 @@ pub struct Started {
     pub streams: SharedNodeStreams,
     /// The pods of this node, including static ones.
     pub pods: Informer<Pod>,
-    network: net::Network,
+    traffic: Arc<Traffic>,
 }
 
 impl Started {
     /// Waits until the Service proxy has programmed its rules.
     pub async fn ready(&self) {
-        self.network.ready().await;
+        self.traffic.network.ready().await;
     }
 }
 
 /// Starts the node: networking first, so that no pod runs before the packet filtering rules exist, then
 /// the kubelet.
 pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Started> {
-    let network = start_network(&options, tasks).await?;
-    let proxy = start_ingress(&options, &network, tasks);
+    let traffic = match options.traffic.take() {
+        Some(traffic) => traffic,
+        None => Arc::new(Traffic::start(&options.for_traffic(), tasks).await?),
+    };
 
     let http = options.ingress.ingress_http_port;
     let https = options.ingress.ingress_https_port;
@@ -115,7 +140,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
         client: options.client,
         informers: &options.informers,
         engine,
-        network: network.pods(),
+        network: traffic.network.pods(),
         clock: options.clock,
         tasks,
     };
@@ -138,71 +163,14 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
 
     let streams = node.streams();
     let pods = node.pods();
-    super::scrape_targets::add_network_metrics(&node, proxy);
+    super::scrape_targets::add_network_metrics(&node, traffic.ingress.clone());
     if let Some(listener) = options.kubelet {
         node.listen(listener);
     }
 
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&options.data_dir))
         .start();
-    Ok(Started { streams, pods, network })
-}
-
-fn start_ingress(
-    options: &Options,
-    network: &net::Network,
-    tasks: &Tasks,
-) -> ingress::proxy::Proxy {
-    let context = ingress::node::NodeContext {
-        node_name: options.name.clone(),
-        node_ip: options.ip,
-        cluster_domain: options.cluster.cluster_domain.clone(),
-        informers: options.informers.clone(),
-        clock: options.clock.clone(),
-    };
-
-    let cluster = &options.cluster;
-    let pods = network.pod_view(cluster.cluster_cidr, cluster.service_cidr, options.ip);
-    ingress::node::start(context, options.ingress.clone(), pods, tasks)
-}
-
-async fn start_network(options: &Options, tasks: &Tasks) -> anyhow::Result<net::Network> {
-    let cluster = &options.cluster;
-    let resolv_conf = options.kubelet_options.resolv_conf.clone();
-    let config = net::NetworkConfig {
-        node_name: options.name.clone(),
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        cluster_dns: cluster.cluster_dns,
-        cluster_domain: cluster.cluster_domain.clone(),
-        directory: options.data_dir.join("network"),
-        resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
-        pod_network: cluster.pod_network,
-        ipvs: options.ipvs,
-        disable_network_policy: options.disable_network_policy,
-        client: options.client.clone(),
-        proxy_health_port: unless_configured(net::proxy::status::HEALTH_PORT, options),
-        proxy_metrics_port: unless_configured(net::proxy::status::METRICS_PORT, options),
-    };
-    let network =
-        net::Network::start(config, &options.informers, tasks, options.clock.clone()).await?;
-
-    let firewall = net::firewall::Requirements {
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        node_ip: Some(options.ip),
-        api_port: options.api_port,
-        kubelet_port: options.kubelet_port,
-        pod_network: cluster.pod_network,
-        ingress_ports: Vec::new(),
-    };
-    tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
-    Ok(network)
-}
-
-/// Returns an optional port, unless a flag gives it to a server that the node cannot start without.
-fn unless_configured(port: u16, options: &Options) -> Option<u16> {
-    (port != options.kubelet_port && Some(port) != options.api_port).then_some(port)
+    Ok(Started { streams, pods, traffic })
 }
 
 /// Defaults and validates a static pod by the API server's rules, without a master.

@@ -122,6 +122,7 @@ async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
         informers,
         client,
         clock,
+        traffic: None,
     };
     let (started, served) = start_node(node_options, options, tasks).await?;
 

@@ -23,6 +23,7 @@ use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, token, tunnel};
 use crate::reconcile::{Informers, Recorder, job_events};
+use crate::roles::traffic::Traffic;
 use crate::roles::{node, settings};
 use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SharedClock;
@@ -59,6 +60,8 @@ pub struct Dependencies {
     pub node_credentials: tunnel::node::Credentials,
     /// The kubelet's listener, unless `--disable-agent` is set.
     pub kubelet: Option<runtime::server::listener::Listener>,
+    /// The local node's network and ingress, if they were started before the quorum.
+    pub traffic: Option<Arc<Traffic>>,
     /// The addresses of the reachable masters.
     pub masters: watch::Receiver<Vec<IpAddr>>,
     /// The options for creating the cluster's default API objects at bootstrap.
@@ -344,6 +347,7 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         client: deps.client(&format!("system:node:{name}")),
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),
+        traffic: deps.traffic.clone(),
     };
 
     let client = deps.client(&bootstrap::apiserver_user().name);

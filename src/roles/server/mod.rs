@@ -9,6 +9,7 @@ mod etcd;
 mod host_claims;
 mod listeners;
 mod open;
+mod quorum;
 mod telemetry;
 mod warnings;
 
@@ -41,6 +42,7 @@ use crate::object::Status;
 use crate::reconcile::Informer;
 use crate::roles::process::{ShutdownSignals, finish_startup, notify_systemd};
 use crate::roles::settings;
+use crate::roles::traffic::Traffic;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
@@ -144,6 +146,7 @@ struct PreparedParts {
     kubelet: Option<runtime::server::listener::Listener>,
     snapshot_schedule: Option<backup::ScheduleConfig>,
     telemetry: Telemetry,
+    traffic: Option<Arc<Traffic>>,
 }
 
 async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<RunningServer> {
@@ -184,14 +187,14 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
         peers.rediscover(url).await?;
     }
-    lifecycle::become_voter(store, &state, peers).await?;
+    let traffic = quorum::wait_while_serving(&master, &state, &api, tasks).await?;
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
     settings::check_settings(&master.settings, &master.objects, store)?;
 
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
     let slice = discovery::kubernetes_slice_informer(admin, tasks);
-    let parts = PreparedParts { kubelet, snapshot_schedule, telemetry };
+    let parts = PreparedParts { kubelet, snapshot_schedule, telemetry, traffic };
     let deps = component_dependencies(&master, &api, parts, &slice, tasks)?;
 
     let leader_deps = deps.clone();
@@ -248,7 +251,7 @@ fn component_dependencies(
     tasks: &Tasks,
 ) -> anyhow::Result<components::Dependencies> {
     let Master { options, clock, pki, .. } = master;
-    let PreparedParts { kubelet, snapshot_schedule, telemetry } = parts;
+    let PreparedParts { kubelet, snapshot_schedule, telemetry, traffic } = parts;
     let clients = component_client_factory(api);
     let node_config = telemetry.settings.add_to(master.settings.to_config_map_data());
 
@@ -269,6 +272,7 @@ fn component_dependencies(
         clock: clock.clone(),
         nodes: master.nodes.clone(),
         kubelet,
+        traffic,
         masters: master.peers.watch_reachable_voter_ips(tasks)?,
         other_masters: discovery::watch_masters(slice.clone(), &options.advertised_url(), tasks),
         node_credentials: node_credentials(pki),

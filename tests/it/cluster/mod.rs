@@ -4,6 +4,7 @@
 //! Using the script also tests it. The tests wait for conditions instead of sleeping, and clean up on
 //! failure.
 
+mod outages;
 mod volumes;
 
 use std::path::{Path, PathBuf};
@@ -37,6 +38,10 @@ fn output(command: &mut Command) -> Result<String, String> {
 impl Cluster {
     /// Starts a cluster. Skips the test and returns `None` if the prerequisites are missing.
     fn named(name: &str, hosts: usize) -> Option<Self> {
+        Self::with_masters(name, hosts, 1)
+    }
+
+    fn with_masters(name: &str, hosts: usize, masters: usize) -> Option<Self> {
         let prerequisites = "command -v dockerd socat && unshare --net --mount --pid --fork true";
         let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
         if output(Command::new("sh").args(["-c", prerequisites]).env("PATH", path)).is_err() {
@@ -46,7 +51,7 @@ impl Cluster {
         let name = format!("it-{name}-{}", std::process::id());
         let dir = Path::new("/var/lib/clusterd-dev").join(&name);
         let cluster = Self { name, dir };
-        cluster.script(&[&hosts.to_string()]);
+        cluster.script(&[&hosts.to_string(), "--masters", &masters.to_string()]);
         Some(cluster)
     }
 

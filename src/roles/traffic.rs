@@ -1,0 +1,103 @@
+//! The parts of a node that carry traffic: pod network, Service proxy, DNS and ingress.
+//!
+//! They only read the API, so a master can start them before it has a quorum.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use super::settings::ClusterSettings;
+use crate::client::SharedClient;
+use crate::ingress::options::IngressOptions;
+use crate::net::options::IpvsScheduler;
+use crate::reconcile::Informers;
+use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
+use crate::{ingress, net};
+
+/// The part of [`super::node::Options`] that traffic needs.
+pub(super) struct TrafficOptions {
+    pub name: String,
+    pub ip: IpAddr,
+    pub data_dir: PathBuf,
+    pub kubelet_port: u16,
+    pub api_port: Option<u16>,
+    pub resolv_conf: Option<PathBuf>,
+    pub ipvs: Option<IpvsScheduler>,
+    pub disable_network_policy: bool,
+    pub ingress: IngressOptions,
+    pub cluster: ClusterSettings,
+    pub client: SharedClient,
+    pub informers: Informers,
+    pub clock: SharedClock,
+}
+
+/// A node's running network and ingress.
+pub(super) struct Traffic {
+    pub network: net::Network,
+    pub ingress: ingress::proxy::Proxy,
+}
+
+impl Traffic {
+    pub(super) async fn start(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Result<Self> {
+        let network = start_network(options, tasks).await?;
+        let ingress = start_ingress(options, &network, tasks);
+        Ok(Self { network, ingress })
+    }
+}
+
+fn start_ingress(
+    options: &TrafficOptions,
+    network: &net::Network,
+    tasks: &Tasks,
+) -> ingress::proxy::Proxy {
+    let context = ingress::node::NodeContext {
+        node_name: options.name.clone(),
+        node_ip: options.ip,
+        cluster_domain: options.cluster.cluster_domain.clone(),
+        informers: options.informers.clone(),
+        clock: options.clock.clone(),
+    };
+
+    let cluster = &options.cluster;
+    let pods = network.pod_view(cluster.cluster_cidr, cluster.service_cidr, options.ip);
+    ingress::node::start(context, options.ingress.clone(), pods, tasks)
+}
+
+async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Result<net::Network> {
+    let cluster = &options.cluster;
+    let resolv_conf = options.resolv_conf.clone();
+    let config = net::NetworkConfig {
+        node_name: options.name.clone(),
+        cluster_cidr: cluster.cluster_cidr,
+        service_cidr: cluster.service_cidr,
+        cluster_dns: cluster.cluster_dns,
+        cluster_domain: cluster.cluster_domain.clone(),
+        directory: options.data_dir.join("network"),
+        resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
+        pod_network: cluster.pod_network,
+        ipvs: options.ipvs,
+        disable_network_policy: options.disable_network_policy,
+        client: options.client.clone(),
+        proxy_health_port: unless_configured(net::proxy::status::HEALTH_PORT, options),
+        proxy_metrics_port: unless_configured(net::proxy::status::METRICS_PORT, options),
+    };
+    let network =
+        net::Network::start(config, &options.informers, tasks, options.clock.clone()).await?;
+
+    let firewall = net::firewall::Requirements {
+        cluster_cidr: cluster.cluster_cidr,
+        service_cidr: cluster.service_cidr,
+        node_ip: Some(options.ip),
+        api_port: options.api_port,
+        kubelet_port: options.kubelet_port,
+        pod_network: cluster.pod_network,
+        ingress_ports: Vec::new(),
+    };
+    tasks.spawn_once("firewall check", net::firewall::log_findings(firewall));
+    Ok(network)
+}
+
+/// Returns an optional port, unless a flag gives it to a server that the node cannot start without.
+fn unless_configured(port: u16, options: &TrafficOptions) -> Option<u16> {
+    (port != options.kubelet_port && Some(port) != options.api_port).then_some(port)
+}
