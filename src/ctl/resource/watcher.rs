@@ -196,7 +196,8 @@ mod tests {
     async fn retries_server_errors_up_to_the_limit_but_not_client_errors() {
         let mut retry = WatchRetry::default();
         assert!(retry.wait(Status::expired("old")).await.is_err());
-        let mut attempts = 1;
+
+        let mut attempts = 0;
         while retry.wait(Status::unavailable("gone")).await.is_ok() {
             attempts += 1;
         }
