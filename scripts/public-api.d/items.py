@@ -57,7 +57,7 @@ class Library:
         return self.names.get(path["id"]) or str(path["path"].rsplit("::", 1)[-1])
 
     def lines(self) -> set[str]:
-        lines = set()
+        lines: set[str] = set()
         for id_, name in self.names.items():
             lines.update(f"path {path}" + (f" = {name}" if path != name else "") for path in self.paths[id_])
             if item := self.item(id_):
