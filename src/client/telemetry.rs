@@ -217,7 +217,13 @@ impl Destination {
 
     /// Configures a client, with blocking I/O. Proxies come from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
     pub(crate) fn client_builder(&self) -> anyhow::Result<reqwest::ClientBuilder> {
-        Ok(connector::http_client(self.url.as_str(), self.tls_config()?)
+        let mut builder = connector::http_client(self.url.as_str(), self.tls_config()?);
+        // Unlike S3 and ACME, an export bypasses the proxy for all of 127.0.0.0/8.
+        if matches!(self.url.host(), Some(url::Host::Ipv4(ip)) if ip.is_loopback()) {
+            builder = builder.no_proxy();
+        }
+
+        Ok(builder
             .user_agent(concat!("clusterd/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT))

@@ -66,7 +66,7 @@ fn is_this_machine(url: &str) -> bool {
     let Ok(url) = Url::parse(url) else { return false };
 
     match url.host() {
-        Some(Host::Ipv4(ip)) => ip.is_loopback(),
+        Some(Host::Ipv4(ip)) => ip == std::net::Ipv4Addr::LOCALHOST,
         Some(Host::Ipv6(ip)) => ip.is_loopback(),
         host => host == Some(Host::Domain("localhost")),
     }
@@ -88,11 +88,11 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_addresses_bypass_the_proxy() {
-        for url in ["http://localhost:9000", "https://127.0.0.2/a", "http://[::1]:80"] {
+    fn only_localhost_bypasses_the_proxy() {
+        for url in ["http://localhost:9000", "https://127.0.0.1/a", "http://[::1]:80"] {
             assert!(is_this_machine(url), "{url}");
         }
-        for url in ["https://example.com", "http://localhost.example", "http://10.0.0.1", ""] {
+        for url in ["https://example.com", "http://localhost.example", "http://127.0.0.2", ""] {
             assert!(!is_this_machine(url), "{url}");
         }
     }

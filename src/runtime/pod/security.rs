@@ -26,7 +26,7 @@ enum NonRootViolation {
     #[error("container's runAsUser breaks non-root policy")]
     RunAsUser,
     #[error("container has runAsNonRoot and image will run as root")]
-    ImageUser,
+    RootImage,
     #[error(
         "container has runAsNonRoot and image has non-numeric user ({0}), cannot verify user is \
          non-root"
@@ -135,8 +135,8 @@ fn verify_non_root(run_as_user: Option<i64>, image_user: &str) -> Result<(), Non
 
     let name = image_user.split(':').next().unwrap_or("");
     match name.parse::<i64>() {
-        _ if name.is_empty() => Err(NonRootViolation::ImageUser),
-        Ok(0) => Err(NonRootViolation::ImageUser),
+        _ if name.is_empty() => Err(NonRootViolation::RootImage),
+        Ok(0) => Err(NonRootViolation::RootImage),
         Ok(_) => Ok(()),
         Err(_) => Err(NonRootViolation::NonNumericUser(name.to_owned())),
     }

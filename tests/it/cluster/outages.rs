@@ -61,7 +61,6 @@ fn a_site_survives_a_dead_host_and_a_restart_without_a_quorum() {
     cluster.script(&["cut", "host2"]);
     for _ in 0..20 {
         assert!(cluster.visit("web.test", 40).unwrap().contains("near"));
-        std::thread::sleep(Duration::from_millis(50));
     }
 
     cluster.script(&["kill", "host1"]);

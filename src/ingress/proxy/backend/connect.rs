@@ -42,9 +42,10 @@ pub(super) async fn connect(
     }
 
     let started = Instant::now();
+    let secured = handshake(&attempt.target, socket, mark, attempt.is_http2);
     tokio::select! {
         biased;
-        result = handshake(&attempt.target, socket, mark, attempt.is_http2) => result.map_err(|error| {
+        result = secured => result.map_err(|error| {
             tracing::debug!(endpoint = %address, %error, "failed to connect to an ingress backend");
             let was_slow = started.elapsed() > AVOID_AFTER_ERROR;
             let duration = if was_slow { AVOID_AFTER_TIMEOUT } else { AVOID_AFTER_ERROR };
