@@ -37,4 +37,5 @@ lint() {
   ! command -v cargo-deny >/dev/null || part "Licences and sources" check_dependencies
   ! has_recent_node || part "Dashboard source" check_dashboard
   part "Clippy" cargo clippy --locked --all-targets --quiet -- -D warnings
+  part "Public items" scripts/public-api
 }
