@@ -77,7 +77,8 @@
 //! - **Routing**: `controllers::node_ipam` assigns pod CIDRs, and [`net::peers`] turns Node objects into
 //!   VXLAN, WireGuard or direct routes.
 //! - **No master reachable**: [`client::watch_cache`] serves informers the last known objects, also after
-//!   a restart.
+//!   a restart. A master without a quorum starts `roles::traffic` from its own store
+//!   (`roles::server::quorum`).
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
 //!   and `controllers::taint_eviction` deletes their pods.
 //!
