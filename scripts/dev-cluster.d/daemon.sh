@@ -1,0 +1,117 @@
+# The clusterd of a host of scripts/dev-cluster: its executable and its process. Sourced, never run.
+# shellcheck shell=bash
+
+# install_executable HOST FILE. With a hard link, the hosts share the file's pages.
+install_executable() {
+  local target
+  target=$(dir_of "$1")/bin/clusterd
+  [ -f "$2" ] || fail "$2 is not a file"
+  [ ! "$2" -ef "$target" ] || return 0
+
+  rm -f "$target.installing"
+  ln -L "$2" "$target.installing" 2>/dev/null || cp "$2" "$target.installing"
+  mv "$target.installing" "$target"
+}
+
+# Installs $BIN if it differs from that of the host's last start. Otherwise the host keeps its executable,
+# which `install` or `clusterd upgrade` may have replaced.
+provide_executable() {
+  local record identity
+  record=$(dir_of "$1")/provided
+  identity=$(stat --dereference --format '%d %i %s %y' "$BIN")
+  [ "$identity" != "$(cat "$record" 2>/dev/null)" ] || return 0
+
+  install_executable "$1" "$BIN"
+  echo "$identity" >"$record"
+}
+
+# Starts clusterd on a host, as server or agent. Its log goes on where it ended.
+start_clusterd() {
+  local host=$1 dir role=(agent)
+  dir=$(dir_of "$host")
+  provide_executable "$host"
+  until_true "the engine of $host answers" on "$host" docker version
+  [ ! -e "$dir/master" ] || role=(server)
+  if [ "$host" != host1 ]; then
+    [ -e "$dir/token" ] || ask_for_token "$host"
+    role+=(--join "$(cat "$dir/join")" --token-file "$dir/token")
+  fi
+  # The hosts share this machine's disk and logind, so by default no node acts on either. These are
+  # variables and not flags, because older releases must ignore them.
+  background "$host" "$dir/clusterd" env \
+    CLUSTERD_EVICTION_HARD="${CLUSTERD_EVICTION_HARD-memory.available<100Mi}" \
+    CLUSTERD_SHUTDOWN_GRACE_PERIOD="${CLUSTERD_SHUTDOWN_GRACE_PERIOD-0}" \
+    "$dir/bin/clusterd" "${role[@]}" \
+    --node-ip "$(address_of "$host")" --node-name "$host"
+}
+
+# Whom a new host joins, and with what: one for masters opens more, and only for an hour.
+ask_for_token() {
+  local host=$1 dir friend
+  dir=$(dir_of "$host") friend=$(any_master)
+  echo "https://$(address_of "$friend"):6443" >"$dir/join"
+  if [ -e "$dir/master" ]; then
+    (umask 077 && on "$friend" "$BIN" token create --master --description "$host" >"$dir/token.new")
+  else
+    cp "$DIR/hosts/$friend/data/token" "$dir/token.new"
+  fi
+  mv "$dir/token.new" "$dir/token"
+}
+
+proc_of() { echo "/proc/$(cat "$(dir_of "$1")/pid" 2>/dev/null)/root/proc"; }
+
+# Prints the process id of a host's clusterd, as that host numbers it. Fails if none runs.
+clusterd_pid() {
+  local host=$1 dir proc pid
+  dir=$(dir_of "$host")
+  proc=$(proc_of "$host")
+
+  # A reload changes the id. This file may be left from before a reboot, and then names any process.
+  pid=$(cat "$dir/data/clusterd.pid" 2>/dev/null) || true
+  if [ -n "$pid" ] && grep -qszxF -- "$dir/bin/clusterd" "$proc/$pid/cmdline"; then
+    echo "$pid"
+    return
+  fi
+
+  # Earlier releases write no such file.
+  pid=$(cat "$dir/clusterd.pid" 2>/dev/null) && [ -e "$proc/$pid" ] && echo "$pid"
+}
+
+clusterd_alive() { clusterd_pid "$1" >/dev/null; }
+
+# signal HOST PID SIGNAL
+signal() { on "$1" sh -c "kill -$3 $2"; }
+
+# end_clusterd HOST SIGNAL
+end_clusterd() {
+  local host=$1 pid
+  pid=$(clusterd_pid "$host") || fail "no clusterd runs on $host"
+  signal "$host" "$pid" "$2"
+  signal "$host" "$pid" CONT 2>/dev/null || true
+  until_true "it ends" test ! -e "$(proc_of "$host")/$pid"
+
+  rm -f "$(dir_of "$host")/"{paused,clusterd.pid}
+}
+
+pause_clusterd() {
+  local host=$1 pid
+  pid=$(clusterd_pid "$host") || fail "no clusterd runs on $host"
+  signal "$host" "$pid" STOP
+  echo "$pid" >"$(dir_of "$host")/paused"
+}
+
+# Undoes a power-off, a pause, a stop or a kill.
+bring_back() {
+  local host=$1 paused
+  paused=$(dir_of "$host")/paused
+
+  if ! host_alive "$host"; then
+    power_on "$host"
+  elif [ -e "$paused" ]; then
+    signal "$host" "$(cat "$paused")" CONT
+    rm "$paused"
+  else
+    ! clusterd_alive "$host" || fail "clusterd runs on $host already"
+    start_clusterd "$host"
+  fi
+}
