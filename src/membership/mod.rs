@@ -10,6 +10,7 @@
 //! | [`lifecycle`], [`leader`] | promotion to voter, leadership transfer, leader-only components |
 //! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
 //! | [`outage`] | log levels for reconnect loops |
+//! | [`restart_safety`], [`self_reload`] | when a master may restart, and how a component reloads its host |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
 //!
@@ -30,5 +31,7 @@ pub mod lifecycle;
 pub mod member_state;
 pub mod outage;
 pub mod peers;
+pub(crate) mod restart_safety;
+pub(crate) mod self_reload;
 pub mod token;
 pub mod tunnel;
