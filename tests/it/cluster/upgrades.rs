@@ -1,0 +1,200 @@
+//! `clusterd upgrade` on three masters, each with an executable of its own.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use clusterd::object::Value;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::output;
+use crate::support::installed;
+use crate::support::lan::{CLUSTERD, Lan, Master, eventually};
+use crate::support::wait::text;
+
+const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+/// Passes the check before the swap, and fails as a server.
+const FAILING_SERVER: &str = r#"#!/bin/sh
+[ "$1 $2" = "upgrade describe" ] && echo '{"version": "9.0.0", "supports": 1}' && exit
+echo "error: this release is broken" >&2
+exit 1
+"#;
+
+/// Masters that trust one signing key.
+struct Cluster {
+    lan: Lan,
+    /// Holds the keys and the releases.
+    dir: tempfile::TempDir,
+    first_processes: Vec<Child>,
+}
+
+fn shell(dir: &Path, script: &str) -> String {
+    output(Command::new("sh").args(["-ec", script]).current_dir(dir)).unwrap()
+}
+
+fn serving_pid(master: &Master) -> Option<Pid> {
+    Pid::from_raw(fs::read_to_string(master.path("data/clusterd.pid")).ok()?.trim().parse().ok()?)
+}
+
+fn size(path: impl AsRef<Path>) -> u64 {
+    fs::metadata(path).unwrap().len()
+}
+
+impl Cluster {
+    fn start() -> Option<Self> {
+        let lan = Lan::new(3).filter(|_| installed("minisign"))?;
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = Self { lan, dir, first_processes: Vec::new() };
+
+        let dir = cluster.dir.path();
+        shell(dir, "for key in trusted other; do minisign -G -W -p $key.pub -s $key.key; done");
+        shell(dir, &format!("strip -o old {}", *CLUSTERD));
+
+        cluster.start_master(0, "");
+        let first = &cluster.lan.masters[0];
+        let token = first.path("token");
+        fs::write(&token, first.must("token create --master")).unwrap();
+
+        let join = format!("--join {} --token-file {}", first.url(), token.display());
+        cluster.start_master(1, &join);
+        cluster.start_master(2, &join);
+        Some(cluster)
+    }
+
+    fn start_master(&mut self, index: usize, flags: &str) {
+        let master = &self.lan.masters[index];
+        fs::hard_link(self.dir.path().join("old"), master.path("clusterd")).unwrap();
+
+        let flags = format!("{flags} --upgrade-public-key {}", self.public_key("trusted"));
+        let log = File::create(master.path("log")).unwrap();
+        let mut command = Command::new(master.path("clusterd"));
+        command.args(master.arguments(&flags).split_whitespace()).env_remove("CLUSTERD_CONFIG");
+        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+
+        self.first_processes.push(master.space.run(move || command.spawn().unwrap()));
+        eventually("the master is ready", || {
+            master.run("ctl get --raw /readyz").status.success().then_some(())
+        });
+    }
+
+    fn public_key(&self, name: &str) -> String {
+        shell(self.dir.path(), &format!("tail -n 1 {name}.pub")).trim().to_owned()
+    }
+
+    /// Makes a release that `key` has signed, and returns its directory.
+    fn release(&self, name: &str, key: &str, executable: &[u8]) -> PathBuf {
+        let dir = self.dir.path().join(name);
+        let top = format!("clusterd-9.0.0-linux-{ARCHITECTURE}");
+        fs::create_dir_all(dir.join(&top)).unwrap();
+
+        let mut file = File::create(dir.join(&top).join("clusterd")).unwrap();
+        file.write_all(executable).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o755)).unwrap();
+
+        shell(&dir, &format!("tar -c {top} | gzip -1 >{top}.tar.gz; rm -r {top}"));
+        shell(
+            &dir,
+            &format!("sha256sum *.gz >SHA256SUMS; minisign -S -s ../{key}.key -m SHA256SUMS"),
+        );
+        dir
+    }
+
+    /// Runs a command that must fail, and returns its output.
+    fn refusal(&self, line: &str) -> String {
+        let output = self.lan.masters[0].run(line);
+        assert_eq!(output.status.code(), Some(1), "{line}: {}", text(&output));
+        text(&output)
+    }
+
+    fn wait_until_complete(&self) -> Value {
+        eventually("the upgrade is complete", || {
+            let output = self.lan.masters[0].run("upgrade status -o json");
+            let status: Value = serde_json::from_slice(&output.stdout).ok()?;
+            assert_ne!(status["state"], "failed", "{status}");
+            (status["state"] == "complete").then_some(status)
+        })
+    }
+
+    /// Asserts that every master runs an executable of this size, and would start it again.
+    fn assert_executables(&self, expected: u64) {
+        for master in &self.lan.masters {
+            let pid = serving_pid(master).unwrap().as_raw_pid();
+            assert_eq!(size(format!("/proc/{pid}/exe")), expected, "{}", master.name());
+            assert_eq!(size(master.path("clusterd")), expected, "{}", master.name());
+            assert!(!master.path("clusterd.staged").exists());
+            assert!(!master.path("clusterd.fallback").exists());
+        }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for pid in self.lan.masters.iter().filter_map(serving_pid) {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+        for process in &mut self.first_processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+#[test]
+fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
+    let Some(cluster) = Cluster::start() else { return };
+    let first = &cluster.lan.masters[0];
+
+    // A byte at its end makes another executable that works the same.
+    let mut executable = fs::read(cluster.dir.path().join("old")).unwrap();
+    let old_size = executable.len() as u64;
+    executable.push(0);
+    let release = cluster.release("new", "trusted", &executable);
+
+    first.must(&format!("upgrade {} --min-ready 0s --no-wait", release.display()));
+    let status = cluster.wait_until_complete();
+    cluster.assert_executables(old_size + 1);
+    assert!(Path::new(status["snapshot"]["path"].as_str().unwrap()).exists(), "{status}");
+    assert_eq!(fs::read_dir(first.path("data/upgrade")).unwrap().count(), 0);
+
+    first.must("upgrade rollback --min-ready 0s --no-wait");
+    assert_eq!(cluster.wait_until_complete()["operation"], "rollback");
+    cluster.assert_executables(old_size);
+}
+
+#[test]
+fn a_bad_release_is_refused_or_stops_at_the_first_master() {
+    let Some(cluster) = Cluster::start() else { return };
+    let first = &cluster.lan.masters[0];
+    let old_size = size(cluster.dir.path().join("old"));
+
+    let foreign = cluster.release("foreign", "other", FAILING_SERVER.as_bytes());
+    let key = cluster.public_key("other");
+    let refusal = cluster.refusal(&format!("upgrade {} --public-key {key}", foreign.display()));
+    assert!(refusal.contains("is not signed by the key"), "{refusal}");
+
+    // The role allows everything that RBAC can.
+    first.must("ctl create clusterrolebinding pat --clusterrole cluster-admin --user pat");
+    let broken = cluster.release("broken", "trusted", FAILING_SERVER.as_bytes());
+    let refusal = cluster.refusal(&format!("upgrade {} --as pat", broken.display()));
+    assert!(refusal.contains("only members of system:masters"), "{refusal}");
+
+    let garbage = cluster.release("garbage", "trusted", b"\x7fELF and nothing else");
+    for (release, reason) in [(&garbage, "does not run here"), (&broken, "the reload failed")] {
+        let refusal = cluster.refusal(&format!("upgrade {}", release.display()));
+        assert!(refusal.contains("stopped at m") && refusal.contains(reason), "{refusal}");
+
+        let status = first.must("upgrade status");
+        assert_eq!(status.matches(" pending").count(), 2, "{status}");
+        cluster.assert_executables(old_size);
+    }
+    for master in &cluster.lan.masters {
+        master.must(&format!("ctl create namespace {}", master.name()));
+    }
+
+    first.must("upgrade rollback");
+    kill_process(serving_pid(&cluster.lan.masters[2]).unwrap(), Signal::KILL).unwrap();
+    let refusal = cluster.refusal(&format!("upgrade {} --skip-unavailable", broken.display()));
+    assert!(refusal.contains("Every master must take part"), "{refusal}");
+}
