@@ -80,6 +80,8 @@ pub(crate) struct AgentOptions {
     pub monitoring: MonitoringOptions,
     #[command(flatten)]
     pub logging: LoggingOptions,
+    #[command(flatten)]
+    pub upgrade: crate::membership::upgrade::release::UpgradeOptions,
 }
 
 impl AgentOptions {

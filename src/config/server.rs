@@ -150,6 +150,8 @@ pub(crate) struct ServerOptions {
     pub oidc: OidcOptions,
     #[command(flatten)]
     pub acme: AcmeOptions,
+    #[command(flatten)]
+    pub upgrade: crate::membership::upgrade::release::UpgradeOptions,
 }
 
 impl ServerOptions {

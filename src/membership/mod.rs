@@ -12,6 +12,7 @@
 //! | [`outage`] | log levels for reconnect loops |
 //! | [`restart_safety`], [`self_reload`] | when a master may restart, and how a component reloads its host |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
+//! | [`upgrade`] | `clusterd upgrade`: distributing a release, and installing it host by host |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
 //!
 //! A master is identified by a member ID and not by its address, because addresses change and two
@@ -35,3 +36,4 @@ pub(crate) mod restart_safety;
 pub(crate) mod self_reload;
 pub mod token;
 pub mod tunnel;
+pub(crate) mod upgrade;

@@ -34,6 +34,8 @@ pub enum Command {
     Token(Box<token::TokenCommand>),
     /// Manage the masters of a cluster
     Member(Box<member::Member>),
+    /// Upgrade every host of a cluster to a release, or roll that back
+    Upgrade(Box<super::commands::upgrade::UpgradeCommand>),
     /// Back up and restore a cluster
     Snapshot(Box<snapshot::Snapshot>),
     /// Manage the keys for encryption at rest

@@ -20,6 +20,7 @@ mod scrape_targets;
 mod server;
 mod settings;
 mod traffic;
+mod upgrade;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -45,6 +46,8 @@ pub fn set_commit(commit: &'static str) {
 
 /// Runs the command that `arguments` select and returns the exit code.
 pub fn main(arguments: Vec<OsString>) -> i32 {
+    upgrade::undo_interrupted_trial(&arguments);
+
     let ParsedCommand { cli, merged } = match configuration::load(&arguments) {
         Ok(parsed) => parsed,
         Err(error) => return error.report(),
@@ -75,6 +78,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Command::SupportBundle(options) => run(support_bundle::run(*options), 2),
         Command::Token(options) => run(token::run(*options), 2),
         Command::Member(options) => run(member::run(*options), 2),
+        Command::Upgrade(options) => run(commands::upgrade::run(*options), 2),
         Command::Snapshot(options) => run(snapshot::run(*options), 2),
         Command::Encryption(options) => run(encryption::run(*options), 2),
         Command::Ctl(options) => run(ctl::run(*options), 2),

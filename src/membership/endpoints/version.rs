@@ -30,7 +30,8 @@ pub(crate) struct VersionEndpoint {
     pub(crate) save_snapshot: SaveSnapshot,
 }
 
-type SaveSnapshot = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<PathBuf>> + Send + Sync>;
+pub(crate) type SaveSnapshot =
+    Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<PathBuf>> + Send + Sync>;
 
 impl VersionEndpoint {
     /// Raises the cluster version if all masters support a newer one. Returns the path of the snapshot

@@ -160,5 +160,6 @@ async fn start_node(
     let kubelet = started.streams.clone();
     let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
+    super::upgrade::serve(&served, &flags.upgrade, &flags.data_dir, None, tasks)?;
     Ok((started, served))
 }

@@ -31,7 +31,7 @@ struct Running {
 
 impl Telemetry {
     /// Follows the masters' settings until `tasks` stop. Returns what the agent serves on its tunnels.
-    pub(super) fn spawn(self, tasks: &Tasks) -> SharedNodeStreams {
+    pub(super) fn spawn(self, tasks: &Tasks) -> Arc<NodeServices> {
         let services = Arc::new(NodeServices::default());
         services.set_kubelet(self.kubelet.clone());
 

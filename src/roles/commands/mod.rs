@@ -13,3 +13,4 @@ pub mod snapshot;
 pub mod support_bundle;
 pub mod token;
 pub mod uninstall;
+pub mod upgrade;

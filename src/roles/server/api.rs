@@ -22,7 +22,7 @@ use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
 use crate::membership::endpoints::{join, members, version};
-use crate::membership::{encryption, endpoints};
+use crate::membership::{encryption, endpoints, upgrade};
 use crate::object::Gvk;
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
@@ -87,7 +87,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 6] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 7] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -98,6 +98,7 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 6] {
 
     [
         (version::PATH, Arc::new(super::open::version_endpoint(master))),
+        (upgrade::endpoint::PATH, Arc::new(super::open::upgrade_endpoint(master))),
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),
         (members::MEMBERS, Arc::new(members::MembersEndpoint(state))),
         (backup::PATH, Arc::new(backup_source(master))),

@@ -21,7 +21,7 @@ use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::registry::NodeRegistry;
-use crate::membership::{alarms, control_plane_label, token, tunnel};
+use crate::membership::{alarms, control_plane_label, token, tunnel, upgrade};
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::traffic::Traffic;
 use crate::roles::{node, settings};
@@ -96,7 +96,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 13] = [
+const ALL: [(&str, Placement, Start); 15] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -109,6 +109,7 @@ const ALL: [(&str, Placement, Start); 13] = [
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
     ("federation", Placement::Leader, |deps, tasks| Box::pin(start_federation(deps, tasks))),
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
+    ("upgrades", Placement::Leader, |deps, tasks| Box::pin(start_upgrade_driver(deps, tasks))),
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
     }),
@@ -122,6 +123,9 @@ const ALL: [(&str, Placement, Start); 13] = [
     }),
     ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
     ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
+    ("upgrade service", Placement::ControlPlane, |deps, tasks| {
+        Box::pin(serve_upgrades(deps, tasks))
+    }),
     ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
 ];
 
@@ -269,6 +273,22 @@ async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::
         backup::start(source.clone(), plan.clone(), deps.term.unwrap_or_default(), tasks);
     }
     Ok(())
+}
+
+async fn start_upgrade_driver(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let hosts = upgrade::remote::Hosts {
+        store: deps.store.clone(),
+        objects: deps.objects.clone(),
+        tunnels: deps.nodes.clone(),
+    };
+    upgrade::driver::spawn(hosts, &deps.options.data_dir, deps.term.unwrap_or_default(), tasks);
+    Ok(())
+}
+
+async fn serve_upgrades(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let ServerOptions { upgrade, data_dir, .. } = &deps.options;
+    let member = Some(deps.store.member_id());
+    crate::roles::upgrade::serve(&deps.telemetry.node_services, upgrade, data_dir, member, tasks)
 }
 
 async fn start_telemetry(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {

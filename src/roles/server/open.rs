@@ -14,10 +14,12 @@ use crate::backup;
 use crate::backup::upgrade::{self, UpgradeSnapshots};
 use crate::config::ServerOptions;
 use crate::membership::addresses::AddressBook;
-use crate::membership::endpoints::version::VersionEndpoint;
+use crate::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
 use crate::membership::member_state::{self, MemberState};
 use crate::membership::peers::{LocalMember, Peers};
 use crate::membership::tunnel::registry::NodeRegistry;
+use crate::membership::upgrade::endpoint::UpgradeEndpoint;
+use crate::membership::upgrade::remote::Hosts;
 use crate::roles::settings::{self, ClusterSettings};
 use crate::stdx::clock::{SharedClock, SystemClock};
 use crate::stdx::tasks::Tasks;
@@ -95,14 +97,27 @@ fn upgrade_snapshots(master: &Master) -> UpgradeSnapshots {
 
 /// Returns the endpoint of `clusterd member version`.
 pub(super) fn version_endpoint(master: &Master) -> VersionEndpoint {
-    let snapshots = upgrade_snapshots(master);
-    VersionEndpoint {
-        store: master.store.clone(),
-        save_snapshot: Box::new(move || {
-            let snapshots = snapshots.clone();
-            Box::pin(async move { snapshots.save_latest_state().await })
-        }),
+    VersionEndpoint { store: master.store.clone(), save_snapshot: snapshot_saver(master) }
+}
+
+/// Returns the endpoint of `clusterd upgrade`.
+pub(super) fn upgrade_endpoint(master: &Master) -> UpgradeEndpoint {
+    let Master { options, clock, store, objects, nodes, peers, .. } = master;
+    UpgradeEndpoint {
+        hosts: Hosts { store: store.clone(), objects: objects.clone(), tunnels: nodes.clone() },
+        name: peers.record().name.clone(),
+        data_dir: options.data_dir.clone(),
+        save_snapshot: snapshot_saver(master),
+        clock: clock.clone(),
     }
+}
+
+fn snapshot_saver(master: &Master) -> SaveSnapshot {
+    let snapshots = upgrade_snapshots(master);
+    Box::new(move || {
+        let snapshots = snapshots.clone();
+        Box::pin(async move { snapshots.save_latest_state().await })
+    })
 }
 
 async fn open_store(

@@ -177,12 +177,8 @@ impl Telemetry {
         }
     }
 
-    /// Makes the stores of a master without a node reachable from all masters.
+    /// Makes the stores and the upgrade service of a master without a node reachable from all masters.
     pub(super) fn serve_without_node(&self, deps: &Dependencies, tasks: &Tasks) {
-        if !self.settings.has_monitoring && !self.settings.has_logging {
-            return;
-        }
-
         // With a node, these metrics are part of the kubelet's.
         if let Some(monitoring) = self.monitoring.as_ref().filter(|_| self.settings.has_logging) {
             let logs = self.logs.clone();

@@ -13,6 +13,7 @@ impl JobKind {
     pub(crate) const SNAPSHOT: Self = Self::new("snapshot", "SnapshotFailed");
     pub(crate) const SNAPSHOT_PRUNING: Self =
         Self::new("snapshot-pruning", "SnapshotPruningFailed");
+    pub(crate) const UPGRADE: Self = Self::new("upgrade", "UpgradeFailed");
     pub(crate) const UPGRADE_SNAPSHOT: Self =
         Self::new("upgrade-snapshot", "UpgradeSnapshotFailed");
     pub(crate) const REMOTE_WRITE: Self = Self::new("remote-write", "RemoteWriteFailed");

@@ -5,6 +5,7 @@
 //! failure.
 
 mod outages;
+mod upgrades;
 mod volumes;
 
 use std::path::{Path, PathBuf};

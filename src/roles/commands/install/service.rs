@@ -9,6 +9,7 @@ use anyhow::Context as _;
 
 use super::unit::{self, Installation};
 use crate::membership::token::JoinToken;
+use crate::membership::upgrade::executable::Executable;
 use crate::stdx::{files, text};
 
 /// The first line of the text files that `install` creates. `uninstall` keeps files without it.
@@ -161,6 +162,7 @@ pub(in crate::roles::commands) fn installed_files(data_dir: &Path) -> Vec<PathBu
     paths.retain(|path| text::read(path).is_ok_and(|text| text.starts_with(HEADER)));
 
     paths.push(TOKEN_FILE.into());
+    paths.extend(Executable { path: installation.executable.clone() }.siblings());
     if installation.executable == Path::new(LOCAL_EXECUTABLE) {
         paths.push(installation.executable);
     }
