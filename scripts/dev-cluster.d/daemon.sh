@@ -67,8 +67,9 @@ clusterd_pid() {
   proc=$(proc_of "$host")
 
   # A reload changes the id. This file may be left from before a reboot, and then names any process.
+  # Only clusterd has the host's address as an argument.
   pid=$(cat "$dir/data/clusterd.pid" 2>/dev/null) || true
-  if [ -n "$pid" ] && grep -qszxF -- "$dir/bin/clusterd" "$proc/$pid/cmdline"; then
+  if [ -n "$pid" ] && grep -qszxF -- "$(address_of "$host")" "$proc/$pid/cmdline"; then
     echo "$pid"
     return
   fi
