@@ -22,7 +22,7 @@ use super::storage::Name;
 use super::{chunks, restore};
 use crate::api::authn::MASTERS;
 use crate::api::body::{self, Reply};
-use crate::api::masters::records;
+use crate::api::masters::{ca_rotation, records};
 use crate::api::object_store::failure;
 use crate::api::pki::Pki;
 use crate::api::pki::ca_hash::ca_cert_hash;
@@ -168,6 +168,15 @@ impl Endpoint for Source {
             None => Status::internal(format!("{error:#}")),
         })?;
         tracing::info!(user = %request.user.name, "serving a snapshot download");
+
+        // Without a quorum nothing can be recorded, and a stale snapshot is then the last resort.
+        let recipient = format!("the user {}, in a snapshot", request.user.name);
+        match ca_rotation::note_keys_given_to(&self.store, &recipient).await {
+            Err(error) if request.query.flag("stale") => {
+                tracing::warn!(%error, "failed to record a snapshot download in the CA rotation");
+            }
+            noted => noted?,
+        }
 
         let write = move |out: &mut dyn Write| taken.write(out, None);
         let chunks = ReceiverStream::new(chunks::spawn_producer(Box::new(write), CHUNK_BYTES));

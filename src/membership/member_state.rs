@@ -22,6 +22,7 @@ use crate::api::masters::files::{
 };
 use crate::api::masters::records::MemberRecord;
 use crate::api::pki::ca_hash::ca_cert_hash;
+use crate::api::pki::replacement::has_replaced;
 use crate::api::pki::{read_secret, write_secret};
 use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
@@ -162,8 +163,9 @@ fn check_token_matches_cluster(dir: &Path, token: &JoinToken) -> anyhow::Result<
     let Some(pem) = read_secret(&dir.join("pki/ca.crt"))? else { return Ok(()) };
     let authority = CertificateDer::from_pem_slice(pem.as_bytes());
     let authority = authority.map_err(|error| anyhow::anyhow!("ca.crt: {error}"))?;
+    // A master keeps its --token-file when the CA is replaced.
     anyhow::ensure!(
-        ca_cert_hash(&authority) == token.pin,
+        ca_cert_hash(&authority) == token.pin || has_replaced(&dir.join("pki"), &token.pin)?,
         "{} belongs to another cluster than the token; nothing was changed. Choose another \
          --data-dir, or remove this one with `clusterd uninstall`",
         dir.display()

@@ -6,5 +6,8 @@ use super::well_known::signer;
 /// issued.
 pub const IDENTITY_KEY: &str = "clusterd.io/identity-key";
 
+/// The Node annotation that asks an agent to catch up with a CA rotation. The agent removes it afterwards.
+pub(crate) const CA_ROTATION: &str = "clusterd.io/ca-rotation";
+
 /// The signer of kubelet serving certificates.
 pub(crate) const SERVING_SIGNER: &str = signer::KUBELET_SERVING;

@@ -1,6 +1,6 @@
 //! JSON Web Tokens signed with ES256, for service account tokens.
 //!
-//! No JWT library is used: supporting a single algorithm and key takes little code, and rules out `alg:
+//! No JWT library is used: supporting a single algorithm takes little code, and rules out `alg:
 //! none` and algorithm confusion attacks.
 
 use std::collections::HashMap;
@@ -23,6 +23,8 @@ use crate::object::Value;
 
 /// The capacity of a cache of verified tokens, which is cleared when full.
 const VERIFIED_TOKENS_MAX: usize = 4096;
+/// The length of an uncompressed P-256 point: the byte 0x04, then 32 bytes each of x and y.
+const POINT_BYTES: usize = 65;
 
 /// The name and uid of an object that a token is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +135,33 @@ pub struct Signer {
     pair: EcdsaKeyPair,
     random: SystemRandom,
     id: String,
+    /// The other key whose tokens are accepted during a CA rotation.
+    other: Option<VerificationKey>,
+}
+
+struct VerificationKey {
+    id: String,
+    point: Vec<u8>,
+}
+
+/// Returns the `kid` of the tokens of a key, given as SubjectPublicKeyInfo.
+pub(crate) fn key_id(spki: &[u8]) -> String {
+    BASE64.encode(Sha256::digest(spki))
+}
+
+/// Returns the unverified `kid` of a token, or `None` if it is not a JWT.
+pub(crate) fn key_id_of_token(token: &str) -> Option<String> {
+    let (header, _) = token.split_once('.')?;
+    decode_json::<Header>(header).map(|header| header.kid)
+}
+
+/// Returns a P-256 key as a JSON Web Key.
+fn web_key(id: &str, point: &[u8]) -> Value {
+    let (x, y) = point[1..].split_at((point.len() - 1) / 2);
+    json!({
+        "use": "sig", "kty": "EC", "kid": id, "crv": "P-256", "alg": "ES256",
+        "x": BASE64.encode(x), "y": BASE64.encode(y),
+    })
 }
 
 impl Signer {
@@ -141,8 +170,16 @@ impl Signer {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &random)
             .map_err(|error| format!("token signing key: {error}"))?;
-        let id = BASE64.encode(Sha256::digest(spki));
-        Ok(Self { pair, random, id })
+        Ok(Self { pair, random, id: key_id(spki), other: None })
+    }
+
+    /// Also accepts the tokens of another P-256 key, given as SubjectPublicKeyInfo.
+    pub(super) fn also_trusting(self, spki: Option<&[u8]>) -> Self {
+        let other = spki.and_then(|spki| {
+            let point = spki.last_chunk::<POINT_BYTES>()?.to_vec();
+            Some(VerificationKey { id: key_id(spki), point })
+        });
+        Self { other, ..self }
     }
 
     /// Returns a signed token with these claims.
@@ -190,27 +227,25 @@ impl Signer {
         if header.alg != "ES256" {
             return Err(VerifyError::Algorithm(header.alg));
         }
-        if !header.kid.is_empty() && header.kid != self.id {
-            return Err(VerifyError::UnknownKey);
-        }
+        let point = match &self.other {
+            _ if header.kid.is_empty() || header.kid == self.id => self.pair.public_key().as_ref(),
+            Some(other) if header.kid == other.id => other.point.as_slice(),
+            _ => return Err(VerifyError::UnknownKey),
+        };
 
         let signature = BASE64.decode(signature).map_err(|_| VerifyError::Malformed)?;
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key())
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
             .verify(signed.as_bytes(), &signature)
             .map_err(|_| VerifyError::Signature)?;
 
         decode_json(payload).ok_or(VerifyError::Malformed)
     }
 
-    /// The public key as a JSON Web Key Set.
+    /// The trusted public keys as a JSON Web Key Set.
     pub fn key_set(&self) -> Value {
-        // An uncompressed EC point: the byte 0x04, then 32 bytes each of x and y.
-        let point = self.pair.public_key().as_ref();
-        let (x, y) = point[1..].split_at((point.len() - 1) / 2);
-        json!({"keys": [{
-            "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
-            "x": BASE64.encode(x), "y": BASE64.encode(y),
-        }]})
+        let mut keys = vec![web_key(&self.id, self.pair.public_key().as_ref())];
+        keys.extend(self.other.iter().map(|other| web_key(&other.id, &other.point)));
+        json!({"keys": keys})
     }
 }
 

@@ -87,7 +87,8 @@ impl ServiceAccounts {
         objects: SharedObjects,
         clock: SharedClock,
     ) -> std::result::Result<Self, String> {
-        let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())?;
+        let signer = Signer::new(pki.signing_key_pkcs8(), &pki.signing_key_spki())?
+            .also_trusting(pki.other_signing_key_spki());
         let issuer = format!("https://kubernetes.default.svc.{domain}");
 
         Ok(Self {

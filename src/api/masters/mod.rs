@@ -1,5 +1,6 @@
 //! Persistent state about the masters, shared by `membership` and `backup`.
 
+pub(crate) mod ca_rotation;
 pub(crate) mod files;
 pub(crate) mod records;
 

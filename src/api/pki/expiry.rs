@@ -9,6 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
 
+use super::replacement::certificates_in;
 use super::{Leaf, Result, common_name, files};
 
 /// The result of checking a certificate.
@@ -119,8 +120,17 @@ impl ExpiryCheck {
 }
 
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer_pem: &str) -> bool {
-    let Ok(der) = CertificateDer::from_pem_slice(issuer_pem.as_bytes()) else { return false };
-    x509_parser::parse_x509_certificate(&der)
+    certificates_in(issuer_pem).iter().any(|issuer| has_signed(issuer, certificate))
+}
+
+/// Returns whether a CA has signed the first certificate of a PEM text.
+pub(crate) fn is_issuer_of(issuer: &CertificateDer<'_>, certificate_pem: &str) -> bool {
+    let Ok(der) = CertificateDer::from_pem_slice(certificate_pem.as_bytes()) else { return false };
+    x509_parser::parse_x509_certificate(&der).is_ok_and(|(_, parsed)| has_signed(issuer, &parsed))
+}
+
+fn has_signed(issuer: &CertificateDer<'_>, certificate: &X509Certificate<'_>) -> bool {
+    x509_parser::parse_x509_certificate(issuer)
         .is_ok_and(|(_, issuer)| certificate.verify_signature(Some(issuer.public_key())).is_ok())
 }
 

@@ -35,6 +35,17 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
     replace(path, text.as_bytes()).map_err(file_error(path))
 }
 
+/// Removes a file durably, if it exists.
+pub(crate) fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        removed => removed.map_err(file_error(path))?,
+    }
+
+    let Some(dir) = path.parent() else { return Ok(()) };
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(file_error(dir))
+}
+
 /// A certificate and its key, `STEM.crt` and `STEM.key`.
 pub(super) struct CertKeyFiles {
     pub(super) certificate: PathBuf,

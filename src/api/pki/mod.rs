@@ -4,7 +4,7 @@
 //! certificates ([`Leaf`]). They are PEM files with kubeadm's names, so an operator can inspect, back up
 //! or replace them with standard tools. A leaf is renewed when a third of its lifetime remains, when it
 //! is not valid yet, or when its SANs no longer cover the configuration. The next TLS handshake uses the new
-//! certificate.
+//! certificate. The CAs and the signing key change only at a start ([`replacement`]).
 
 pub mod ca_hash;
 pub(crate) mod expiry;
@@ -14,6 +14,7 @@ mod kubeconfig;
 mod leaf;
 pub mod member;
 mod renewal;
+pub(crate) mod replacement;
 pub mod request;
 pub(crate) mod rotation;
 mod shared;
@@ -43,6 +44,7 @@ pub use tls::{
     ByProtocol, ClientTlsOptions, SwapCertificate, client_config, provider, server_config,
 };
 
+use self::replacement::Trust;
 use crate::stdx::clock::SharedClock;
 
 /// How long a CA is valid.
@@ -111,6 +113,10 @@ pub struct Authority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
+    /// The other CA that is trusted during a rotation.
+    other: Option<CertificateDer<'static>>,
+    /// `certificate_pem`, followed by `other`.
+    bundle_pem: String,
 }
 
 impl Authority {
@@ -139,20 +145,31 @@ impl Authority {
             }
         };
 
-        let bad = |why: String| Error::Malformed { path: paths.certificate.clone(), why };
+        Self::from_pem(&paths.certificate, certificate_pem, &key_pem)
+    }
+
+    /// `path` is the file to name in errors.
+    fn from_pem(path: &Path, certificate_pem: String, key_pem: &str) -> Result<Self> {
+        let bad = |why: String| Error::Malformed { path: path.to_owned(), why };
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| bad(error.to_string()))?;
-        let key = read_key_pair(&key_pem).map_err(|error| bad(error.to_string()))?;
+        let key = read_key_pair(key_pem).map_err(|error| bad(error.to_string()))?;
         leaf::check_ca_matches_key(&certificate, &key.subject_public_key_info())
             .map_err(|error| bad(error.to_string()))?;
 
         let issuer = Issuer::from_ca_cert_der(&certificate, key)?;
-        Ok(Self { certificate_pem, certificate, issuer })
+        let bundle_pem = certificate_pem.clone();
+        Ok(Self { certificate_pem, certificate, issuer, other: None, bundle_pem })
     }
 
-    /// The certificate, in PEM.
+    fn also_trust(&mut self, pem: &str) {
+        self.other = replacement::certificates_in(pem).into_iter().next();
+        self.bundle_pem = format!("{}\n{pem}", self.certificate_pem.trim_end());
+    }
+
+    /// The certificates to trust, in PEM: this CA's and, during a rotation, the other CA's.
     pub fn pem(&self) -> &str {
-        &self.certificate_pem
+        &self.bundle_pem
     }
 
     /// Returns the CA certificate in DER.
@@ -160,10 +177,13 @@ impl Authority {
         &self.certificate
     }
 
-    /// Returns a root store that trusts only this CA.
+    /// Returns a root store that trusts this CA and, during a rotation, the other one.
     pub fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone())?;
+        if let Some(other) = &self.other {
+            roots.add(other.clone())?;
+        }
         Ok(roots)
     }
 }
@@ -193,6 +213,9 @@ pub struct Pki {
     ca: Authority,
     front_proxy_ca: Authority,
     signing_key: KeyPair,
+    trust: Trust,
+    /// The old CA, during the stage of a rotation in which it is still trusted.
+    retiring_ca: Option<Authority>,
     serving: Arc<SwapCertificate>,
     kubelet_serving: Arc<SwapCertificate>,
     member: Arc<SwapCertificate>,
@@ -204,10 +227,11 @@ impl Pki {
     /// Loads the keys and certificates from the directory, and creates the missing ones.
     pub fn open(options: Options, clock: SharedClock) -> Result<Self> {
         files::make_dir(&options.dir)?;
+        replacement::install_pending(&options.dir)?;
 
         let now = clock.now();
-        let ca = Authority::load_or_create(&options.dir, "ca", "clusterd-ca", now)?;
-        let front = Authority::load_or_create(
+        let mut ca = Authority::load_or_create(&options.dir, "ca", "clusterd-ca", now)?;
+        let mut front = Authority::load_or_create(
             &options.dir,
             "front-proxy-ca",
             "clusterd-front-proxy-ca",
@@ -215,11 +239,19 @@ impl Pki {
         )?;
         let signing_key = open_signing_key(&options.dir)?;
 
+        let trust = Trust::read(&options.dir)?;
+        if let Some(other) = &trust.other {
+            ca.also_trust(&other.ca);
+            front.also_trust(&other.front_proxy_ca);
+        }
+
         let pki = Self {
             clock,
             ca,
             front_proxy_ca: front,
             signing_key,
+            retiring_ca: trust.retiring_ca(&options.dir)?,
+            trust,
             serving: Arc::default(),
             kubelet_serving: Arc::default(),
             member: Arc::default(),
@@ -305,6 +337,13 @@ impl Pki {
         Ok(identity)
     }
 
+    /// Returns what follows the API's certificate in a handshake. The cross-signed certificates are for
+    /// clients that know only a former CA, and the CA is for joining nodes, which know only its hash. The CA
+    /// comes last, because OpenSSL follows the first issuer that it finds.
+    fn issuer_chain(&self) -> String {
+        self.trust.cross_signed.concat() + &self.ca.certificate_pem
+    }
+
     /// Renews the leaf certificates that need it, and returns their file names without the extension.
     pub fn renew(&self) -> Result<Vec<&'static str>> {
         let mut renewed = Vec::new();
@@ -327,8 +366,7 @@ impl Pki {
             };
 
             match leaf {
-                // Include the CA in the chain, because a joining node knows only its hash.
-                Leaf::Server => self.serving.set(&identity.with_issuer(self.ca.pem()))?,
+                Leaf::Server => self.serving.set(&identity.with_issuer(&self.issuer_chain()))?,
                 Leaf::KubeletServer => self.kubelet_serving.set(&identity)?,
                 Leaf::Member => self.member.set(&identity)?,
                 _ => {}

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::replacement::{PENDING_FILE, TRUST_FILE};
 use super::{Error, Result, files};
 
 /// The shared PKI files in write order. A key precedes its certificate, which can be reissued from it.
@@ -30,7 +31,40 @@ impl Shared {
             let why = || Error::Malformed { path: path.clone(), why: "it is missing".to_owned() };
             Ok((name.to_owned(), text.ok_or_else(why)?))
         };
-        FILES.into_iter().map(read).collect::<Result<_>>().map(Self)
+        let mut shared = FILES.into_iter().map(read).collect::<Result<_>>().map(Self)?;
+
+        let trust = files::read(&dir.join(TRUST_FILE))?;
+        shared.0.extend(trust.map(|text| (TRUST_FILE.to_owned(), text)));
+        Ok(shared)
+    }
+
+    pub(super) fn empty() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    pub(super) fn with(mut self, name: &str, text: String) -> Self {
+        self.0.insert(name.to_owned(), text);
+        self
+    }
+
+    /// Replaces the files in `dir`.
+    pub(super) fn overwrite(&self, dir: &Path) -> Result<()> {
+        for name in FILES {
+            let path = dir.join(name);
+            let Some(text) = self.0.get(name) else {
+                return Err(Error::Malformed { path, why: "its successor is missing".to_owned() });
+            };
+            files::write(&path, text)?;
+        }
+        self.write_trust(dir)
+    }
+
+    fn write_trust(&self, dir: &Path) -> Result<()> {
+        let path = dir.join(TRUST_FILE);
+        match self.0.get(TRUST_FILE) {
+            Some(text) => files::write(&path, text),
+            None => files::remove(&path),
+        }
     }
 
     /// Writes the missing files into `dir`. Fails without writing if an existing file differs.
@@ -45,13 +79,20 @@ impl Shared {
             match files::read(&path)? {
                 Some(present) if present == *text => {}
                 Some(_) => {
-                    return Err(wrong("the file is another cluster's and was not overwritten"));
+                    return Err(wrong(
+                        "the file is another cluster's and was not overwritten (if only a CA \
+                         rotation lies between them, move this directory away)",
+                    ));
                 }
                 None => missing.push((path, text)),
             }
         }
 
-        missing.into_iter().try_for_each(|(path, text)| files::write(&path, text))
+        missing.into_iter().try_for_each(|(path, text)| files::write(&path, text))?;
+
+        // What this directory knew of a rotation may be ahead of these files, or behind them.
+        files::remove(&dir.join(PENDING_FILE))?;
+        self.write_trust(dir)
     }
 }
 

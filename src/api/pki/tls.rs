@@ -143,7 +143,7 @@ pub fn server_config(
 ) -> Result<ServerConfig> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {
-        roots.add(authority.certificate().clone())?;
+        roots.roots.extend(authority.roots()?.roots);
     }
     let verifier = KeyPossessionVerifier { hints: roots.subjects(), provider: provider() };
 

@@ -2,7 +2,7 @@
 //!
 //! Renewal keeps the key, because the cluster identifies the machine by it. A token alone cannot claim
 //! the name of an existing node, but the holder of the key can, however long it was offline (see
-//! `controllers::certificates`). Only [`super::rotation`] replaces the key.
+//! `controllers::certificates`). Only [`super::rotation`] and a CA rotation replace the key.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -211,6 +211,10 @@ impl Identity {
         }
     }
 
+    pub(crate) fn certificate_pem(&self) -> String {
+        self.current.read().certificate_pem.clone()
+    }
+
     /// Returns the credentials for an API client, without a server address.
     pub fn api_client_credentials(&self) -> Access {
         let current = self.current.read().clone();
@@ -268,7 +272,7 @@ impl Identity {
 
     async fn renew(&self, http: &Http) -> anyhow::Result<()> {
         let pem = join::certificate(http, &self.node, &self.key).await?;
-        self.files.store(&pem, &self.ca_pem)?;
+        pki::write_secret(&self.files.path("node.crt"), &pem)?;
         self.current.write().certificate_pem = pem;
         http.set_credentials(&self.api_client_credentials())?;
 

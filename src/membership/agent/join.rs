@@ -190,7 +190,7 @@ fn explain_tls_error(server: &str, error: std::io::Error) -> JoinError {
     let text = match reason {
         CertError::UnknownIssuer => format!(
             "{server} does not belong to the token's cluster (the CA hash differs); \
-             nothing was sent to it"
+             nothing was sent to it. A token from before a CA rotation must be replaced"
         ),
         CertError::NotValidYet | CertError::NotValidYetContext { .. } => format!(
             "this machine's clock is behind: at {now} the certificate of {server} is not valid \

@@ -1,8 +1,10 @@
 //! An agent's membership: its certificates, the masters that it knows, and its data directory.
 
+pub(crate) mod authorities;
 pub mod identity;
 pub mod join;
 pub mod masters;
+mod rejoin;
 pub(crate) mod rotation;
 pub mod serving_certificate;
 
@@ -71,6 +73,11 @@ pub async fn load_or_bootstrap(
     {
         // Not fatal: it may be this machine's clock that is wrong, and only until NTP has set it.
         tracing::warn!("the node's certificate is not valid yet, and was not replaced: {error:#}");
+    }
+
+    let rejoin = rejoin::Rejoin { servers, files, masters, directory, name };
+    if let Err(error) = rejoin.run_if_left_behind(token_file).await {
+        tracing::warn!("failed to rejoin after a CA rotation: {error:#}");
     }
 
     Identity::load(files, name)

@@ -12,12 +12,14 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use jiff::Timestamp;
 use rcgen::KeyPair;
+use serde_json::json;
 
+use super::authorities::NEXT_KEY;
 use super::identity::{CertificateInfo, CertificateState, Files, Identity};
 use super::masters::MasterList;
 use super::{join, remove};
 use crate::api::pki::expiry::{CertificateReport, Condition, ExpiryCheck};
-use crate::api::pki::{read_secret, write_secret};
+use crate::api::pki::{self, read_secret, write_secret};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::stdx::tasks::Tasks;
@@ -67,9 +69,18 @@ pub(crate) async fn rotate_keys(directory: &Path, servers: &[String]) -> anyhow:
         "nothing was changed, because no master issued a certificate (--join URL adds an address)",
     )?;
 
-    let pending = serde_json::to_string(&[key.serialize_pem(), certificate])?;
-    write_secret(&directory.join(PENDING), &pending)?;
+    install_at_next_start(directory, &key, &certificate)?;
     install_pending_key(directory)
+}
+
+/// Commits a new key and its certificate, for [`install_pending_key`].
+pub(super) fn install_at_next_start(
+    directory: &Path,
+    key: &KeyPair,
+    certificate: &str,
+) -> Result<(), pki::Error> {
+    let pending = json!([key.serialize_pem(), certificate]);
+    write_secret(&directory.join(PENDING), &pending.to_string())
 }
 
 /// Completes a rotation that was committed. Idempotent. The caller must hold the directory's lock.
@@ -83,7 +94,7 @@ pub(super) fn install_pending_key(directory: &Path) -> anyhow::Result<()> {
 
     write_secret(&directory.join("node.key"), &key)?;
     write_secret(&directory.join("node.crt"), &certificate)?;
-    for name in ["kubelet.crt", "kubelet.key", PENDING] {
+    for name in ["kubelet.crt", "kubelet.key", NEXT_KEY, PENDING] {
         let path = directory.join(name);
         remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }

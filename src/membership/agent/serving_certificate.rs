@@ -23,6 +23,8 @@ use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
 use crate::stdx::ids;
 
+const CERTIFICATE_END: &str = "-----END CERTIFICATE-----\n";
+
 /// The node that the kubelet serving certificate is for, and the API client that requests it.
 pub struct Owner {
     pub name: String,
@@ -57,8 +59,10 @@ impl ServingCertificate {
             }
         };
 
+        // During a CA rotation, the CA that does not sign follows the one that does.
+        let issuer = owner.ca_pem.split_inclusive(CERTIFICATE_END).next().unwrap_or_default();
         let digest = Sha256::new()
-            .chain_update(format!("{} {} {}", owner.name, owner.ip, owner.ca_pem))
+            .chain_update(format!("{} {} {issuer}", owner.name, owner.ip))
             .chain_update(key.subject_public_key_info());
         let digest = format!("{:x}", digest.finalize());
         let request = format!("kubelet-serving-{digest:.16}");

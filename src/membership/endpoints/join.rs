@@ -11,6 +11,7 @@ use http::Method;
 use super::EndpointState;
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
+use crate::api::masters::ca_rotation;
 use crate::api::masters::records::{self, MemberRecord};
 use crate::api::object_store::failure;
 use crate::api::pki::member::{id_text, parse_id};
@@ -81,6 +82,9 @@ impl Endpoint for JoinEndpoint {
         // the records of non-members as removed.
         records::put(&masters.store, id, &record).await.map_err(failure)?;
         tracing::info!(master = %record.name, url = %record.url, from = ?request.source, "master joined as a learner");
+
+        let recipient = format!("the master {}, which joined at {}", record.name, record.url);
+        ca_rotation::note_keys_given_to(&masters.store, &recipient).await?;
 
         let members = records::list(&masters.store).into_iter();
         let join_response = JoinResponse {

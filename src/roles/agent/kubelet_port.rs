@@ -53,7 +53,9 @@ async fn listen(
     let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
 
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(owner.ca_pem.as_bytes())?)?;
+    for authority in CertificateDer::pem_slice_iter(owner.ca_pem.as_bytes()) {
+        roots.add(authority?)?;
+    }
     let clients =
         Certificates::with_roots(roots, owner.clock.clone()).map_err(anyhow::Error::msg)?;
 

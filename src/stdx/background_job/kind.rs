@@ -21,6 +21,7 @@ impl JobKind {
     pub(crate) const ALERT_DELIVERY: Self = Self::new("alert-delivery", "AlertDeliveryFailed");
     pub(crate) const CERTIFICATE_RENEWAL: Self =
         Self::new("certificate-renewal", "CertificateRenewalFailed");
+    pub(crate) const CA_ROTATION: Self = Self::new("ca-rotation", "CARotationFailed");
     pub(crate) const ACME: Self = Self::new("acme", "CertificateFailed");
     pub(crate) const KEY_ROTATION: Self = Self::new("key-rotation", "KeyRotationFailed");
     pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
