@@ -52,8 +52,12 @@ pub(crate) struct Rotation {
     pub(crate) choices: Choices,
     /// Present from the end of the check to the end of the rotation.
     pub(crate) keys: Option<Replacement>,
-    /// Whether every master has dropped the old keys, and the tokens in Secrets have been replaced.
-    pub(crate) is_revoked: bool,
+    /// The one master that may reload.
+    pub(crate) reloading: Option<u64>,
+    /// Why no master may reload.
+    pub(crate) obstacle: Option<String>,
+    /// Whether every master runs with this stage's keys.
+    pub(crate) are_masters_done: bool,
     /// The nodes for which two different keys asked for the new certificate.
     pub(crate) contested: BTreeSet<String>,
     /// What an administrator should check, such as who received new keys.
@@ -63,6 +67,12 @@ pub(crate) struct Rotation {
 impl Rotation {
     pub(crate) fn is_running(&self) -> bool {
         self.outcome.is_none()
+    }
+
+    /// Returns how many seconds pods still get to read their new files.
+    pub(crate) fn pod_grace_left(&self, now: Timestamp) -> u64 {
+        let passed = self.confirmed_at.map_or(0, |since| now.duration_since(since).as_secs());
+        self.choices.pod_grace_seconds.saturating_sub(u64::try_from(passed).unwrap_or(0))
     }
 
     pub(crate) fn note(&mut self, text: String) {
@@ -80,12 +90,25 @@ impl Rotation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct HostReport {
-    /// The last stage that the host runs with.
+    /// The stage whose keys the host's process runs with.
+    pub(crate) running: Option<Stage>,
+    /// The last stage that has also reached the host's pods.
     pub(crate) confirmed: Option<Stage>,
+    /// Whether the host answered the check, and so is older than the rotation.
+    pub(crate) was_checked: bool,
     /// Why the host cannot go on.
     pub(crate) error: Option<String>,
     /// The hash of the one key for which an agent gets its new certificate.
     pub(crate) key: Option<String>,
+}
+
+impl HostReport {
+    pub(crate) fn confirm(&mut self, stage: Stage) {
+        self.running = Some(stage);
+        self.confirmed = Some(stage);
+        self.was_checked |= stage == Stage::Check;
+        self.error = None;
+    }
 }
 
 /// Identifies a host's [`HostReport`].
@@ -144,6 +167,12 @@ pub(crate) fn read(store: &Store) -> Result<Option<Rotation>> {
 
 pub(crate) fn read_running(store: &Store) -> Result<Option<Rotation>> {
     Ok(read(store)?.filter(Rotation::is_running))
+}
+
+/// Fails while a rotation is running, for another operation that restarts the hosts.
+pub(crate) fn check_not_running(store: &Store) -> Result<()> {
+    let reason = "a CA rotation is running: finish it first, with `clusterd certificate rotate-ca`";
+    read_running(store)?.map_or(Ok(()), |_| Err(Status::failure(409, "Conflict", reason)))
 }
 
 pub(crate) fn read_report(store: &Store, host: &HostId) -> Result<HostReport> {

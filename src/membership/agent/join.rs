@@ -228,7 +228,7 @@ async fn check_clock_skew(http: &Http) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn csr_gvr() -> Gvr {
+pub(crate) fn csr_gvr() -> Gvr {
     Gvr::new("certificates.k8s.io", "v1", "certificatesigningrequests")
 }
 

@@ -19,6 +19,7 @@ use super::identity::{CertificateInfo, CertificateState, Files, Identity};
 use super::masters::MasterList;
 use super::{join, remove};
 use crate::api::pki::expiry::{CertificateReport, Condition, ExpiryCheck};
+use crate::api::pki::replacement::certificates_in;
 use crate::api::pki::{self, read_secret, write_secret};
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
@@ -56,6 +57,11 @@ pub(crate) async fn rotate_keys(directory: &Path, servers: &[String]) -> anyhow:
     if let CertificateState::Unusable(reason) = files.check_certificate(node, Timestamp::now())? {
         bail!("{reason}: start the agent with a join token first, which gets it a certificate");
     }
+
+    ensure!(
+        certificates_in(&files.authority()?.unwrap_or_default()).len() < 2,
+        "this agent is in the middle of a CA rotation, which gives it a new key: start it"
+    );
 
     let mut urls = MasterList::open(directory, servers)?.all()?;
     ensure!(!urls.is_empty(), "this agent knows no master: pass --join URL");

@@ -1,4 +1,4 @@
-//! `clusterd certificate`: checks and rotates this machine's certificates.
+//! `clusterd certificate`: checks and rotates this machine's certificates, and replaces the CAs.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::host::{self, Role};
 use super::output::Output;
+use super::rotate_ca::{self, RotateCaOptions};
 use crate::api::masters::files::STORE;
 use crate::api::pki::Identity;
 use crate::api::pki::expiry::{CertificateReport, Condition, ExpiryCheck};
@@ -30,7 +31,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// triggers the warning.
 const WARNING_DAYS: u32 = 90;
 const NOT_REVOKED: &str = "The old certificates are not revoked: each stays valid until it expires. \
-    The certificate authorities are unchanged.\n";
+    The certificate authorities are unchanged.\n\
+    To revoke certificates, run `clusterd certificate rotate-ca` on a master.\n";
 
 /// The arguments of `clusterd certificate`.
 #[derive(Args, Debug)]
@@ -64,6 +66,9 @@ enum CertificateSubcommand {
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         join: Vec<String>,
     },
+    /// Replace the certificate authorities and the service account key of the running cluster, which
+    /// revokes all certificates and tokens. Run it on a master; run it again to resume
+    RotateCa(RotateCaOptions),
 }
 
 /// The server or agent on this machine.
@@ -103,6 +108,10 @@ pub async fn run(options: CertificateOptions) -> anyhow::Result<i32> {
                 );
             }
         }
+        CertificateSubcommand::RotateCa(rotate) => {
+            anyhow::ensure!(installation.role != Role::Agent, "run this command on a master");
+            return rotate_ca::run(rotate, &installation.kubeconfig, options.output).await;
+        }
         CertificateSubcommand::Rotate { join } => {
             let deferred = installation.rotate(&join).await?;
             let reports = installation.check(WARNING_DAYS)?;
@@ -141,7 +150,9 @@ impl Installation {
     fn admin_access(&self) -> anyhow::Result<Option<Access>> {
         let ca = read_secret(&self.data_dir.join("pki/ca.crt"))?.unwrap_or_default();
         let access = kubeconfig::load(&self.kubeconfig, None).ok();
-        Ok(access.filter(|access| access.authority == ca.as_bytes()))
+        Ok(access.filter(|access| {
+            !ca.is_empty() && access.authority.starts_with(ca.trim_end().as_bytes())
+        }))
     }
 
     /// Rotates the certificates, and returns the names of those that clusterd issues at its next start.

@@ -21,6 +21,8 @@ use crate::client::{SharedClient, User};
 use crate::config::disable;
 use crate::controllers::{Kinds, ServedKind, manifests};
 use crate::federation::ResourceOf;
+use crate::membership::ca_rotation::endpoint::{self as ca_rotation, RotationEndpoint};
+use crate::membership::ca_rotation::node_endpoint::{self, NodeEndpoint, NodeEndpointAuthorizer};
 use crate::membership::endpoints::{join, members, version};
 use crate::membership::{encryption, endpoints, upgrade};
 use crate::object::Gvk;
@@ -65,7 +67,11 @@ pub(super) fn build_api(
         create_only: reviews::create_only(&authentication, &authorization),
         post_only: reviews::post_only(&authentication, plugins.clone()),
         authenticator: authentication.clone(),
-        authorizers: vec![Arc::new(join::JoinAuthorizer), authorizer],
+        authorizers: vec![
+            Arc::new(join::JoinAuthorizer),
+            Arc::new(NodeEndpointAuthorizer),
+            authorizer,
+        ],
         admission: plugins,
         documents: reviews::documents(&authentication, &options.advertised_url()),
         endpoints: master_endpoints(master)
@@ -87,7 +93,7 @@ pub(super) fn build_api(
 }
 
 /// Returns the endpoints that manage the masters, each with its path.
-fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 7] {
+fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 9] {
     let state = Arc::new(endpoints::EndpointState {
         store: master.store.clone(),
         pki: master.pki.clone(),
@@ -96,7 +102,12 @@ fn master_endpoints(master: &Master) -> [(&'static str, Arc<dyn Endpoint>); 7] {
         own: master.peers.record().clone(),
     });
 
+    let rotation = RotationEndpoint { master: state.clone(), clock: master.clock.clone() };
+    let node_rotation = NodeEndpoint { master: state.clone(), clock: master.clock.clone() };
+
     [
+        (ca_rotation::PATH, Arc::new(rotation)),
+        (node_endpoint::PATH, Arc::new(node_rotation)),
         (version::PATH, Arc::new(super::open::version_endpoint(master))),
         (upgrade::endpoint::PATH, Arc::new(super::open::upgrade_endpoint(master))),
         (join::JOIN, Arc::new(join::JoinEndpoint(state.clone()))),

@@ -24,7 +24,7 @@ use crate::stdx::tasks::Tasks;
 
 /// Timeout for the initial sync of the watch on one ConfigMap or Secret.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-const ROOT_CA: &str = "kube-root-ca.crt";
+pub(in crate::runtime) const ROOT_CA: &str = "kube-root-ca.crt";
 /// How long a read of [`ROOT_CA`] is reused. No token is renewed this often.
 const ROOT_CA_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 /// Without an answer in this time, pods get the node's own copy of the CA.

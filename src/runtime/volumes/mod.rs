@@ -8,6 +8,7 @@
 pub mod atomic;
 mod builtin;
 pub mod content;
+pub(crate) mod credentials;
 mod data_checks;
 mod data_guard;
 mod expand;

@@ -1,3 +1,5 @@
+//! Tests of the keys of each stage, and of their installation.
+
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
