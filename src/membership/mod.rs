@@ -11,6 +11,7 @@
 //! | [`discovery`], [`admin_kubeconfig`] | the list of API servers, for nodes and for clients |
 //! | [`outage`] | log levels for reconnect loops |
 //! | [`restart_safety`], [`self_reload`] | when a master may restart, and how a component reloads its host |
+//! | [`ca_rotation`] | replacing the CAs and the service account key of a running cluster |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`upgrade`] | `clusterd upgrade`: distributing a release, and installing it host by host |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
@@ -22,6 +23,7 @@ pub mod addresses;
 pub mod admin_kubeconfig;
 pub mod agent;
 pub mod alarms;
+pub(crate) mod ca_rotation;
 pub mod control_plane_label;
 pub mod discovery;
 pub mod encryption;

@@ -6,6 +6,7 @@ pub(crate) mod grants;
 pub(crate) mod hub_view;
 pub mod local_path;
 pub(crate) mod network_policy;
+pub(crate) mod pod_credentials;
 pub(crate) mod policy_budget;
 pub mod predicates;
 pub(crate) mod service_budget;

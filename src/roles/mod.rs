@@ -4,6 +4,7 @@
 //! usage, 64 invalid configuration.
 
 mod agent;
+mod ca_rotation;
 mod cli;
 mod commands;
 mod configuration;

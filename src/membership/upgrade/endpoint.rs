@@ -21,6 +21,7 @@ use super::state::{
     Direction, FORMAT, Phase, Plan, Policy, SavedSnapshot, StateError, Step, Stored, Upgrade,
 };
 use crate::api::authn::MASTERS;
+use crate::api::masters::ca_rotation;
 use crate::api::object_store::failure;
 use crate::api::server::{Endpoint, EndpointRequest};
 use crate::membership::endpoints::version::SaveSnapshot;
@@ -140,6 +141,7 @@ impl UpgradeEndpoint {
             return Err(Status::too_large("the release's checksums or signature are too large"));
         }
 
+        ca_rotation::check_not_running(&self.hosts.store)?;
         preflight::survey(&self.hosts, release, policy.skip_unavailable).await
     }
 
@@ -246,6 +248,7 @@ impl UpgradeEndpoint {
                 return Ok(latest);
             }
         }
+        ca_rotation::check_not_running(store)?;
         check_cluster_version(&latest, store.cluster_version())?;
 
         let plan = Plan {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 
 use super::process::{ShutdownSignals, finish_startup, notify_systemd};
-use super::{node, settings};
+use super::{ca_rotation, node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
@@ -96,6 +96,7 @@ async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
 
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
     let ip = crate::config::address::agent_address(options).await;
+    let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
     let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
     let port = options.kubelet_port;
@@ -131,6 +132,7 @@ async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     tunnel::node::start(&name, served, credentials, masters, tasks);
 
     started.ready().await;
+    rotation.spawn(tasks);
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
     finish_startup();
     Ok(())

@@ -9,6 +9,7 @@ pub mod install;
 mod inventory;
 pub mod member;
 mod output;
+mod rotate_ca;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod token;

@@ -10,10 +10,12 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::ca_rotation;
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::masters::records;
 use crate::api::objects::SharedObjects;
+use crate::api::pki::Pki;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers, manifests};
@@ -51,6 +53,7 @@ pub struct Dependencies {
     /// Direct read access to stored objects, as used inside the API server.
     pub objects: SharedObjects,
     pub store: Store,
+    pub pki: Arc<Pki>,
     pub clock: SharedClock,
     /// The registry through which the API server reaches kubelets for logs and exec.
     pub nodes: Arc<NodeRegistry>,
@@ -96,7 +99,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 15] = [
+const ALL: [(&str, Placement, Start); 17] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -113,6 +116,9 @@ const ALL: [(&str, Placement, Start); 15] = [
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
     }),
+    ("CA rotation", Placement::Leader, |deps, tasks| {
+        Box::pin(ca_rotation::start_coordinator(deps, tasks))
+    }),
     ("join token file", Placement::ControlPlane, |deps, tasks| {
         Box::pin(token::cluster::mirror_to_file(
             &deps.informers,
@@ -127,6 +133,9 @@ const ALL: [(&str, Placement, Start); 15] = [
         Box::pin(serve_upgrades(deps, tasks))
     }),
     ("node", Placement::Node, |deps, tasks| Box::pin(start_local_node(deps, tasks))),
+    ("CA rotation of this master", Placement::Node, |deps, tasks| {
+        Box::pin(ca_rotation::start_follower(deps, tasks))
+    }),
 ];
 
 /// Starts, in order, the components of one placement: leader, control plane or node.

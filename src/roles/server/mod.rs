@@ -4,6 +4,7 @@
 //! component starts. `/readyz` succeeds only after the default objects exist.
 
 mod api;
+mod ca_rotation;
 pub(super) mod components;
 mod etcd;
 mod host_claims;
@@ -31,7 +32,6 @@ use crate::api::pki::member::id_text;
 use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
 use crate::config::{self, ServerOptions};
-use crate::controllers::Sign;
 use crate::controllers::token_secrets::SignToken;
 use crate::membership::peers::Peers;
 use crate::membership::tunnel::master::TunnelAcceptor;
@@ -269,6 +269,7 @@ fn component_dependencies(
         telemetry,
         objects: master.objects.clone(),
         store: master.store.clone(),
+        pki: pki.clone(),
         clock: clock.clone(),
         nodes: master.nodes.clone(),
         kubelet,
@@ -284,7 +285,7 @@ fn component_dependencies(
         },
         bootstrapped: Arc::default(),
         pin: pki::ca_hash::ca_cert_hash(pki.ca().certificate()),
-        sign: csr_signer(pki.clone(), clock),
+        sign: ca_rotation::csr_signer(master),
         sign_token: token_signer(pki)?,
         kinds: served_kinds(api),
         resource_of: resource_lookup(api),
@@ -321,12 +322,6 @@ fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
         let identity = Some(pki.identity(pki::Leaf::Node)?);
         Ok(pki::ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity })
     })
-}
-
-/// Returns a function that signs certificate requests with the cluster CA.
-fn csr_signer(pki: Arc<pki::Pki>, clock: &SharedClock) -> Sign {
-    let clock = clock.clone();
-    Arc::new(move |request, usages, life| pki.ca().sign(request, usages, life, clock.now()))
 }
 
 fn token_signer(pki: &pki::Pki) -> anyhow::Result<SignToken> {

@@ -4,6 +4,7 @@
 //! Using the script also tests it. The tests wait for conditions instead of sleeping, and clean up on
 //! failure.
 
+mod ca_rotation;
 mod outages;
 mod upgrades;
 mod volumes;
