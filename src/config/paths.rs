@@ -3,7 +3,7 @@
 //! These commands do not parse the full server configuration: they also run on machines without a server,
 //! and the file may be an agent's, with keys that a server rejects.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::file::{Entry, read_entries};
 use super::{DATA_DIR, Error, FILE, KUBECONFIG, absolute_path, default_config_file, k3s};
@@ -23,6 +23,11 @@ impl LocalPaths {
         let entries = default_entries()?;
         let from_env = std::env::var("CLUSTERD_DATA_DIR").ok().filter(|dir| !dir.is_empty());
         Self::from_config(&entries, from_env.as_deref())
+    }
+
+    /// Finds them from the configuration file at `path` alone.
+    pub(crate) fn of_file(path: &Path) -> Result<Self, Error> {
+        Self::from_config(&read_entries(path, true)?, None)
     }
 
     fn from_config(entries: &[Entry], from_env: Option<&str>) -> Result<Self, Error> {

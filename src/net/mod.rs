@@ -120,6 +120,7 @@ impl Network {
         .await??;
 
         let resolvers = Arc::new(PodResolvers::new(config.cluster_dns));
+        resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
         let pods = pods.with_resolvers(resolvers.clone());
         let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
 

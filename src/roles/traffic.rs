@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::settings::ClusterSettings;
 use crate::client::SharedClient;
@@ -11,8 +12,12 @@ use crate::ingress::options::IngressOptions;
 use crate::net::options::IpvsScheduler;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::Tasks;
 use crate::{ingress, net};
+
+/// How long the ports that the ingress has inherited wait for its first table.
+const INGRESS_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part of [`super::node::Options`] that traffic needs.
 pub(super) struct TrafficOptions {
@@ -41,8 +46,33 @@ impl Traffic {
     pub(super) async fn start(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Result<Self> {
         let network = start_network(options, tasks).await?;
         let ingress = start_ingress(options, &network, tasks);
+        if sockets::has_unclaimed(Purpose::Ingress) {
+            delay_takeover_until_listening(ingress.clone(), tasks);
+        }
         Ok(Self { network, ingress })
     }
+}
+
+/// Fails a reload that would close a port of the ingress without opening its replacement.
+fn delay_takeover_until_listening(ingress: ingress::proxy::Proxy, tasks: &Tasks) {
+    let data_plane = tasks.data_plane();
+    let delay = data_plane.delay_takeover();
+    let stop = tasks.stop_token();
+
+    tasks.spawn_once("ingress takeover", async move {
+        let loaded = tokio::time::timeout(INGRESS_LOAD_TIMEOUT, ingress.loaded());
+        let failure = match stop.run_until_cancelled(loaded).await {
+            Some(Ok(unbound)) => unbound.map(|error| error.to_string()),
+            Some(Err(_)) => Some("the ingress cannot load its routes".to_owned()),
+            None => None,
+        };
+
+        let loses_port = data_plane.is_standing_by() && sockets::has_unclaimed(Purpose::Ingress);
+        if let Some(reason) = failure.filter(|_| loses_port) {
+            data_plane.tasks.fail(reason);
+        }
+        drop(delay);
+    });
 }
 
 fn start_ingress(

@@ -4,7 +4,7 @@
 //! handshakes time out.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hyper_util::server::graceful::GracefulConnection;
@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::retry::Retry;
 use super::tasks::{RESTART, Tasks};
@@ -20,6 +21,27 @@ use super::tasks::{RESTART, Tasks};
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of a client's TLS handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Cancelled when new connections are left in the backlog for the next process.
+static HANDOVER: LazyLock<CancellationToken> = LazyLock::new(CancellationToken::new);
+/// The connections in [`serve_until_shutdown`].
+static HTTP_CONNECTIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
+
+/// Makes all loops of [`accept`] stop accepting for good, because another process will.
+pub(crate) fn begin_handover() {
+    HANDOVER.cancel();
+}
+
+/// Whether clients should make their next request on a new connection.
+pub(crate) fn is_handing_over() -> bool {
+    HANDOVER.is_cancelled()
+}
+
+/// Waits until every connection in [`serve_until_shutdown`] has closed.
+pub(crate) async fn wait_for_http_connections() {
+    HTTP_CONNECTIONS.close();
+    HTTP_CONNECTIONS.wait().await;
+}
 
 /// Accepts connections and serves each in its own task, until the task group shuts down. `name`
 /// identifies the listener in logs.
@@ -47,6 +69,7 @@ pub fn accept<F, Fut>(
                 let accepted = tokio::select! {
                     accepted = socket.accept() => accepted,
                     () = stop.cancelled() => return Ok(()),
+                    () = HANDOVER.cancelled() => break,
                 };
 
                 match accepted {
@@ -60,6 +83,9 @@ pub fn accept<F, Fut>(
                     }
                 }
             }
+
+            stop.cancelled().await;
+            Ok(())
         }
     });
 }
@@ -85,6 +111,7 @@ pub async fn serve_until_shutdown<C: GracefulConnection>(
     connection: C,
     stop: &CancellationToken,
 ) -> Result<(), C::Error> {
+    let _open = HTTP_CONNECTIONS.token();
     tokio::pin!(connection);
     tokio::select! {
         result = connection.as_mut() => result,

@@ -40,6 +40,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an API request waits for a master that is still starting before it gets a 503. After an
 /// immediate 503, client-go would wait as long before retrying, even if the master became ready sooner.
 pub const START_WAIT: Duration = Duration::from_secs(1);
+/// [`START_WAIT`] during a reload, which should fail no request.
+pub(crate) const RELOAD_WAIT: Duration = Duration::from_secs(15);
 /// The UDP port of the VXLAN overlay between nodes.
 pub const TUNNEL_PORT: u16 = 8472;
 /// Node ports that no Service may take over, regardless of configuration: SSH and the VXLAN overlay.

@@ -6,7 +6,7 @@
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::backoff::Backoff;
+use super::data_plane::DataPlane;
 use super::limits::DRAIN_DEADLINE;
 
 /// What happens when a task returns or panics.
@@ -47,6 +48,9 @@ struct TaskGroupState {
     fatal: Mutex<Option<String>>,
     running: Mutex<Vec<(String, JoinHandle<()>)>>,
     parent: Option<Tasks>,
+    children: Mutex<Vec<Weak<TaskGroupState>>>,
+    /// Only a top-level group has one.
+    data_plane: Option<Box<DataPlane>>,
 }
 
 impl Default for Tasks {
@@ -58,15 +62,26 @@ impl Default for Tasks {
 impl Tasks {
     /// Creates an empty top-level task group.
     pub fn new() -> Self {
-        Self::build(CancellationToken::new(), None)
+        Self::build(CancellationToken::new(), None, None)
     }
 
-    fn build(stop: CancellationToken, parent: Option<Tasks>) -> Self {
+    /// Creates a top-level task group whose components put their servers on `data_plane`.
+    pub(crate) fn with_data_plane(data_plane: DataPlane) -> Self {
+        Self::build(CancellationToken::new(), None, Some(Box::new(data_plane)))
+    }
+
+    fn build(
+        stop: CancellationToken,
+        parent: Option<Tasks>,
+        data_plane: Option<Box<DataPlane>>,
+    ) -> Self {
         let inner = TaskGroupState {
             stop,
             fatal: Mutex::new(None),
             running: Mutex::new(Vec::new()),
             parent,
+            children: Mutex::new(Vec::new()),
+            data_plane,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -75,7 +90,24 @@ impl Tasks {
     /// parent. Only the child's own `shutdown` waits for its tasks, so that an idle client connection
     /// cannot delay process exit.
     pub fn child(&self) -> Self {
-        Self::build(self.inner.stop.child_token(), Some(self.clone()))
+        let child = Self::build(self.inner.stop.child_token(), Some(self.clone()), None);
+
+        let mut children = self.inner.children.lock();
+        if children.len() == children.capacity() {
+            children.retain(|child| child.strong_count() > 0);
+            let alive = children.len();
+            children.shrink_to(2 * alive);
+            children.reserve_exact(alive);
+        }
+        children.push(Arc::downgrade(&child.inner));
+        child
+    }
+
+    /// Returns the data plane of the top-level group. Without one, servers run in this group.
+    pub(crate) fn data_plane(&self) -> DataPlane {
+        let mut ancestors = std::iter::successors(Some(self), |group| group.inner.parent.as_ref());
+        let found = ancestors.find_map(|group| group.inner.data_plane.as_deref().cloned());
+        found.unwrap_or_else(|| DataPlane::serving(self.clone()))
     }
 
     /// Returns the token that is cancelled on shutdown.
@@ -213,6 +245,18 @@ impl Tasks {
             }
         }
     }
+
+    /// Ends the tasks of this group and of all its descendants at once, as the exit of the process would.
+    pub(crate) fn abort(&self) {
+        self.inner.stop.cancel();
+        let running = std::mem::take(&mut *self.inner.running.lock());
+        running.iter().for_each(|(_, handle)| handle.abort());
+
+        let children = std::mem::take(&mut *self.inner.children.lock());
+        for inner in children.iter().filter_map(Weak::upgrade) {
+            Self { inner }.abort();
+        }
+    }
 }
 
 async fn run_until_stopped(run: TaskFuture, stop: CancellationToken) -> anyhow::Result<()> {
@@ -279,6 +323,20 @@ mod tests {
             assert!(tasks.inner.running.lock().len() <= 32);
         }
         tasks.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn an_abort_ends_the_tasks_of_descendants_that_ignore_the_shutdown() {
+        let tasks = Tasks::new();
+        let (held, dropped) = tokio::sync::oneshot::channel::<()>();
+        tasks.child().child().spawn_once("connection", async move {
+            let _held = held;
+            std::future::pending().await
+        });
+
+        tasks.shutdown().await;
+        tasks.abort();
+        assert!(dropped.await.is_err());
     }
 
     #[tokio::test]

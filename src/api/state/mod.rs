@@ -49,7 +49,8 @@ use crate::client::node::SharedNodeStreams;
 use crate::client::session::Sessions;
 use crate::object::Gvr;
 use crate::stdx::clock::SharedClock;
-use crate::stdx::limits::START_WAIT;
+use crate::stdx::limits::{RELOAD_WAIT, START_WAIT};
+use crate::stdx::sockets;
 use crate::stdx::tasks::Tasks;
 
 /// A health check for `/healthz`, `/readyz` and `/livez`.
@@ -262,7 +263,8 @@ impl Api {
     /// returns whether it has.
     pub(super) async fn is_released_soon(&self) -> bool {
         let mut held = self.held.subscribe();
-        tokio::time::timeout(START_WAIT, held.wait_for(|held| !held)).await.is_ok()
+        let wait = if sockets::are_shared_with_predecessor() { RELOAD_WAIT } else { START_WAIT };
+        tokio::time::timeout(wait, held.wait_for(|held| !held)).await.is_ok()
     }
 
     /// Makes `/readyz` fail, so that clients move to another master before their connections close.

@@ -86,6 +86,7 @@ impl Controller {
             let sources = self.router.sources().into_iter();
             self.router.update(sources.map(|source| (source, None)).collect());
             self.router.ledger().release_all();
+            self.router.set_loaded();
             self.pending.classes_or_nodes_changed.notified().await;
         }
     }
@@ -127,6 +128,7 @@ impl Controller {
         };
         tokio::time::timeout(LOAD_TIMEOUT, loaded).await.ok();
         self.router.set_listeners_paused(false);
+        self.router.set_loaded();
 
         loop {
             tokio::select! {

@@ -126,6 +126,7 @@ impl ClientStream {
     fn after_write(&mut self, is_ready: bool, context: &mut Context<'_>) {
         if is_ready {
             self.idle_checks = 0;
+            self.client.has_been_sent_to.store(true, Ordering::Relaxed);
         } else {
             self.poll_idle_timer(context);
         }

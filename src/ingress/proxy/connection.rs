@@ -6,11 +6,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::header::CONNECTION;
+use http::{HeaderValue, Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper_util::rt::TokioIo;
@@ -41,6 +43,9 @@ const BUFFER_BYTES_MAX: usize = 128 * 1024;
 const HTTP2_STREAMS_MAX: u32 = 128;
 /// How long running requests may continue once their connection is being closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an idle connection stays open after a reload, so that its next response can announce the end.
+/// Closing it unannounced would fail a request that is on its way.
+pub(super) const KEEP_ALIVE_AFTER_RELOAD: Duration = Duration::from_secs(3);
 /// How long the rest of a refused request is read. Closing a socket with unread data resets the
 /// connection, and the client may lose the response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,9 +60,42 @@ pub(super) struct Client {
     /// The requests that wait for something other than the client to read. They have their own timeouts.
     pub waiting_requests: AtomicUsize,
     pub has_ambiguous_length: AtomicBool,
+    /// Set whenever something is sent to the client.
+    pub has_been_sent_to: AtomicBool,
     pub masked_targets: MaskedTargets,
     /// Set by a request that switches protocols.
     pub tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+impl Client {
+    fn is_served_by_old_process(&self) -> bool {
+        self.state.is_replaced.load(Ordering::Relaxed)
+    }
+
+    /// Waits until an HTTP/1 connection should close. After a reload, that is not right after a response that
+    /// has promised to keep it open.
+    async fn should_close(&self, stop: &CancellationToken) {
+        cancelled(stop).await;
+        while self.is_served_by_old_process() && self.is_active() {
+            tokio::time::sleep(KEEP_ALIVE_AFTER_RELOAD).await;
+        }
+    }
+
+    /// Whether a request is running, or one has run since the last call.
+    fn is_active(&self) -> bool {
+        self.has_been_sent_to.swap(false, Ordering::Relaxed)
+            || self.waiting_requests.load(Ordering::Relaxed) > 0
+    }
+
+    /// Waits for as long as requests may continue once `stop` is cancelled. After a reload, only the exit of
+    /// the process ends them.
+    async fn outlast(&self, stop: &CancellationToken, grace: Duration) {
+        stop.cancelled().await;
+        if self.is_served_by_old_process() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(grace).await;
+    }
 }
 
 struct RequestService(Arc<Client>);
@@ -68,8 +106,20 @@ impl hyper::service::Service<Request<Incoming>> for RequestService {
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        Box::pin(request::handle(self.0.clone(), request))
+        let client = self.0.clone();
+        if client.is_served_by_old_process() && request.version() < Version::HTTP_2 {
+            return Box::pin(request::handle(client, request).map_ok(announce_close));
+        }
+        Box::pin(request::handle(client, request))
     }
+}
+
+/// Makes the client send its next request on a new connection.
+fn announce_close(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+    if !response.status().is_informational() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 impl Drop for RequestService {
@@ -160,6 +210,7 @@ async fn open(
         peer: Peer::new(address, port, &state.options.ingress_trusted_proxies),
         waiting_requests: AtomicUsize::new(0),
         has_ambiguous_length: AtomicBool::new(false),
+        has_been_sent_to: AtomicBool::new(false),
         masked_targets: MaskedTargets::default(),
         tunnel: Mutex::new(None),
         state,
@@ -175,6 +226,7 @@ async fn cancelled(stop: &CancellationToken) {
 }
 
 async fn serve_http1(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
+    let client = service.0.clone();
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         // `ClientStream` detects a client that leaves. hyper would allocate 8 KiB per request for that.
@@ -186,9 +238,12 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
     let result = tokio::select! {
         biased;
         result = &mut connection => result,
-        () = cancelled(stop) => {
+        () = client.should_close(stop) => {
             std::pin::Pin::new(&mut connection).graceful_shutdown();
-            let _ = timeout(DRAIN_TIMEOUT, &mut connection).await;
+            tokio::select! {
+                _ = &mut connection => {}
+                () = client.outlast(stop, DRAIN_TIMEOUT) => {}
+            }
             return;
         }
     };
@@ -199,7 +254,10 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
     match (result, tunnel) {
         (Ok(()), Some(tunnel)) => {
             let received = [&read_buf[..], stream.read_ahead.as_slice()].concat().into();
-            stop.run_until_cancelled(tunnel.run(stream.transport, received)).await;
+            tokio::select! {
+                () = tunnel.run(stream.transport, received) => {}
+                () = client.outlast(stop, Duration::ZERO) => {}
+            }
         }
         _ if stream.has_head_timed_out() => {
             close(stream.transport, Some(Failure::ClientTimeout)).await
@@ -211,6 +269,7 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
 }
 
 async fn serve_http2(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
+    let client = service.0.clone();
     let executor = InlineExecutor::default();
     let connection = http2::Builder::new(executor.clone())
         .max_concurrent_streams(HTTP2_STREAMS_MAX)
@@ -225,7 +284,10 @@ async fn serve_http2(stream: ClientStream, service: RequestService, stop: &Cance
             _ = connection.as_mut() => {}
             () = cancelled(stop) => {
                 connection.as_mut().graceful_shutdown();
-                let _ = timeout(DRAIN_TIMEOUT, connection).await;
+                tokio::select! {
+                    _ = connection => {}
+                    () = client.outlast(stop, DRAIN_TIMEOUT) => {}
+                }
             }
         }
     };

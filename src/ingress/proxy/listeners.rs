@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::connection::KEEP_ALIVE_AFTER_RELOAD;
 use super::{Binding, ProxyState, connection};
 use crate::ingress::options::IngressOptions;
 use crate::ingress::table::Listener;
 use crate::stdx::retry::Retry;
+use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often a port that could not be bound is tried again.
@@ -23,7 +25,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long running requests may delay the exit of the process. The ports are closed meanwhile.
 const EXIT_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const BACKLOG: u32 = 4096;
+const BACKLOG: i32 = 4096;
 const CONNECTIONS_MAX: u32 = 32_768;
 
 /// A port that cannot be bound.
@@ -68,13 +70,18 @@ impl ConnectionLimit {
         let total = u32::try_from(descriptors / 4).unwrap_or(u32::MAX).min(CONNECTIONS_MAX);
         Self { permits: Arc::new(Semaphore::new(total as usize)), total }
     }
+
+    async fn all_closed(&self) {
+        let _ = self.permits.acquire_many(self.total).await;
+    }
 }
 
-/// A bound port. Stopping its tasks closes the socket and drains its connections.
+/// A bound port. Dropping it closes the socket, and its connections after their running requests.
 struct OpenPort {
     address: SocketAddr,
-    tasks: Tasks,
-    _stop: DropGuard,
+    acceptor: Tasks,
+    _stop_acceptor: DropGuard,
+    _stop_connections: DropGuard,
 }
 
 #[derive(Default)]
@@ -86,6 +93,7 @@ struct OpenPorts {
 pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyhow::Result<()> {
     let mut listeners = state.router.listeners();
     let mut open = OpenPorts::default();
+    let busy = state.data_plane.delay_exit();
 
     while !stop.is_cancelled() {
         let wanted = listeners.borrow_and_update().clone();
@@ -104,12 +112,17 @@ pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyh
             changed = listeners.changed() => changed?,
             () = tokio::time::sleep(BIND_RETRY_INTERVAL), if has_failed => {}
             () = stop.cancelled() => {}
+            () = state.data_plane.wait_for_drain() => {
+                stop.run_until_cancelled(open.drain_after_reload(&state)).await;
+                break;
+            }
         }
     }
 
+    drop(busy);
+    stop.cancelled().await;
     open.close_except(&[]).await;
-    let drained = state.connections.permits.acquire_many(state.connections.total);
-    let _ = tokio::time::timeout(EXIT_DRAIN_TIMEOUT, drained).await;
+    let _ = tokio::time::timeout(EXIT_DRAIN_TIMEOUT, state.connections.all_closed()).await;
 
     if let Some(log) = &state.access_log {
         log.flush().await;
@@ -118,12 +131,24 @@ pub(super) async fn run(state: Arc<ProxyState>, stop: CancellationToken) -> anyh
 }
 
 impl OpenPorts {
+    /// Leaves new connections to the next process, and waits until the accepted ones have ended.
+    async fn drain_after_reload(&mut self, state: &ProxyState) {
+        state.is_replaced.store(true, Ordering::Relaxed);
+        for port in self.ports.values() {
+            port.acceptor.shutdown().await;
+        }
+
+        let _ = tokio::time::timeout(KEEP_ALIVE_AFTER_RELOAD, state.connections.all_closed()).await;
+        self.ports.clear();
+        state.connections.all_closed().await;
+    }
+
     async fn close_except(&mut self, wanted: &[Listener]) {
         for (listener, port) in std::mem::take(&mut self.ports) {
             if wanted.contains(&listener) {
                 self.ports.insert(listener, port);
             } else {
-                port.tasks.shutdown().await;
+                port.acceptor.shutdown().await;
                 tracing::info!(address = %port.address, "the ingress stopped listening");
             }
         }
@@ -159,18 +184,21 @@ fn listen(
     listener: Listener,
     address: SocketAddr,
 ) -> io::Result<OpenPort> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Not SO_REUSEPORT, which would share the port with another proxy instead of failing.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    let socket = socket.listen(BACKLOG)?;
+    let port = sockets::listen(Purpose::Ingress, address, BACKLOG)?;
+    let address = port.listener.local_addr()?;
 
-    let address = socket.local_addr()?;
     let tasks = Tasks::new();
-    let acceptor =
-        Arc::new(Acceptor { state: state.clone(), listener, socket, connections: tasks.child() });
+    let connections = Tasks::new();
+    let open = OpenPort {
+        address,
+        acceptor: tasks.clone(),
+        _stop_acceptor: tasks.stop_token().drop_guard(),
+        _stop_connections: connections.stop_token().drop_guard(),
+    };
+
+    let acceptor = Arc::new(Acceptor { state: state.clone(), listener, port, connections });
     tasks.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
-    Ok(OpenPort { address, _stop: tasks.stop_token().drop_guard(), tasks })
+    Ok(open)
 }
 
 /// Returns the host's port for a listener, and how a user can change it.
@@ -187,16 +215,18 @@ fn host_port(options: &IngressOptions, listener: Listener) -> (u16, &'static str
 struct Acceptor {
     state: Arc<ProxyState>,
     listener: Listener,
-    socket: TcpListener,
+    port: Port,
     connections: Tasks,
 }
 
 impl Acceptor {
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        self.state.data_plane.wait_for_takeover().await;
+
         let mut retry = Retry::every(ACCEPT_RETRY_DELAY);
         loop {
             let permit = self.state.connections.permits.clone().acquire_owned().await?;
-            match self.socket.accept().await {
+            match self.port.listener.accept().await {
                 Ok((socket, peer)) => {
                     retry.reset();
 

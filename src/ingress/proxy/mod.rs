@@ -34,6 +34,7 @@ mod written_target;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 
@@ -45,6 +46,7 @@ use self::metrics::Metrics;
 use super::filters::FilterState;
 use super::options::IngressOptions;
 use super::table::{Listener, Router};
+use crate::stdx::data_plane::DataPlane;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// A handle to a node's proxy.
@@ -71,10 +73,13 @@ struct ProxyState {
     access_log: Option<Arc<AccessLog>>,
     connections: listeners::ConnectionLimit,
     bindings: watch::Sender<Vec<Binding>>,
+    data_plane: DataPlane,
+    /// Whether another process has taken over the ports.
+    is_replaced: AtomicBool,
 }
 
 impl Proxy {
-    /// Serves the routes of `router` until `tasks` stops, and then drains the connections.
+    /// Serves the routes of `router` until the data plane of `tasks` stops, and then drains the connections.
     pub(crate) fn start(
         router: Arc<Router>,
         options: IngressOptions,
@@ -82,6 +87,8 @@ impl Proxy {
         guard: Option<Arc<AddressGuard>>,
         tasks: &Tasks,
     ) -> Self {
+        let data_plane = tasks.data_plane();
+        let tasks = &data_plane.tasks;
         let state = Arc::new(ProxyState {
             router,
             filters: FilterState::new(cluster_domain, guard.clone()),
@@ -94,6 +101,8 @@ impl Proxy {
                 .map(|path| AccessLog::start(path, tasks)),
             connections: listeners::ConnectionLimit::new(),
             bindings: watch::Sender::new(Vec::new()),
+            data_plane: data_plane.clone(),
+            is_replaced: AtomicBool::new(false),
             options,
         });
 
@@ -105,6 +114,20 @@ impl Proxy {
     /// Returns the result of binding each listener of the table. A retry that fails again is no change.
     pub(crate) fn bindings(&self) -> watch::Receiver<Vec<Binding>> {
         self.state.bindings.subscribe()
+    }
+
+    /// Waits until the first table is complete and its ports are tried. Returns a port that is not bound.
+    pub(crate) async fn loaded(&self) -> Option<BindError> {
+        let router = &self.state.router;
+        router.loaded().await;
+
+        let listeners = router.listeners();
+        let is_current = |bindings: &Vec<Binding>| {
+            bindings.iter().map(|binding| &binding.listener).eq(listeners.borrow().iter())
+        };
+        let mut bindings = self.bindings();
+        let bindings = bindings.wait_for(is_current).await.ok()?;
+        bindings.iter().find_map(|binding| binding.result.clone().err())
     }
 
     /// Appends the proxy's metrics in the Prometheus text format.

@@ -26,6 +26,7 @@ pub(crate) struct Router {
     /// Notified after each update.
     updates: watch::Sender<()>,
     listeners: watch::Sender<Vec<Listener>>,
+    is_loaded: watch::Sender<bool>,
     state: Mutex<WriterState>,
 }
 
@@ -105,6 +106,17 @@ impl Router {
         let mut state = self.state.lock();
         state.are_listeners_paused = is_paused;
         self.publish_listeners(&state);
+    }
+
+    /// Records that the table has all the routes that this node serves.
+    pub(crate) fn set_loaded(&self) {
+        self.is_loaded.send_replace(true);
+    }
+
+    /// Waits for [`Self::set_loaded`].
+    pub(crate) async fn loaded(&self) {
+        // Waiting cannot fail: `self` holds the sender.
+        let _ = self.is_loaded.subscribe().wait_for(|is_loaded| *is_loaded).await;
     }
 
     fn publish_listeners(&self, state: &WriterState) {

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
@@ -28,6 +29,9 @@ use crate::object::annotations::{DNS_SERVERS, STACK_LABEL, dns_servers};
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, Pool, Resource, Tenant};
 use crate::stdx::cidr::Cidr;
+use crate::stdx::data_plane::DataPlane;
+use crate::stdx::retry::Retry;
+use crate::stdx::tasks::Tasks;
 
 /// The address of Docker's embedded DNS server.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -35,12 +39,17 @@ const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const QUERIES_MAX: usize = 512;
 /// Also ends a loop through a name server that forwards to the cluster's DNS.
 const QUERIES_PER_NAMESPACE_MAX: usize = 128;
+/// How long a reload waits for the kubelet to attach the running pods again. Docker may be down.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
+const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pods of this node that have Docker's resolver.
 pub(crate) struct PodResolvers {
     cluster_dns: Ipv4Addr,
     /// By UID. These pods may not be attached yet.
     wanted: Mutex<HashMap<String, Arc<Pod>>>,
+    /// Whether the kubelet has filled `wanted`.
+    has_pods: AtomicBool,
     attached: RwLock<HashMap<Ipv4Addr, Arc<PodResolver>>>,
     /// Spares the queries of a node without stacks the lock.
     is_used: AtomicBool,
@@ -64,11 +73,48 @@ impl PodResolvers {
         Self {
             cluster_dns,
             wanted: Mutex::default(),
+            has_pods: AtomicBool::new(false),
             attached: RwLock::default(),
             is_used: AtomicBool::new(false),
             queries: Pool::new(resource, QUERIES_MAX, QUERIES_PER_NAMESPACE_MAX),
         }
     }
+
+    /// In a reload, leaves the queries to the previous process until this one knows the pods that ask.
+    pub(crate) fn delay_takeover(self: Arc<Self>, data_plane: &DataPlane, tasks: &Tasks) {
+        if !data_plane.is_standing_by() {
+            return;
+        }
+
+        let delay = data_plane.delay_takeover();
+        tasks.spawn_once("dns takeover", async move {
+            let attached = async {
+                let mut retry = Retry::every(ATTACH_POLL_INTERVAL);
+                while !self.are_running_pods_attached() {
+                    retry.sleep().await;
+                }
+            };
+            let _ = tokio::time::timeout(ATTACH_TIMEOUT, attached).await;
+            drop(delay);
+        });
+    }
+
+    fn are_running_pods_attached(&self) -> bool {
+        if !self.has_pods.load(Ordering::Acquire) {
+            return false;
+        }
+
+        let wanted = self.wanted.lock();
+        let attached = self.attached.read();
+        let mut addresses = wanted.values().filter_map(|pod| running_address(pod));
+        addresses.all(|address| attached.contains_key(&address))
+    }
+}
+
+/// Returns the address of a pod that runs on the pod network.
+fn running_address(pod: &Pod) -> Option<Ipv4Addr> {
+    let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
+    status.pod_ip.as_ref().filter(|_| status.pod_ip != status.host_ip)?.parse().ok()
 }
 
 impl ResolverHooks for PodResolvers {
@@ -77,6 +123,7 @@ impl ResolverHooks for PodResolvers {
             pod.label(STACK_LABEL).is_some() || pod.annotation(DNS_SERVERS).is_some()
         });
         *self.wanted.lock() = wanted.map(|pod| (pod.uid().to_owned(), pod.clone())).collect();
+        self.has_pods.store(true, Ordering::Release);
     }
 
     fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()> {

@@ -15,15 +15,11 @@ use arc_swap::ArcSwap;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rustix::net::addr::SocketAddrArg as _;
-use rustix::net::{
-    AddressFamily, MMsgHdr, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, bind,
-    sendmmsg, socket_with, sockopt,
-};
+use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::answer::{Outcome, STREAM_BYTES_MAX, Transport, answer, answer_as};
 use super::forward::Forwarder;
@@ -31,6 +27,8 @@ use super::metrics::{ForwardEvent, Tally};
 use super::pods::PodResolver;
 use super::wire::Question;
 use super::zone::Snapshot;
+use crate::stdx::data_plane::DataPlane;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Maximum number of pending forwarded queries per UDP socket. Further ones are dropped; clients retry.
@@ -118,50 +116,61 @@ pub fn start(
     address: SocketAddrV4,
     tasks: &Tasks,
 ) -> io::Result<SocketAddrV4> {
-    let listener = tcp_listener(address)?;
+    let listener = sockets::listen_permanently(Purpose::Dns, address.into(), BACKLOG)?;
     let bound = match listener.local_addr()? {
         SocketAddr::V4(bound) => bound,
         SocketAddr::V6(_) => address,
     };
 
+    let data_plane = tasks.data_plane();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    for core in 0..cores {
-        let socket = Arc::new(udp_socket(bound)?);
+    let group = sockets::bind_udp_group(Purpose::Dns, bound.into(), cores)?;
+    let count = group.len();
+    for (index, socket) in group.into_iter().enumerate() {
+        let socket = Arc::new(register_for_reading(socket)?);
         let server = server.clone();
-        tasks.spawn(format!("dns udp {core}"), RESTART, move |stop| {
-            serve_udp(server.clone(), socket.clone(), stop)
+        spawn_server(format!("dns udp {index}"), &data_plane, move |data_plane| {
+            serve_udp(server.clone(), socket.clone(), data_plane)
         });
     }
 
     let listener = Arc::new(listener);
-    tasks.spawn("dns tcp", RESTART, move |stop| serve_tcp(server.clone(), listener.clone(), stop));
+    spawn_server("dns tcp".to_owned(), &data_plane, move |data_plane| {
+        serve_tcp(server.clone(), listener.clone(), data_plane)
+    });
 
-    tracing::info!(address = %bound, sockets = cores, "DNS server listening");
+    tracing::info!(address = %bound, sockets = count, "DNS server listening");
     Ok(bound)
 }
 
-fn bind_socket(address: SocketAddrV4, kind: SocketType) -> io::Result<std::os::fd::OwnedFd> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(AddressFamily::INET, kind, flags, None)?;
-    match kind {
-        SocketType::DGRAM => sockopt::set_socket_reuseport(&socket, true)?,
-        _ => sockopt::set_socket_reuseaddr(&socket, true)?,
-    }
-    bind(&socket, &address)?;
-    Ok(socket)
+/// Runs `serve` from the takeover on. It returns once it has drained, and the task then ends with its group.
+fn spawn_server<F>(
+    name: String,
+    data_plane: &DataPlane,
+    serve: impl Fn(DataPlane) -> F + Send + 'static,
+) where
+    F: Future<Output = anyhow::Result<()>> + Send + 'static,
+{
+    let shared = data_plane.clone();
+    data_plane.tasks.spawn_loop(name, RESTART, move || {
+        let data_plane = shared.clone();
+        let served = serve(shared.clone());
+        async move {
+            data_plane.wait_for_takeover().await;
+            let busy = data_plane.delay_exit();
+            served.await?;
+
+            drop(busy);
+            std::future::pending().await
+        }
+    });
 }
 
-/// Opens a socket that is polled only for reading. Otherwise each response would wake a thread, to report
-/// that the socket is writable again.
+/// Has a socket polled only for reading. Otherwise each response would wake a thread, to report that the
+/// socket is writable again.
 #[allow(deprecated)] // `with_interest` is sound for a socket that owns its descriptor.
-fn udp_socket(address: SocketAddrV4) -> io::Result<AsyncFd<UdpSocket>> {
-    AsyncFd::with_interest(bind_socket(address, SocketType::DGRAM)?.into(), Interest::READABLE)
-}
-
-fn tcp_listener(address: SocketAddrV4) -> io::Result<TcpListener> {
-    let socket = bind_socket(address, SocketType::STREAM)?;
-    rustix::net::listen(&socket, BACKLOG)?;
-    TcpListener::from_std(socket.into())
+fn register_for_reading(socket: UdpSocket) -> io::Result<AsyncFd<UdpSocket>> {
+    AsyncFd::with_interest(socket, Interest::READABLE)
 }
 
 type PendingFutures = FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>;
@@ -169,17 +178,17 @@ type PendingFutures = FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>
 async fn serve_udp(
     server: Arc<Server>,
     socket: Arc<AsyncFd<UdpSocket>>,
-    stop: CancellationToken,
+    data_plane: DataPlane,
 ) -> anyhow::Result<()> {
     let mut pending: PendingFutures = FuturesUnordered::new();
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
-    let mut stopped = pin!(stop.cancelled());
+    let mut drain = pin!(data_plane.wait_for_drain());
 
     loop {
         let mut readiness = tokio::select! {
             readiness = socket.readable() => readiness?,
             Some(()) = pending.next(), if !pending.is_empty() => continue,
-            () = &mut stopped => return Ok(()),
+            () = &mut drain => break,
         };
 
         let mut has_more = true;
@@ -197,6 +206,9 @@ async fn serve_udp(
             false => readiness.clear_ready(),
         }
     }
+
+    while pending.next().await.is_some() {}
+    Ok(())
 }
 
 /// Answers a batch of queued requests, and adds those that must be forwarded to `pending`. Returns whether
@@ -284,7 +296,7 @@ fn send_udp_responses(socket: &UdpSocket, responses: &[(Vec<u8>, SocketAddr)]) {
 async fn serve_tcp(
     server: Arc<Server>,
     listener: Arc<TcpListener>,
-    stop: CancellationToken,
+    data_plane: DataPlane,
 ) -> anyhow::Result<()> {
     let mut open: PendingFutures = FuturesUnordered::new();
     loop {
@@ -299,9 +311,12 @@ async fn serve_tcp(
                 }));
             }
             Some(()) = open.next(), if !open.is_empty() => {}
-            () = stop.cancelled() => return Ok(()),
+            () = data_plane.wait_for_drain() => break,
         }
     }
+
+    while open.next().await.is_some() {}
+    Ok(())
 }
 
 async fn serve_connection(

@@ -22,16 +22,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::plan::{NodeInfo, ServiceState, health_check};
 use crate::reconcile::ObjectKey;
+use crate::stdx::data_plane::DataPlane;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Maximum number of concurrent connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 32;
+const BACKLOG: i32 = 128;
 /// Timeout for reading the request headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The health check servers of this node, one per Service.
 pub struct HealthChecks {
-    tasks: Tasks,
+    data_plane: DataPlane,
     node: NodeInfo,
     checks: Mutex<BTreeMap<ObjectKey, HealthServer>>,
     healthy: Arc<AtomicBool>,
@@ -57,7 +60,7 @@ impl HealthChecks {
     /// Creates an empty set of health check servers, which will run in the task group `tasks`.
     pub fn new(tasks: &Tasks, node: NodeInfo) -> Self {
         let healthy = Arc::new(AtomicBool::new(false));
-        Self { tasks: tasks.clone(), node, checks: Mutex::default(), healthy }
+        Self { data_plane: tasks.data_plane(), node, checks: Mutex::default(), healthy }
     }
 
     /// Records whether the last proxy sync succeeded.
@@ -96,44 +99,59 @@ impl HealthChecks {
             healthy: self.healthy.clone(),
         });
 
-        let tasks = self.tasks.child();
+        let tasks = self.data_plane.tasks.child();
+        let data_plane = self.data_plane.clone();
         let task_check = check.clone();
         let clients = tasks.clone();
         // If the port is in use, the task fails and is restarted, which retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
-            accept_health_checks(task_check.clone(), port, clients.clone(), stop)
+            serve_port(task_check.clone(), port, data_plane.clone(), clients.clone(), stop)
         });
 
         HealthServer { port, check, tasks }
     }
 }
 
-async fn accept_health_checks(
+async fn serve_port(
     check: Arc<ServiceHealth>,
     port: u16,
+    data_plane: DataPlane,
     tasks: Tasks,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
-    let listener =
-        listener.await.with_context(|| format!("failed to bind health check port {port}"))?;
+    let bound = sockets::listen(Purpose::Health, (Ipv4Addr::UNSPECIFIED, port).into(), BACKLOG);
+    let bound = bound.with_context(|| format!("failed to bind health check port {port}"))?;
 
+    let accept = accept_health_checks(check, &bound.listener, &data_plane, tasks);
+    if let Some(Some(result)) = stop.run_until_cancelled(data_plane.while_serving(accept)).await {
+        return result;
+    }
+
+    drop(bound);
+    stop.cancelled().await;
+    Ok(())
+}
+
+async fn accept_health_checks(
+    check: Arc<ServiceHealth>,
+    listener: &TcpListener,
+    data_plane: &DataPlane,
+    tasks: Tasks,
+) -> anyhow::Result<()> {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = permits.clone().acquire_owned().await?;
-        let client = tokio::select! {
-            accepted = listener.accept() => accepted?.0,
-            () = stop.cancelled() => return Ok(()),
-        };
+        let (client, _) = listener.accept().await?;
 
         let check = check.clone();
-        let stop = stop.clone();
+        let stop = tasks.stop_token();
+        let busy = data_plane.delay_exit();
         tasks.spawn_once("health check", async move {
             tokio::select! {
                 () = serve_health_check(client, &check) => {}
                 () = stop.cancelled() => {}
             }
-            drop(permit);
+            drop((permit, busy));
         });
     }
 }

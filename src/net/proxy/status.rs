@@ -18,11 +18,13 @@ use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 use super::metrics;
 use crate::reconcile::{Informer, Object};
+use crate::stdx::data_plane::DataPlane;
 use crate::stdx::retry::Retry;
+use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The port of `/healthz` and `/livez`, on all addresses.
@@ -32,6 +34,7 @@ pub(crate) const METRICS_PORT: u16 = 10249;
 
 /// Further connections to a port wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
+const BACKLOG: i32 = 128;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const BIND_INTERVAL: Duration = Duration::from_secs(30);
@@ -68,20 +71,38 @@ impl ProxyStatus {
 
     fn spawn(self: Arc<Self>, address: SocketAddrV4, routes: Routes, tasks: &Tasks) {
         let name = format!("proxy status on {address}");
-        tasks.spawn_loop(name, RESTART, move || self.clone().serve(address, routes));
+        let data_plane = tasks.data_plane();
+        let tasks = data_plane.tasks.clone();
+        tasks.spawn_loop(name, RESTART, move || {
+            self.clone().serve(address, routes, data_plane.clone())
+        });
     }
 
-    async fn serve(self: Arc<Self>, address: SocketAddrV4, routes: Routes) -> anyhow::Result<()> {
-        let listener = bind_when_free(address).await;
+    async fn serve(
+        self: Arc<Self>,
+        address: SocketAddrV4,
+        routes: Routes,
+        data_plane: DataPlane,
+    ) -> anyhow::Result<()> {
+        let port = bind_when_free(address).await;
+        data_plane.wait_for_takeover().await;
+
         let mut open = FuturesUnordered::new();
         loop {
             tokio::select! {
-                accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => {
+                accepted = port.listener.accept(), if open.len() < CONNECTIONS_MAX => {
                     open.push(self.clone().serve_connection(accepted?.0, routes));
                 }
                 Some(()) = open.next(), if !open.is_empty() => {}
+                () = data_plane.wait_for_drain() => break,
             }
         }
+
+        drop(port);
+        let busy = data_plane.delay_exit();
+        while open.next().await.is_some() {}
+        drop(busy);
+        std::future::pending().await
     }
 
     async fn serve_connection(self: Arc<Self>, client: TcpStream, routes: Routes) {
@@ -124,11 +145,11 @@ impl ProxyStatus {
     }
 }
 
-async fn bind_when_free(address: SocketAddrV4) -> TcpListener {
+async fn bind_when_free(address: SocketAddrV4) -> Port {
     let mut retry = Retry::every(BIND_INTERVAL);
     loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => return listener,
+        match sockets::listen(Purpose::Health, address.into(), BACKLOG) {
+            Ok(port) => return port,
             Err(_) if retry.failures() > 0 => {}
             Err(error) => {
                 tracing::warn!(%address, %error, "this port of the Service proxy is not served until it is free");

@@ -6,12 +6,15 @@
 mod kubelet_port;
 mod telemetry;
 
+use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 
-use super::process::{ShutdownSignals, finish_startup, notify_systemd};
 use super::{ca_rotation, node, settings};
+use super::reload::{self, Launch, Role, Service};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
@@ -22,7 +25,7 @@ use crate::logging::NodeLogs;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
 use crate::membership::agent::serving_certificate::Owner;
-use crate::membership::agent::{CACHE, DIRECTORY, load_or_bootstrap, lock_directory};
+use crate::membership::agent::{CACHE, DIRECTORY, hold_lock, load_or_bootstrap};
 use crate::membership::{discovery, tunnel};
 use crate::monitoring;
 use crate::object::node_identity::IDENTITY_KEY;
@@ -31,38 +34,50 @@ use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
 
-/// Runs the agent until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(options: AgentOptions) -> anyhow::Result<i32> {
-    let tasks = Tasks::new();
-    let mut signals = ShutdownSignals::new()?;
-    let stop = tasks.stop_token();
+/// Runs the agent until it is stopped, fails or is replaced.
+pub(super) async fn run(options: AgentOptions, launch: Launch) -> anyhow::Result<i32> {
+    let service = Service::new(launch)?;
+    let agent = Agent { options, tasks: service.component_tasks(), lock: Mutex::new(None) };
+    service.run(&agent).await
+}
 
-    let end = tokio::select! {
-    started = start(&options, &tasks) => match started {
-                Ok(()) => tokio::select! {
-                    () = signals.next() => Ok(()),
-                    () = stop.cancelled() => Ok(()),
-                },
-                Err(error) => Err(error),
-            },
-            () = signals.next() => Ok(()),
-            () = stop.cancelled() => Ok(()),
-        };
+struct Agent {
+    options: AgentOptions,
+    tasks: Tasks,
+    /// The lock of the agent's directory.
+    lock: Mutex<Option<OwnedFd>>,
+}
 
-    notify_systemd("STOPPING=1");
-    tokio::select! {
-        () = tasks.shutdown() => {}
-        () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
+impl Role for Agent {
+    fn data_dir(&self) -> &Path {
+        &self.options.data_dir
     }
 
-    // If a background task failed, report that failure: it is the root cause of any other error here.
-    match tasks.failure() {
-        Some(reason) => anyhow::bail!(reason),
-        None => end.map(|()| 0),
+    async fn start(&self) -> anyhow::Result<()> {
+        start(self).await
+    }
+
+    async fn wait_for_failure(&self) {
+        self.tasks.stop_token().cancelled().await;
+    }
+
+    fn fatal_error(&self) -> Option<String> {
+        self.tasks.failure()
+    }
+
+    async fn stop(&self) {
+        self.tasks.shutdown().await;
+    }
+
+    async fn stop_for_reload(&self) {
+        self.tasks.shutdown().await;
+        self.tasks.abort();
+        *self.lock.lock() = None;
     }
 }
 
-async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
+async fn start(agent: &Agent) -> anyhow::Result<()> {
+    let Agent { options, tasks, lock } = agent;
     let started_at = std::time::Instant::now();
     let clock = SystemClock::shared();
     let name = options.node_name()?;
@@ -70,7 +85,8 @@ async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     crate::stdx::format::check_format_version(&options.data_dir)?;
     let directory = options.data_dir.join(DIRECTORY);
     let files = Files::open(directory.clone())?;
-    lock_directory(&directory)?;
+    *lock.lock() = Some(hold_lock(&directory)?);
+    reload::record_process(&options.data_dir);
 
     let masters = MasterList::open(&directory, &options.join)?;
     let join = &options.join;
@@ -134,7 +150,6 @@ async fn start(options: &AgentOptions, tasks: &Tasks) -> anyhow::Result<()> {
     started.ready().await;
     rotation.spawn(tasks);
     tracing::info!(node = %name, elapsed = ?started_at.elapsed(), "agent is ready");
-    finish_startup();
     Ok(())
 }
 

@@ -32,7 +32,7 @@ impl Role {
 }
 
 /// Returns whether a server or an agent is running with the data directory `data`.
-pub(super) fn is_running(data: &Path) -> anyhow::Result<bool> {
+pub(in crate::roles) fn is_running(data: &Path) -> anyhow::Result<bool> {
     Ok(running_role(data)?.is_some())
 }
 

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
 use serde_json::{Map, Value};
 
 use super::cli::{Cli, Command};
-use super::exit_code::EXIT_BAD_CONFIG;
+use super::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 use crate::config::merge::{Merged, Origin, RoleFlags, Setting, Settings, VERBOSITY};
 use crate::config::{self, AgentOptions, Flags, ServerOptions};
 
@@ -30,6 +31,8 @@ pub(crate) enum LoadError {
     Usage(#[from] clap::Error),
     #[error(transparent)]
     Config(#[from] config::Error),
+    #[error("cannot receive the sockets of the old process: {0}")]
+    Handover(std::io::Error),
 }
 
 /// A parsed and validated command.
@@ -50,6 +53,10 @@ impl LoadError {
             Self::Config(error) => {
                 eprintln!("error: {:#}", anyhow::Error::new(error));
                 EXIT_BAD_CONFIG
+            }
+            Self::Handover(_) => {
+                eprintln!("error: {self}");
+                EXIT_FAILURE
             }
         }
     }
@@ -108,6 +115,24 @@ pub(crate) fn validate_file(role: &str, path: &Path, text: &str) -> Result<(), L
 /// Parses the process's arguments, including the program name.
 pub(crate) fn load(arguments: &[OsString]) -> Result<ParsedCommand, LoadError> {
     parse(arguments, true)
+}
+
+/// The values of a running service's flags, by their long names.
+pub(crate) type SavedSettings = BTreeMap<String, Vec<String>>;
+
+pub(crate) fn save(merged: &Merged) -> SavedSettings {
+    let given = merged.settings.iter().filter(|(_, setting)| setting.origin != Origin::Derived);
+    given.map(|(name, setting)| (name.clone(), setting.values.clone())).collect()
+}
+
+/// Parses saved settings of `role`, without reading the configuration files.
+pub(crate) fn load_saved(role: &str, saved: SavedSettings) -> Result<ParsedCommand, LoadError> {
+    let as_flag = |(name, values)| (name, Setting { values, origin: Origin::CommandLine });
+    let given = saved.into_iter().map(as_flag).collect();
+
+    let root = Cli::command();
+    let merged = config::merge_keys(given, &[], &flags_of_both_roles(&root, role));
+    parse_merged(root, role, merged)
 }
 
 fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCommand, LoadError> {

@@ -8,6 +8,8 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::stdx::systemd;
+
 /// The limit of open files to ask for, as in the kubelet.
 const DESCRIPTORS: u64 = 1_000_000;
 /// The kubelet's `oom_score_adj`, which is below that of every pod.
@@ -48,7 +50,7 @@ pub fn lower_oom_score() {
 /// master for as long as other machines are down.
 pub async fn extend_start_timeout_during<T>(service: impl Future<Output = T>) -> T {
     let mut service = std::pin::pin!(service);
-    while std::env::var_os("NOTIFY_SOCKET").is_some() && !STARTUP_ENDED.load(Ordering::Relaxed) {
+    while systemd::is_supervising() && !STARTUP_ENDED.load(Ordering::Relaxed) {
         let extension = 3 * START_EXTENSION_INTERVAL;
         notify_systemd(&format!("EXTEND_TIMEOUT_USEC={}", extension.as_micros()));
         if let Ok(end) = tokio::time::timeout(START_EXTENSION_INTERVAL, &mut service).await {
@@ -86,25 +88,10 @@ pub(crate) fn finish_startup() {
     tokio::task::spawn_blocking(executable_pages::unmap);
 }
 
-/// Sends `state` to systemd if `NOTIFY_SOCKET` is set, as `sd_notify` does.
+/// Sends `state` to systemd, if it supervises this process.
 pub fn notify_systemd(state: &str) {
-    use std::os::linux::net::SocketAddrExt;
-    use std::os::unix::net::{SocketAddr, UnixDatagram};
-
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if state.contains("READY=1") || state.contains("STOPPING=1") {
         STARTUP_ENDED.store(true, Ordering::Relaxed);
     }
-
-    let text = path.to_string_lossy();
-    let address = match text.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(&*text),
-    };
-
-    let sent = address
-        .and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
-    if let Err(error) = sent {
-        tracing::warn!(%error, "failed to notify systemd");
-    }
+    systemd::notify(state);
 }

@@ -13,12 +13,14 @@ use crate::api::pki;
 use crate::config::{EtcdListen, ServerOptions};
 use crate::etcd::{self, ClientVerifier, Listener, Options, Tls};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
 /// The user groups that may use the etcd endpoint: administrators, and a dedicated group with no other
 /// permissions.
 const GROUPS: [&str; 2] = ["system:masters", "clusterd:etcd"];
+const BACKLOG: i32 = 4096;
 
 /// The listening socket of the etcd endpoint.
 pub struct Socket {
@@ -27,9 +29,10 @@ pub struct Socket {
 }
 
 /// Binds the port early, so that a conflict fails before any component starts.
-pub async fn listen(listen: Option<EtcdListen>) -> anyhow::Result<Option<Socket>> {
+pub fn listen(listen: Option<EtcdListen>) -> anyhow::Result<Option<Socket>> {
     let Some(listen) = listen else { return Ok(None) };
-    let socket = TcpListener::bind(listen.address).await.with_context(|| {
+    let socket = sockets::listen_permanently(Purpose::Etcd, listen.address, BACKLOG);
+    let socket = socket.with_context(|| {
         format!(
             "cannot listen on {}: stop the process that uses the port, or change --etcd-listen",
             listen.address

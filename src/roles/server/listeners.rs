@@ -12,6 +12,7 @@ use crate::config::ServerOptions;
 use crate::membership::{peers, tunnel};
 use crate::runtime;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sockets::{self, Purpose};
 
 /// ALPN protocols of the kubelet port and of the API port.
 const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
@@ -30,21 +31,18 @@ pub(super) fn api_tls_config(pki: &pki::Pki) -> anyhow::Result<rustls::ServerCon
     Ok(pki::server_config(Arc::new(presented), &authorities, API_PROTOCOLS)?)
 }
 
-pub(super) async fn listen(
+pub(super) fn listen(
     options: &ServerOptions,
+    purpose: Purpose,
     port: u16,
     flag: &str,
 ) -> anyhow::Result<TcpListener> {
-    let address = SocketAddr::new(options.bind_address, port);
-    let socket = TcpListener::bind(address).await.with_context(|| {
-        format!("cannot listen on {address}: stop the process that uses the port, or change {flag}")
-    })?;
-
     // Nodes connect while the store loads. With the default backlog of 128, the kernel would drop most
     // attempts, and later ones would overtake them. The kernel caps the value.
-    rustix::net::listen(&socket, i32::MAX)
-        .with_context(|| format!("cannot listen on {address}"))?;
-    Ok(socket)
+    let address = SocketAddr::new(options.bind_address, port);
+    sockets::listen_permanently(purpose, address, i32::MAX).with_context(|| {
+        format!("cannot listen on {address}: stop the process that uses the port, or change {flag}")
+    })
 }
 
 /// Builds the kubelet's listener, which accepts client certificates signed by the cluster CA.

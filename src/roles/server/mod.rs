@@ -14,8 +14,9 @@ mod quorum;
 mod telemetry;
 mod warnings;
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::watch;
@@ -40,13 +41,21 @@ use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{admin_kubeconfig, discovery, encryption, leader, lifecycle, token};
 use crate::object::Status;
 use crate::reconcile::Informer;
-use crate::roles::process::{ShutdownSignals, finish_startup, notify_systemd};
+use crate::roles::reload::{self, Launch, Role, Service};
 use crate::roles::settings;
 use crate::roles::traffic::Traffic;
+use crate::stdx::accept;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::Tasks;
-use crate::store::Store;
+use crate::store::{Keyspace, Store};
 use crate::{backup, runtime};
+
+/// How long in a reload the connections that were accepted last get to send their first request.
+const FIRST_REQUEST_WAIT: Duration = Duration::from_millis(250);
+/// How long in a reload running API requests keep the store open.
+const RUNNING_REQUESTS_WAIT: Duration = Duration::from_secs(2);
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server's background tasks, in three groups that shut down in this order.
 #[derive(Default)]
@@ -85,41 +94,76 @@ impl TaskGroups {
     }
 }
 
-/// Runs the server until a shutdown signal or a fatal error. A second signal skips the graceful shutdown.
-pub async fn run(options: ServerOptions) -> anyhow::Result<i32> {
-    let groups = TaskGroups::default();
-    let mut signals = ShutdownSignals::new()?;
+/// Runs the server until it is stopped, fails or is replaced.
+pub(super) async fn run(options: ServerOptions, launch: Launch) -> anyhow::Result<i32> {
+    let service = Service::new(launch)?;
+    let groups = TaskGroups { components: service.component_tasks(), ..TaskGroups::default() };
+    service.run(&Server { options, groups, running: OnceLock::new() }).await
+}
 
-    let master = tokio::select! {
-    started = start(options, &groups) => started.map(Some),
-            () = signals.next() => Ok(None),
-            () = groups.wait_for_failure() => Ok(None),
-        };
+struct Server {
+    options: ServerOptions,
+    groups: TaskGroups,
+    running: OnceLock<RunningServer>,
+}
 
-    let end = match master {
-        Err(error) => Err(error),
-        Ok(None) => Ok(0),
-        Ok(Some(master)) => {
-            tokio::select! {
-                () = signals.next() => {}
-                () = groups.wait_for_failure() => {}
-            }
-
-            master.api.begin_shutdown();
-            notify_systemd("STOPPING=1");
-            lifecycle::transfer_leadership(&master.store).await;
-            Ok(0)
-        }
-    };
-
-    tokio::select! {
-        () = groups.shutdown() => {}
-        () = signals.next() => tracing::warn!("received a second signal, exiting without graceful shutdown"),
+impl Role for Server {
+    fn data_dir(&self) -> &Path {
+        &self.options.data_dir
     }
 
-    match groups.fatal_error() {
-        Some(reason) => anyhow::bail!(reason),
-        None => end,
+    async fn start(&self) -> anyhow::Result<()> {
+        let running = start(self.options.clone(), &self.groups).await?;
+        self.running.get_or_init(|| running);
+        Ok(())
+    }
+
+    async fn wait_for_failure(&self) {
+        self.groups.wait_for_failure().await;
+    }
+
+    fn fatal_error(&self) -> Option<String> {
+        self.groups.fatal_error()
+    }
+
+    async fn check_reloadable(&self) -> anyhow::Result<()> {
+        // After a failed reload, the store is closed and there is nothing left to lose.
+        let is_open = !self.groups.storage.stop_token().is_cancelled();
+        let Some(running) = self.running.get().filter(|_| is_open) else { return Ok(()) };
+
+        let read = running.store.linearizable_view(Keyspace::Internal);
+        anyhow::ensure!(
+            matches!(tokio::time::timeout(QUORUM_CHECK_TIMEOUT, read).await, Ok(Ok(_))),
+            "this master has no quorum, so a new process could not become ready: bring back the other masters, or restart this one"
+        );
+        Ok(())
+    }
+
+    async fn resign(&self) {
+        if let Some(running) = self.running.get() {
+            running.api.begin_shutdown();
+            lifecycle::transfer_leadership(&running.store).await;
+        }
+    }
+
+    async fn stop(&self) {
+        self.groups.shutdown().await;
+    }
+
+    async fn stop_for_reload(&self) {
+        let TaskGroups { components, storage, peers } = &self.groups;
+        accept::begin_handover();
+        tokio::time::sleep(FIRST_REQUEST_WAIT).await;
+
+        components.shutdown().await;
+        let _ =
+            tokio::time::timeout(RUNNING_REQUESTS_WAIT, accept::wait_for_http_connections()).await;
+        self.groups.shutdown().await;
+
+        // Other masters and agents must see their connections close, to open new ones.
+        for group in [components, storage, peers] {
+            group.abort();
+        }
     }
 }
 
@@ -157,15 +201,16 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let oidc = options.oidc.load(&options.cluster_domain)?;
     let audit = options.audit.open()?;
 
-    let socket = listen(&options, options.https_port, "--https-port").await?;
+    let socket = listen(&options, Purpose::Api, options.https_port, "--https-port")?;
     let kubelet = match options.disable_agent || options.kubelet_port == 0 {
         true => None,
-        false => Some(listen(&options, options.kubelet_port, "--kubelet-port").await?),
+        false => Some(listen(&options, Purpose::Kubelet, options.kubelet_port, "--kubelet-port")?),
     };
-    let etcd = etcd::listen(options.etcd_listen).await?;
+    let etcd = etcd::listen(options.etcd_listen)?;
 
     let (master, state) = open_data_dir(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
+    reload::record_process(&options.data_dir);
 
     let (api, access) = build_api(&master, oidc, tasks)?;
     let telemetry = Telemetry::start(&master, &api, access, tasks)?;
@@ -334,6 +379,9 @@ fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
     let elapsed = started_at.elapsed();
     let path = options.write_kubeconfig.display();
     tracing::info!(?elapsed, kubeconfig = %path, "server is ready");
+    if sockets::are_shared_with_predecessor() {
+        return;
+    }
 
     let url = options.advertised_url();
     let token = options.data_dir.join(token::cluster::FILE);
@@ -354,6 +402,4 @@ fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
             token.display()
         );
     }
-
-    finish_startup();
 }

@@ -1,0 +1,41 @@
+//! Runs a server or an agent, and replaces its process without a gap (docs/reload.md).
+//!
+//! A reload has these steps:
+//!
+//! 1. `command` sends the request to the running process's socket (`control`).
+//! 2. That process has the executable on disk validate the configuration (`preflight`).
+//! 3. It stops everything that must not run twice. Its data plane serves the last tables, and API
+//!    connections wait in the backlog (`service`).
+//! 4. It starts the new process and passes it the listening sockets (`successor`, `launch`). If that does not
+//!    become ready, it starts its own executable with its own settings instead (`handover`).
+//! 5. The new process takes over, and the old one drains. If a supervisor other than systemd watches the old
+//!    one, it then stays to represent the service (`keeper`).
+
+mod channel;
+pub(super) mod command;
+mod control;
+mod handover;
+mod keeper;
+mod launch;
+mod preflight;
+mod role;
+mod service;
+mod stop_requests;
+mod successor;
+
+use std::ffi::OsString;
+
+pub(super) use self::control::record_process;
+pub(super) use self::launch::Launch;
+pub(super) use self::role::Role;
+pub(super) use self::service::Service;
+
+/// Runs one of the commands that only clusterd itself starts, and returns its exit code. Returns `None` if
+/// `arguments` select another command.
+pub(super) fn run_internal_command(arguments: &[OsString]) -> Option<i32> {
+    match arguments.get(1)?.to_str()? {
+        preflight::COMMAND => Some(preflight::main(arguments)),
+        keeper::COMMAND => Some(super::run(keeper::main(), 1)),
+        _ => None,
+    }
+}
