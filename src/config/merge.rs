@@ -43,6 +43,9 @@ pub(crate) struct Setting {
 /// Flags by their long names.
 pub(crate) type Settings = BTreeMap<String, Setting>;
 
+/// The values of [`Settings`], without their origins.
+pub(crate) type SavedSettings = BTreeMap<String, Vec<String>>;
+
 /// A key or value that is refused.
 struct Problem {
     path: Option<PathBuf>,

@@ -25,7 +25,7 @@ scenario() {
 
   pid=$(service_pid)
   dpkg -i "$PACKAGE" >/dev/null
-  [ "$(service_pid)" != "$pid" ] || fail "upgrading the package did not restart the service"
+  [ "$(service_pid)" != "$pid" ] || fail "upgrading the package did not replace the process"
   eventually "the sample answers after a package upgrade" pod_reaches_sample_by_name
   dpkg --remove clusterd >/dev/null
   expect "removing the package stops the service" "$(systemctl is-active clusterd)" inactive

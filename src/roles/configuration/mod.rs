@@ -6,7 +6,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -17,7 +16,9 @@ use serde_json::{Map, Value};
 
 use super::cli::{Cli, Command};
 use super::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
-use crate::config::merge::{Merged, Origin, RoleFlags, Setting, Settings, VERBOSITY};
+use crate::config::merge::{
+    Merged, Origin, RoleFlags, SavedSettings, Setting, Settings, VERBOSITY,
+};
 use crate::config::{self, AgentOptions, Flags, ServerOptions};
 
 /// The commands that read the configuration file.
@@ -117,9 +118,7 @@ pub(crate) fn load(arguments: &[OsString]) -> Result<ParsedCommand, LoadError> {
     parse(arguments, true)
 }
 
-/// The values of a running service's flags, by their long names.
-pub(crate) type SavedSettings = BTreeMap<String, Vec<String>>;
-
+/// Returns what [`load_saved`] needs to arrive at the same options.
 pub(crate) fn save(merged: &Merged) -> SavedSettings {
     let given = merged.settings.iter().filter(|(_, setting)| setting.origin != Origin::Derived);
     given.map(|(name, setting)| (name.clone(), setting.values.clone())).collect()

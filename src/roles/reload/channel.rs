@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-use crate::roles::configuration::SavedSettings;
+use crate::config::merge::SavedSettings;
 use crate::stdx::descriptors::{self, Packet};
 use crate::stdx::sockets::Purpose;
 

@@ -12,6 +12,7 @@ use super::channel::{Channel, Message};
 use super::control::{self, PID_FILE};
 use crate::config::LocalPaths;
 use crate::roles::commands::host;
+use crate::roles::exit_code::EXIT_FAILURE;
 use crate::stdx::retry::Retry;
 
 /// How long a process that is starting may take to accept requests.
@@ -29,14 +30,7 @@ pub(crate) struct ReloadOptions {
     /// Configuration file that names the data directory [default: /etc/clusterd/config.yaml]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Exit with code 3 instead of 1 if no running process takes reload requests, so that a script can restart
-    /// it instead
-    #[arg(long)]
-    if_supported: bool,
 }
-
-/// The exit code of `--if-supported`.
-const EXIT_UNSUPPORTED: i32 = 3;
 
 /// Why there was no reload.
 #[derive(Debug, thiserror::Error)]
@@ -78,8 +72,7 @@ pub(crate) async fn run(options: ReloadOptions) -> anyhow::Result<i32> {
         }
         Err(error) => {
             let _ = writeln!(io::stderr(), "error: {error}");
-            let is_excused = options.if_supported && error.needs_restart();
-            Ok(if is_excused { EXIT_UNSUPPORTED } else { crate::roles::EXIT_FAILURE })
+            Ok(EXIT_FAILURE)
         }
     }
 }

@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::channel::{self, Message, Received};
-use crate::roles::configuration::{self, LoadError, ParsedCommand, SavedSettings};
+use crate::config::merge::SavedSettings;
+use crate::roles::configuration::{self, LoadError, ParsedCommand};
 use crate::stdx::sockets::{self, Inherited};
 use crate::stdx::{descriptors, systemd};
 

@@ -25,17 +25,20 @@ mod successor;
 
 use std::ffi::OsString;
 
+use futures::future::LocalBoxFuture;
+
 pub(super) use self::control::record_process;
 pub(super) use self::launch::Launch;
 pub(super) use self::role::Role;
 pub(super) use self::service::Service;
 
-/// Runs one of the commands that only clusterd itself starts, and returns its exit code. Returns `None` if
-/// `arguments` select another command.
-pub(super) fn run_internal_command(arguments: &[OsString]) -> Option<i32> {
+/// Returns the command that `arguments` select, if it is one that only clusterd itself starts.
+pub(super) fn internal_command(
+    arguments: &[OsString],
+) -> Option<LocalBoxFuture<'_, anyhow::Result<i32>>> {
     match arguments.get(1)?.to_str()? {
-        preflight::COMMAND => Some(preflight::main(arguments)),
-        keeper::COMMAND => Some(super::run(keeper::main(), 1)),
+        preflight::COMMAND => Some(Box::pin(preflight::main(arguments))),
+        keeper::COMMAND => Some(Box::pin(keeper::main())),
         _ => None,
     }
 }

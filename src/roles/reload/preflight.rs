@@ -90,14 +90,11 @@ async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> 
 }
 
 /// Runs [`COMMAND`], and returns its exit code.
-pub(super) fn main(arguments: &[OsString]) -> i32 {
+pub(super) async fn main(arguments: &[OsString]) -> anyhow::Result<i32> {
     let mut arguments = arguments.to_vec();
     arguments.remove(1);
-    crate::roles::run(print_report(&arguments), 1)
-}
 
-async fn print_report(arguments: &[OsString]) -> anyhow::Result<i32> {
-    let data_dir = match configuration::load(arguments)?.cli.command {
+    let data_dir = match configuration::load(&arguments)?.cli.command {
         Command::Server(mut options) => {
             check_server(&mut options).await?;
             options.data_dir

@@ -39,6 +39,43 @@ async fn removing_the_last_route_closes_the_port_and_finishes_running_requests()
 }
 
 #[tokio::test]
+async fn after_a_reload_the_next_response_ends_a_connection_and_a_websocket_goes_on() {
+    const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let address = fixture.address(Listener::HTTP).await;
+
+    let mut idle = fixture.send(&GET.replace("web", "other")).await;
+    assert_eq!(idle.read_status().await, 404);
+    let mut websocket = fixture.send(&format!("GET / HTTP/1.1\r\nHost: web\r\n{UPGRADE}")).await;
+    let mut backend = server.accept().await;
+    backend.answer(&format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}")).await;
+    websocket.read_head().await;
+
+    // The port closes when the proxy has begun to drain.
+    let mut drained = std::pin::pin!(fixture.proxy.state.data_plane.drain());
+    assert!(futures::poll!(&mut drained).is_pending());
+    bounded(async {
+        while TcpListener::bind(address).await.is_err() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+
+    idle.send(&GET.replace("web", "other")).await;
+    assert_eq!(header(&idle.read_head().await, "connection"), Some("close"));
+    drop(idle);
+
+    let grace = 2 * connection::KEEP_ALIVE_AFTER_RELOAD;
+    assert!(tokio::time::timeout(grace, &mut drained).await.is_err());
+    backend.send("still here").await;
+    assert_eq!(websocket.read_until("here").await, "still here");
+
+    drop((backend, websocket));
+    bounded(drained).await;
+}
+
+#[tokio::test]
 async fn the_proxy_protocol_is_required_from_its_ranges_and_refused_from_others() {
     const V1: &str = "PROXY TCP4 192.0.2.7 192.0.2.1 5000 8443\r\n";
     const V2: &str = "\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x07\x0a\0\0\x01\x13\x08\0\x50";

@@ -1,7 +1,7 @@
 //! `clusterd install`: sets up a server or an agent as a systemd service.
 //!
 //! Everything is validated before the first file is written. Running the command again upgrades the
-//! executable, applies changed flags and restarts the service, which does not affect pods.
+//! executable, applies changed flags and reloads the service, which does not affect pods.
 
 mod config_file;
 mod options;
@@ -82,10 +82,16 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
         service::write_token(&token)?;
     }
     update.write()?;
-    service::save_environment(uses_s3(&configuration.role))?;
+    let has_new_environment = service::save_environment(uses_s3(&configuration.role))?;
+    // A reload keeps the executable's path, the arguments and the environment.
+    let can_reload = !has_new_environment && Installation::read()?.as_ref() == Some(&installation);
     service::install_unit(&unit)?;
 
-    let started = readiness::restart_and_wait(&configuration.role).await;
+    let started = if can_reload {
+        readiness::reload_or_restart(&configuration.role, &installation.data_dir).await
+    } else {
+        readiness::restart_and_wait(&configuration.role).await
+    };
     // Only now does an agent know the cluster's address ranges. A firewall may also explain a failure.
     print_firewall_commands(&check_options(&configuration.role)?);
     started?;

@@ -1,5 +1,6 @@
-//! Restarts the installed service and waits until it is ready, with progress messages.
+//! Reloads or restarts the installed service and waits until it is ready, with progress messages.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig;
 use crate::config::ServerOptions;
 use crate::roles::configuration::RoleOptions;
+use crate::roles::reload;
 use crate::stdx::tasks::Tasks;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -21,6 +23,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How much of the journal is shown after a failure.
 const FAILURE_LOG_LINES: usize = 30;
+
+/// Reloads the service. Restarts it instead if it is stopped, or of a release without reloads.
+pub(super) async fn reload_or_restart(role: &RoleOptions, data_dir: &Path) -> anyhow::Result<()> {
+    match reload::command::reload(data_dir).await {
+        Ok(summary) => println!("{summary}"),
+        Err(error) if error.needs_restart() => restart_and_wait(role).await?,
+        Err(error) => anyhow::bail!(
+            "{error}\nThe new executable and settings are installed, and the next start uses them. Run this \
+             command again with other ones, or run `systemctl restart clusterd`"
+        ),
+    }
+    Ok(())
+}
 
 /// Restarts the service and waits for it and its node. Prints the journal if that fails.
 pub(super) async fn restart_and_wait(role: &RoleOptions) -> anyhow::Result<()> {

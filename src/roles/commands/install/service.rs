@@ -73,8 +73,9 @@ pub(super) fn write_token(token: &JoinToken) -> anyhow::Result<()> {
     write_private_file(Path::new(TOKEN_FILE), format!("{}\n", token.text_with_secret()).as_bytes())
 }
 
-/// Saves the proxy settings of this process for the service, and its AWS variables if `uses_s3`.
-pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<()> {
+/// Saves the proxy settings of this process for the service, and its AWS variables if `uses_s3`. Returns
+/// whether that changed the file.
+pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<bool> {
     let is_needed = |name: &str| {
         PROXY_VARIABLES.contains(&name.to_uppercase().as_str())
             || (uses_s3 && name.starts_with("AWS_"))
@@ -84,7 +85,7 @@ pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<()> {
         .filter(|(name, value)| is_needed(name) && !value.is_empty() && !value.contains('\n'))
         .collect();
     if variables.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
 
     let path = Path::new(ENVIRONMENT_FILE);
@@ -92,7 +93,9 @@ pub(super) fn save_environment(uses_s3: bool) -> anyhow::Result<()> {
         true => text::read(path).with_context(|| format!("cannot read {ENVIRONMENT_FILE}"))?,
         false => HEADER.to_owned(),
     };
-    write_private_file(path, set_variables(&old, &variables).as_bytes())
+    let new = set_variables(&old, &variables);
+    write_private_file(path, new.as_bytes())?;
+    Ok(new != old)
 }
 
 /// Sets variables in the text of a systemd environment file, and keeps its other lines.

@@ -49,6 +49,7 @@ impl Installation {
             // Escape `$` here only: systemd expands variables only in command lines.
             false => format!(" --config {}", quote(&self.config)?.replace('$', "$$")),
         };
+        let reloaded_dir = data_dir.replace('$', "$$");
         let record = serde_json::to_string(self)?;
 
         Ok(format!(
@@ -74,6 +75,13 @@ StartLimitIntervalSec=0
 Type=notify
 EnvironmentFile=-{ENVIRONMENT_FILE}
 ExecStart={executable} {role}{arguments}
+ExecReload={executable} reload --data-dir {reloaded_dir}
+# The main process names its successor in a reload.
+NotifyAccess=main
+# After a crash, connections wait for the next process.
+# systemd sets FDSTORE itself since version 254.
+FileDescriptorStoreMax=1024
+Environment=FDSTORE=1024
 Restart=always
 RestartSec=2
 # A master is ready only when a quorum is, and an agent when it has joined.
@@ -124,6 +132,7 @@ mod tests {
         let command = "\nExecStart=/usr/bin/clusterd agent --config \"/srv/a b/$$HOME%%h.yaml\"\n";
         assert!(unit.contains(command), "{unit}");
         assert!(unit.contains("\nRequiresMountsFor=\"/srv/100%% $x\"\n"), "{unit}");
+        assert!(unit.contains(" reload --data-dir \"/srv/100%% $$x\"\n"), "{unit}");
         assert_eq!(Installation::from_unit(&unit), Some(installed));
         assert_eq!(Installation::from_unit("[Service]\nExecStart=/bin/clusterd server\n"), None);
     }
