@@ -231,6 +231,6 @@ mod tests {
         assert!(tokio::time::timeout(BIND_INTERVAL * 3, &mut binding).await.is_err());
 
         drop(other);
-        assert_eq!(binding.await.local_addr().unwrap().port(), port);
+        assert_eq!(binding.await.listener.local_addr().unwrap().port(), port);
     }
 }

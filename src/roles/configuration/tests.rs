@@ -15,7 +15,7 @@ fn load_role(role: &str, file: &str, flags: &[&str]) -> Result<Configuration, St
         ["--config", &path].iter().chain(flags).map(OsString::from).collect();
     load_for_install(role, &flags).map_err(|error| match error {
         LoadError::Config(error) => error.to_string().replace(&path, "FILE"),
-        LoadError::Usage(error) => panic!("{error}"),
+        error => panic!("{error}"),
     })
 }
 

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::*;
+use crate::ingress::proxy::connection::KEEP_ALIVE_AFTER_RELOAD;
 
 #[tokio::test]
 async fn an_occupied_port_is_reported_and_bound_once_it_is_free() {
@@ -66,7 +67,7 @@ async fn after_a_reload_the_next_response_ends_a_connection_and_a_websocket_goes
     assert_eq!(header(&idle.read_head().await, "connection"), Some("close"));
     drop(idle);
 
-    let grace = 2 * connection::KEEP_ALIVE_AFTER_RELOAD;
+    let grace = 2 * KEEP_ALIVE_AFTER_RELOAD;
     assert!(tokio::time::timeout(grace, &mut drained).await.is_err());
     backend.send("still here").await;
     assert_eq!(websocket.read_until("here").await, "still here");
