@@ -79,6 +79,8 @@
 //! - **No master reachable**: [`client::watch_cache`] serves informers the last known objects, also after
 //!   a restart. A master without a quorum starts `roles::traffic` from its own store
 //!   (`roles::server::quorum`).
+//! - **Reload** (`roles::reload`): a new process inherits the listening sockets (`stdx::sockets`), while the
+//!   old one's ingress and DNS (`stdx::data_plane`) serve until it is ready.
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
 //!   and `controllers::taint_eviction` deletes their pods.
 //!

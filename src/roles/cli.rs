@@ -4,7 +4,7 @@ use clap::{Parser, Subcommand};
 
 use super::commands::host_options::{CheckOptions, UninstallOptions};
 use super::commands::{certificate, encryption, install, member, snapshot, support_bundle, token};
-use super::ctl;
+use super::{ctl, reload};
 use crate::config::{AgentOptions, ServerOptions};
 use crate::stdx::build_info;
 
@@ -24,6 +24,8 @@ pub enum Command {
     Server(Box<ServerOptions>),
     /// Run a worker node that connects to existing masters
     Agent(Box<AgentOptions>),
+    /// Replace the running server or agent with the executable and configuration on disk, without a gap
+    Reload(reload::command::ReloadOptions),
     /// Install a server or an agent as a systemd service, and start it
     Install(Box<install::InstallOptions>),
     /// Check and rotate this machine's certificates

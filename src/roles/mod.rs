@@ -17,6 +17,7 @@ mod log_output;
 mod multiplying_objects;
 mod node;
 mod process;
+mod reload;
 mod scrape_targets;
 mod server;
 mod settings;
@@ -49,7 +50,11 @@ pub fn set_commit(commit: &'static str) {
 pub fn main(arguments: Vec<OsString>) -> i32 {
     upgrade::undo_interrupted_trial(&arguments);
 
-    let ParsedCommand { cli, merged } = match configuration::load(&arguments) {
+    if let Some(command) = reload::internal_command(&arguments) {
+        return run(command, 1);
+    }
+
+    let (ParsedCommand { cli, merged }, launch) = match reload::Launch::parse(arguments) {
         Ok(parsed) => parsed,
         Err(error) => return error.report(),
     };
@@ -64,16 +69,17 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
                     None => error,
                 })?;
 
-                server::run(*options).await
+                server::run(*options, launch).await
             })
         }
         Command::Agent(options) => {
             start_logging(options.log_format, options.verbose);
             run_service(merged.as_ref(), async {
                 address::check_agent_address(&options).await;
-                agent::run(*options).await
+                agent::run(*options, launch).await
             })
         }
+        Command::Reload(options) => run(reload::command::run(options), 2),
         Command::Install(options) => run(install::run(*options), 2),
         Command::Certificate(options) => run(certificate::run(*options), 2),
         Command::SupportBundle(options) => run(support_bundle::run(*options), 2),

@@ -44,6 +44,7 @@ mod policies;
 mod protobuf;
 mod queues;
 mod quota;
+mod reload;
 mod runtime;
 mod scenario;
 mod schema_gen;

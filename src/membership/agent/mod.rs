@@ -120,12 +120,17 @@ fn remove(path: &Path) -> std::io::Result<()> {
 /// Takes an exclusive lock on the agent's directory, because two agents sharing it would manage the same
 /// pods.
 pub fn lock_directory(directory: &Path) -> anyhow::Result<()> {
+    // Hold the lock until the process exits.
+    std::mem::forget(hold_lock(directory)?);
+    Ok(())
+}
+
+/// Like [`lock_directory`], until the result is dropped.
+pub(crate) fn hold_lock(directory: &Path) -> anyhow::Result<std::os::fd::OwnedFd> {
     let lock = open_lock(directory)?;
     rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive)
         .with_context(|| format!("another agent is running on {}", directory.display()))?;
-    // Hold the lock until the process exits.
-    std::mem::forget(lock);
-    Ok(())
+    Ok(lock)
 }
 
 fn open_lock(directory: &Path) -> rustix::io::Result<std::os::fd::OwnedFd> {

@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use tokio::net::TcpListener;
 
 use crate::api::authn::x509::Certificates;
 use crate::api::pki;
 use crate::membership::agent::serving_certificate::{Owner, ServingCertificate};
 use crate::runtime::server::listener::Listener;
 use crate::stdx::backoff::Backoff;
+use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::{Policy, Tasks};
 
+const BACKLOG: i32 = 128;
 const RETRY: Policy =
     Policy::Restart(Backoff::new(Duration::from_secs(2), Duration::from_secs(600)));
 
@@ -50,7 +51,11 @@ async fn listen(
     directory: &Path,
     tasks: &Tasks,
 ) -> anyhow::Result<Listener> {
-    let socket = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
+    let socket = sockets::listen_permanently(
+        Purpose::Kubelet,
+        (Ipv4Addr::UNSPECIFIED, port).into(),
+        BACKLOG,
+    )?;
 
     let mut roots = rustls::RootCertStore::empty();
     for authority in CertificateDer::pem_slice_iter(owner.ca_pem.as_bytes()) {

@@ -3,7 +3,7 @@
 pub mod certificate;
 pub mod check;
 pub mod encryption;
-mod host;
+pub(super) mod host;
 pub mod host_options;
 pub mod install;
 mod inventory;
