@@ -119,6 +119,12 @@ groups:
       description: >-
         The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has held data that is not on its
         node now. Its pods wait until the data returns. See where with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: HostUnreachable
+    expr: max by (node) (kube_node_status_condition{namespace="", condition="HostUnreachable", status="true"}) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: A host answers no packets.
+      description: No master reaches the host of node {{ $labels.node }}. Check its power and its network.
   - alert: KubeNodeNotReady
     expr: max by (node) (kube_node_status_condition{namespace="", condition="Ready", status="true"}) == 0
     for: 5m

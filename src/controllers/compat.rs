@@ -6,8 +6,12 @@ use super::{
 };
 use crate::stdx::tasks::Tasks;
 
-const ALL_ENABLED: OptionalControllers =
-    OptionalControllers { local_storage: true, load_balancer: true, network_policy: true };
+const ALL_ENABLED: OptionalControllers = OptionalControllers {
+    local_storage: true,
+    load_balancer: true,
+    network_policy: true,
+    failover_after: None,
+};
 
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {

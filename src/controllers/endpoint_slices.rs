@@ -403,6 +403,12 @@ impl Controller for EndpointSliceController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
+        subscriptions.push(service_pods::watch_hosts(
+            &self.services,
+            &self.pods,
+            &self.nodes,
+            queue,
+        ));
 
         let own = queue.clone();
         let updates = self.updates.clone();
@@ -441,7 +447,8 @@ impl Controller for EndpointSliceController {
             return Ok(Action::Await);
         };
 
-        let pods = self.pods.select(&key.namespace, &selector);
+        let mut pods = self.pods.select(&key.namespace, &selector);
+        service_pods::discount_unreachable(&mut pods, &self.nodes);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget_or_warn(pass, service, &pods);
 

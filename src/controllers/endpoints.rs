@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Node, Service,
 };
 
 use super::common::own_updates::OwnUpdates;
-use super::common::pods::{is_ready, node_name};
+use super::common::pods::{self, is_ready, node_name};
 use super::common::service_pods::{self, Port};
 use crate::client::{DeleteOptions, Target};
 use crate::object::status::Result;
@@ -150,15 +150,19 @@ fn plan(
 pub struct EndpointsController {
     services: Informer<Service>,
     pods: Informer<CachedPod>,
+    nodes: Informer<Node>,
     endpoints: Informer<Encoded<Endpoints>>,
     updates: OwnUpdates,
 }
 
 impl EndpointsController {
     pub fn new(informers: &Informers) -> Self {
+        let pods = informers.of();
+        pods::index_by_node(&pods);
         Self {
             services: informers.of(),
-            pods: informers.of(),
+            pods,
+            nodes: informers.of(),
             endpoints: informers.of(),
             updates: OwnUpdates::default(),
         }
@@ -175,6 +179,7 @@ impl Controller for EndpointsController {
         vec![
             Arc::new(self.services.clone()),
             Arc::new(self.pods.clone()),
+            Arc::new(self.nodes.clone()),
             Arc::new(self.endpoints.clone()),
         ]
     }
@@ -188,6 +193,13 @@ impl Controller for EndpointsController {
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let mut subscriptions = service_pods::watch(&self.services, &self.pods, queue);
+        subscriptions.push(service_pods::watch_hosts(
+            &self.services,
+            &self.pods,
+            &self.nodes,
+            queue,
+        ));
+
         let queue = queue.clone();
         let updates = self.updates.clone();
         subscriptions.push(self.endpoints.subscribe_to_changes(move |event| {
@@ -210,7 +222,8 @@ impl Controller for EndpointsController {
         };
 
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
-        let pods = self.pods.select(&key.namespace, &selector);
+        let mut pods = self.pods.select(&key.namespace, &selector);
+        service_pods::discount_unreachable(&mut pods, &self.nodes);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget(service, &pods);
 

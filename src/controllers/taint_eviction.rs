@@ -3,19 +3,22 @@
 //!
 //! `tolerationSeconds` counts from when this controller first saw the pod on the tainted node, not from
 //! `timeAdded`. After a control plane outage the timers therefore restart, which gives nodes time to
-//! recover (upstream's `taint_eviction.go`).
+//! recover (upstream's `taint_eviction.go`). `--failover-after` replaces the default toleration's time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Taint, Toleration};
 use parking_lot::Mutex;
 
+use super::common::failover::{Failover, is_default_toleration, is_replaceable};
 use super::common::{duration, pods};
+use crate::model::host_reachability;
 use crate::model::predicates::tolerates;
 use crate::object::status::Result;
+use crate::object::well_known::taint::UNREACHABLE;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
@@ -35,16 +38,18 @@ struct Timer {
 pub struct TaintEviction {
     nodes: Informer<Node>,
     pods: Informer<CachedPod>,
+    claims: Informer<PersistentVolumeClaim>,
     clock: SharedClock,
+    failover: Arc<Failover>,
     timers: Mutex<HashMap<ObjectKey, Timer>>,
 }
 
 impl TaintEviction {
-    pub fn new(informers: &Informers, clock: SharedClock) -> Self {
+    pub fn new(informers: &Informers, clock: SharedClock, failover: Arc<Failover>) -> Self {
         let nodes = informers.of();
         let pods = informers.of();
         pods::index_by_node(&pods);
-        Self { nodes, pods, clock, timers: Mutex::default() }
+        Self { nodes, pods, claims: informers.of(), clock, failover, timers: Mutex::default() }
     }
 
     /// When the pod's timer started. A pod that has none, or that has been recreated, gets one now.
@@ -62,6 +67,38 @@ impl TaintEviction {
         let node = self.nodes.get("", pods::node_name(pod));
         node.map(|node| no_execute_taints(&node).cloned().collect()).unwrap_or_default()
     }
+
+    /// The time until a pod that has `waited` on a tainted node is evicted; `None` means never.
+    fn time_left(&self, pod: &CachedPod, waited: Duration, now: Duration) -> Option<Duration> {
+        let tolerations = pod.shared().spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
+        let tolerations = tolerations.unwrap_or_default();
+
+        let (of_failover, others): (Vec<_>, Vec<_>) =
+            self.node_taints(pod).into_iter().partition(|taint| {
+                self.failover.is_enabled() && is_tolerated_by_default(taint, tolerations)
+            });
+
+        let left = toleration_time(&others, tolerations).map(|time| time.saturating_sub(waited));
+        if of_failover.is_empty() {
+            return left;
+        }
+
+        let default_left = self.failover.default_toleration().saturating_sub(waited);
+        let failover_left = self.time_until_failover(pod, now).unwrap_or(default_left);
+        Some(left.map_or(failover_left, |left| left.min(failover_left)))
+    }
+
+    fn time_until_failover(&self, pod: &CachedPod, now: Duration) -> Option<Duration> {
+        let node = self.nodes.get("", pods::node_name(pod))?;
+        let left = self.failover.time_left(&node, now)?;
+        is_replaceable(pod, |key| self.claims.get_by_key(key)).then_some(left)
+    }
+}
+
+/// Whether this is the taint of an unreachable node, and the pod has no toleration of its own for it.
+fn is_tolerated_by_default(taint: &Taint, tolerations: &[Toleration]) -> bool {
+    let mut matching = tolerations.iter().filter(|it| tolerates(it, taint)).peekable();
+    taint.key == UNREACHABLE && matching.peek().is_some() && matching.all(is_default_toleration)
 }
 
 fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
@@ -91,7 +128,11 @@ impl Controller for TaintEviction {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        vec![Arc::new(self.nodes.clone()), Arc::new(self.pods.clone())]
+        vec![
+            Arc::new(self.nodes.clone()),
+            Arc::new(self.pods.clone()),
+            Arc::new(self.claims.clone()),
+        ]
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -108,10 +149,9 @@ impl Controller for TaintEviction {
             let taints = |node: Option<&Arc<Node>>| -> Vec<Taint> {
                 node.map(|node| no_execute_taints(node).cloned().collect()).unwrap_or_default()
             };
-            let Some(node) = event.newest().filter(|_| taints(event.old) != taints(event.new))
-            else {
-                return;
-            };
+            let has_changed =
+                taints(event.old) != taints(event.new) || host_reachability::has_changed(event);
+            let Some(node) = event.newest().filter(|_| has_changed) else { return };
             for pod in pods::on_node(&pods, node.name()) {
                 of_nodes.add(pod.key());
             }
@@ -136,20 +176,18 @@ impl Controller for TaintEviction {
             return Ok(Action::Await);
         };
 
-        let taints = self.node_taints(&pod);
-        let tolerations = pod.shared().spec.as_ref().and_then(|spec| spec.tolerations.as_deref());
-        let Some(toleration_time) = toleration_time(&taints, tolerations.unwrap_or_default())
-        else {
-            if self.timers.lock().remove(key).is_some() {
+        let now = self.clock.monotonic();
+        let had_timer = self.timers.lock().contains_key(key);
+        let waited = now.saturating_sub(self.timer_start(key, &pod, now));
+        let Some(left) = self.time_left(&pod, waited, now) else {
+            self.timers.lock().remove(key);
+            if had_timer {
                 let message = format!("Cancelling deletion of Pod {key}");
                 pass.event(&*pod, EventType::Normal, "TaintManagerEviction", message);
             }
             return Ok(Action::Await);
         };
 
-        let now = self.clock.monotonic();
-        let since = self.timer_start(key, &pod, now);
-        let left = (since + toleration_time).saturating_sub(now);
         if !left.is_zero() {
             return Ok(Action::After(left));
         }
@@ -194,5 +232,26 @@ mod tests {
         assert_eq!(tolerated_seconds(json!([all(json!(i64::MAX))])), Some(DELAY_MAX.as_secs()));
         assert_eq!(tolerated_seconds(json!([all(Value::Null)])), None);
         assert_eq!(toleration_time(&[], &[]), None);
+    }
+
+    #[test]
+    fn a_failover_shortens_only_the_default_toleration() {
+        let taint = json!({"key": UNREACHABLE, "effect": "NoExecute"});
+        let taint: Taint = serde_json::from_value(taint).unwrap();
+        let lasting = |seconds: Value| {
+            json!({"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute",
+                "tolerationSeconds": seconds})
+        };
+
+        for (tolerations, expected) in [
+            (json!([{"key": "other", "operator": "Exists"}, lasting(json!(300))]), true),
+            (json!([lasting(json!(301))]), false),
+            (json!([lasting(Value::Null)]), false),
+            (json!([lasting(json!(300)), {"operator": "Exists"}]), false),
+            (json!([]), false),
+        ] {
+            let parsed: Vec<Toleration> = serde_json::from_value(tolerations.clone()).unwrap();
+            assert_eq!(is_tolerated_by_default(&taint, &parsed), expected, "{tolerations}");
+        }
     }
 }

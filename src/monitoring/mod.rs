@@ -152,6 +152,7 @@ impl Monitoring {
         // The other half is left to the leader's own pods.
         let series_max = options.monitoring_max_series / 2;
         self.scraper.add_local(state_metrics::target(informers, series_max), tasks);
+        state_metrics::scrape_on_host_changes(informers, &self.scraper, tasks);
 
         let monitors = scrape::LeaderContext {
             informers: informers.clone(),

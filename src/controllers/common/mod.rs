@@ -4,6 +4,7 @@ pub(super) mod admission;
 pub(super) mod completion_indexes;
 pub(super) mod controller_ref;
 pub(super) mod duration;
+pub(super) mod failover;
 pub(super) mod failure_backoff;
 pub(super) mod handlers;
 pub(super) mod int_or_percent;

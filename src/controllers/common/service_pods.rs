@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::pods::{is_ready, is_terminal};
-use crate::model::service_budget;
+use super::pods::{is_ready, is_terminal, on_node};
+use crate::model::{host_reachability, service_budget};
 use crate::object::selector::Selector;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
@@ -39,6 +39,33 @@ pub fn can_be_endpoint(pod: &CachedPod, include_terminating: bool) -> bool {
     !is_terminal(pod)
         && !pod.status.addresses.is_empty()
         && (include_terminating || !pod.is_deleting())
+}
+
+/// Makes the pods on unreachable hosts count as not ready, unless the Service has no other ready pod. A wrong
+/// verdict about a host thus never empties a Service.
+pub fn discount_unreachable(pods: &mut [Arc<CachedPod>], nodes: &Informer<Node>) {
+    discount(pods, |name| nodes.get("", name).map(|node| host_reachability::is_unreachable(&node)));
+}
+
+/// `is_unreachable` returns `None` for a node that does not exist.
+fn discount(pods: &mut [Arc<CachedPod>], is_unreachable: impl Fn(&str) -> Option<bool>) {
+    let has_alternative = pods.iter().any(|pod| {
+        is_ready(pod)
+            && can_be_endpoint(pod, false)
+            && is_unreachable(&pod.node_name) == Some(false)
+    });
+    if !has_alternative {
+        return;
+    }
+
+    for pod in pods {
+        if is_ready(pod)
+            && is_unreachable(&pod.node_name) == Some(true)
+            && let Some(ready) = &mut Arc::make_mut(pod).status.ready
+        {
+            "False".clone_into(&mut ready.status);
+        }
+    }
 }
 
 /// Returns the Service with the ports that fit its budget when it has these pods.
@@ -203,6 +230,27 @@ pub fn watch(
     vec![of_services, of_pods]
 }
 
+/// Registers a handler that enqueues the Services of a node's pods when its host becomes unreachable or
+/// reachable. `pods` needs the index by node.
+pub fn watch_hosts(
+    services: &Informer<Service>,
+    pods: &Informer<CachedPod>,
+    nodes: &Informer<Node>,
+    queue: &Queue<ObjectKey>,
+) -> Subscription {
+    let services = services.clone();
+    let pods = pods.clone();
+    let queue = queue.clone();
+    nodes.subscribe_to_changes(move |event| {
+        let Some(node) = event.newest().filter(|_| host_reachability::has_changed(event)) else {
+            return;
+        };
+        for pod in on_node(&pods, node.name()) {
+            services_of(&services, &pod).into_iter().for_each(|key| queue.add(key));
+        }
+    })
+}
+
 /// The pod fields that affect endpoints.
 fn endpoint_fields(pod: &CachedPod) -> impl PartialEq {
     let subdomain = pod.shared().spec.as_ref().and_then(|spec| spec.subdomain.as_ref());
@@ -211,4 +259,39 @@ fn endpoint_fields(pod: &CachedPod) -> impl PartialEq {
         (is_terminal(pod), is_ready(pod), &pod.status.addresses),
         (&pod.node_name, &pod.hostname, subdomain),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod(node: &str, ready: &str) -> Arc<CachedPod> {
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": node, "containers": []},
+            "status": {"phase": "Running", "podIP": "10.0.0.1",
+                "conditions": [{"type": "Ready", "status": ready}]}});
+        Arc::new(serde_json::from_value(pod).unwrap())
+    }
+
+    /// Whether a ready pod on an unreachable host stays ready beside `other`.
+    fn stays_ready(other: Arc<CachedPod>) -> bool {
+        let mut pods = [pod("dead", "True"), other.clone()];
+        discount(&mut pods, |node| (node != "deleted").then_some(node == "dead"));
+        assert_eq!(pods[1], other);
+        is_ready(&pods[0])
+    }
+
+    #[test]
+    fn an_unreachable_pod_stays_ready_only_if_no_other_is() {
+        assert!(!stays_ready(pod("alive", "True")));
+        assert!(stays_ready(pod("alive", "False")));
+        assert!(stays_ready(pod("dead", "True")));
+        assert!(stays_ready(pod("deleted", "True")));
+
+        let mut terminating = pod("alive", "True");
+        Arc::make_mut(&mut terminating).metadata.deletion_timestamp =
+            serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+        assert!(stays_ready(terminating));
+    }
 }

@@ -22,8 +22,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::common::failover::Failover;
 use super::common::pods;
 use crate::client::PatchKind;
+use crate::model::host_reachability;
 use crate::object::status::Result;
 use crate::object::time;
 use crate::object::well_known::taint::{NOT_READY, UNREACHABLE};
@@ -51,6 +53,7 @@ const EFFECT: &str = "NoExecute";
 struct MonitorState {
     health: Health,
     zones: ZoneRateLimiters,
+    failover: Arc<Failover>,
     /// Name and uid of the nodes for which a RegisteredNode event was recorded.
     known: BTreeMap<String, String>,
 }
@@ -74,8 +77,14 @@ struct Plan {
     /// Nodes with their new taints and, if a rate limiter token was taken for the change, the token's
     /// zone.
     taints: Vec<(Arc<Node>, Vec<Taint>, Option<ZoneKey>)>,
-    /// The delay until the rate limit allows the next node to be tainted.
+    /// The delay until the next failover, or until the rate limit allows the next node to be tainted.
     requeue_after: Option<Duration>,
+}
+
+impl Plan {
+    fn requeue_within(&mut self, wait: Duration) {
+        self.requeue_after = Some(self.requeue_after.map_or(wait, |earlier| earlier.min(wait)));
+    }
 }
 
 /// Returns the node's taints with its not-ready or unreachable `NoExecute` taint replaced by `key`, or
@@ -127,8 +136,14 @@ impl MonitorState {
         let mut health_by_zone: BTreeMap<ZoneKey, ZoneHealth> = BTreeMap::new();
         let mut up_to_date = Vec::new();
         for node in nodes {
-            let unresponsive =
+            let mut unresponsive =
                 self.health.is_unresponsive(node, lease(node.name()).as_deref(), now);
+            match self.failover.time_left(node, now) {
+                Some(Duration::ZERO) => unresponsive = true,
+                Some(wait) => plan.requeue_within(wait),
+                None => {}
+            }
+
             let ready =
                 find_node_condition(node, "Ready").is_some_and(|ready| ready.status == "True");
 
@@ -172,6 +187,7 @@ impl MonitorState {
         let is_first = self.known.is_empty();
         let present: BTreeMap<&str, &Node> = nodes.iter().map(|it| (it.name(), &**it)).collect();
         self.health.retain(|name| present.contains_key(name));
+        self.failover.retain(|name| present.contains_key(name));
 
         let mut add_event = |name: &str, uid: &str, reason, text: String| {
             let message = format!("Node {name} event: {text}");
@@ -224,8 +240,7 @@ impl MonitorState {
         if is_exempt || self.zones.take(&zone) {
             plan.taints.push((node.clone(), taints, (!is_exempt).then_some(zone)));
         } else if let Some(wait) = self.zones.wait(&zone) {
-            plan.requeue_after =
-                Some(plan.requeue_after.map_or(wait, |requeue_after| requeue_after.min(wait)));
+            plan.requeue_within(wait);
         }
     }
 }
@@ -240,12 +255,14 @@ pub struct NodeLifecycle {
 }
 
 impl NodeLifecycle {
-    pub fn new(informers: &Informers, clock: SharedClock) -> Self {
+    pub fn new(informers: &Informers, clock: SharedClock, failover: Arc<Failover>) -> Self {
         let nodes = informers.of();
         let leases = informers.of();
         let pods = informers.of();
         pods::index_by_node(&pods);
-        Self { nodes, leases, pods, clock, state: Mutex::default() }
+
+        let state = Mutex::new(MonitorState { failover, ..MonitorState::default() });
+        Self { nodes, leases, pods, clock, state }
     }
 
     /// Writes the `Unknown` conditions of unresponsive nodes. Continues after a failed update and returns
@@ -358,13 +375,14 @@ impl Controller for NodeLifecycle {
     }
 
     /// Reconciles at once when a node's taint and readiness disagree, so that a recovered node keeps its
-    /// pods.
+    /// pods, and when a failover's delay starts.
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
         let queue = queue.clone();
         vec![self.nodes.subscribe_to_changes(move |event| {
             let Some(node) = event.new else { return };
             if required_taint(node)
                 .is_some_and(|required| required.is_some() != has_eviction_taint(node))
+                || host_reachability::has_changed(event)
             {
                 queue.add_batched(ObjectKey::default());
             }

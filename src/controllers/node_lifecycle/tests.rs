@@ -101,3 +101,21 @@ fn nothing_is_evicted_while_no_node_is_ready() {
     let nodes = [node("a", "Unknown", CREATED, evicting), node("b", "False", CREATED, json!([]))];
     assert_eq!(taints_of(&fixture.plan_at(&nodes, 0)), [("a", vec![])]);
 }
+
+#[test]
+fn an_unreachable_host_is_unresponsive_early_only_with_a_failover_delay() {
+    let mut dead = node("dead", "True", CREATED, json!([]));
+    let status = Arc::make_mut(&mut dead).status.as_mut().unwrap();
+    let condition = json!({"type": "HostUnreachable", "status": "True"});
+    status.conditions.as_mut().unwrap().push(serde_json::from_value(condition).unwrap());
+    let nodes = [dead, node("restarting", "True", CREATED, json!([]))];
+
+    let mut fixture = Fixture { state: MonitorState::default(), leases: BTreeMap::new() };
+    fixture.plan_at(&nodes, 0);
+    assert!(fixture.plan_at(&nodes, 20).unresponsive.is_empty());
+
+    fixture.state.failover = Arc::new(Failover::new(Some(Duration::from_secs(15))));
+    assert_eq!(fixture.plan_at(&nodes, 20).requeue_after, Some(Duration::from_secs(15)));
+    assert!(fixture.plan_at(&nodes, 34).unresponsive.is_empty());
+    assert_eq!(fixture.plan_at(&nodes, 35).unresponsive, ["dead"]);
+}

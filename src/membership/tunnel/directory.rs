@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use http::{Request, Response};
+use k8s_openapi::api::core::v1::Node;
 
 use super::registry::NodeRegistry;
 use crate::api::masters::records::{self, MemberRecords};
@@ -15,8 +16,9 @@ use crate::api::pki::member;
 use crate::api::storage;
 use crate::client::fan_out::NodeDirectory;
 use crate::client::node::NodeBody;
+use crate::model::host_reachability::{self, HOST_UNREACHABLE};
 use crate::object::status::Result;
-use crate::store::{KeyRange, Keyspace, Store};
+use crate::store::{Entry, KeyRange, Keyspace, Store};
 
 /// The cluster's Nodes and masters, according to this master's copy of the store.
 pub struct ClusterDirectory {
@@ -29,6 +31,29 @@ impl ClusterDirectory {
         let mut masters = records::list(&self.store);
         masters.retain(|_, master| !master.removed);
         masters
+    }
+
+    pub(crate) fn other_masters(&self) -> Vec<String> {
+        let others = self.masters().into_iter().filter(|(id, _)| *id != self.store.member_id());
+        others.map(|(id, master)| self.unique_name(id, master.name)).collect()
+    }
+
+    fn stored_node(&self, name: &str) -> Option<Arc<Entry>> {
+        self.store.view(Keyspace::Kubernetes).get(&storage::key("nodes", "", "", name))
+    }
+
+    pub(crate) fn has_node(&self, name: &str) -> bool {
+        self.stored_node(name).is_some()
+    }
+
+    /// Whether the leader has recorded the node's host as unreachable.
+    pub(crate) fn is_unreachable(&self, name: &str) -> bool {
+        let Some(entry) = self.stored_node(name) else { return false };
+
+        // Few nodes have the condition at all, so most need not be decoded.
+        str::from_utf8(&entry.value).is_ok_and(|text| text.contains(HOST_UNREACHABLE))
+            && serde_json::from_slice::<Node>(&entry.value)
+                .is_ok_and(|node| host_reachability::is_unreachable(&node))
     }
 
     /// Returns a master's name, or its user name if an agent has the same name.

@@ -102,6 +102,7 @@ impl Protocol for TunnelAcceptor {
 
         let remote = Arc::new(TunnelledNode { requests, tasks: self.tasks.clone() });
         let id = self.nodes.register(node, remote);
+        self.nodes.set_address(node, from.ip());
         tracing::info!(node, %from, "tunnel from node established");
 
         let stop = self.tasks.stop_token();

@@ -3,23 +3,34 @@
 //! Nodes register at run time: the API server is built before the local node, and agents connect and
 //! disconnect. A request for an unregistered node fails with 503.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use http::{Request, Response};
 use parking_lot::RwLock;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::node::{Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly};
+use crate::client::node::{
+    Connection, NodeBody, NodeStreams, SharedNodeStreams, connect_directly, full_body,
+};
 use crate::object::status::{Details, Result, Status};
 
 /// For this long after the master starts, a request to an unconnected node waits for the node's tunnel
 /// instead of failing. All nodes reconnect within this time.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
+/// A request that is unanswered for this long is checked for an unreachable host, and then at each interval.
+const UNREACHABLE_CHECK_DELAY: Duration = Duration::from_millis(200);
+const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time in which a node that is recorded as unreachable can show that it is back.
+const UNREACHABLE_PING_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Returns whether a node's host is recorded as unreachable.
+pub(crate) type UnreachableCheck = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// The connections to nodes, by node name.
 #[derive(Default)]
@@ -29,6 +40,9 @@ pub struct NodeRegistry {
     next_id: AtomicU64,
     joined: Notify,
     grace_deadline: Option<Instant>,
+    /// The addresses from which the nodes on other hosts are connected.
+    addresses: watch::Sender<BTreeMap<String, Ipv4Addr>>,
+    unreachable_check: RwLock<Option<UnreachableCheck>>,
 }
 
 impl NodeRegistry {
@@ -54,7 +68,50 @@ impl NodeRegistry {
             connections.retain(|(current, _)| *current != id);
             if connections.is_empty() {
                 connections_by_node.remove(node);
+                self.addresses.send_if_modified(|addresses| addresses.remove(node).is_some());
             }
+        }
+    }
+
+    /// Records where the newest connection of a registered node comes from.
+    pub(crate) fn set_address(&self, node: &str, address: IpAddr) {
+        self.addresses.send_if_modified(|addresses| match address.to_canonical() {
+            IpAddr::V4(address) if !address.is_loopback() => {
+                addresses.insert(node.to_owned(), address) != Some(address)
+            }
+            _ => addresses.remove(node).is_some(),
+        });
+    }
+
+    pub(crate) fn watch_addresses(&self) -> watch::Receiver<BTreeMap<String, Ipv4Addr>> {
+        self.addresses.subscribe()
+    }
+
+    /// Makes requests to unreachable hosts fail early. Their tunnels take half a minute to time out.
+    pub(crate) fn set_unreachable_check(&self, check: Option<UnreachableCheck>) {
+        *self.unreachable_check.write() = check;
+    }
+
+    /// Returns whether the node's kubelet responds within `patience`.
+    pub(crate) async fn answers(&self, node: &str, patience: Duration) -> bool {
+        let Some(streams) = self.find(node) else { return false };
+
+        let mut request = Request::new(full_body(""));
+        *request.uri_mut() = http::Uri::from_static("/healthz");
+        timeout(patience, streams.call(node, request)).await.is_ok_and(|response| response.is_ok())
+    }
+
+    /// Returns once the node's host is recorded as unreachable, and does not answer either.
+    async fn until_unreachable(&self, node: &str) {
+        sleep(UNREACHABLE_CHECK_DELAY).await;
+        loop {
+            let check = self.unreachable_check.read().clone();
+            if check.is_some_and(|is_unreachable| is_unreachable(node))
+                && !self.answers(node, UNREACHABLE_PING_TIMEOUT).await
+            {
+                return;
+            }
+            sleep(UNREACHABLE_CHECK_INTERVAL).await;
         }
     }
 
@@ -75,9 +132,14 @@ impl NodeRegistry {
         aliases: &[String],
         request: Request<NodeBody>,
     ) -> Result<Response<NodeBody>> {
-        match self.wait_for(node, aliases).await {
-            Some(streams) => streams.call(node, request).await,
-            None => Err(not_connected_error(node)),
+        let streams =
+            self.wait_for(node, aliases).await.ok_or_else(|| not_connected_error(node))?;
+        tokio::select! {
+            biased;
+            response = streams.call(node, request) => response,
+            () = self.until_unreachable(node) => {
+                Err(Status::unavailable(format!("node {node:?} is unreachable")))
+            }
         }
     }
 
@@ -124,8 +186,6 @@ impl NodeStreams for NodeRegistry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::node::full_body;
-    use std::sync::Arc;
 
     struct NamedMockNode(&'static str);
 
@@ -149,6 +209,49 @@ mod tests {
         assert_eq!(call_node().await.message, "first");
         nodes.unregister("a", connections[0]);
         assert_eq!(call_node().await.code, 503);
+    }
+
+    /// Answers health checks if it is alive, and other requests after a minute.
+    struct SlowMockNode {
+        is_alive: bool,
+    }
+
+    #[async_trait]
+    impl NodeStreams for SlowMockNode {
+        async fn call(&self, _: &str, request: Request<NodeBody>) -> Result<Response<NodeBody>> {
+            if !self.is_alive || request.uri() != "/healthz" {
+                sleep(Duration::from_secs(60)).await;
+            }
+            Ok(Response::new(full_body("")))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_fails_early_only_if_its_node_is_recorded_as_unreachable_and_silent() {
+        let nodes = NodeRegistry::default();
+        nodes.set_unreachable_check(Some(Arc::new(|node| node != "paused")));
+
+        for (node, is_alive, fails) in
+            [("dead", false, true), ("back", true, false), ("paused", false, false)]
+        {
+            nodes.register(node, Arc::new(SlowMockNode { is_alive }));
+            let response = nodes.call(node, Request::new(full_body(""))).await;
+            assert_eq!(response.is_err(), fails, "{node}");
+        }
+    }
+
+    #[test]
+    fn only_the_addresses_of_connected_nodes_on_other_hosts_are_known() {
+        let nodes = NodeRegistry::default();
+        let id = nodes.register("a", Arc::new(NamedMockNode("")));
+        nodes.set_address("a", "::ffff:192.0.2.1".parse().unwrap());
+        nodes.set_address("local", Ipv4Addr::LOCALHOST.into());
+
+        let addresses = nodes.watch_addresses();
+        let expected = BTreeMap::from([("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]);
+        assert_eq!(*addresses.borrow(), expected);
+        nodes.unregister("a", id);
+        assert!(addresses.borrow().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

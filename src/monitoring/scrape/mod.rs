@@ -136,6 +136,16 @@ impl Scraper {
         Target::start(&self.shared, &self.shared.local_account, spec, tasks);
     }
 
+    /// Scrapes the targets of a job in this process now, without waiting for their interval.
+    pub(crate) fn scrape_local_now(&self, job: &str) {
+        for target in self.shared.targets.lock().iter().filter_map(Weak::upgrade) {
+            let spec = target.spec();
+            if spec.pool == job && matches!(spec.source, Source::Local(_)) {
+                target.request_scrape();
+            }
+        }
+    }
+
     fn visible_targets(&self, visibility: &Visibility) -> Vec<Arc<Target>> {
         let mut targets: Vec<_> =
             self.shared.targets.lock().iter().filter_map(Weak::upgrade).collect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -129,6 +130,8 @@ pub(super) struct Target {
     last_scrape: Mutex<Option<LastScrape>>,
     comments: Mutex<Arc<str>>,
     removed: CancellationToken,
+    /// Ends the wait for the next scrape.
+    requested: Notify,
 }
 
 impl Target {
@@ -145,6 +148,7 @@ impl Target {
             last_scrape: Mutex::default(),
             comments: Mutex::new("".into()),
             removed: CancellationToken::new(),
+            requested: Notify::new(),
         });
 
         let mut listed = shared.targets.lock();
@@ -180,6 +184,18 @@ impl Target {
         let mut current = self.spec.lock();
         if **current != spec {
             *current = Arc::new(spec);
+        }
+    }
+
+    /// Adds one scrape to the regular ones, as soon as possible.
+    pub(super) fn request_scrape(&self) {
+        self.requested.notify_one();
+    }
+
+    async fn next_scrape(&self, delay: Duration) {
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.requested.notified() => {}
         }
     }
 
@@ -228,7 +244,7 @@ impl Target {
         let phase = BuildHasherDefault::<DefaultHasher>::default().hash_one(&spec.labels);
         let mut delay =
             Duration::from_millis(rand::random_range(FIRST_SCRAPE_DELAYS)).min(spec.interval);
-        while self.removed.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
+        while self.removed.run_until_cancelled(self.next_scrape(delay)).await.is_some() {
             if std::mem::replace(&mut spec, self.spec()).source != spec.source {
                 fetcher = Fetcher::new(context.informers.client(), account);
             }

@@ -14,19 +14,26 @@ mod tests;
 mod workloads;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
+use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use self::kind::{Kind, Objects, Priority, Snapshot, write_families};
 use self::partition::{Members, Partition};
-use super::scrape::{Exposition, LocalTarget, Part};
+use super::scrape::{Exposition, LocalTarget, Part, Scraper};
 use super::storage::Labels;
+use crate::model::host_reachability;
 use crate::reconcile::informer::CacheSync;
-use crate::reconcile::{CachedPod, Informers, Object};
+use crate::reconcile::{CachedPod, Informer, Informers, Object};
 use crate::stdx::metrics::ScrapeTimeFamily;
+use crate::stdx::tasks::{RESTART, Tasks};
 
 const JOB: &str = "kube-state-metrics";
+/// The shortest time between two scrapes that hosts cause.
+const EXTRA_SCRAPE_PAUSE: Duration = Duration::from_secs(15);
 
 /// The informer of one kind, and a function that lists its objects.
 type KindCache = (Arc<dyn CacheSync>, Box<dyn Fn() -> Box<dyn Objects> + Send + Sync>);
@@ -62,6 +69,32 @@ pub(super) fn target(informers: &Informers, series_max: usize) -> LocalTarget {
         Arc::new(Collector { caches, partition: Mutex::new(Partition::new(series_max)) });
     let labels = Labels::from_iter([("job", JOB), ("instance", JOB)]);
     LocalTarget { labels, collect: Arc::new(move || collector.clone().collect().boxed()) }
+}
+
+/// Scrapes the target when a host becomes unreachable or reachable, so that its alert waits only for the
+/// next evaluation of the rules.
+pub(super) fn scrape_on_host_changes(informers: &Informers, scraper: &Scraper, tasks: &Tasks) {
+    let nodes = informers.of::<Node>();
+    let scraper = scraper.clone();
+    tasks.spawn_loop("scrape on host changes", RESTART, move || {
+        follow_hosts(nodes.clone(), scraper.clone())
+    });
+}
+
+async fn follow_hosts(nodes: Informer<Node>, scraper: Scraper) -> anyhow::Result<()> {
+    let changed = Arc::new(Notify::new());
+    let sender = changed.clone();
+    let _subscription = nodes.subscribe_to_changes(move |event| {
+        if host_reachability::has_changed(event) {
+            sender.notify_one();
+        }
+    });
+
+    loop {
+        changed.notified().await;
+        scraper.scrape_local_now(JOB);
+        tokio::time::sleep(EXTRA_SCRAPE_PAUSE).await;
+    }
 }
 
 fn watch<T: Object>(

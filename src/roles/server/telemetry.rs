@@ -140,7 +140,7 @@ impl Telemetry {
         let dashboard = Dashboard::new(self.informers.client(), key, clock.clone());
         let prometheus = PrometheusApi { querier: self.querier.clone(), clock: clock.clone() };
         let logs =
-            logging::api::service(self.fan_out.clone(), self.informers.clone(), clock.clone());
+            logging::api::service(self.fan_out.probing(), self.informers.clone(), clock.clone());
         let features: [(&'static str, SharedHttpService); 3] =
             [(MONITORING, Arc::new(prometheus)), (LOGGING, logs), (DASHBOARD, dashboard.clone())];
 

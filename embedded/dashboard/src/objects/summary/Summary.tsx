@@ -232,7 +232,9 @@ function conditionsOf(object: KubeObject): Condition[] {
 function conditionTone({ type, status, reason }: Condition): Tone {
   if (reason === "PodCompleted") return "muted";
   const isProblem =
-    /Pressure$|Unavailable|Fail|Error|Degraded|Stalled|Denied|Limited|DisruptionTarget/.test(type);
+    /Pressure$|Unavailable|Unreachable|Fail|Error|Degraded|Stalled|Denied|Limited|DisruptionTarget/.test(
+      type,
+    );
   if (isProblem) return status === "False" ? "ok" : "warn";
   return status === "True" ? "ok" : "warn";
 }

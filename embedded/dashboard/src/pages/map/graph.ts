@@ -8,6 +8,7 @@ import {
   hasCondition,
   hasSelector,
   isFinished,
+  isNodeReady,
   refKey,
   refOf,
   servicePodFinder,
@@ -92,9 +93,7 @@ export function buildGraph(objects: Objects): Vertex[] {
   };
   const pods = objects.pods.filter((pod) => !isFinished(pod));
   const nodeRef = (name = "") => ({ apiVersion: "v1", kind: "Node", name });
-  const readiness = new Map(
-    objects.nodes.map((node) => [node.metadata.name, hasCondition(node, "Ready")]),
-  );
+  const readiness = new Map(objects.nodes.map((node) => [node.metadata.name, isNodeReady(node)]));
   for (const [name, { length }] of groupBy(pods, ({ spec }) => spec?.nodeName ?? [])) {
     const isReady = readiness.get(name);
     if (isReady === false)

@@ -7,7 +7,7 @@ import { parseQuantity } from "@/format";
 import { defineMessages } from "@/i18n";
 import { Link, listPath } from "@/router";
 import { Card, type Column, Meter, ObjectLink, Status, Table } from "@/ui";
-import { type ResourceName, hasCondition, refOf } from "../shared/pods";
+import { type ResourceName, isNodeReady, refOf } from "../shared/pods";
 import { allocatable } from "../usage/charts";
 
 const m = defineMessages({
@@ -39,7 +39,7 @@ async function loadUsage(signal: AbortSignal) {
 }
 
 function NodeStatus({ node }: { node: Node }) {
-  if (!hasCondition(node, "Ready")) return <Status tone="error">{m.notReady}</Status>;
+  if (!isNodeReady(node)) return <Status tone="error">{m.notReady}</Status>;
   return node.spec?.unschedulable ? (
     <Status tone="warn">{m.cordoned}</Status>
   ) : (
@@ -68,7 +68,7 @@ export function NodesCard({ nodes }: { nodes: Node[] }) {
     usageColumn("cpu"),
     usageColumn("memory"),
   ];
-  const rank = (node: Node) => Number(hasCondition(node, "Ready"));
+  const rank = (node: Node) => Number(isNodeReady(node));
   const rows = nodes
     .toSorted(
       (a, b) =>

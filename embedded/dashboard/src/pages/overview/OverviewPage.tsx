@@ -12,7 +12,7 @@ import { CauseList } from "../problems/CauseList";
 import { type Problem, eventTime, newestFirst } from "../problems/model";
 import { replicaCounts } from "../problems/objectProblems";
 import { Tile } from "../shared/Tile";
-import { groupBy, hasCondition, isFinished, refKey, refOf } from "../shared/pods";
+import { groupBy, hasCondition, isFinished, isNodeReady, refKey, refOf } from "../shared/pods";
 import { getAlerts } from "../shared/prometheus";
 import { TimeRangePicker } from "../shared/timeRange";
 import { UsageCard } from "../usage/UsageCharts";
@@ -114,14 +114,19 @@ function Tiles({ overview, namespace }: { overview: Overview; namespace: string 
     const { ready, desired } = replicaCounts(workload);
     return ready >= desired && !failing.has(refKey(refOf(workload)));
   });
-  const readiness = (all: typeof workloads) => ({
-    good: all.filter((one) => hasCondition(one, "Ready")).length,
+  const readiness = (
+    all: typeof workloads,
+    isReady = (one: (typeof all)[number]) => hasCondition(one, "Ready"),
+  ) => ({
+    good: all.filter(isReady).length,
     total: all.length,
     notes: [m.allReady, m.notReady] satisfies CountProps["notes"],
   });
   return (
     <div className="tiles">
-      {nodes && <CountTile label={m.nodes} to={listPath(NODES)} {...readiness(nodes)} />}
+      {nodes && (
+        <CountTile label={m.nodes} to={listPath(NODES)} {...readiness(nodes, isNodeReady)} />
+      )}
       <CountTile
         label={m.workloads}
         to={listPath(DEPLOYMENTS)}

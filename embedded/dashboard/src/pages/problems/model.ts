@@ -1,7 +1,7 @@
 // What is wrong with an object, and the facts from which that is derived.
 import type { Event, KubeObject, Node, Pod } from "@/api/types";
 import type { ObjectRef } from "@/router";
-import { groupBy, hasCondition } from "../shared/pods";
+import { groupBy, isNodeReady } from "../shared/pods";
 
 export type Severity = "error" | "warn";
 
@@ -60,7 +60,7 @@ export function isOlderThan(time: string | undefined, ms: number, now: number): 
 
 export function gatherEvidence(warnings: Event[], nodes: Node[], now: number): Evidence {
   const byObject = groupBy(newestFirst(warnings), ({ involvedObject }) => involvedObject.uid ?? "");
-  const unready = nodes.filter((node) => !hasCondition(node, "Ready"));
+  const unready = nodes.filter((node) => !isNodeReady(node));
   return {
     now,
     warningOf: ({ metadata }, reason = /./) =>

@@ -38,6 +38,8 @@ const m = defineMessages({
     "Check that the host is up, that clusterd runs on it, and that it can reach a master.",
     "请检查主机是否在线、clusterd 是否在运行，以及能否访问主节点。",
   ],
+  hostUnreachable: ["The host does not answer.", "主机无响应。"],
+  hostUnreachableHint: ["Check the host's power and network.", "请检查主机的电源和网络。"],
   nodeNotReady: ["The node cannot run pods.", "节点无法运行 Pod。"],
   MemoryPressure: ["The node is low on memory.", "节点内存不足。"],
   DiskPressure: ["The node is low on disk space.", "节点磁盘空间不足。"],
@@ -135,6 +137,12 @@ function examineJob(job: KubeObject, pods: Pod[], evidence: Evidence): Finding {
 }
 
 function examineNode(node: KubeObject): Finding {
+  const unreachable = conditionWith(node, "HostUnreachable", "True");
+  if (unreachable) {
+    const causes = conditionCause(unreachable, "error", m.hostUnreachable);
+    return { causes: causes.map((cause) => ({ ...cause, hint: m.hostUnreachableHint })) };
+  }
+
   const silent = conditionCause(conditionWith(node, "Ready", "Unknown"), "error", m.nodeSilent);
   const pressures = [
     "MemoryPressure",

@@ -103,6 +103,19 @@ void test("a node that is down comes before its pods", () => {
   ]);
 });
 
+void test("a node whose host is unreachable is a problem while it is still Ready", () => {
+  const node = (name: string, status: string) =>
+    object("v1", "Node", name, {
+      status: {
+        conditions: [
+          { type: "Ready", status: "True" },
+          { type: "HostUnreachable", status },
+        ],
+      },
+    });
+  assert.deepEqual(names({ others: [node("dead", "True"), node("back", "False")] }), ["Node dead"]);
+});
+
 void test("wrong selectors and backends are reported, but not a workload that was scaled to zero", () => {
   const inventory = {
     workloads: [deployment("idle", 0)],

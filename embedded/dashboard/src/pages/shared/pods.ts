@@ -31,6 +31,11 @@ export function hasCondition(object: KubeObject, type: string): boolean {
   return conditionOf(object, type)?.status === "True";
 }
 
+/** A dead host's node keeps its Ready condition for almost a minute. */
+export function isNodeReady(node: KubeObject): boolean {
+  return hasCondition(node, "Ready") && !hasCondition(node, "HostUnreachable");
+}
+
 export function isFinished({ status }: Pod): boolean {
   return status?.phase === "Succeeded" || status?.phase === "Failed";
 }
