@@ -22,6 +22,7 @@ use crate::controllers::DEFAULT_NODE_PREFIX_LENGTH;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
+use crate::membership::hosts::options::FailoverOptions;
 use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::runtime::options::KubeletOptions;
@@ -136,6 +137,8 @@ pub(crate) struct ServerOptions {
     #[arg(long, value_name = "BITS", default_value_t = DEFAULT_NODE_PREFIX_LENGTH)]
     #[arg(value_parser = clap::value_parser!(u8).range(16..=28))]
     pub node_cidr_mask_size: u8,
+    #[command(flatten)]
+    pub failover: FailoverOptions,
     #[command(flatten)]
     pub ingress: IngressOptions,
     #[command(flatten)]

@@ -45,6 +45,7 @@ pub(crate) mod token_secrets;
 mod volumes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::reconcile::driver::{self, Controller};
 use crate::reconcile::{Executor, Recorder};
@@ -62,6 +63,7 @@ pub(crate) use node_ipam::DEFAULT_NODE_PREFIX_LENGTH;
 pub use registration::Entry;
 
 use autoscaler::AutoscalerController;
+use common::failover::Failover;
 use cronjob::CronJobController;
 use daemonset::DaemonSetController;
 use deployment::DeploymentController;
@@ -99,6 +101,8 @@ pub(crate) struct OptionalControllers {
     pub(crate) local_storage: bool,
     pub(crate) load_balancer: bool,
     pub(crate) network_policy: bool,
+    /// `--failover-after`, which adds to the node controllers.
+    pub(crate) failover_after: Option<Duration>,
 }
 
 fn controller_entries(
@@ -148,14 +152,15 @@ fn controller_entries(
     all.extend(workload_controllers(context));
 
     let ipam = NodeIpam::new(informers, context.cluster_cidr, node_prefix_length);
+    let failover = Arc::new(Failover::new(optional.failover_after));
     all.extend([
         entry("node-controller", "cidrAllocator", ipam),
         entry("node-controller", "", NodeTaintController::new(informers, clock())),
-        entry("node-controller", "", NodeLifecycle::new(informers, clock())),
+        entry("node-controller", "", NodeLifecycle::new(informers, clock(), failover.clone())),
         entry(
             "node-controller",
             "taint-eviction-controller",
-            TaintEviction::new(informers, clock()),
+            TaintEviction::new(informers, clock(), failover),
         ),
         entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
         entry("certificate-controller", "", certificates::Approver::new(informers)),

@@ -14,6 +14,7 @@
 //! | [`ca_rotation`] | replacing the CAs and the service account key of a running cluster |
 //! | [`tunnel`] | reverse tunnels through which masters reach nodes |
 //! | [`upgrade`] | `clusterd upgrade`: distributing a release, and installing it host by host |
+//! | [`hosts`] | probes that find dead hosts within seconds |
 //! | [`alarms`], [`encryption`], [`control_plane_label`] | per-master alarms, key rotation, node role |
 //!
 //! A master is identified by a member ID and not by its address, because addresses change and two
@@ -28,6 +29,7 @@ pub mod control_plane_label;
 pub mod discovery;
 pub mod encryption;
 pub mod endpoints;
+pub(crate) mod hosts;
 pub mod join;
 pub mod leader;
 pub mod lifecycle;

@@ -3,6 +3,7 @@
 
 pub(crate) mod container_logs;
 pub(crate) mod grants;
+pub(crate) mod host_reachability;
 pub(crate) mod hub_view;
 pub mod local_path;
 pub(crate) mod network_policy;

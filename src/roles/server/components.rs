@@ -22,8 +22,9 @@ use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
+use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::registry::NodeRegistry;
-use crate::membership::{alarms, control_plane_label, token, tunnel, upgrade};
+use crate::membership::{alarms, control_plane_label, hosts, token, tunnel, upgrade};
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::traffic::Traffic;
 use crate::roles::{node, settings};
@@ -99,7 +100,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 17] = [
+const ALL: [(&str, Placement, Start); 18] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -128,6 +129,9 @@ const ALL: [(&str, Placement, Start); 17] = [
         ))
     }),
     ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
+    ("host probes", Placement::ControlPlane, |deps, tasks| {
+        Box::pin(start_host_probes(deps, tasks))
+    }),
     ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
     ("upgrade service", Placement::ControlPlane, |deps, tasks| {
         Box::pin(serve_upgrades(deps, tasks))
@@ -209,6 +213,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         local_storage: !deps.options.disable.contains(disable::LOCAL_STORAGE),
         load_balancer: !deps.options.disable.contains(disable::SERVICE_LB),
         network_policy: !deps.options.disable.contains(disable::NETWORK_POLICY),
+        failover_after: deps.options.failover.failover_after,
     };
     controllers::run_enabled(&context, optional, deps.options.node_cidr_mask_size, tasks);
 
@@ -320,6 +325,21 @@ async fn start_alarm_reporting(deps: &Dependencies, tasks: &Tasks) -> anyhow::Re
         recorder,
         tasks,
     );
+    Ok(())
+}
+
+async fn start_host_probes(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let clients = deps.clients.clone();
+    let directory = ClusterDirectory { store: deps.store.clone(), registry: deps.nodes.clone() };
+    let context = hosts::HostsContext {
+        directory: Arc::new(directory),
+        services: deps.telemetry.node_services.clone(),
+        informers: deps.informers.clone(),
+        client_in_term: Arc::new(move |term| clients(hosts::USER, term)),
+        clock: deps.clock.clone(),
+        needs_probes: deps.options.failover.failover_after.is_some(),
+    };
+    hosts::start(context, tasks);
     Ok(())
 }
 

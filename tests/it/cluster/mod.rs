@@ -5,6 +5,7 @@
 //! failure.
 
 mod ca_rotation;
+mod failover;
 mod outages;
 mod upgrades;
 mod volumes;
