@@ -3,9 +3,11 @@
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use anyhow::Context as _;
 
+use super::reload::started_executable;
 use crate::client::fan_out::NodeServices;
 use crate::membership::upgrade::executable::{Executable, Trial};
 use crate::membership::upgrade::host::{HostConfig, HostService};
@@ -13,9 +15,12 @@ use crate::membership::upgrade::protocol::NODE_SERVICE;
 use crate::membership::upgrade::release::UpgradeOptions;
 use crate::stdx::tasks::Tasks;
 
-fn executable() -> anyhow::Result<Executable> {
-    let path = std::env::current_exe().context("cannot find the executable")?;
-    Ok(Executable { path })
+/// The file that a reload starts. After a failed reload, the kernel no longer knows it as this process's.
+static EXECUTABLE: OnceLock<Executable> = OnceLock::new();
+
+/// Sets the file that upgrades replace, for the rest of the process.
+pub(super) fn set_executable(path: &Path) {
+    EXECUTABLE.get_or_init(|| Executable { path: path.to_owned() });
 }
 
 /// Lets the masters upgrade this host. `member` is its member ID, if it is a master.
@@ -27,7 +32,7 @@ pub(super) fn serve(
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let config = HostConfig {
-        executable: executable()?,
+        executable: EXECUTABLE.get().context("the executable's path is unknown")?.clone(),
         data_dir: data_dir.to_owned(),
         member,
         trusted_keys: options.upgrade_public_key.clone(),
@@ -49,7 +54,7 @@ pub(super) fn undo_interrupted_trial(arguments: &[OsString]) {
 }
 
 fn start_fallback(arguments: &[OsString]) -> anyhow::Result<()> {
-    let executable = executable()?;
+    let executable = Executable { path: started_executable(&arguments[0]) };
     if executable.trial()? != Trial::Interrupted {
         return Ok(());
     }

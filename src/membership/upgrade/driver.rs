@@ -14,6 +14,7 @@ use super::protocol::{InstallRequest, ReportRequest, Source, StageRequest, Stage
 use super::release::Archive;
 use super::remote::{CallError, Hosts, shorten};
 use super::state::{Direction, Host, PLAN_KEY, Phase, Plan, StateError, Step, Stored, Upgrade};
+use crate::api::masters::ca_rotation;
 use crate::membership::restart_safety;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -134,14 +135,20 @@ impl Driver {
 
         Observation {
             contact,
-            quorum_risk: self.quorum_risk(host).await,
+            obstacle: self.obstacle(host).await,
             is_node_ready: self.hosts.is_node_ready(host),
             waited: self.waited(plan, host),
         }
     }
 
-    /// Returns why `host` must not restart now, if it is a master.
-    async fn quorum_risk(&self, host: &Host) -> Option<String> {
+    /// Returns why `host` must not restart now.
+    async fn obstacle(&self, host: &Host) -> Option<String> {
+        // If both were started at the same moment, the rotation goes first.
+        if let Err(refusal) = ca_rotation::check_not_running(&self.hosts.store) {
+            return Some(refusal.message);
+        }
+
+        // The rest protects the quorum.
         host.member?;
 
         // Raft does not know that a master is about to restart, as one may be when a rollback begins.
@@ -172,8 +179,8 @@ impl Driver {
         }
 
         // Staging takes seconds, in which a master may have failed.
-        if let Some(risk) = self.quorum_risk(host).await {
-            return Err(CallError::Unavailable(risk).into());
+        if let Some(obstacle) = self.obstacle(host).await {
+            return Err(CallError::Unavailable(obstacle).into());
         }
 
         if plan.direction == Direction::Upgrade && running.sha256 != staged.sha256 {

@@ -38,8 +38,8 @@ pub(super) enum Contact {
 /// What the leader knows about the host that it works on.
 pub(super) struct Observation {
     pub(super) contact: Contact,
-    /// For a master: why the masters cannot spare one now.
-    pub(super) quorum_risk: Option<String>,
+    /// Why the host must not restart now, such as another master being down.
+    pub(super) obstacle: Option<String>,
     pub(super) is_node_ready: bool,
     /// The time since this leader turned to the host, or since its installation began.
     pub(super) waited: Duration,
@@ -67,8 +67,8 @@ pub(super) fn decide(plan: &Plan, host: &Host, seen: &Observation) -> Action {
     if let Some(failure) = report.failure.as_ref().filter(|it| it.attempt == host.attempt(plan)) {
         return Action::Fail(failure.reason.clone());
     }
-    if let Some(risk) = &seen.quorum_risk {
-        return wait(plan, risk, seen.waited);
+    if let Some(obstacle) = &seen.obstacle {
+        return wait(plan, obstacle, seen.waited);
     }
 
     if !report.has_target {
@@ -151,7 +151,7 @@ mod tests {
 
     fn reported(report: Report) -> Observation {
         let contact = Contact::Report(report);
-        Observation { contact, quorum_risk: None, is_node_ready: true, waited: Duration::ZERO }
+        Observation { contact, obstacle: None, is_node_ready: true, waited: Duration::ZERO }
     }
 
     fn away_for(seconds: u64) -> Observation {
@@ -187,7 +187,7 @@ mod tests {
         let mut seen = reported(Report::default());
         assert_eq!(decide(&plan(), &master, &seen), Action::Install);
 
-        seen.quorum_risk = Some("m2 is down".to_owned());
+        seen.obstacle = Some("m2 is down".to_owned());
         assert_eq!(decide(&plan(), &master, &seen), Action::Wait("m2 is down".to_owned()));
 
         seen.waited = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use super::release::{Architecture, Release};
 use crate::api::pki::member;
 use crate::store::{self, Compare, KeyRange, Keyspace, Op, Store, Txn, View};
 
-pub(crate) const PLAN_KEY: &str = "upgrade/plan";
+pub(super) const PLAN_KEY: &str = "upgrade/plan";
 const HOST_PREFIX: &str = "upgrade/hosts/";
 /// The version of these records. Optional fields can be added without a new one.
 pub(super) const FORMAT: u32 = 1;

@@ -15,12 +15,6 @@ use crate::support::lan::{CLUSTERD, Lan, Master, eventually};
 use crate::support::wait::text;
 
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-/// Passes the check before the swap, and fails as a server.
-const FAILING_SERVER: &str = r#"#!/bin/sh
-[ "$1 $2" = "upgrade describe" ] && echo '{"version": "9.0.0", "supports": 1}' && exit
-echo "error: this release is broken" >&2
-exit 1
-"#;
 
 /// Masters that trust one signing key.
 struct Cluster {
@@ -169,14 +163,17 @@ fn a_bad_release_is_refused_or_stops_at_the_first_master() {
     let first = &cluster.lan.masters[0];
     let old_size = size(cluster.dir.path().join("old"));
 
-    let foreign = cluster.release("foreign", "other", FAILING_SERVER.as_bytes());
+    // It passes every check, and fails only when the old process has stopped its components.
+    let failing_server = format!("#!/bin/sh\n[ $1 != server ] && exec {} \"$@\"\n", *CLUSTERD);
+
+    let foreign = cluster.release("foreign", "other", failing_server.as_bytes());
     let key = cluster.public_key("other");
     let refusal = cluster.refusal(&format!("upgrade {} --public-key {key}", foreign.display()));
     assert!(refusal.contains("is not signed by the key"), "{refusal}");
 
     // The role allows everything that RBAC can.
     first.must("ctl create clusterrolebinding pat --clusterrole cluster-admin --user pat");
-    let broken = cluster.release("broken", "trusted", FAILING_SERVER.as_bytes());
+    let broken = cluster.release("broken", "trusted", failing_server.as_bytes());
     let refusal = cluster.refusal(&format!("upgrade {} --as pat", broken.display()));
     assert!(refusal.contains("only members of system:masters"), "{refusal}");
 
