@@ -58,6 +58,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Ok(parsed) => parsed,
         Err(error) => return error.report(),
     };
+    upgrade::set_executable(launch.executable());
 
     match cli.command {
         Command::Server(mut options) => {

@@ -41,6 +41,11 @@ struct Inheritance {
 }
 
 impl Launch {
+    /// Returns the file that a reload starts.
+    pub(in crate::roles) fn executable(&self) -> &Path {
+        &self.command_line.executable
+    }
+
     /// Parses the command. For a server or an agent, also takes the sockets that the process has inherited.
     pub(in crate::roles) fn parse(
         arguments: Vec<OsString>,
@@ -96,7 +101,7 @@ fn receive_inheritance(channel: &OwnedFd) -> io::Result<Inheritance> {
 
 /// Returns the path by which this process was started. Symbolic links stay, because an upgrade may change
 /// their target.
-fn started_executable(program: &OsStr) -> PathBuf {
+pub(in crate::roles) fn started_executable(program: &OsStr) -> PathBuf {
     let candidates: Vec<PathBuf> = if program.as_bytes().contains(&b'/') {
         vec![program.into()]
     } else {

@@ -28,7 +28,7 @@ use std::ffi::OsString;
 use futures::future::LocalBoxFuture;
 
 pub(super) use self::control::record_process;
-pub(super) use self::launch::Launch;
+pub(super) use self::launch::{Launch, started_executable};
 pub(super) use self::role::Role;
 pub(super) use self::service::Service;
 
