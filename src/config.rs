@@ -14,6 +14,7 @@ pub(crate) mod disable;
 mod etcd;
 mod file;
 mod flags;
+mod floating;
 mod k3s;
 mod keys;
 mod machine;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{AgentOptions, Error, ServerOptions};
 use crate::client::servers;
+use crate::net;
 
 /// How long a service waits for an address, because DHCP may finish after the service has started.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,11 +20,15 @@ const LOCAL_LINK_PREFIXES: [&str; 14] = [
 ];
 
 /// Returns the source address of the route to `to`. Connecting a UDP socket sends no packets.
+///
+/// The source of the route to a floating address is that address while this host has it.
 fn route_source_address(to: impl std::net::ToSocketAddrs) -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect(to).ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified()).then_some(ip)
+    match socket.local_addr().ok()?.ip() {
+        IpAddr::V4(ip) if !ip.is_unspecified() => net::own_address_for(ip).map(IpAddr::V4),
+        _ => None,
+    }
 }
 
 /// Returns the source address of the route to the first master that has one.

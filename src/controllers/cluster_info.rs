@@ -14,6 +14,7 @@ use ring::hmac;
 use serde_json::json;
 
 use super::{ApiServers, ControllerContext, token_cleaner};
+use crate::model::floating::SettingsCache;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
@@ -32,6 +33,7 @@ const PUBLISHED_SERVER: &str = "clusterd.io/published-server";
 pub(super) struct ClusterInfo {
     maps: Informer<ConfigMap>,
     tokens: Informer<Secret>,
+    floating: SettingsCache,
     servers: ApiServers,
     root_ca: String,
     clock: SharedClock,
@@ -43,6 +45,7 @@ impl ClusterInfo {
         Self {
             maps: informers.selected("", &format!("metadata.name={NAME}")),
             tokens: informers.selected("", &format!("type={}", token_cleaner::TYPE)),
+            floating: SettingsCache::new(informers),
             servers: context.servers.clone(),
             root_ca: context.root_ca.clone(),
             clock: context.clock.clone(),
@@ -50,7 +53,11 @@ impl ClusterInfo {
     }
 
     fn server_urls(&self) -> Vec<String> {
-        let addresses = self.servers.addresses.borrow();
+        let floating = self.floating.current().api;
+        let addresses = match floating.is_empty() {
+            true => self.servers.addresses.borrow().clone(),
+            false => floating.into_iter().map(Into::into).collect(),
+        };
         let sockets = addresses.iter().map(|ip| SocketAddr::new(*ip, self.servers.port));
         sockets.map(|socket| format!("https://{socket}")).collect()
     }
@@ -140,7 +147,11 @@ impl Controller for ClusterInfo {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        vec![Arc::new(self.maps.clone()), Arc::new(self.tokens.clone())]
+        vec![
+            Arc::new(self.maps.clone()),
+            Arc::new(self.tokens.clone()),
+            Arc::new(self.floating.informer.clone()),
+        ]
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
@@ -148,7 +159,11 @@ impl Controller for ClusterInfo {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        vec![enqueue_on_change(&self.maps, queue), enqueue_on_change(&self.tokens, queue)]
+        vec![
+            enqueue_on_change(&self.maps, queue),
+            enqueue_on_change(&self.tokens, queue),
+            enqueue_on_change(&self.floating.informer, queue),
+        ]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {

@@ -5,6 +5,8 @@
 //! and event reasons are those of upstream's cloud-provider service controller. Two Services cannot share
 //! a port: the older one gets it, and the other gets a warning event. Nor does a Service get a port that
 //! the built-in ingress uses on a node.
+//!
+//! With `--load-balancer-pool`, `floating` gives the Services their addresses instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
 use crate::client::PatchKind;
+use crate::model::floating::SettingsCache;
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
 use crate::object::status::Result;
 use crate::object::well_known::label;
@@ -39,17 +42,17 @@ const FALSE_VALUES: [&str; 6] = ["0", "f", "F", "false", "False", "FALSE"];
 /// The autoscaler is about to remove a node with this taint.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 /// The index of slices by "namespace/service".
-static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> = IndexBy(|slice| {
+pub(super) static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> = IndexBy(|slice| {
     let name = slice.label(label::SERVICE_NAME);
     name.map(|name| ObjectKey::new(slice.namespace(), name).to_string()).into_iter().collect()
 });
 
 /// The Services that this controller manages, all under "".
-static MANAGED: IndexBy<Service> =
+pub(super) static MANAGED: IndexBy<Service> =
     IndexBy(|service| Vec::from_iter(is_managed(service).then(String::new)));
 
 /// Protocol and port number.
-type Port = (String, i32);
+pub(super) type Port = (String, i32);
 
 /// The fields of a Node that determine whether its address is published as a load balancer ingress.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,11 +64,14 @@ struct IngressNode {
     kubelet: Option<i32>,
 }
 
-fn to_ingress_node(node: &Node) -> Option<IngressNode> {
+/// Whether load balancers must not use a node, because of its label or because it is being removed.
+pub(super) fn is_excluded(node: &Node) -> bool {
     let excluded = node.label(EXCLUDED).is_some_and(|value| !FALSE_VALUES.contains(&value));
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref()).into_iter().flatten();
-    let leaving = node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED);
+    excluded || node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED)
+}
 
+fn to_ingress_node(node: &Node) -> Option<IngressNode> {
     let status = node.status.as_ref()?;
     let of = |kind: &str| {
         let all = status.addresses.iter().flatten().filter(|one| one.type_ == kind);
@@ -75,7 +81,7 @@ fn to_ingress_node(node: &Node) -> Option<IngressNode> {
 
     let endpoints = status.daemon_endpoints.as_ref();
     let conditions = status.conditions.iter().flatten();
-    (!excluded && !leaving).then(|| IngressNode {
+    (!is_excluded(node)).then(|| IngressNode {
         name: node.name().to_owned(),
         address,
         ready: conditions.into_iter().any(|one| one.type_ == "Ready" && one.status == "True"),
@@ -84,20 +90,20 @@ fn to_ingress_node(node: &Node) -> Option<IngressNode> {
 }
 
 /// Whether the Service has type LoadBalancer and no `loadBalancerClass`.
-fn is_managed(service: &Service) -> bool {
+pub(super) fn is_managed(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
     })
 }
 
-fn ports(service: &Service) -> BTreeSet<Port> {
+pub(super) fn ports(service: &Service) -> BTreeSet<Port> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let protocol = |name: &Option<String>| name.clone().unwrap_or_else(|| "TCP".to_owned());
     ports.map(|port| (protocol(&port.protocol), port.port)).collect()
 }
 
 /// The names of the nodes that host a ready endpoint in these EndpointSlices.
-fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
+pub(super) fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<String> {
     let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
         endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
@@ -221,7 +227,7 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     }
 }
 
-fn current_ingress(service: &Service) -> Vec<String> {
+pub(super) fn current_ingress(service: &Service) -> Vec<String> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
     let name = |one: &LoadBalancerIngress| one.ip.clone().or_else(|| one.hostname.clone());
@@ -234,6 +240,7 @@ pub struct LoadBalancerController {
     nodes: Informer<Node>,
     slices: Informer<Encoded<EndpointSlice>>,
     classes: Informer<IngressClass>,
+    floating: SettingsCache,
     api_port: u16,
 }
 
@@ -245,12 +252,20 @@ impl LoadBalancerController {
         slices.add_index(&BY_SERVICE);
         let services = informers.of::<Service>();
         services.add_index(&MANAGED);
-        Self { services, nodes: informers.of(), slices, classes: informers.of(), api_port }
+        let floating = SettingsCache::new(informers);
+        Self {
+            services,
+            nodes: informers.of(),
+            slices,
+            classes: informers.of(),
+            floating,
+            api_port,
+        }
     }
 }
 
 /// All Services that this controller manages.
-fn managed_services(services: &Informer<Service>) -> Vec<Arc<Service>> {
+pub(super) fn managed_services(services: &Informer<Service>) -> Vec<Arc<Service>> {
     services.by_index(&MANAGED, "")
 }
 
@@ -266,6 +281,7 @@ impl Controller for LoadBalancerController {
             Arc::new(self.nodes.clone()),
             Arc::new(self.slices.clone()),
             Arc::new(self.classes.clone()),
+            Arc::new(self.floating.informer.clone()),
         ]
     }
 
@@ -291,9 +307,11 @@ impl Controller for LoadBalancerController {
         let of_slice = queue.clone();
         let enqueue_all_for_node = all.clone();
         let enqueue_all_for_class = all.clone();
+        let enqueue_all_for_pool = all.clone();
 
         vec![
             self.classes.subscribe(move |_| enqueue_all_for_class()),
+            self.floating.informer.subscribe(move |_| enqueue_all_for_pool()),
             self.services.subscribe(move |event| {
                 if event.old_and_new().any(|service| is_managed(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
@@ -328,7 +346,8 @@ impl Controller for LoadBalancerController {
         let current = current_ingress(&service);
         let wants = is_managed(&service);
         let foreign = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
-        if foreign || service.is_deleting() || (!wants && current.is_empty()) {
+        let is_floating = wants && self.floating.current().has_pool();
+        if foreign || is_floating || service.is_deleting() || (!wants && current.is_empty()) {
             return Ok(Action::Await);
         }
 

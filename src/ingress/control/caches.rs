@@ -6,11 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
-use super::nodes::ServingNode;
+use super::nodes::{ServingNode, published_addresses};
 use super::port_conflicts::{PODS_BY_HOST_PORT, SERVICES_BY_EXTERNAL_PORT};
 use super::secret_watch::SecretWatch;
 use crate::ingress::filters;
 use crate::ingress::node::Classes;
+use crate::model::floating::SettingsCache;
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{CachedPod, Informer, Informers, Object};
@@ -24,6 +25,7 @@ pub(crate) struct Caches {
     pub(crate) services: Informer<Service>,
     pub(crate) pods: Informer<CachedPod>,
     pub(crate) secrets: Arc<SecretWatch>,
+    pub(crate) floating: SettingsCache,
 }
 
 impl Caches {
@@ -39,6 +41,7 @@ impl Caches {
             services,
             pods,
             secrets: Arc::new(SecretWatch::new(informers.client(), tasks)),
+            floating: SettingsCache::new(informers),
         }
     }
 
@@ -49,6 +52,7 @@ impl Caches {
             Arc::new(self.nodes.clone()),
             Arc::new(self.services.clone()),
             Arc::new(self.pods.clone()),
+            Arc::new(self.floating.informer.clone()),
         ]
     }
 
@@ -70,6 +74,15 @@ impl Caches {
         let serving = ServingNodes::new(&nodes);
         let nodes = nodes.iter().filter(|node| serving.contains(node));
         nodes.filter_map(|node| ServingNode::from_node(node)).collect()
+    }
+
+    /// Returns the addresses at which clients reach these nodes' ingress: `--ingress-vip`, or else their own.
+    pub(super) fn published_addresses(&self, nodes: &[ServingNode]) -> Vec<String> {
+        let floating = self.floating.current().ingress;
+        if floating.is_empty() || nodes.is_empty() {
+            return published_addresses(nodes);
+        }
+        floating.iter().map(ToString::to_string).collect()
     }
 
     /// Calls `handler` when [`Self::serving_nodes`] may have changed.

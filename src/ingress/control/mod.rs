@@ -99,11 +99,14 @@ async fn run_gateway(
     tasks: Tasks,
 ) {
     caches.nodes.synced().await;
+    caches.floating.informer.synced().await;
 
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     let _subscription = caches.on_serving_node_change(move || notify.notify_one());
-    let current = || nodes::published_addresses(&caches.serving_nodes());
+    let notify = changed.clone();
+    let _floating = caches.floating.informer.subscribe(move |_| notify.notify_one());
+    let current = || caches.published_addresses(&caches.serving_nodes());
     let (sender, addresses) = watch::channel(current());
 
     let ControlContext { client, informers, clock, .. } = context;

@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::caches::secret_names;
-use super::nodes::published_addresses;
 use super::port_conflicts::{external_ports, host_ports, node_name};
 use super::problems::{Problem, ReferenceCheck, reachable_nodes, service_backends};
 use super::{COMPONENT, Caches, ControlContext};
@@ -154,7 +153,7 @@ impl Controller for StatusController {
             let queue = queue.clone();
             move || ingresses.keys().into_iter().for_each(|key| queue.add_batched(key))
         });
-        let [for_class, for_port, for_relist] = [(); 3].map(|()| {
+        let [for_class, for_port, for_relist, for_floating] = [(); 4].map(|()| {
             let ingresses = self.caches.ingresses.clone();
             let queue = queue.clone();
             move || ingresses.keys().into_iter().for_each(|key| queue.add(key))
@@ -177,6 +176,7 @@ impl Controller for StatusController {
             }),
             self.caches.classes.subscribe(move |_| for_class()),
             self.caches.on_serving_node_change(for_node),
+            self.caches.floating.informer.subscribe(move |_| for_floating()),
             self.caches.services.subscribe(move |event| {
                 event.newest().into_iter().for_each(|service| for_service(&service.key()));
                 if event.old_and_new().any(|service| !external_ports(service).is_empty()) {
@@ -210,7 +210,7 @@ impl Controller for StatusController {
         };
 
         let (nodes, unreachable) = reachable_nodes(&self.caches, &ingress);
-        let addresses = published_addresses(&nodes);
+        let addresses = self.caches.published_addresses(&nodes);
         if addresses != current_addresses(&ingress) {
             // The write enqueues the Ingress again.
             pass.apply(set_addresses(&ingress, &addresses)).await?;

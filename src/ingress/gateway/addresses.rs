@@ -1,7 +1,8 @@
 //! The addresses of a Gateway: those of the nodes, fixed ones, or one from its class's pool.
 //!
 //! An address from a pool is recorded only in the Gateway's status. The assignment is deterministic, so
-//! nodes compute the same one as the leader.
+//! nodes compute the same one as the leader. A floating address is allocated by `controllers::floating`,
+//! which records it in an annotation.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -9,11 +10,9 @@ use std::sync::Arc;
 
 use super::conditions::Problem;
 use super::resources::{Gateway, GatewayClass};
+use crate::model::floating::{CLASS_POOL_ANNOTATION as POOL_ANNOTATION, GatewayGrant};
 use crate::reconcile::Object;
 use crate::stdx::cidr::Cidr;
-
-/// The GatewayClass annotation with the addresses from which each of its Gateways gets one.
-const POOL_ANNOTATION: &str = "clusterd.io/address-pool";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Addresses {
@@ -89,6 +88,19 @@ fn requested_addresses(gateway: &Gateway, pool: &[Cidr]) -> Option<Addresses> {
             return Some(Addresses::Unassigned(Problem::new("AddressNotUsable", message)));
         };
         addresses.push(ip);
+    }
+
+    match GatewayGrant::of(gateway) {
+        Some(GatewayGrant::Shared) => return Some(Addresses::Nodes),
+        Some(GatewayGrant::Refused(message)) => {
+            let reason =
+                if addresses.is_empty() { "AddressNotAssigned" } else { "AddressNotUsable" };
+            return Some(Addresses::Unassigned(Problem::new(reason, message)));
+        }
+        Some(GatewayGrant::Address(address)) if addresses.is_empty() => {
+            return Some(Addresses::Dedicated(vec![address]));
+        }
+        _ => {}
     }
 
     if addresses.is_empty() {

@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::addresses::Addresses;
 use super::attachment::{Attachment, attach_route};
 use super::caches::{Caches, ChangeQueue, Changes, differs};
 use super::certificates::CertificateWatches;
@@ -23,6 +24,7 @@ use super::{CLASS_NAME, CONTROLLER_NAME, GROUP};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::ingress::table::budget::object_charge;
 use crate::ingress::table::{ObjectName, References};
+use crate::model::floating::{GatewayGrant, SettingsCache};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta, time};
 use crate::reconcile::errors::log_failure;
@@ -120,6 +122,7 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
         context: context.clone(),
         caches,
         services,
+        floating: SettingsCache::new(&context.informers),
         certificates: CertificateWatches::new(tasks, client, queue.clone()),
         gateways: Gateways::new(),
         attached_routes: BTreeMap::new(),
@@ -235,6 +238,7 @@ struct Planner {
     context: Arc<LeaderContext>,
     caches: Caches,
     services: Informer<Service>,
+    floating: SettingsCache,
     certificates: CertificateWatches,
     gateways: Gateways,
     /// The accepted routes, by Gateway and listener name.
@@ -306,9 +310,17 @@ impl Planner {
     }
 
     fn plan_gateways(&self, node_addresses: &[String], now: &str) -> Vec<Write> {
+        let has_pool = self.floating.current().has_pool();
         let mut writes = Vec::new();
         for (key, gateway) in &self.gateways {
             let Some(object) = self.caches.gateways.get_by_key(key) else { continue };
+
+            // Clients must not see the shared addresses in the moment before it gets its own.
+            let is_shared = gateway.rejection.is_none() && gateway.addresses == Addresses::Nodes;
+            if has_pool && is_shared && GatewayGrant::of(&*object).is_none() {
+                continue;
+            }
+
             let inputs = GatewayInputs {
                 node_addresses,
                 certificate_validity: &|secret| self.certificates.validity(secret),

@@ -28,7 +28,7 @@ pub(crate) use leader::{Demand, LeaderContext, remove_class, start_leader};
 pub(crate) use node::start_node;
 
 /// The `controllerName` of our GatewayClasses.
-const CONTROLLER_NAME: &str = "clusterd.io/gateway";
+const CONTROLLER_NAME: &str = crate::model::floating::GATEWAY_CONTROLLER;
 /// The GatewayClass that the leader creates.
 const CLASS_NAME: &str = "clusterd";
 /// The API group of Gateway API.

@@ -36,6 +36,7 @@ pub(super) async fn open_data_dir(
 
     backup::finish_pending_restore(&options.data_dir)?;
     options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
+    options.tls_san.extend(options.floating.api_vip.map(|address| address.to_string()));
     let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
 

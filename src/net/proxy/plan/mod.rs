@@ -15,6 +15,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
 use crate::client::node::PortMapping;
+use crate::model::floating::RESERVED_ANNOTATION;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
 use crate::object::annotations::ALL_PORTS;
@@ -50,17 +51,19 @@ impl ReservedPorts {
     /// Collects the reserved addresses and ports from the Nodes and from the EndpointSlices of the
     /// `kubernetes` Service.
     pub fn of(nodes: &[Arc<Node>], servers: &[Arc<EndpointSlice>]) -> Self {
-        let mut addresses = Vec::<&String>::new();
+        let mut addresses = Vec::<&str>::new();
         let mut ports = Vec::<i32>::new();
 
         for status in nodes.iter().filter_map(|node| node.status.as_ref()) {
-            addresses.extend(status.addresses.iter().flatten().map(|entry| &entry.address));
+            addresses.extend(status.addresses.iter().flatten().map(|entry| &*entry.address));
             let kubelet = status.daemon_endpoints.as_ref();
             let kubelet = kubelet.and_then(|all| all.kubelet_endpoint.as_ref());
             ports.extend(kubelet.map(|endpoint| endpoint.port));
         }
         for slice in servers {
-            addresses.extend(slice.endpoints.iter().flatten().flat_map(|entry| &entry.addresses));
+            let masters = slice.endpoints.iter().flatten().flat_map(|entry| &entry.addresses);
+            addresses.extend(masters.map(String::as_str));
+            addresses.extend(slice.annotation(RESERVED_ANNOTATION).unwrap_or_default().split(','));
             ports.extend(slice.ports.iter().flatten().filter_map(|port| port.port));
         }
 

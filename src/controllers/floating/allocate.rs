@@ -1,0 +1,244 @@
+//! Divides the pool's addresses among Services and Gateways. A pure function of what they have and ask for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use crate::controllers::load_balancer::Port;
+use crate::model::floating::{POOL_ADDRESSES_MAX, Settings};
+
+/// With whom a claim may share its address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Sharing {
+    #[default]
+    Never,
+    /// With the Services that have this key. They get one address even if they do not name it.
+    Key(String),
+    /// With the Services that name the same address by kube-vip's annotation.
+    KubeVip,
+    /// With other Gateways, if all but one name the address.
+    Gateway,
+}
+
+/// A Service's or a Gateway's need for one address.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Claim {
+    /// Such as "Service default/web".
+    pub(super) claimant: String,
+    pub(super) requested: Option<Ipv4Addr>,
+    pub(super) current: Option<Ipv4Addr>,
+    pub(super) sharing: Sharing,
+    pub(super) ports: BTreeSet<Port>,
+    /// Identifies the pods of a Service.
+    pub(super) selector: String,
+    /// Whether the address must be on a node with one of these pods.
+    pub(super) is_local: bool,
+}
+
+/// Why a claim gets no address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("{0:?} is not one IPv4 address")]
+    InvalidRequest(String),
+    #[error("the Service requests both {0} and {1}: keep one")]
+    AmbiguousRequest(Ipv4Addr, Ipv4Addr),
+    #[error("{0} is outside --load-balancer-pool")]
+    OutsidePool(Ipv4Addr),
+    #[error("{address} is the address of {owner}")]
+    Reserved { address: Ipv4Addr, owner: String },
+    #[error("{address} is taken by the {claimant}: {obstacle}")]
+    Taken { address: Ipv4Addr, claimant: String, obstacle: Obstacle },
+    #[error(
+        "all addresses of --load-balancer-pool are in use: add a range on the masters, or let \
+         Services share an address"
+    )]
+    Exhausted,
+    #[error(
+        "the limit of {POOL_ADDRESSES_MAX} addresses is reached: let Services share an address"
+    )]
+    TooMany,
+}
+
+/// Why two claims cannot have one address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("only Services with the same sharing key can share an address")]
+    NotShared,
+    #[error("both use port {}/{}", .0.1, .0.0)]
+    Port(Port),
+    #[error("with externalTrafficPolicy: Local, both must select the same pods")]
+    OtherPods,
+}
+
+impl Claim {
+    fn obstacle(&self, other: &Self) -> Option<Obstacle> {
+        let is_shared = match self.sharing {
+            Sharing::Never => false,
+            Sharing::Key(_) | Sharing::KubeVip => true,
+            Sharing::Gateway => self.requested.or(other.requested).is_some(),
+        };
+        if !is_shared || self.sharing != other.sharing {
+            return Some(Obstacle::NotShared);
+        }
+
+        if let Some(port) = self.ports.intersection(&other.ports).next() {
+            return Some(Obstacle::Port(port.clone()));
+        }
+        let is_local = self.is_local || other.is_local;
+        (is_local && self.selector != other.selector).then_some(Obstacle::OtherPods)
+    }
+}
+
+/// The pool, and who has its addresses so far.
+struct Allocator<'a> {
+    settings: &'a Settings,
+    /// The addresses that the cluster uses for something else, with a description.
+    reserved: &'a BTreeMap<Ipv4Addr, String>,
+    holders: BTreeMap<Ipv4Addr, Vec<&'a Claim>>,
+}
+
+impl<'a> Allocator<'a> {
+    fn check(&self, claim: &Claim, address: Ipv4Addr) -> Result<(), Refusal> {
+        if let Some(owner) = self.reserved.get(&address) {
+            return Err(Refusal::Reserved { address, owner: owner.clone() });
+        }
+        if !self.settings.is_in_pool(address) {
+            return Err(Refusal::OutsidePool(address));
+        }
+        if self.holders.len() >= POOL_ADDRESSES_MAX && !self.holders.contains_key(&address) {
+            return Err(Refusal::TooMany);
+        }
+
+        for holder in self.holders.get(&address).into_iter().flatten() {
+            if let Some(obstacle) = claim.obstacle(holder) {
+                return Err(Refusal::Taken {
+                    address,
+                    claimant: holder.claimant.clone(),
+                    obstacle,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, claim: &'a Claim, address: Ipv4Addr) -> Result<Ipv4Addr, Refusal> {
+        self.check(claim, address)?;
+        self.holders.entry(address).or_default().push(claim);
+        Ok(address)
+    }
+
+    fn keep_current(&mut self, claim: &'a Claim) -> Option<Ipv4Addr> {
+        let current =
+            claim.current.filter(|ip| claim.requested.is_none_or(|wanted| wanted == *ip))?;
+        self.take(claim, current).ok()
+    }
+
+    fn take_any(&mut self, claim: &'a Claim) -> Result<Ipv4Addr, Refusal> {
+        let has_key = matches!(claim.sharing, Sharing::Key(_));
+        let mut used = self.holders.keys().copied().filter(|_| has_key);
+        let shared = used.find(|address| self.check(claim, *address).is_ok());
+
+        let mut all = self.settings.pool.iter().flat_map(|range| range.allocatable());
+        let is_free =
+            |ip: &Ipv4Addr| !self.holders.contains_key(ip) && !self.reserved.contains_key(ip);
+        let address = shared.or_else(|| all.find(is_free)).ok_or(Refusal::Exhausted)?;
+        self.take(claim, address)
+    }
+}
+
+/// Returns the address of each claim. Where claims compete, the earlier one wins, but a claim never loses
+/// the address that it has to one that only requests it.
+pub(super) fn allocate(
+    claims: &[&Claim],
+    settings: &Settings,
+    reserved: &BTreeMap<Ipv4Addr, String>,
+) -> Vec<Result<Ipv4Addr, Refusal>> {
+    let mut allocator = Allocator { settings, reserved, holders: BTreeMap::new() };
+    let mut results: Vec<_> =
+        claims.iter().map(|claim| allocator.keep_current(claim).map(Ok)).collect();
+
+    for (claim, result) in claims.iter().zip(&mut results) {
+        if result.is_none() {
+            *result = claim.requested.map(|address| allocator.take(claim, address));
+        }
+    }
+
+    let pending = claims.iter().zip(results);
+    pending.map(|(claim, result)| result.unwrap_or_else(|| allocator.take_any(claim))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ip(last: u8) -> Option<Ipv4Addr> {
+        Some(Ipv4Addr::new(10, 0, 0, last))
+    }
+
+    fn on_port(port: i32, sharing: Sharing) -> Claim {
+        let ports = [("TCP".to_owned(), port)].into();
+        Claim { claimant: format!("Service ns/{port}"), ports, sharing, ..Claim::default() }
+    }
+
+    /// Allocates from 10.0.0.1 to 10.0.0.4, of which the first is a node's.
+    fn outcome(claims: &[Claim]) -> Vec<String> {
+        let pool = ["10.0.0.1-10.0.0.4".parse().unwrap()].into();
+        let reserved = [(ip(1).unwrap(), "the node a".to_owned())].into();
+        let claims: Vec<&Claim> = claims.iter().collect();
+
+        let results = allocate(&claims, &Settings { pool, ..Settings::default() }, &reserved);
+        let text = |result: Result<Ipv4Addr, Refusal>| match result {
+            Ok(address) => address.to_string(),
+            Err(refusal) => refusal.to_string(),
+        };
+        results.into_iter().map(text).collect()
+    }
+
+    #[test]
+    fn current_addresses_come_first_then_requests_then_the_rest() {
+        let plain = || on_port(80, Sharing::Never);
+        let results = outcome(&[
+            Claim { current: ip(77), ..plain() },
+            Claim { requested: ip(2), ..plain() },
+            Claim { requested: ip(3), current: ip(2), ..plain() },
+            Claim { current: ip(2), ..plain() },
+            Claim { requested: ip(1), ..plain() },
+            Claim { requested: ip(9), ..plain() },
+            plain(),
+        ]);
+
+        assert_eq!(results[0], "10.0.0.4");
+        assert!(results[1].starts_with("10.0.0.2 is taken by the Service ns/80"));
+        assert_eq!(results[2..4], ["10.0.0.3", "10.0.0.2"]);
+        assert_eq!(results[4], "10.0.0.1 is the address of the node a");
+        assert_eq!(results[5], "10.0.0.9 is outside --load-balancer-pool");
+        assert_eq!(results[6], Refusal::Exhausted.to_string());
+    }
+
+    #[test]
+    fn services_share_by_key_if_their_ports_and_pods_allow_it() {
+        let key = |port| on_port(port, Sharing::Key("dns".to_owned()));
+        let results = outcome(&[
+            Claim { current: ip(3), ..key(53) },
+            key(54),
+            key(53),
+            Claim { requested: ip(3), ..key(53) },
+            Claim { requested: ip(3), is_local: true, selector: "other".to_owned(), ..key(55) },
+            Claim { requested: ip(3), ..on_port(56, Sharing::Key("mail".to_owned())) },
+        ]);
+
+        assert_eq!(results[..3], ["10.0.0.3", "10.0.0.3", "10.0.0.2"]);
+        assert!(results[3].ends_with("both use port 53/TCP"));
+        assert!(results[4].ends_with("must select the same pods"));
+        assert!(results[5].ends_with("same sharing key can share an address"));
+    }
+
+    #[test]
+    fn gateways_share_only_an_address_that_they_name() {
+        let gateway = Claim { sharing: Sharing::Gateway, current: ip(2), ..Claim::default() };
+        let naming = Claim { requested: ip(2), ..gateway.clone() };
+        assert_eq!(
+            outcome(&[gateway.clone(), gateway, naming]),
+            ["10.0.0.2", "10.0.0.3", "10.0.0.2"]
+        );
+    }
+}

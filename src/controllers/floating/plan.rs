@@ -1,0 +1,258 @@
+//! Computes all writes and events of floating addresses from the cached objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
+use serde_json::{Value, json};
+
+use super::allocate::{Claim, Refusal, allocate};
+use super::candidates::{Fault, Host, Need, assign, fault};
+use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, service_claim};
+use crate::client::PatchKind;
+use crate::controllers::load_balancer::current_ingress;
+use crate::model::floating::{
+    ASSIGNMENTS_ANNOTATION, Assignment, Assignments, GATEWAY_ANNOTATION, GatewayGrant, Purpose,
+    REPORT_ANNOTATION, Settings, encode,
+};
+use crate::reconcile::change::reference_to;
+use crate::reconcile::{Change, EventType, Object};
+
+pub(super) struct Snapshot<'a> {
+    pub(super) settings: Settings,
+    pub(super) cluster: u32,
+    /// The Unix time.
+    pub(super) now: u32,
+    pub(super) nodes: Vec<Arc<Node>>,
+    /// The LoadBalancer Services, oldest first.
+    pub(super) services: Vec<Arc<Service>>,
+    /// Oldest first.
+    pub(super) gateways: Vec<Arc<Gateway>>,
+    pub(super) classes: Vec<Arc<GatewayClass>>,
+    /// Returns the nodes on which a Service has ready endpoints.
+    pub(super) endpoint_nodes: &'a dyn Fn(&Service) -> BTreeSet<String>,
+}
+
+/// A lasting state of an object, for an event.
+pub(super) struct Notice {
+    pub(super) regarding: ObjectReference,
+    pub(super) kind: EventType,
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+#[derive(Default)]
+pub(super) struct Plan {
+    pub(super) changes: Vec<Change>,
+    pub(super) notices: Vec<Notice>,
+    /// Every address that floats, with what is wrong with it.
+    pub(super) faults: BTreeMap<Ipv4Addr, Option<Fault>>,
+    /// The first object that gets no address because the pool is too small.
+    pub(super) starved: Option<String>,
+}
+
+struct Planner<'a> {
+    snapshot: &'a Snapshot<'a>,
+    plan: Plan,
+    needs: BTreeMap<Ipv4Addr, Need>,
+    /// The objects that have each address.
+    users: BTreeMap<Ipv4Addr, Vec<ObjectReference>>,
+}
+
+fn reserved_addresses(settings: &Settings, hosts: &[Host]) -> BTreeMap<Ipv4Addr, String> {
+    let mut reserved = BTreeMap::new();
+    for host in hosts {
+        reserved.extend(host.addresses.iter().map(|ip| (*ip, format!("the node {}", host.name))));
+    }
+    reserved.extend(settings.api.iter().map(|ip| (*ip, "the API (--api-vip)".to_owned())));
+    reserved
+        .extend(settings.ingress.iter().map(|ip| (*ip, "the ingress (--ingress-vip)".to_owned())));
+    reserved
+}
+
+pub(super) fn plan(snapshot: &Snapshot<'_>) -> Plan {
+    let settings = &snapshot.settings;
+    let hosts = Host::all(&snapshot.nodes);
+
+    let ingress = Need { purpose: Purpose::Ingress, local_nodes: None };
+    let addresses = settings.ingress.difference(&settings.api);
+    let needs = addresses.map(|address| (*address, ingress.clone())).collect();
+    let mut planner = Planner { snapshot, plan: Plan::default(), needs, users: BTreeMap::new() };
+
+    planner.plan_pool(&reserved_addresses(settings, &hosts));
+    let assignments = assign(&planner.needs, &hosts, snapshot.now);
+    planner.plan_nodes(&hosts, &assignments);
+    planner.plan_notices(&hosts, &assignments);
+    planner.plan
+}
+
+impl Planner<'_> {
+    fn plan_pool(&mut self, reserved: &BTreeMap<Ipv4Addr, String>) {
+        let Snapshot { settings, services, gateways, classes, .. } = self.snapshot;
+
+        // Without a pool, `load_balancer` gives Services the nodes' addresses.
+        let services = services.iter().filter(|_| settings.has_pool());
+        let of_services: Vec<_> = services.map(|it| (it, service_claim(it, settings))).collect();
+        let mut of_gateways = Vec::new();
+        for gateway in gateways {
+            let class =
+                classes.iter().find(|class| class.name() == gateway.spec.gateway_class_name);
+            of_gateways.push((gateway, gateway_need(gateway, class.map(Arc::as_ref), settings)));
+        }
+
+        // Services come first, because a user can write what a Gateway has, but not a Service's status.
+        let mut claims: Vec<&Claim> = of_services.iter().flat_map(|(_, claim)| claim).collect();
+        for (_, need) in &of_gateways {
+            if let GatewayNeed::Claims(own) = need {
+                claims.extend(own);
+            }
+        }
+        let mut results = allocate(&claims, settings, reserved).into_iter();
+
+        for (service, claim) in &of_services {
+            match claim {
+                Ok(claim) => {
+                    let result = results.next().unwrap_or(Err(Refusal::Exhausted));
+                    self.plan_service(service, result, claim.is_local);
+                }
+                Err(refusal) => self.plan_service(service, Err(refusal.clone()), false),
+            }
+        }
+        for (gateway, need) in &of_gateways {
+            let grant = match need {
+                GatewayNeed::Shared => Some(GatewayGrant::Shared),
+                GatewayNeed::Claims(claims) => {
+                    let results: Vec<_> = results.by_ref().take(claims.len()).collect();
+                    self.grant_to_gateway(gateway, claims, results.into_iter().collect())
+                }
+            };
+            self.annotate_gateway(gateway, grant);
+        }
+    }
+
+    fn add_user(&mut self, address: Ipv4Addr, user: &impl Object, purpose: Purpose) -> &mut Need {
+        self.users.entry(address).or_default().push(reference_to(user));
+        self.needs.entry(address).or_insert(Need { purpose, local_nodes: None })
+    }
+
+    fn refuse<T: Object>(&mut self, object: &T, refusal: &Refusal) {
+        if matches!(refusal, Refusal::Exhausted | Refusal::TooMany) {
+            let message = || format!("the {} {} has no address: {refusal}", T::KIND, object.key());
+            self.plan.starved.get_or_insert_with(message);
+        }
+
+        self.plan.notices.push(Notice {
+            regarding: reference_to(object),
+            kind: EventType::Warning,
+            reason: "AllocationFailed",
+            message: format!("No address: {refusal}"),
+        });
+    }
+
+    fn plan_service(
+        &mut self,
+        service: &Service,
+        result: Result<Ipv4Addr, Refusal>,
+        is_local: bool,
+    ) {
+        match &result {
+            Ok(address) => {
+                let local_nodes = is_local.then(|| (self.snapshot.endpoint_nodes)(service));
+                let need = self.add_user(*address, service, Purpose::Service);
+                need.local_nodes = local_nodes.or(need.local_nodes.take());
+            }
+            Err(refusal) => self.refuse(service, refusal),
+        }
+
+        let address = result.ok().map(|address| address.to_string());
+        if current_ingress(service) != address.as_slice() {
+            let ingress = address.map(|ip| json!([{"ip": ip}]));
+            let body = json!({"metadata": {"resourceVersion": service.metadata.resource_version},
+                "status": {"loadBalancer": {"ingress": ingress}}});
+            let target = service.target().sub("status");
+            self.plan.changes.push(Change::Patch { target, kind: PatchKind::Merge, body });
+        }
+    }
+
+    fn grant_to_gateway(
+        &mut self,
+        gateway: &Gateway,
+        claims: &[Claim],
+        result: Result<Vec<Ipv4Addr>, Refusal>,
+    ) -> Option<GatewayGrant> {
+        match result {
+            Ok(addresses) => {
+                for address in &addresses {
+                    self.add_user(*address, gateway, Purpose::Ingress);
+                }
+                let is_allocated = claims.iter().any(|claim| claim.requested.is_none());
+                addresses.first().copied().filter(|_| is_allocated).map(GatewayGrant::Address)
+            }
+            Err(refusal) => {
+                self.refuse(gateway, &refusal);
+                Some(GatewayGrant::Refused(refusal.to_string()))
+            }
+        }
+    }
+
+    fn annotate_gateway(&mut self, gateway: &Gateway, grant: Option<GatewayGrant>) {
+        let text = grant.as_ref().map(GatewayGrant::to_annotation);
+        if gateway.annotation(GATEWAY_ANNOTATION) != text.as_deref() {
+            let body = json!({"metadata": {"annotations": {GATEWAY_ANNOTATION: text}}});
+            self.plan.changes.push(Change::merge(gateway, body));
+        }
+    }
+
+    fn plan_nodes(&mut self, hosts: &[Host], assignments: &BTreeMap<String, Vec<Assignment>>) {
+        for (node, host) in self.snapshot.nodes.iter().zip(hosts) {
+            let addresses = assignments.get(&host.name).cloned();
+            let cluster = self.snapshot.cluster;
+            let text = addresses.map(|addresses| encode(&Assignments { cluster, addresses }));
+            if node.annotation(ASSIGNMENTS_ANNOTATION) == text.as_deref() {
+                continue;
+            }
+
+            // A dead node cannot withdraw its report.
+            let mut annotations = json!({ASSIGNMENTS_ANNOTATION: text});
+            if text.is_none() && !host.is_ready {
+                annotations[REPORT_ANNOTATION] = Value::Null;
+            }
+            let body = json!({"metadata": {"annotations": annotations}});
+            self.plan.changes.push(Change::merge(&**node, body));
+        }
+    }
+
+    fn plan_notices(&mut self, hosts: &[Host], assignments: &BTreeMap<String, Vec<Assignment>>) {
+        let mut candidates: BTreeMap<Ipv4Addr, Vec<&Host>> = BTreeMap::new();
+        for host in hosts {
+            for assignment in assignments.get(&host.name).into_iter().flatten() {
+                candidates.entry(assignment.address).or_default().push(host);
+            }
+        }
+
+        for &address in self.needs.keys() {
+            let candidates = candidates.remove(&address).unwrap_or_default();
+            let fault = fault(address, &candidates);
+            let owners = candidates.iter().filter(|host| host.report.owned.contains(&address));
+
+            for regarding in self.users.remove(&address).unwrap_or_default() {
+                self.plan.notices.extend(owners.clone().map(|host| Notice {
+                    regarding: regarding.clone(),
+                    kind: EventType::Normal,
+                    reason: "AddressAnnounced",
+                    message: format!("Node {} has the address {address}", host.name),
+                }));
+                self.plan.notices.extend(fault.iter().map(|fault| Notice {
+                    regarding: regarding.clone(),
+                    kind: EventType::Warning,
+                    reason: "AddressNotUsable",
+                    message: format!("The address {address} cannot be used: {fault}"),
+                }));
+            }
+
+            // A new cluster has no Node for a moment.
+            self.plan.faults.insert(address, fault.filter(|_| !hosts.is_empty()));
+        }
+    }
+}

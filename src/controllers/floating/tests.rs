@@ -1,0 +1,96 @@
+//! Runs the controller against a fake server.
+
+use super::*;
+use crate::client::fake::FakeServer;
+use crate::model::floating::{Assignments, Problem, REPORT_ANNOTATION, Report, Settings, encode};
+use crate::object::Gvr;
+use crate::object::ingress::NODE_PORTS_ANNOTATION;
+use crate::stdx::clock::SystemClock;
+
+const INGRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 20);
+const POOL: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 21);
+
+/// Starts a leader. Its pool has one address besides the ingress's.
+fn lead(server: &FakeServer, master: &str, has_flags: bool) -> Tasks {
+    let pool = ["10.0.0.20-10.0.0.21".parse().unwrap()].into();
+    let settings = Settings { ingress: [INGRESS].into(), pool, ..Settings::default() };
+    let settings = if has_flags { settings } else { Settings::default() };
+    let own = OwnFlags { master: master.to_owned(), settings };
+
+    let tasks = Tasks::new();
+    let informers = Informers::new(server.client(), &tasks);
+    record_flags(own.clone(), &informers, server.client(), &tasks);
+
+    let client = server.client();
+    let current_masters = Arc::new(BTreeSet::new);
+    start(
+        Context { informers, client, clock: SystemClock::shared(), own, current_masters },
+        &tasks,
+    );
+    tasks
+}
+
+fn put_service(server: &FakeServer, name: &str) {
+    let service = json!({"metadata": {"name": name, "namespace": "ns"},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}});
+    server.put(&Service::gvr(), service);
+}
+
+fn node(server: &FakeServer) -> Node {
+    serde_json::from_value(server.all(&Node::gvr()).remove(0)).unwrap()
+}
+
+fn addresses(server: &FakeServer) -> Vec<Value> {
+    let services = server.all(&Service::gvr());
+    services.iter().map(|it| it["status"]["loadBalancer"]["ingress"][0]["ip"].clone()).collect()
+}
+
+fn reasons(server: &FakeServer) -> BTreeSet<String> {
+    let events = server.all(&Gvr::new("", "v1", "events"));
+    events.iter().map(|event| meta::text(event, &["reason"]).to_owned()).collect()
+}
+
+async fn settle() {
+    tokio::time::sleep(Duration::from_secs(60)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn addresses_outlast_leaders_and_end_with_the_flags() {
+    let server = FakeServer::new(SystemClock::shared());
+    let annotations = json!({NODE_PORTS_ANNOTATION: "80,443"});
+    server.put(&Node::gvr(), json!({"metadata": {"name": "n", "annotations": annotations}}));
+    put_service(&server, "b");
+
+    let tasks = lead(&server, "first", true);
+    settle().await;
+    put_service(&server, "a");
+    settle().await;
+    assert_eq!(addresses(&server), [Value::Null, json!(POOL)]);
+    assert_eq!(reasons(&server), ["AllocationFailed".to_owned()].into());
+    let assigned = Assignments::of(&node(&server));
+    assert_eq!(Vec::from_iter(assigned.addresses.iter().map(|it| it.address)), [INGRESS, POOL]);
+
+    let report = Report { problems: [(POOL, Problem::NoNetwork)].into(), ..Report::default() };
+    let mut reporting = node(&server).to_value();
+    reporting["metadata"]["annotations"][REPORT_ANNOTATION] = encode(&report).into();
+    server.put(&Node::gvr(), reporting);
+    settle().await;
+    assert!(reasons(&server).contains("AddressNotUsable"));
+
+    let revision = server.revision();
+    tokio::time::sleep(Duration::from_secs(1800)).await;
+    assert_eq!(server.revision(), revision, "nothing is written at rest");
+    tasks.shutdown().await;
+
+    let tasks = lead(&server, "second", true);
+    settle().await;
+    assert_eq!(addresses(&server), [Value::Null, json!(POOL)]);
+    assert_eq!(Assignments::of(&node(&server)), assigned);
+    tasks.shutdown().await;
+
+    let tasks = lead(&server, "second", false);
+    settle().await;
+    assert_eq!(node(&server).metadata.annotations.unwrap().len(), 1);
+    assert!(server.all(&ConfigMap::gvr()).is_empty());
+    tasks.shutdown().await;
+}

@@ -1,0 +1,90 @@
+//! Floating addresses: IPv4 addresses that move between the hosts of one Ethernet network.
+//!
+//! The candidates for an address elect its owner on that network (`election`, `arp`), so a move needs neither
+//! a leader nor a quorum. The owner has the address on its interface with a short lifetime (`interfaces`),
+//! which `speaker` renews. If the process dies or stalls, the kernel removes the address.
+//!
+//! The candidates for the API's address are the masters that have the flag. Those for the other addresses
+//! are chosen by the leader (`node`, `model::floating`).
+
+mod arp;
+mod election;
+mod interfaces;
+pub(crate) mod metrics;
+mod node;
+mod speaker;
+
+use std::net::Ipv4Addr;
+
+use tokio::sync::watch;
+
+pub(crate) use self::election::Fitness;
+use self::interfaces::{HostAddress, Kernel};
+pub(crate) use self::node::start_node;
+pub(crate) use self::speaker::FitnessCheck;
+use super::netlink::Result;
+use crate::model::floating::{Assignment, Assignments, Purpose, Report, stable_hash};
+use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// Makes this master a candidate for the API's address.
+pub(crate) fn start_api(address: Ipv4Addr, cluster_id: &str, fitness: FitnessCheck, tasks: &Tasks) {
+    let addresses = vec![Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 }];
+    let (_, assignments) =
+        watch::channel(Assignments { cluster: stable_hash(cluster_id), addresses });
+    let reports = speaker::start(assignments, fitness, tasks);
+
+    let job = BackgroundJob::with_target(JobKind::FLOATING_ADDRESS, address);
+    tasks.spawn_loop("API address problems", RESTART, move || {
+        report_api_problems(address, reports.clone(), job.clone())
+    });
+}
+
+async fn report_api_problems(
+    address: Ipv4Addr,
+    mut reports: watch::Receiver<Option<Report>>,
+    job: BackgroundJob,
+) -> anyhow::Result<()> {
+    loop {
+        let report = reports.borrow_and_update().clone().unwrap_or_default();
+        match report.problems.get(&address) {
+            Some(problem) => {
+                tracing::error!("--api-vip {address}: {problem}");
+                job.failed(format_args!("--api-vip: {problem}"));
+            }
+            None => job.succeeded(),
+        }
+        reports.changed().await?;
+    }
+}
+
+pub(super) fn own_address_for(source: Ipv4Addr) -> Option<Ipv4Addr> {
+    let addresses = Kernel::open().and_then(|kernel| kernel.addresses()).unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to list the host's addresses");
+        Vec::new()
+    });
+    if !addresses.iter().any(|own| own.address == source && own.is_floating()) {
+        return Some(source);
+    }
+
+    let mut fixed = addresses.iter().filter(|own| !own.is_floating());
+    fixed.find(|own| own.network().contains(source)).map(|own| own.address)
+}
+
+fn floating_addresses(kernel: &Kernel) -> Result<Vec<HostAddress>> {
+    Ok(kernel.addresses()?.into_iter().filter(HostAddress::is_floating).collect())
+}
+
+/// Describes the floating addresses of this host, one per line.
+pub(super) fn inventory() -> Result<Vec<String>> {
+    let addresses = floating_addresses(&Kernel::open()?)?;
+    Ok(addresses
+        .iter()
+        .map(|own| format!("floating address {} {}", own.address, own.label))
+        .collect())
+}
+
+pub(super) fn remove() -> Result<()> {
+    let kernel = Kernel::open()?;
+    floating_addresses(&kernel)?.iter().try_for_each(|address| kernel.remove(address))
+}

@@ -1,0 +1,340 @@
+//! Runs this host's elections on its interfaces.
+//!
+//! One thread takes a step for all addresses twice a second. Frames wait in the socket until then, so the
+//! network's traffic never wakes it.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::arp::{self, ArpSocket, Content, Heard};
+use super::election::{AddressChange, Election, FAST_STEP, Fitness, STEP, Standing};
+use super::interfaces::{HostNetworks, Interface, Kernel};
+use super::metrics;
+use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report};
+use crate::net::netlink::Result;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+/// How often the host's interfaces are read again.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The same while an address has no usable interface.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const FRAMES_PER_STEP_MAX: usize = 4096;
+
+/// Tells how well this host could serve an address now. It must not block.
+pub(crate) type FitnessCheck = Arc<dyn Fn(Purpose) -> Fitness + Send + Sync>;
+
+/// Returns how long an address outlives the process. That is enough for a restart or a reload.
+fn lifetime(purpose: Purpose) -> Duration {
+    match purpose {
+        Purpose::Api | Purpose::Ingress => Duration::from_secs(5),
+        // The kernel serves a Service without the process, so there is no hurry to move it.
+        Purpose::Service => Duration::from_secs(15),
+    }
+}
+
+#[derive(Clone)]
+struct Channels {
+    assignments: watch::Receiver<Assignments>,
+    fitness: FitnessCheck,
+    report: Arc<watch::Sender<Option<Report>>>,
+}
+
+/// Takes part in the elections of `assignments`. The report is `None` until the first step.
+///
+/// When `tasks` stop, the addresses stay for their lifetime, so that the next process can adopt them.
+pub(super) fn start(
+    assignments: watch::Receiver<Assignments>,
+    fitness: FitnessCheck,
+    tasks: &Tasks,
+) -> watch::Receiver<Option<Report>> {
+    let (report, reports) = watch::channel(None);
+    let channels = Channels { assignments, fitness, report: Arc::new(report) };
+    tasks.spawn("floating addresses", RESTART, move |stop| supervise(channels.clone(), stop));
+    reports
+}
+
+/// Keeps a thread running while there is an address.
+async fn supervise(channels: Channels, stop: CancellationToken) -> anyhow::Result<()> {
+    let mut assignments = channels.assignments.clone();
+
+    loop {
+        let assigned = assignments.wait_for(|assignments| !assignments.addresses.is_empty());
+        if !matches!(stop.run_until_cancelled(assigned).await, Some(Ok(_))) {
+            stop.cancelled().await;
+            return Ok(());
+        }
+
+        let (wake, woken) = mpsc::sync_channel(1);
+        let own = channels.clone();
+        let mut thread = tokio::task::spawn_blocking(move || Speaker::open(own)?.run(&woken));
+
+        loop {
+            tokio::select! {
+                ended = &mut thread => break ended??,
+                Ok(()) = assignments.changed() => {
+                    // If the channel is full, the thread is about to wake anyway.
+                    let _ = wake.try_send(());
+                }
+                () = stop.cancelled() => {
+                    drop(wake);
+                    return Ok(thread.await??);
+                }
+            }
+        }
+    }
+}
+
+/// An address in whose election this host takes part.
+struct Candidacy {
+    assignment: Assignment,
+    cluster: u32,
+    /// False while an owner that is no longer a candidate waits for its successor.
+    is_assigned: bool,
+    interface: Interface,
+    election: Election,
+}
+
+struct Speaker {
+    channels: Channels,
+    kernel: Kernel,
+    started_at: Instant,
+    assignments: Assignments,
+    networks: HostNetworks,
+    next_scan: Duration,
+    /// The sockets, by the index of their interface.
+    sockets: BTreeMap<u32, ArpSocket>,
+    candidacies: BTreeMap<Ipv4Addr, Candidacy>,
+    /// The assigned addresses that have no candidacy.
+    problems: BTreeMap<Ipv4Addr, Problem>,
+}
+
+impl Speaker {
+    fn open(channels: Channels) -> Result<Self> {
+        Ok(Self {
+            channels,
+            kernel: Kernel::open()?,
+            started_at: Instant::now(),
+            assignments: Assignments::default(),
+            networks: HostNetworks::default(),
+            next_scan: Duration::ZERO,
+            sockets: BTreeMap::new(),
+            candidacies: BTreeMap::new(),
+            problems: BTreeMap::new(),
+        })
+    }
+
+    /// Returns when no address is left, or when the sender of `woken` is dropped.
+    fn run(mut self, woken: &mpsc::Receiver<()>) -> Result<()> {
+        loop {
+            self.follow_assignments()?;
+
+            let now = self.started_at.elapsed();
+            self.receive(now)?;
+            self.step(now);
+            self.report(now);
+            if self.candidacies.is_empty() && self.problems.is_empty() {
+                return Ok(());
+            }
+
+            let mut pause = STEP;
+            if self.candidacies.values().any(|candidacy| !candidacy.election.is_settled()) {
+                // Probes need time for their answers, however often the assignments change.
+                std::thread::sleep(FAST_STEP);
+                pause = Duration::ZERO;
+            }
+            if woken.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Matches the candidacies to the assignments and to the host's interfaces.
+    fn follow_assignments(&mut self) -> Result<()> {
+        let now = self.started_at.elapsed();
+        let assignments = self.channels.assignments.borrow().clone();
+        if assignments == self.assignments && now < self.next_scan {
+            return Ok(());
+        }
+
+        self.networks = HostNetworks::read(&self.kernel)?;
+        self.problems.clear();
+        self.candidacies.values_mut().for_each(|candidacy| candidacy.is_assigned = false);
+        for assignment in &assignments.addresses {
+            if let Err(problem) = self.assign(*assignment, assignments.cluster) {
+                self.withdraw(assignment.address);
+                self.problems.insert(assignment.address, problem);
+            }
+        }
+
+        self.assignments = assignments;
+        self.next_scan =
+            now + if self.problems.is_empty() { SCAN_INTERVAL } else { RETRY_INTERVAL };
+        self.update_sockets()
+    }
+
+    fn assign(&mut self, assignment: Assignment, cluster: u32) -> std::result::Result<(), Problem> {
+        let address = assignment.address;
+        let interface = self.networks.interface_for(address)?;
+        if let Entry::Vacant(entry) = self.sockets.entry(interface.index) {
+            entry.insert(ArpSocket::open(interface.index).map_err(|error| Problem::Failed {
+                message: format!("failed to open a packet socket on {}: {error}", interface.name),
+            })?);
+        }
+
+        let lifetime = lifetime(assignment.purpose);
+        let election = match self.candidacies.remove(&address) {
+            Some(old) if old.interface == interface => old.election.with_lifetime(lifetime),
+            // What is left on another interface expires.
+            _ if self.networks.has_floating(&interface, address) => {
+                Election::adopt(interface.mac, lifetime)
+            }
+            _ => Election::new(interface.mac, lifetime),
+        };
+
+        let candidacy = Candidacy { assignment, cluster, is_assigned: true, interface, election };
+        self.candidacies.insert(address, candidacy);
+        Ok(())
+    }
+
+    /// Ends a candidacy at once.
+    fn withdraw(&mut self, address: Ipv4Addr) {
+        if let Some(candidacy) = self.candidacies.remove(&address)
+            && let Err(error) = self.kernel.remove(&candidacy.interface.floating(address))
+        {
+            tracing::warn!(%address, %error, "a floating address stays until it expires");
+        }
+    }
+
+    /// Closes the sockets that have no address, and tells the others theirs.
+    fn update_sockets(&mut self) -> Result<()> {
+        let mut by_interface: BTreeMap<u32, Vec<Ipv4Addr>> = BTreeMap::new();
+        for (address, candidacy) in &self.candidacies {
+            by_interface.entry(candidacy.interface.index).or_default().push(*address);
+        }
+
+        self.sockets.retain(|index, _| by_interface.contains_key(index));
+        for (index, socket) in &self.sockets {
+            socket.listen_for(&by_interface[index])?;
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, now: Duration) -> Result<()> {
+        for socket in self.sockets.values() {
+            for heard in socket.receive(FRAMES_PER_STEP_MAX)? {
+                if let Some(candidacy) = self.candidacies.get_mut(&heard.address)
+                    && !self.networks.has_mac(heard.sender)
+                {
+                    candidacy.hear(now, &heard);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, now: Duration) {
+        let mut failures = Vec::new();
+        for (address, candidacy) in &mut self.candidacies {
+            let fitness = match candidacy.is_assigned {
+                true => (self.channels.fitness)(candidacy.assignment.purpose),
+                false => Fitness::Leaving,
+            };
+
+            let socket = &self.sockets[&candidacy.interface.index];
+            if let Err(error) = candidacy.step(now, fitness, &self.kernel, socket) {
+                failures.push((*address, Problem::Failed { message: error.to_string() }));
+            }
+        }
+
+        for (address, problem) in failures {
+            self.withdraw(address);
+            self.problems.insert(address, problem);
+            self.next_scan = self.next_scan.min(now + RETRY_INTERVAL);
+        }
+        self.candidacies.retain(|_, one| one.is_assigned || one.election.is_owner());
+    }
+
+    fn report(&self, now: Duration) {
+        let mut report = Report { problems: self.problems.clone(), ..Report::default() };
+        for (address, candidacy) in &self.candidacies {
+            if candidacy.election.is_owner() {
+                report.owned.insert(*address);
+            }
+            if let Some(mac) = candidacy.election.foreign_holder(now) {
+                let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+                report.problems.insert(*address, Problem::InUse { mac });
+            }
+        }
+
+        self.channels.report.send_if_modified(|old| {
+            let is_new = old.as_ref() != Some(&report);
+            if is_new {
+                metrics::replace_owned(&old.take().unwrap_or_default().owned, &report.owned);
+                *old = Some(report);
+            }
+            is_new
+        });
+    }
+}
+
+impl Candidacy {
+    fn hear(&mut self, now: Duration, heard: &Heard) {
+        match heard.content {
+            Content::InUse => self.election.hear_holder(now, heard.sender),
+            Content::Hello { cluster, hello } if cluster == self.cluster => {
+                self.election.hear_peer(now, heard.sender, hello);
+            }
+            // If another cluster has the address, its owner's kernel says so.
+            Content::Hello { .. } => {}
+        }
+    }
+
+    fn step(
+        &mut self,
+        now: Duration,
+        fitness: Fitness,
+        kernel: &Kernel,
+        socket: &ArpSocket,
+    ) -> Result<()> {
+        let Assignment { address, purpose, rank, epoch } = self.assignment;
+        let actions = self.election.step(now, Standing { fitness, rank, epoch });
+
+        let interface = self.interface.name.as_str();
+        let floating = self.interface.floating(address);
+        match actions.change {
+            Some(AddressChange::Add) => {
+                kernel.add(&floating, lifetime(purpose))?;
+                tracing::info!(%address, interface, "took a floating address");
+            }
+            Some(AddressChange::Renew) => kernel.renew(&floating, lifetime(purpose))?,
+            Some(AddressChange::Remove) => {
+                kernel.remove(&floating)?;
+                tracing::info!(%address, interface, "released a floating address");
+            }
+            None => {}
+        }
+
+        let mac = self.interface.mac;
+        let announcements = actions.announce.then(|| arp::announcements(mac, address));
+        let hello = actions.hello.map(|hello| arp::hello(mac, address, self.cluster, &hello));
+        for frame in announcements.into_iter().flatten().chain(hello) {
+            match socket.send(&frame) {
+                Err(error) if !is_packet_loss(&error) => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a frame was dropped because a queue is full or the cable is out. Elections allow for that.
+fn is_packet_loss(error: &std::io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN))
+}

@@ -1,0 +1,147 @@
+//! Floating addresses, as a client on the hosts' network sees them.
+
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{Cluster, WAIT_TIMEOUT, output, pod};
+use crate::net::namespace::command;
+use crate::support::lan::{Lan, Master, eventually};
+use crate::support::wait::within;
+
+const API_ADDRESS: &str = "10.96.8.100";
+const INGRESS_ADDRESS: &str = "10.97.0.201";
+const POOL_ADDRESS: &str = "10.97.0.210";
+
+fn has_api_address(master: &Master) -> bool {
+    let listed = master.space.run(|| output(Command::new("ip").args(["-4", "-o", "address"])));
+    listed.unwrap().contains(&format!("{API_ADDRESS}/32"))
+}
+
+/// Waits until exactly one of `masters` has the API's address, and a client reaches the API there.
+fn api_owner(lan: &Lan, masters: &[usize]) -> usize {
+    let kubeconfig = lan.masters[0].path("kubeconfig");
+    let text = std::fs::read_to_string(&kubeconfig).unwrap();
+    assert!(text.contains(&format!("server: https://{API_ADDRESS}:6443")));
+
+    let authority = lan.masters[0].path("ca.pem");
+    std::fs::write(&authority, lan.masters[0].access().authority).unwrap();
+
+    eventually("one master answers at the address", || {
+        let mut curl = Command::new("curl");
+        curl.args(["-fsS", "--noproxy", "*", "--max-time", "2", "--cacert"]).arg(&authority);
+        curl.arg(format!("https://{API_ADDRESS}:6443/readyz"));
+        lan.client.run(move || output(&mut curl)).ok()?;
+
+        let owners = masters.iter().filter(|index| has_api_address(&lan.masters[**index]));
+        let owners: Vec<usize> = owners.copied().collect();
+        (owners.len() == 1).then(|| owners[0])
+    })
+}
+
+fn all_but(excluded: usize) -> Vec<usize> {
+    (0..3).filter(|index| *index != excluded).collect()
+}
+
+#[test]
+fn the_api_address_waits_for_a_foreign_owner_and_leaves_a_failed_master() {
+    let Some(mut lan) = Lan::new(3) else { return };
+    let flag = format!("--api-vip {API_ADDRESS}");
+    lan.client.run(|| command(&format!("ip address add {API_ADDRESS}/32 dev cable")));
+
+    lan.masters[0].start(&flag);
+    eventually("the conflict is logged", || {
+        let log = std::fs::read_to_string(lan.masters[0].path("log")).unwrap();
+        log.contains("already in use by the machine with the MAC address").then_some(())
+    });
+    assert!(!has_api_address(&lan.masters[0]));
+
+    lan.client.run(|| command(&format!("ip address del {API_ADDRESS}/32 dev cable")));
+    lan.masters[0].ready();
+    let token = lan.masters[0].must("token create --master");
+    for master in &mut lan.masters[1..] {
+        let file = master.path("token");
+        std::fs::write(&file, &token).unwrap();
+        let join = format!("--join https://{API_ADDRESS}:6443 --token-file {}", file.display());
+        master.start(&format!("{flag} {join}"));
+        master.ready();
+    }
+
+    // The kernel of a frozen master removes the address.
+    let frozen = api_owner(&lan, &[0, 1, 2]);
+    lan.masters[frozen].signal(Signal::STOP);
+    api_owner(&lan, &all_but(frozen));
+    assert!(!has_api_address(&lan.masters[frozen]));
+    lan.masters[frozen].signal(Signal::CONT);
+
+    // A master without a quorum gives way, although it still answers ARP.
+    let deaf = api_owner(&lan, &[0, 1, 2]);
+    lan.masters[deaf].drop_incoming();
+    assert_ne!(api_owner(&lan, &[0, 1, 2]), deaf);
+}
+
+impl Cluster {
+    /// Starts a master and an agent, with these lines in the master's configuration.
+    fn with_config(name: &str, config: &str) -> Option<Self> {
+        let cluster = Self::named(name, 2)?;
+        std::fs::write(cluster.dir.join("hosts/host1/config.yaml"), config).unwrap();
+        cluster.script(&["stop", "host1"]);
+        cluster.script(&["start", "host1"]);
+        Some(cluster)
+    }
+
+    fn wait_for_page(&self, address: &str, pod: &str) {
+        within(Duration::from_secs(180), &format!("{pod} answers at {address}"), || {
+            let mut curl = self.command();
+            curl.args(["client", "curl", "-fsS", "--noproxy", "*", "--max-time", "2", address]);
+            output(&mut curl).ok().filter(|page| page.contains(pod))
+        });
+    }
+
+    fn has_address(&self, host: &str, address: &str) -> bool {
+        self.script(&["exec", host, "ip", "-4", "-o", "address"]).contains(&format!("{address}/32"))
+    }
+}
+
+#[test]
+fn the_addresses_of_a_site_follow_its_pods_and_outlive_the_master() {
+    let config = format!("ingress-vip: {INGRESS_ADDRESS}\nload-balancer-pool: {POOL_ADDRESS}\n");
+    let Some(cluster) = Cluster::with_config("floating", &config) else { return };
+    eventually("the API answers", || cluster.try_ctl("get --raw /readyz").ok());
+
+    cluster.apply(&pod("near", "host1"));
+    cluster.apply(&json!({"apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": "web", "namespace": "default"},
+        "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local",
+            "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}}));
+    cluster.apply(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"name": "web", "namespace": "default"},
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}}));
+    cluster.wait_for_page(POOL_ADDRESS, "near");
+    cluster.wait_for_page(INGRESS_ADDRESS, "near");
+
+    let published =
+        "get service,ingress web -o jsonpath={.items[*].status.loadBalancer.ingress[*].ip}";
+    assert_eq!(cluster.ctl(published), format!("{POOL_ADDRESS} {INGRESS_ADDRESS}"));
+
+    cluster.apply(&pod("far", "host2"));
+    cluster.ctl(&format!("wait pod/far --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
+    cluster.wait_for_page(INGRESS_ADDRESS, "far");
+    assert!(cluster.has_address("host1", POOL_ADDRESS));
+
+    // The agent takes over by itself, since the only master is gone.
+    cluster.script(&["cut", "host1", "--silent"]);
+    cluster.wait_for_page(POOL_ADDRESS, "far");
+    cluster.wait_for_page(INGRESS_ADDRESS, "far");
+
+    cluster.script(&["heal", "host1"]);
+    eventually("the Service is deleted", || cluster.try_ctl("delete service web").ok());
+    eventually("one address has one owner, and the other has none", || {
+        let hosts = ["host1", "host2"].into_iter();
+        let owners =
+            |address| hosts.clone().filter(|host| cluster.has_address(host, address)).count();
+        (owners(INGRESS_ADDRESS) == 1 && owners(POOL_ADDRESS) == 0).then_some(())
+    });
+}
