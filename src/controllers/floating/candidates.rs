@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 
 use crate::controllers::load_balancer::is_excluded;
 use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report, stable_hash};
+use crate::model::host_reachability::is_unreachable;
 use crate::object::ingress::{NodePorts, ServingNodes};
 use crate::reconcile::Object;
 
@@ -36,11 +37,12 @@ impl Host {
         let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
         let mut conditions =
             node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let is_ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True");
 
         Self {
             name: node.name().to_owned(),
             addresses: addresses.filter_map(|entry| entry.address.parse().ok()).collect(),
-            is_ready: conditions.any(|it| it.type_ == "Ready" && it.status == "True"),
+            is_ready: is_ready && !is_unreachable(node),
             serves_ingress: serving.contains(node) && NodePorts::from_node(node).is_some(),
             serves_services: !is_excluded(node),
             assignments: Assignments::of(node),
