@@ -8,6 +8,7 @@ use clap::{Args, FromArgMatches};
 use super::audit::AuditOptions;
 use super::checks::{self, refuse};
 use super::disable::DisableOptions;
+use super::floating::{self, FloatingOptions};
 use super::machine::MachineOptions;
 use super::oidc::OidcOptions;
 use super::snapshots::{SnapshotSchedule, parse_schedule};
@@ -140,6 +141,8 @@ pub(crate) struct ServerOptions {
     #[command(flatten)]
     pub failover: FailoverOptions,
     #[command(flatten)]
+    pub floating: FloatingOptions,
+    #[command(flatten)]
     pub ingress: IngressOptions,
     #[command(flatten)]
     pub monitoring: MonitoringOptions,
@@ -185,6 +188,16 @@ impl ServerOptions {
         format!("https://{}", std::net::SocketAddr::new(self.advertised_ip(), self.https_port))
     }
 
+    /// Returns the URL of the API at `--api-vip`.
+    pub(crate) fn floating_url(&self) -> Option<String> {
+        self.floating.api_vip.map(|ip| format!("https://{ip}:{}", self.https_port))
+    }
+
+    /// Returns the URL that other machines should join.
+    pub(crate) fn join_url(&self) -> String {
+        self.floating_url().unwrap_or_else(|| self.advertised_url())
+    }
+
     /// Returns the ClusterIP of the `kubernetes` Service.
     pub(crate) fn service_ip(&self) -> Ipv4Addr {
         api_service_ip(self.service_cidr)
@@ -224,6 +237,7 @@ impl ServerOptions {
     pub(super) fn check_addresses_and_paths(&self) -> Result<(), Error> {
         checks::cluster_network(self)?;
         checks::server_endpoints(self)?;
+        floating::check(self)?;
         checks::data_dir(&self.data_dir)?;
         self.join.as_deref().map_or(Ok(()), checks::master_url)?;
         if !self.disable_agent {

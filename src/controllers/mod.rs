@@ -17,6 +17,7 @@ mod disruption;
 mod endpoint_slice_mirroring;
 mod endpoint_slices;
 mod endpoints;
+pub(crate) mod floating;
 mod garbage_collector;
 mod job;
 mod job_ttl;

@@ -37,7 +37,7 @@
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
 //! with protocol 201,
 //! the tables `ip clusterd` and `ip clusterd-policy`, and three labelled rules in iptables' DOCKER-USER or
-//! FORWARD chain.
+//! FORWARD chain. Floating addresses (`floating`) are on the host's own interfaces, with a label.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 mod compat;
@@ -45,6 +45,7 @@ mod config;
 mod conntrack;
 pub mod dns;
 pub(crate) mod firewall;
+pub(crate) mod floating;
 mod host_files;
 pub(crate) mod modules;
 pub mod netlink;
@@ -168,6 +169,11 @@ impl Network {
     /// Returns the pod network that the kubelet attaches pods to.
     pub fn pods(&self) -> SharedPodNetwork {
         Arc::new(self.pods.clone())
+    }
+
+    /// Returns a receiver that becomes true when [`Self::ready`] returns.
+    pub(crate) fn readiness(&self) -> watch::Receiver<bool> {
+        self.ready.clone()
     }
 
     /// Waits for the initial sync of service rules and DNS.
@@ -297,6 +303,7 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
         found.push(format!("{rules} rules in {chain}"));
     }
     found.extend(ipvs::inventory()?);
+    found.extend(floating::inventory()?);
 
     Ok(found)
 }
@@ -307,6 +314,7 @@ pub fn uninstall() -> anyhow::Result<()> {
 }
 
 fn uninstall_blocking() -> anyhow::Result<()> {
+    floating::remove()?;
     ipvs::remove()?;
     docker_user::remove()?;
     host::remove(&mut Links::open()?)?;
@@ -323,6 +331,11 @@ pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
 /// Returns the name of the interface of the default route.
 pub(crate) fn default_route_interface() -> anyhow::Result<Option<String>> {
     on_new_thread(|| Ok(Links::open()?.uplink()?.map(|link| link.name)))
+}
+
+/// Returns `source`, or if that is a floating address, the host's own address in the same network.
+pub(crate) fn own_address_for(source: std::net::Ipv4Addr) -> Option<std::net::Ipv4Addr> {
+    on_new_thread(|| floating::own_address_for(source))
 }
 
 /// Runs `work` on a new thread in the caller's network namespace. [`Links`] blocks on its own runtime,

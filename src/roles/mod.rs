@@ -12,6 +12,7 @@ pub mod ctl;
 mod exit_code;
 #[cfg(test)]
 mod flag_reference;
+mod floating;
 mod log_output;
 #[cfg(test)]
 mod multiplying_objects;

@@ -49,6 +49,10 @@ impl Traffic {
         if sockets::has_unclaimed(Purpose::Ingress) {
             delay_takeover_until_listening(ingress.clone(), tasks);
         }
+
+        let fitness = super::floating::node_fitness(&network, &ingress);
+        let client = options.client.clone();
+        net::floating::start_node(&options.name, client, &options.informers, fitness, tasks);
         Ok(Self { network, ingress })
     }
 }

@@ -255,7 +255,7 @@ impl Api {
         self.endpoints.get(path.trim_end_matches('/')).cloned()
     }
 
-    pub(super) fn is_holding_requests(&self) -> bool {
+    pub(crate) fn is_holding_requests(&self) -> bool {
         *self.held.borrow()
     }
 

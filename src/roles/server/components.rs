@@ -18,7 +18,9 @@ use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
-use crate::controllers::{self, ClientFor, ControllerContext, OptionalControllers, manifests};
+use crate::controllers::{
+    self, ClientFor, ControllerContext, OptionalControllers, floating, manifests,
+};
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
 use crate::membership::discovery::MasterUrls;
@@ -100,7 +102,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 18] = [
+const ALL: [(&str, Placement, Start); 20] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -109,6 +111,9 @@ const ALL: [(&str, Placement, Start); 18] = [
         Box::pin(start_role_aggregation(deps, tasks))
     }),
     ("controllers", Placement::Leader, |deps, tasks| Box::pin(start_controllers(deps, tasks))),
+    ("floating addresses", Placement::Leader, |deps, tasks| {
+        Box::pin(start_floating_addresses(deps, tasks))
+    }),
     ("ingress", Placement::Leader, |deps, tasks| Box::pin(start_ingress_control(deps, tasks))),
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
     ("federation", Placement::Leader, |deps, tasks| Box::pin(start_federation(deps, tasks))),
@@ -131,6 +136,9 @@ const ALL: [(&str, Placement, Start); 18] = [
     ("alarms", Placement::ControlPlane, |deps, tasks| Box::pin(start_alarm_reporting(deps, tasks))),
     ("host probes", Placement::ControlPlane, |deps, tasks| {
         Box::pin(start_host_probes(deps, tasks))
+    }),
+    ("floating address flags", Placement::ControlPlane, |deps, tasks| {
+        Box::pin(record_floating_flags(deps, tasks))
     }),
     ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
     ("upgrade service", Placement::ControlPlane, |deps, tasks| {
@@ -223,6 +231,34 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
     controllers::token_secrets::start(&context, deps.sign_token.clone(), tasks);
     controllers::kubelet_serving::start(&context, reserved_ip_predicate(deps), tasks);
     Ok(())
+}
+
+fn floating_flags(options: &ServerOptions) -> anyhow::Result<floating::OwnFlags> {
+    Ok(floating::OwnFlags { master: options.node_name()?, settings: options.floating.settings() })
+}
+
+async fn record_floating_flags(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let client = deps.client(floating::USER);
+    floating::record_flags(floating_flags(&deps.options)?, &deps.informers, client, tasks);
+    Ok(())
+}
+
+async fn start_floating_addresses(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let store = deps.store.clone();
+    let context = floating::Context {
+        informers: deps.informers.clone(),
+        client: deps.client(floating::USER),
+        clock: deps.clock.clone(),
+        own: floating_flags(&deps.options)?,
+        current_masters: Arc::new(move || master_names(&store)),
+    };
+    floating::start(context, tasks);
+    Ok(())
+}
+
+fn master_names<T: FromIterator<String>>(store: &Store) -> T {
+    let masters = records::list(store).into_values();
+    masters.filter(|master| !master.removed).map(|master| master.name).collect()
 }
 
 async fn start_ingress_control(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
@@ -337,7 +373,8 @@ async fn start_host_probes(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         informers: deps.informers.clone(),
         client_in_term: Arc::new(move |term| clients(hosts::USER, term)),
         clock: deps.clock.clone(),
-        needs_probes: deps.options.failover.failover_after.is_some(),
+        needs_probes: deps.options.failover.failover_after.is_some()
+            || !deps.options.floating.settings().is_empty(),
     };
     hosts::start(context, tasks);
     Ok(())
@@ -353,10 +390,7 @@ async fn start_manifests(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
     let context = manifests::ManifestsContext {
         data_dir: deps.options.data_dir.clone(),
         disabled: deps.options.disable.manifest_names(),
-        current_masters: Arc::new(move || {
-            let masters = records::list(&store).into_values();
-            masters.filter(|master| !master.removed).map(|master| master.name).collect()
-        }),
+        current_masters: Arc::new(move || master_names(&store)),
         recorder: Recorder::new(client.clone(), deps.clock.clone(), tasks, "manifests", &name),
         master: name,
         client,

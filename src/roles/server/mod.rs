@@ -228,6 +228,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let sessions = Arc::new(TunnelAcceptor::with_sessions(master.nodes.clone(), tasks.clone()));
     let protocols: Vec<Arc<dyn Protocol>> = vec![sessions, tunnels, peers.clone()];
     server::serve(&api, Listener { socket, tls: Arc::new(api_tls_config(pki)?), protocols });
+    crate::roles::floating::start_api(options, &state.cluster, &api, store, tasks);
 
     if let Some(url) = options.join.as_ref().filter(|_| !state.joining) {
         peers.rediscover(url).await?;
@@ -257,6 +258,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     api.release();
 
     let url = format!("https://{}:{}", admin_kubeconfig_host(options), options.https_port);
+    let url = options.floating_url().unwrap_or(url);
     let path = options.write_kubeconfig.clone();
     let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
     kubeconfig.write()?;
@@ -383,7 +385,7 @@ fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
         return;
     }
 
-    let url = options.advertised_url();
+    let url = options.join_url();
     let token = options.data_dir.join(token::cluster::FILE);
     eprintln!("clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes");
 

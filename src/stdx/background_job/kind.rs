@@ -31,6 +31,8 @@ impl JobKind {
     pub(crate) const LOG_STORAGE: Self = Self::new("log-storage", "LogStorageFailed");
     pub(crate) const METRICS_STORAGE: Self = Self::new("metrics-storage", "MetricsStorageFailed");
     pub(crate) const OFFLINE_CACHE: Self = Self::new("offline-cache", "OfflineCacheFailed");
+    pub(crate) const FLOATING_ADDRESS: Self =
+        Self::new("floating-address", "FloatingAddressFailed");
 
     const fn new(name: &'static str, reason: &'static str) -> Self {
         Self { name, reason }

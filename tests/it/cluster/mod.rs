@@ -6,6 +6,7 @@
 
 mod ca_rotation;
 mod failover;
+mod floating;
 mod outages;
 mod upgrades;
 mod volumes;

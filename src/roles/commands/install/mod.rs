@@ -220,7 +220,7 @@ fn next_steps(role: &RoleOptions) -> String {
         );
     };
 
-    let url = server.advertised_url();
+    let url = server.join_url();
     format!(
         "\nThe server is ready. As root, run a sample that needs no registry:\n    \
          export KUBECONFIG={}\n    \
