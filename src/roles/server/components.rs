@@ -373,8 +373,7 @@ async fn start_host_probes(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         informers: deps.informers.clone(),
         client_in_term: Arc::new(move |term| clients(hosts::USER, term)),
         clock: deps.clock.clone(),
-        needs_probes: deps.options.failover.failover_after.is_some()
-            || !deps.options.floating.settings().is_empty(),
+        needs_probes: deps.options.failover.failover_after.is_some(),
     };
     hosts::start(context, tasks);
     Ok(())
