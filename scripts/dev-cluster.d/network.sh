@@ -87,12 +87,18 @@ free_port() {
 forward_api() {
   local host=$1 port dir
   dir=$(dir_of "$host")
-  port=$(free_port)
   forward_inside "$host"
+
+  # Clusters that start at the same time would choose the same port.
+  exec 9<"$STATE"
+  flock 9
+  port=$(free_port)
   setsid socat "TCP-LISTEN:$port,bind=127.0.0.1,fork,reuseaddr,nodelay" "UNIX-CONNECT:$dir/api.sock" \
-    </dev/null >>"$dir/forward.log" 2>&1 &
+    </dev/null >>"$dir/forward.log" 2>&1 9<&- &
   echo $! >"$dir/forward.pid"
   until_true "port $port is open" bash -c "exec 3<>/dev/tcp/127.0.0.1/$port"
+  exec 9<&-
+
   (umask 077 && kubeconfig_for "$host" "127.0.0.1:$port" >"$(kubeconfig_of "$host")")
   # For whoever called sudo.
   chown "${SUDO_UID:-0}" "$(kubeconfig_of "$host")"

@@ -67,12 +67,9 @@ class Observer:
         return self.owners.the_one_of(self.addresses[name])
 
     def expected_names(self, fault: Fault) -> list[str]:
-        """The addresses that must work during a fault. Call this before the fault."""
-        if fault.has_quorum:
-            return list(self.addresses)
-
-        # Without a quorum, an address need not move.
-        return [name for name in self.addresses if name != "api" and self.owner_of(name) not in fault.unhealthy]
+        """The addresses that must work during a fault: those that a running clusterd can hold."""
+        names = [name for name in self.addresses if self.candidates(name, fault) - fault.unhealthy]
+        return [name for name in names if fault.has_quorum or name != "api"]
 
     def candidates(self, name: str, fault: Fault) -> frozenset[int]:
         """The hosts that can serve an address. Services are in the kernel, and need no clusterd."""

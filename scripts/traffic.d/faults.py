@@ -11,6 +11,8 @@ from workload import FAILOVER_AFTER_SECONDS
 Command = tuple[str | int, ...]
 # Long enough for a wrong eviction to happen.
 PAST_FAILOVER_SECONDS = FAILOVER_AFTER_SECONDS + 15
+# Long enough for the kernel to remove the addresses that nobody renews.
+PAST_LIFETIME_SECONDS = 25
 
 
 @dataclass(frozen=True)
@@ -54,11 +56,11 @@ def link_cut(host: int, *kind: str) -> Fault:
 
 
 def pause(host: int) -> Fault:
-    return Fault([("pause", host)], [("start", host)], stopped=frozenset({host}))
+    return Fault([("pause", host)], [("start", host)], stopped=frozenset({host}), min_seconds=PAST_LIFETIME_SECONDS)
 
 
 def kill(host: int) -> Fault:
-    return Fault([("kill", host)], [("start", host)], stopped=frozenset({host}))
+    return Fault([("kill", host)], [("start", host)], stopped=frozenset({host}), min_seconds=PAST_LIFETIME_SECONDS)
 
 
 def restart(host: int) -> Fault:
