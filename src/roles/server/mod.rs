@@ -51,8 +51,8 @@ use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Store};
 use crate::{backup, runtime};
 
-/// How long in a reload the connections that were accepted last get to send their first request.
-const FIRST_REQUEST_WAIT: Duration = Duration::from_millis(250);
+/// How long in a reload open connections get to send one more request, whose response announces their end.
+const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// How long in a reload running API requests keep the store open.
 const RUNNING_REQUESTS_WAIT: Duration = Duration::from_secs(2);
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -153,7 +153,7 @@ impl Role for Server {
     async fn stop_for_reload(&self) {
         let TaskGroups { components, storage, peers } = &self.groups;
         accept::begin_handover();
-        tokio::time::sleep(FIRST_REQUEST_WAIT).await;
+        tokio::time::sleep(LAST_REQUEST_WAIT).await;
 
         components.shutdown().await;
         let _ =
