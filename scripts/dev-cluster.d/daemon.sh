@@ -1,15 +1,14 @@
 # The clusterd of a host of scripts/dev-cluster: its executable and its process. Sourced, never run.
 # shellcheck shell=bash
 
-# install_executable HOST FILE. With a hard link, the hosts share the file's pages.
+# install_executable HOST FILE. Not a hard link: each new link changes the file's ctime, which a master
+# takes for an upgrade.
 install_executable() {
   local target
   target=$(dir_of "$1")/bin/clusterd
   [ -f "$2" ] || fail "$2 is not a file"
-  [ ! "$2" -ef "$target" ] || return 0
 
-  rm -f "$target.installing"
-  ln -L "$2" "$target.installing" 2>/dev/null || cp "$2" "$target.installing"
+  cp --reflink=auto "$2" "$target.installing"
   mv "$target.installing" "$target"
 }
 

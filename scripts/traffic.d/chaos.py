@@ -38,6 +38,9 @@ from workload import (
 
 RATE = 20
 TIMEOUT_SECONDS = 2
+# Each request costs a TLS handshake, and waits for the new process during a reload.
+API_RATE = 2
+API_TIMEOUT_SECONDS = 5
 # A state counts once it has lasted this long. Two owners for this long are a failure.
 LASTING_SECONDS = 5
 # Well below the 50 s after which a node is NotReady, which would end most faults by itself.
@@ -52,16 +55,16 @@ class Observer:
         self.site = site
         self.cluster = site.cluster
         self.dns = site.dns_request()
-        requests = {"api": api_liveness(API_ADDRESS), "ingress": ingress_request()}
+        requests = {"ingress": ingress_request()}
         requests |= {name: site.load_balancer_request(name) for name in LOAD_BALANCER_PORTS}
+        self.addresses = {"api": API_ADDRESS} | {name: request.address for name, request in requests.items()}
 
         namespace = self.cluster.client_namespace
-        self.addresses = {name: request.address for name, request in requests.items()}
         self.owners = stack.enter_context(Owners(namespace, self.addresses.values()))
-        self.loads = {
-            name: stack.enter_context(Load(namespace, request, RATE, TIMEOUT_SECONDS))
-            for name, request in requests.items()
-        }
+        self.loads = {name: Load(namespace, request, RATE, TIMEOUT_SECONDS) for name, request in requests.items()}
+        self.loads["api"] = Load(namespace, api_liveness(API_ADDRESS), API_RATE, API_TIMEOUT_SECONDS)
+        for load in self.loads.values():
+            stack.enter_context(load)
 
     def owner_of(self, name: str) -> int:
         return self.owners.the_one_of(self.addresses[name])
@@ -109,7 +112,7 @@ class Observer:
 
     def check_state(self, names: list[str], fault: Fault) -> None:
         """Waits until the cluster has adapted to a fault or a repair."""
-        time.sleep(LASTING_SECONDS + TIMEOUT_SECONDS)
+        time.sleep(LASTING_SECONDS + API_TIMEOUT_SECONDS)
         eventually(lambda: self.require_served(names, fault), RECOVERY_SECONDS)
         eventually(lambda: self.require_none_left_behind(fault), LASTING_SECONDS)
 
