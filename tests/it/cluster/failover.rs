@@ -42,7 +42,7 @@ impl Cluster {
         nodes
     }
 
-    fn wait_for_ready_nodes(&self, service: &str, expected: &[&str]) {
+    pub(super) fn wait_for_ready_nodes(&self, service: &str, expected: &[&str]) {
         within(PATIENCE, &format!("{service} has pods on {expected:?}"), || {
             (self.ready_nodes(service) == expected).then_some(())
         });
@@ -76,9 +76,4 @@ fn a_dead_host_loses_its_endpoints_and_pods_but_a_paused_one_does_not() {
     // By default, the eviction would come long after this wait has failed.
     cluster.wait_for_ready_nodes("far", &["host1"]);
     assert_eq!(cluster.ctl("get pod pinned -o jsonpath={.metadata.deletionTimestamp}"), "");
-
-    cluster.script(&["heal", "host2"]);
-    cluster.script(&["start", "host2"]);
-    cluster.ctl(&format!("{UNREACHABLE}=False --timeout={WAIT_TIMEOUT}"));
-    cluster.wait_for_ready_nodes("web", &["host1", "host1", "host2"]);
 }
