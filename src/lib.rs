@@ -84,7 +84,8 @@
 //! - **Floating addresses**: `controllers::floating` allocates them and names a few candidates on their
 //!   Nodes. The candidates elect the owner by ARP (`net::floating`), which needs no leader.
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
-//!   and `controllers::taint_eviction` deletes their pods.
+//!   and `controllers::taint_eviction` deletes their pods. `membership::hosts` finds a dead host within
+//!   seconds, and the endpoint controllers then drop its pods.
 //!
 //! # Extensions and volumes
 //!

@@ -153,4 +153,5 @@ fn pods_communicate_across_hosts_and_a_partitioned_node_recovers() {
     assert!(cluster.ctl("get node host2").contains("NotReady"));
     cluster.script(&["heal", "host2"]);
     cluster.ctl(&format!("wait node/host2 --for=condition=Ready --timeout={WAIT_TIMEOUT}"));
+    cluster.wait_for_ready_nodes("web", &["host1", "host2"]);
 }
