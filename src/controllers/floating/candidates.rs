@@ -19,13 +19,41 @@ const CANDIDATES: usize = 3;
 const ATTEMPTS_MAX: usize = 16;
 /// A Node does not say how large its subnet is. Sharing this many bits with an address is as good as more.
 const SUBNET_BITS: u32 = 24;
+/// A kubelet says this in its Ready condition when the host is about to power off.
+const SHUTTING_DOWN: &str = "shutting down";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Health {
+    Ready,
+    /// It cannot start pods, as for a moment after a restart, but it still carries traffic.
+    NotReady,
+    /// It is silent, or about to be.
+    #[default]
+    Gone,
+}
+
+impl Health {
+    fn of(node: &Node) -> Self {
+        let mut conditions =
+            node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let Some(ready) = conditions.find(|it| it.type_ == "Ready") else { return Self::Gone };
+        let is_shutting_down = ready.message.as_ref().is_some_and(|it| it.contains(SHUTTING_DOWN));
+
+        match ready.status.as_str() {
+            _ if is_shutting_down || is_unreachable(node) => Self::Gone,
+            "True" => Self::Ready,
+            "False" => Self::NotReady,
+            _ => Self::Gone,
+        }
+    }
+}
 
 /// What the choice takes from a Node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) addresses: Vec<Ipv4Addr>,
-    pub(super) is_ready: bool,
+    pub(super) health: Health,
     pub(super) serves_ingress: bool,
     pub(super) serves_services: bool,
     pub(super) assignments: Assignments,
@@ -35,14 +63,11 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn of(node: &Node, serving: ServingNodes) -> Self {
         let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let mut conditions =
-            node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let is_ready = conditions.any(|it| it.type_ == "Ready" && it.status == "True");
 
         Self {
             name: node.name().to_owned(),
             addresses: addresses.filter_map(|entry| entry.address.parse().ok()).collect(),
-            is_ready: is_ready && !is_unreachable(node),
+            health: Health::of(node),
             serves_ingress: serving.contains(node) && NodePorts::from_node(node).is_some(),
             serves_services: !is_excluded(node),
             assignments: Assignments::of(node),
@@ -97,7 +122,11 @@ fn choose<'a>(address: Ipv4Addr, need: &Need, hosts: &'a [Host]) -> Vec<&'a Host
     let mut eligible: Vec<&Host> = hosts.iter().filter(serves).collect();
 
     // If no node is ready, the fault is probably between the masters and the nodes.
-    prefer(&mut eligible, |host| host.is_ready);
+    prefer(&mut eligible, |host| match host.health {
+        Health::Ready => true,
+        Health::NotReady => host.assignments.get(address).is_some(),
+        Health::Gone => false,
+    });
     if let Some(local_nodes) = &need.local_nodes {
         prefer(&mut eligible, |host| local_nodes.contains(&host.name));
     }
@@ -187,7 +216,7 @@ mod tests {
         let host = |number: u8| Host {
             name: format!("n{number}"),
             addresses: vec![Ipv4Addr::new(10, 0, 0, number)],
-            is_ready: true,
+            health: Health::Ready,
             serves_services: true,
             ..Host::default()
         };
@@ -217,14 +246,17 @@ mod tests {
         let first = settle(&mut hosts, None);
         assert_eq!(first.len(), CANDIDATES);
 
-        hosts[first[0]].is_ready = false;
+        hosts[first[0]].health = Health::NotReady;
+        assert_eq!(settle(&mut hosts, None), first);
+
+        hosts[first[0]].health = Health::Gone;
         let second = settle(&mut hosts, None);
         assert_eq!(second[..2], first[1..]);
         assert_eq!(hosts[second[0]].assignments.addresses[0].epoch, 1001);
 
-        hosts[first[0]].is_ready = true;
+        hosts[first[0]].health = Health::Ready;
         assert_eq!(settle(&mut hosts, None), second);
-        hosts.iter_mut().for_each(|host| host.is_ready = false);
+        hosts.iter_mut().for_each(|host| host.health = Health::Gone);
         assert_eq!(settle(&mut hosts, None), second);
     }
 

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
 use serde_json::{Value, json};
 
 use super::allocate::{Claim, Refusal, allocate};
-use super::candidates::{Fault, Host, Need, assign, fault};
+use super::candidates::{Fault, Health, Host, Need, assign, fault};
 use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, service_claim};
 use crate::client::PatchKind;
 use crate::controllers::load_balancer::current_ingress;
@@ -215,7 +215,7 @@ impl Planner<'_> {
 
             // A dead node cannot withdraw its report.
             let mut annotations = json!({ASSIGNMENTS_ANNOTATION: text});
-            if text.is_none() && !host.is_ready {
+            if text.is_none() && host.health == Health::Gone {
                 annotations[REPORT_ANNOTATION] = Value::Null;
             }
             let body = json!({"metadata": {"annotations": annotations}});

@@ -19,6 +19,7 @@ use super::interfaces::{HostNetworks, Interface, Kernel};
 use super::metrics;
 use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report};
 use crate::net::netlink::Result;
+use crate::stdx::data_plane::DataPlane;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often the host's interfaces are read again.
@@ -30,7 +31,7 @@ const FRAMES_PER_STEP_MAX: usize = 4096;
 /// Tells how well this host could serve an address now. It must not block.
 pub(crate) type FitnessCheck = Arc<dyn Fn(Purpose) -> Fitness + Send + Sync>;
 
-/// Returns how long an address outlives the process. That is enough for a restart or a reload.
+/// Returns how long an address outlives the process. That is enough for a restart.
 fn lifetime(purpose: Purpose) -> Duration {
     match purpose {
         Purpose::Api | Purpose::Ingress => Duration::from_secs(5),
@@ -43,31 +44,52 @@ fn lifetime(purpose: Purpose) -> Duration {
 struct Channels {
     assignments: watch::Receiver<Assignments>,
     fitness: FitnessCheck,
+    /// Cancelled when the components that `fitness` asks have stopped, as they do for a reload.
+    components_stopped: CancellationToken,
     report: Arc<watch::Sender<Option<Report>>>,
 }
 
 /// Takes part in the elections of `assignments`. The report is `None` until the first step.
 ///
-/// When `tasks` stop, the addresses stay for their lifetime, so that the next process can adopt them.
+/// In a reload, the old process goes on until the new one takes over. After any other end, the addresses
+/// stay for their lifetime, so that the next process can adopt them.
 pub(super) fn start(
     assignments: watch::Receiver<Assignments>,
     fitness: FitnessCheck,
     tasks: &Tasks,
 ) -> watch::Receiver<Option<Report>> {
     let (report, reports) = watch::channel(None);
-    let channels = Channels { assignments, fitness, report: Arc::new(report) };
-    tasks.spawn("floating addresses", RESTART, move |stop| supervise(channels.clone(), stop));
+    let components_stopped = tasks.stop_token();
+    let channels = Channels { assignments, fitness, components_stopped, report: Arc::new(report) };
+
+    let data_plane = tasks.data_plane();
+    data_plane.tasks.clone().spawn("floating addresses", RESTART, move |stop| {
+        speak_while_serving(channels.clone(), data_plane.clone(), stop)
+    });
     reports
 }
 
+async fn speak_while_serving(
+    channels: Channels,
+    data_plane: DataPlane,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
+    // A drain drops the future, which ends the thread.
+    if stop.run_until_cancelled(data_plane.wait_for_takeover()).await.is_some() {
+        data_plane.while_serving(supervise(channels, &stop)).await.transpose()?;
+    }
+
+    stop.cancelled().await;
+    Ok(())
+}
+
 /// Keeps a thread running while there is an address.
-async fn supervise(channels: Channels, stop: CancellationToken) -> anyhow::Result<()> {
+async fn supervise(channels: Channels, stop: &CancellationToken) -> anyhow::Result<()> {
     let mut assignments = channels.assignments.clone();
 
     loop {
         let assigned = assignments.wait_for(|assignments| !assignments.addresses.is_empty());
         if !matches!(stop.run_until_cancelled(assigned).await, Some(Ok(_))) {
-            stop.cancelled().await;
             return Ok(());
         }
 
@@ -97,6 +119,7 @@ struct Candidacy {
     cluster: u32,
     /// False while an owner that is no longer a candidate waits for its successor.
     is_assigned: bool,
+    fitness: Fitness,
     interface: Interface,
     election: Election,
 }
@@ -189,16 +212,19 @@ impl Speaker {
         }
 
         let lifetime = lifetime(assignment.purpose);
-        let election = match self.candidacies.remove(&address) {
+        let old = self.candidacies.remove(&address);
+        let fitness = old.as_ref().map_or(Fitness::Idle, |old| old.fitness);
+        let election = match old {
             Some(old) if old.interface == interface => old.election.with_lifetime(lifetime),
             // What is left on another interface expires.
             _ if self.networks.has_floating(&interface, address) => {
-                Election::adopt(interface.mac, lifetime)
+                Election::adopt(interface.mac, lifetime, self.started_at.elapsed())
             }
             _ => Election::new(interface.mac, lifetime),
         };
 
-        let candidacy = Candidacy { assignment, cluster, is_assigned: true, interface, election };
+        let candidacy =
+            Candidacy { assignment, cluster, is_assigned: true, fitness, interface, election };
         self.candidacies.insert(address, candidacy);
         Ok(())
     }
@@ -242,13 +268,14 @@ impl Speaker {
     fn step(&mut self, now: Duration) {
         let mut failures = Vec::new();
         for (address, candidacy) in &mut self.candidacies {
-            let fitness = match candidacy.is_assigned {
-                true => (self.channels.fitness)(candidacy.assignment.purpose),
-                false => Fitness::Leaving,
-            };
+            if !candidacy.is_assigned {
+                candidacy.fitness = Fitness::Leaving;
+            } else if !self.channels.components_stopped.is_cancelled() {
+                candidacy.fitness = (self.channels.fitness)(candidacy.assignment.purpose);
+            }
 
             let socket = &self.sockets[&candidacy.interface.index];
-            if let Err(error) = candidacy.step(now, fitness, &self.kernel, socket) {
+            if let Err(error) = candidacy.step(now, &self.kernel, socket) {
                 failures.push((*address, Problem::Failed { message: error.to_string() }));
             }
         }
@@ -296,15 +323,9 @@ impl Candidacy {
         }
     }
 
-    fn step(
-        &mut self,
-        now: Duration,
-        fitness: Fitness,
-        kernel: &Kernel,
-        socket: &ArpSocket,
-    ) -> Result<()> {
+    fn step(&mut self, now: Duration, kernel: &Kernel, socket: &ArpSocket) -> Result<()> {
         let Assignment { address, purpose, rank, epoch } = self.assignment;
-        let actions = self.election.step(now, Standing { fitness, rank, epoch });
+        let actions = self.election.step(now, Standing { fitness: self.fitness, rank, epoch });
 
         let interface = self.interface.name.as_str();
         let floating = self.interface.floating(address);

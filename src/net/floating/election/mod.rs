@@ -155,6 +155,7 @@ pub(super) struct Election {
     /// When a peer last appeared. While it was out of contact, it may have announced the address.
     new_peer_at: Option<Duration>,
     holder: Option<Holder>,
+    adopted_at: Option<Duration>,
     alone_at: Option<Duration>,
     hello_at: Option<Duration>,
 }
@@ -174,15 +175,16 @@ impl Election {
             peers: BTreeMap::new(),
             new_peer_at: None,
             holder: None,
+            adopted_at: None,
             alone_at: None,
             hello_at: None,
         }
     }
 
     /// Continues with an address that the previous process has left on the interface.
-    pub(super) fn adopt(mac: Mac, lifetime: Duration) -> Self {
+    pub(super) fn adopt(mac: Mac, lifetime: Duration, now: Duration) -> Self {
         let role = Role::Owner(Owner { announcements_left: 1, ..Owner::default() });
-        Self { role, fitness: Fitness::Serving, ..Self::new(mac, lifetime) }
+        Self { role, fitness: Fitness::Serving, adopted_at: Some(now), ..Self::new(mac, lifetime) }
     }
 
     pub(super) fn with_lifetime(self, lifetime: Duration) -> Self {
@@ -260,7 +262,9 @@ impl Election {
     }
 
     fn hello(&mut self, now: Duration, standing: Standing) -> Hello {
-        let is_alone = self.peers.is_empty();
+        // A process that has just started has had no time to hear the others.
+        let has_listened = self.adopted_at.is_none_or(|at| now >= at + ALONE_AFTER);
+        let is_alone = self.peers.is_empty() && has_listened;
         if is_alone {
             self.alone_at = Some(now);
         }
@@ -276,6 +280,8 @@ impl Election {
     fn hello_interval(&self, now: Duration) -> Duration {
         match self.role {
             Role::Standby(standby) if standby.unanswered_probes > 0 => Duration::ZERO,
+            // An owner that thinks that it is alone must get every chance to learn otherwise.
+            Role::Standby(standby) if standby.fitter_since.is_some() => STEP,
             // Without the owner's hellos, only the answers to its own probes tell a standby anything.
             Role::Standby(_) if self.recent_owner(now, SILENCE).is_some() => STANDBY_HELLO_INTERVAL,
             _ => STEP,

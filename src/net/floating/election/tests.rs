@@ -83,8 +83,10 @@ impl Link {
     fn start(&mut self, index: usize) {
         let delay = Duration::from_millis(self.below(500));
         let host = &mut self.hosts[index];
-        let begin = if host.expires_at.is_some() { Election::adopt } else { Election::new };
-        host.election = Some(begin(host.mac, LIFETIME));
+        host.election = Some(match host.expires_at {
+            Some(_) => Election::adopt(host.mac, LIFETIME, self.now + delay),
+            None => Election::new(host.mac, LIFETIME),
+        });
         host.inbox.clear();
         host.next_step = self.now + delay;
     }
