@@ -21,6 +21,8 @@ pub struct AdminKubeconfig {
     pub path: PathBuf,
     /// The URL at which local clients reach this master.
     pub url: String,
+    /// The URL of `--api-vip`. It comes first, and `url` remains as the last resort.
+    pub floating_url: Option<String>,
     /// The cluster PKI, which issues the administrator's client certificate.
     pub pki: Arc<Pki>,
 }
@@ -29,7 +31,15 @@ impl AdminKubeconfig {
     /// Writes the kubeconfig, keeping the other masters' URLs from the existing file.
     pub fn write(&self) -> anyhow::Result<()> {
         let before = kubeconfig::load(&self.path, None).map(|access| access.others);
-        self.write_file(&self.pki.admin_kubeconfig(&self.url, &before.unwrap_or_default())?)
+        self.write_file(&self.build(&before.unwrap_or_default())?)
+    }
+
+    fn build(&self, masters: &[String]) -> anyhow::Result<pki::Kubeconfig> {
+        let mut masters = masters.to_vec();
+        if self.floating_url.is_some() && !masters.contains(&self.url) {
+            masters.push(self.url.clone());
+        }
+        Ok(self.pki.admin_kubeconfig(self.floating_url.as_ref().unwrap_or(&self.url), &masters)?)
     }
 
     fn write_file(&self, kubeconfig: &pki::Kubeconfig) -> anyhow::Result<()> {
@@ -69,7 +79,7 @@ impl AdminKubeconfig {
 
     /// `written` is the text that was last written. Manual edits are preserved until that changes.
     fn update(&self, masters: &[String], written: &mut String) -> anyhow::Result<()> {
-        let kubeconfig = self.pki.admin_kubeconfig(&self.url, masters)?;
+        let kubeconfig = self.build(masters)?;
         let text = kubeconfig.to_yaml();
         if !masters.is_empty() && text != *written {
             files::keep_permissions(&self.path, || self.write_file(&kubeconfig))?;

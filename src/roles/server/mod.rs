@@ -258,9 +258,10 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     api.release();
 
     let url = format!("https://{}:{}", admin_kubeconfig_host(options), options.https_port);
-    let url = options.floating_url().unwrap_or(url);
+    let floating_url = options.floating_url();
     let path = options.write_kubeconfig.clone();
-    let kubeconfig = admin_kubeconfig::AdminKubeconfig { path, url, pki: pki.clone() };
+    let kubeconfig =
+        admin_kubeconfig::AdminKubeconfig { path, url, floating_url, pki: pki.clone() };
     kubeconfig.write()?;
     options.machine.set_kubeconfig_permissions(&options.write_kubeconfig)?;
     kubeconfig.spawn_updater(discovery::watch_masters(slice, "", tasks), tasks);
