@@ -128,7 +128,7 @@ impl Coordinator {
 
     async fn finish_masters(&self, rotation: &mut Rotation) -> Result<(), Error> {
         // Only now can no old credential read the tokens that replace these.
-        if rotation.stage == Stage::DropOld {
+        if rotation.stage == Stage::DropOld && !rotation.are_masters_done {
             credentials::delete_join_tokens(&*self.client, &*self.objects).await?;
             credentials::delete_open_requests(&*self.client, &*self.objects).await?;
             credentials::renew_token_secrets(&*self.client, &*self.objects, &self.pki, rotation)

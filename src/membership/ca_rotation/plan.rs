@@ -83,7 +83,9 @@ fn step_for_masters(rotation: &Rotation, hosts: &[Host], leader: u64) -> Option<
     let behind: Vec<u64> = behind.filter_map(|host| host.member).collect();
 
     let Some(&next) = behind.iter().min_by_key(|member| **member == leader) else {
-        return (!rotation.are_masters_done).then_some(Step::FinishMasters);
+        // A master that joins later gets a turn too, which must not carry over to the next stage.
+        let has_open_turn = rotation.reloading.is_some() || rotation.obstacle.is_some();
+        return (has_open_turn || !rotation.are_masters_done).then_some(Step::FinishMasters);
     };
 
     let is_reloading = rotation.reloading.is_some_and(|member| behind.contains(&member));
@@ -183,6 +185,9 @@ mod tests {
         assert_eq!(next_step(&reissue, &hosts, LEADER, at(0)), Step::FinishMasters);
 
         reissue.are_masters_done = true;
+        assert_eq!(next_step(&reissue, &hosts, LEADER, at(0)), Step::FinishMasters);
+
+        reissue.reloading = None;
         assert_eq!(next_step(&reissue, &hosts, LEADER, at(0)), Step::Signal(vec!["a".into()]));
     }
 

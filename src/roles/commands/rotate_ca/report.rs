@@ -191,14 +191,28 @@ pub(super) fn ending(overview: &Overview, kubeconfig: &Path) -> String {
     text += &format!("The new administrator's kubeconfig is {}.\n", kubeconfig.display());
     if !rotation.is_running() {
         text += "Earlier snapshots would bring back the old keys: run `clusterd snapshot save`.\n";
-    }
-    if !rotation.is_running() && !rotation.choices.left_behind.is_empty() {
-        text += &format!(
-            "Restart these agents with a token from `clusterd token create`: {}.\n",
-            join(&rotation.choices.left_behind, ", ")
-        );
+        text += &left_behind(rotation, &overview.hosts);
     }
     text + &notes(rotation)
+}
+
+fn left_behind(rotation: &Rotation, hosts: &[Host]) -> String {
+    let left = hosts.iter().filter(|host| host.is_left_behind(rotation));
+    let (reissued, refused): (Vec<&Host>, Vec<&Host>) =
+        left.partition(|host| host.report.key.is_some());
+
+    let mut text = String::new();
+    if !refused.is_empty() {
+        let names = join(refused.iter().map(|host| &host.name), ", ");
+        text +=
+            &format!("Restart these agents with a token from `clusterd token create`: {names}.\n");
+    }
+    if !reissued.is_empty() {
+        let names = join(reissued.iter().map(|host| &host.name), ", ");
+        text +=
+            &format!("These were left behind too late, and have a valid certificate: {names}.\n");
+    }
+    text
 }
 
 pub(super) fn status(overview: &Overview) -> anyhow::Result<String> {
