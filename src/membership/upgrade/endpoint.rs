@@ -274,7 +274,11 @@ fn inherit_builds(upgrade: &mut Upgrade, earlier: &Upgrade) {
         return;
     }
 
-    let earlier: HashMap<_, _> = earlier.hosts.iter().map(|host| (host.id(), host)).collect();
+    // A host that has been rolled back has nothing to undo.
+    let was_rollback = earlier.plan.direction == Direction::Rollback;
+    let touched = earlier.hosts.iter().filter(|host| !was_rollback || host.step != Step::Done);
+
+    let earlier: HashMap<_, _> = touched.map(|host| (host.id(), host)).collect();
     for host in &mut upgrade.hosts {
         if let Some(earlier) = earlier.get(&host.id()) {
             host.old.clone_from(&earlier.old);

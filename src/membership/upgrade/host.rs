@@ -329,8 +329,8 @@ fn describe(path: &Path) -> Result<Description, HostError> {
 
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let reason = format!("{} ({})", stderr.lines().next().unwrap_or_default(), output.status);
-        return Err(HostError::DoesNotRun(reason.trim_start().to_owned()));
+        let reason = stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned);
+        return Err(HostError::DoesNotRun(reason));
     }
 
     let not_clusterd = |_| HostError::DoesNotRun("its output is not clusterd's".to_owned());

@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum InstallError {
     #[error("cannot replace the executable: {0}")]
     Files(#[from] io::Error),
-    #[error("the reload failed: {0}")]
+    #[error(transparent)]
     Reload(#[from] ReloadError),
     #[error("cannot read {PID_FILE}: {0}")]
     PidFile(io::Error),

@@ -11,6 +11,8 @@ const ATTEMPTS_MAX: u32 = 3;
 /// How long an agent may be away before `--skip-unavailable` applies. Its tunnel is back sooner after the
 /// restart of a master.
 const SKIP_AFTER: Duration = Duration::from_secs(15);
+/// How long a reload may take before the status says what the upgrade waits for.
+const RELOAD_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the host to work on, or `None` if all are finished.
 ///
@@ -55,6 +57,17 @@ pub(super) enum Action {
 }
 
 pub(super) fn decide(plan: &Plan, host: &Host, seen: &Observation) -> Action {
+    let usual_time = RELOAD_TIME.saturating_add(Duration::from_secs(plan.policy.min_ready_seconds));
+    let is_on_time = host.step == Step::Installing && seen.waited < usual_time;
+
+    match next_action(plan, host, seen) {
+        // A host that reloads is unreachable for a moment, which is nothing to report.
+        Action::Wait(_) if is_on_time => Action::Wait(String::new()),
+        action => action,
+    }
+}
+
+fn next_action(plan: &Plan, host: &Host, seen: &Observation) -> Action {
     let report = match &seen.contact {
         Contact::Report(report) => report,
         Contact::Removed => return Action::Skip("it was removed from the cluster".to_owned()),
@@ -207,6 +220,12 @@ mod tests {
         assert!(matches!(decide(&plan(), &installing(), &seen), Action::Wait(_)));
         let never_ready = Host { was_ready: false, ..installing() };
         assert_eq!(decide(&plan(), &never_ready, &seen), Action::Finish);
+    }
+
+    #[test]
+    fn an_absence_is_reported_only_if_it_outlasts_a_reload() {
+        assert_eq!(decide(&plan(), &installing(), &away_for(39)), Action::Wait(String::new()));
+        assert_eq!(decide(&plan(), &installing(), &away_for(40)), Action::Wait("away".to_owned()));
     }
 
     #[test]

@@ -46,9 +46,10 @@ impl Obstacles {
         self.by_reason.entry(error.to_string()).or_default().push(host.name.clone());
     }
 
-    fn into_status(self) -> Status {
+    fn into_status(mut self) -> Status {
         let mut message = "the upgrade cannot start, and nothing was changed:".to_owned();
-        for (reason, names) in self.by_reason.iter().take(NAMED_HOSTS_MAX) {
+        for (reason, names) in self.by_reason.iter_mut().take(NAMED_HOSTS_MAX) {
+            names.sort_unstable();
             message += &format!("\n  {}: {reason}", list_names(names));
         }
 

@@ -5,8 +5,8 @@ use std::io::{self, Read};
 
 use clap::Args;
 use minisign_verify::{PublicKey, Signature};
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use crate::stdx::ids;
 
@@ -16,6 +16,7 @@ pub(crate) const SIGNATURE_FILE: &str = "SHA256SUMS.minisig";
 pub(crate) const TEXT_BYTES_MAX: u64 = 64 * 1024;
 /// The size limit of an archive, and of the executable in it.
 pub(crate) const ARCHIVE_BYTES_MAX: u64 = 512 * 1024 * 1024;
+const READ_BYTES: usize = 128 * 1024;
 
 /// The flags of servers and agents that concern upgrades.
 #[derive(Args, Clone, Debug, Default)]
@@ -84,9 +85,18 @@ pub(crate) struct Checksum(String);
 impl Checksum {
     /// Hashes everything that `reader` yields, with blocking I/O.
     pub(crate) fn of(mut reader: impl Read) -> io::Result<Self> {
-        let mut hash = Sha256::new();
-        io::copy(&mut reader, &mut hash)?;
-        Ok(Self(ids::hex(&hash.finalize())))
+        // On CPUs without SHA instructions, ring's assembly is twice as fast as the sha2 crate.
+        let mut hash = Context::new(&SHA256);
+        let mut buffer = vec![0; READ_BYTES];
+
+        loop {
+            match reader.read(&mut buffer) {
+                Ok(0) => return Ok(Self(ids::hex(hash.finish().as_ref()))),
+                Ok(length) => hash.update(&buffer[..length]),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 

@@ -15,6 +15,15 @@ use crate::support::lan::{CLUSTERD, Lan, Master, eventually};
 use crate::support::wait::text;
 
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+/// The exit code of a command that `timeout` has ended.
+const TIMED_OUT: i32 = 124;
+const PAT_IS_CLUSTER_ADMIN: &str = "
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: pat}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}
+subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: pat}]
+";
 
 /// Masters that trust one signing key.
 struct Cluster {
@@ -146,7 +155,13 @@ fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
     executable.push(0);
     let release = cluster.release("new", "trusted", &executable);
 
-    first.must(&format!("upgrade {} --min-ready 0s --no-wait", release.display()));
+    // On a busy machine the upload outlasts one command, and the next one resumes it.
+    let started = eventually("the upgrade has started", || {
+        let output = first.run(&format!("upgrade {} --min-ready 0s --no-wait", release.display()));
+        (output.status.code() != Some(TIMED_OUT)).then_some(output)
+    });
+    assert!(started.status.success(), "{}", text(&started));
+
     let status = cluster.wait_until_complete();
     cluster.assert_executables(old_size + 1);
     assert!(Path::new(status["snapshot"]["path"].as_str().unwrap()).exists(), "{status}");
@@ -172,13 +187,15 @@ fn a_bad_release_is_refused_or_stops_at_the_first_master() {
     assert!(refusal.contains("is not signed by the key"), "{refusal}");
 
     // The role allows everything that RBAC can.
-    first.must("ctl create clusterrolebinding pat --clusterrole cluster-admin --user pat");
+    let binding = first.path("binding.yaml");
+    fs::write(&binding, PAT_IS_CLUSTER_ADMIN).unwrap();
+    first.must(&format!("ctl apply -f {}", binding.display()));
     let broken = cluster.release("broken", "trusted", failing_server.as_bytes());
     let refusal = cluster.refusal(&format!("upgrade {} --as pat", broken.display()));
     assert!(refusal.contains("only members of system:masters"), "{refusal}");
 
     let garbage = cluster.release("garbage", "trusted", b"\x7fELF and nothing else");
-    for (release, reason) in [(&garbage, "does not run here"), (&broken, "the reload failed")] {
+    for (release, reason) in [(&garbage, "does not run here"), (&broken, "not reloaded")] {
         let refusal = cluster.refusal(&format!("upgrade {}", release.display()));
         assert!(refusal.contains("stopped at m") && refusal.contains(reason), "{refusal}");
 

@@ -143,7 +143,7 @@ async fn start(client: &UpgradeClient, command: &UpgradeCommand) -> anyhow::Resu
 
     let upgrade: Upgrade = client.send(&Command::Start { release, policy }).await?;
     let snapshot = &upgrade.plan.snapshot;
-    eprintln!("Saved the snapshot {} on {}", snapshot.path, snapshot.master);
+    eprintln!("The snapshot from before the upgrade is {} on {}", snapshot.path, snapshot.master);
     Ok(upgrade)
 }
 
