@@ -110,10 +110,11 @@ class Observer:
         dns.require_served(f"DNS from a pod on {host.name}", began)
         service.require_served(f"a Service from a pod on {host.name}", began)
 
-    def check_state(self, names: list[str], fault: Fault) -> None:
-        """Waits until the cluster has adapted to a fault or a repair."""
+    def check_state(self, names: list[str], fault: Fault) -> float:
+        """Waits until the cluster has adapted to a fault or a repair. Returns since when it has served."""
         time.sleep(LASTING_SECONDS + API_TIMEOUT_SECONDS)
         eventually(lambda: self.require_served(names, fault), RECOVERY_SECONDS)
+        recovered = time.monotonic() - LASTING_SECONDS
         eventually(lambda: self.require_none_left_behind(fault), LASTING_SECONDS)
 
         for host in self.cluster.hosts.values():
@@ -123,6 +124,11 @@ class Observer:
         if "api" in names:
             now = f"last-check={time.time()}"
             self.cluster.kubectl_at(API_ADDRESS, "annotate", "--overwrite", "namespace/default", now)
+        return recovered
+
+    def require_no_failure(self, names: list[str], since: float) -> None:
+        for name in names:
+            self.loads[name].require_served(name, since)
 
     def require_no_conflict(self, since: float) -> None:
         for name, address in self.addresses.items():
@@ -174,16 +180,14 @@ def hold(observer: Observer, fault: Fault, names: list[str]) -> None:
     began = time.monotonic()
     for command in fault.inject:
         observer.cluster.do(*command)
-    observer.check_state(names, fault)
+    recovered = observer.check_state(names, fault)
 
-    recovered = time.monotonic()
     if fault.awaits_replacement:
         eventually(lambda: require_replaced(observer.site, fault), FAILOVER_AFTER_SECONDS + RECOVERY_SECONDS)
         print(f"    the pod was replaced after {time.monotonic() - began:.0f} s")
     time.sleep(max(0, began + fault.min_seconds - time.monotonic()))
 
-    for name in names:
-        observer.loads[name].require_served(name, began if fault.is_seamless else recovered)
+    observer.require_no_failure(names, began if fault.is_seamless else recovered)
 
 
 def run_round(observer: Observer, fault: Fault) -> list[str]:
@@ -193,9 +197,10 @@ def run_round(observer: Observer, fault: Fault) -> list[str]:
     resource_version = site.cluster.get(PODS)["metadata"]["resourceVersion"]
     failures = []
 
+    names = observer.expected_names(fault)
     began = time.monotonic()
     try:
-        hold(observer, fault, observer.expected_names(fault))
+        hold(observer, fault, names)
     except CheckFailed as failure:
         failures.append(f"during the fault: {failure}")
     observer.describe(began)
@@ -206,8 +211,9 @@ def run_round(observer: Observer, fault: Fault) -> list[str]:
         site.cluster.do(*command)
     site.wait_until_complete()
 
-    checks: list[Callable[[], None]] = [
+    checks: list[Callable[[], object]] = [
         lambda: observer.check_state(list(observer.addresses), NO_FAULT),
+        lambda: observer.require_no_failure([name for name in names if name != "api"], repaired),
         lambda: observer.require_no_conflict(began),
         lambda: check_history(observer, fault, resource_version),
         lambda: site.require_containers(containers),

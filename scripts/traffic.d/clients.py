@@ -20,6 +20,7 @@ from typing import Self
 from cluster import require
 
 CLONE_NEWNET = 0x4000_0000
+MAX_LAG_SECONDS = 0.5
 CLUSTER_DNS = "10.43.0.10"
 
 # Sends one request, and raises if the response is not the right one.
@@ -140,7 +141,10 @@ class Summary:
     requests: int
     errors: Counter[str]
     longest_silence: float
+    first_failure: float
     last_failure: float
+    # Requests that the client had no time to send, because the machine is too busy.
+    unsent: int
 
     @property
     def failed(self) -> int:
@@ -149,7 +153,9 @@ class Summary:
     def __str__(self) -> str:
         text = f"{self.failed} of {self.requests} failed, {self.longest_silence:.2f} s without answers"
         if self.errors:
-            text += f", last failure after {self.last_failure:.1f} s {dict(self.errors)}"
+            text += f", failures from {self.first_failure:.1f} to {self.last_failure:.1f} s {dict(self.errors)}"
+        if self.unsent:
+            text += f", and the client was too slow to send {self.unsent}"
         return text
 
 
@@ -162,6 +168,7 @@ class Load:
         self.rate = rate
         self.timeout = timeout
         self.samples: list[Sample] = []
+        self.unsent: list[float] = []
         self.stopped = threading.Event()
         self.thread = ThreadPoolExecutor(1)
 
@@ -184,12 +191,18 @@ class Load:
         began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             for count in itertools.count():
+                due = began + count / self.rate
                 # Sleeping when behind would allow only one request for each turn of the event loop.
-                if (ahead := began + count / self.rate - time.monotonic()) > 0:
+                if (ahead := due - time.monotonic()) > 0:
                     await asyncio.sleep(ahead)
                 if self.stopped.is_set():
                     return
-                tasks.create_task(self.send_one())
+
+                # Catching up without a limit would overload the client and the server for good.
+                if time.monotonic() - due > MAX_LAG_SECONDS:
+                    self.unsent.append(due)
+                else:
+                    tasks.create_task(self.send_one())
 
     async def send_one(self) -> None:
         sent = time.monotonic()
@@ -210,11 +223,14 @@ class Load:
         now = self.samples[-1].ended if self.stopped.is_set() else time.monotonic()
         samples = [sample for sample in self.samples if sample.ended >= since]
         answers = [since, *(sample.ended for sample in samples if not sample.error), now]
+        failures = [sample.sent - since for sample in samples if sample.error]
         return Summary(
             requests=len(samples),
             errors=Counter(sample.error for sample in samples if sample.error),
             longest_silence=max(later - earlier for earlier, later in itertools.pairwise(answers)),
-            last_failure=max((sample.sent - since for sample in samples if sample.error), default=0),
+            first_failure=min(failures, default=0),
+            last_failure=max(failures, default=0),
+            unsent=sum(due >= since for due in self.unsent),
         )
 
     def require_served(self, name: str, since: float) -> None:

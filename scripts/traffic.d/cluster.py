@@ -157,7 +157,7 @@ class Cluster:
     def leader(self) -> int:
         """The Raft leader's host. Fails unless the other masters follow it."""
         members = json.loads(self.clusterd(1, "member", "list", "-o", "json"))["members"]
-        states = {member["name"]: member["state"] for member in members}
+        states = {member["name"]: member["state"] or "unknown" for member in members}
         require(sorted(states.values()) == ["follower", "follower", "leader"], f"the masters are {states}")
         return next(number for number in MASTERS if states[f"host{number}"] == "leader")
 

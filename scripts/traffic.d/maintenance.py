@@ -28,7 +28,7 @@ from release import Release, make_release
 from workload import API_ADDRESS, CONFIG, LOAD_BALANCER_PORTS, Site, ingress_request
 
 RELOADS = 20
-RATE = 20
+RATE = 10
 # Generous, because this counts failures, and must not count a slow machine.
 TIMEOUT_SECONDS = 5
 POD_TOKEN = "root/var/run/secrets/kubernetes.io/serviceaccount/token"
@@ -175,8 +175,11 @@ def run_part(site: Site, loads: dict[str, Load], part: str) -> list[str]:
 
     requests = sum(summary.requests for summary in summaries.values())
     failed = sum(summary.failed for summary in summaries.values())
+    unsent = sum(summary.unsent for summary in summaries.values())
     silence = max(summary.longest_silence for summary in summaries.values())
     print(f"{failed} of {requests} requests and queries failed; at most {silence:.2f} s without answers")
+    if unsent:
+        print(f"The clients were too slow to send {unsent} more")
     return failures
 
 
