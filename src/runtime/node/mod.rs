@@ -201,6 +201,11 @@ impl LastPodCidr {
     }
 }
 
+fn is_ready(node: &Value) -> bool {
+    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+}
+
 #[derive(Clone)]
 struct StatusUpdater {
     kubelet: SharedKubelet,
@@ -214,6 +219,12 @@ impl StatusUpdater {
     async fn run(mut self) -> Result<()> {
         let mut node = self.register().await?;
         self.uid.send_replace(meta::uid(&node).to_owned());
+
+        // A restart must not make a ready node flap, so the engine's first check gets time to finish.
+        let is_unchecked = self.health.borrow().is_err();
+        if is_unchecked && is_ready(&node) {
+            let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, self.health.changed()).await;
+        }
 
         let mut written = None::<Duration>;
         let mut is_cached = false;
