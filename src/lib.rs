@@ -81,6 +81,8 @@
 //!   (`roles::server::quorum`).
 //! - **Reload** (`roles::reload`): a new process inherits the listening sockets (`stdx::sockets`), while the
 //!   old one's ingress and DNS (`stdx::data_plane`) serve until it is ready.
+//! - **Upgrades and CA rotation** (`membership::upgrade`, `membership::ca_rotation`): the progress is in the
+//!   store, and the leader reloads one master at a time (`membership::restart_safety`).
 //! - **Floating addresses**: `controllers::floating` allocates them and names a few candidates on their
 //!   Nodes. The candidates elect the owner by ARP (`net::floating`), which needs no leader.
 //! - **Node failure**: `controllers::node_lifecycle` taints nodes that miss heartbeats, at a limited rate,
