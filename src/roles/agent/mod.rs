@@ -13,8 +13,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use parking_lot::Mutex;
 
-use super::{ca_rotation, node, settings};
 use super::reload::{self, Launch, Role, Service};
+use super::{ca_rotation, node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
