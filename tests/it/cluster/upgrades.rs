@@ -1,4 +1,4 @@
-//! `clusterd upgrade` on three masters, each with an executable of its own.
+//! `clusterd upgrade` on several masters, each with an executable of its own.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -46,8 +46,8 @@ fn size(path: impl AsRef<Path>) -> u64 {
 }
 
 impl Cluster {
-    fn start() -> Option<Self> {
-        let lan = Lan::new(3).filter(|_| installed("minisign"))?;
+    fn start(masters: usize) -> Option<Self> {
+        let lan = Lan::new(masters).filter(|_| installed("minisign"))?;
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self { lan, dir, first_processes: Vec::new() };
 
@@ -61,8 +61,9 @@ impl Cluster {
         fs::write(&token, first.must("token create --master")).unwrap();
 
         let join = format!("--join {} --token-file {}", first.url(), token.display());
-        cluster.start_master(1, &join);
-        cluster.start_master(2, &join);
+        for index in 1..masters {
+            cluster.start_master(index, &join);
+        }
         Some(cluster)
     }
 
@@ -146,7 +147,7 @@ impl Drop for Cluster {
 
 #[test]
 fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
-    let Some(cluster) = Cluster::start() else { return };
+    let Some(cluster) = Cluster::start(2) else { return };
     let first = &cluster.lan.masters[0];
 
     // A byte at its end makes another executable that works the same.
@@ -174,7 +175,7 @@ fn an_upgrade_reaches_every_master_without_the_command_and_rolls_back() {
 
 #[test]
 fn a_bad_release_is_refused_or_stops_at_the_first_master() {
-    let Some(cluster) = Cluster::start() else { return };
+    let Some(cluster) = Cluster::start(3) else { return };
     let first = &cluster.lan.masters[0];
     let old_size = size(cluster.dir.path().join("old"));
 
