@@ -44,7 +44,7 @@ def spread(values: Sequence[float], digits: int) -> str:
 
 
 def arrange_owner(site: Site, owners: Owners, is_leader: bool) -> int:
-    """Restarts the owner or the leader until they are, or are not, the same host. Returns the owner."""
+    """Moves the leadership until the owner is, or is not, the leader. Returns the owner."""
     cluster = site.cluster
     for _ in range(ARRANGE_TRIES):
         site.wait_until_complete()
@@ -54,13 +54,10 @@ def arrange_owner(site: Site, owners: Owners, is_leader: bool) -> int:
         if (owner == leader) == is_leader:
             return owner
 
-        # A short restart moves only the leadership; a longer one moves the address too.
-        host = random.choice([owner, leader])
-        cluster.do("stop", host)
-        time.sleep(random.choice([0, SETTLE_SECONDS]))
-        cluster.do("start", host)
+        # A leader passes its leadership on, and keeps its addresses.
+        cluster.do("reload", leader)
 
-    raise CheckFailed(f"{ARRANGE_TRIES} restarts did not arrange the owner and the leader")
+    raise CheckFailed(f"{ARRANGE_TRIES} reloads did not arrange the owner and the leader")
 
 
 def cut_power(site: Site, owners: Owners, is_leader: bool) -> Round:
@@ -103,7 +100,7 @@ def report(case: str, rounds: list[Round]) -> None:
 
 
 def measure_outage(count: int, keep: bool) -> None:
-    cases = {"the owner is a follower": False, "the owner is the leader": True}
+    cases = {"the owner is the leader": True, "the owner is a follower": False}
     rounds: dict[str, list[Round]] = {case: [] for case in cases}
 
     with running_cluster("failover", CONFIG, keep=keep) as cluster:

@@ -92,9 +92,9 @@ def upgrade_and_roll_back(cluster: Cluster) -> None:
 
 
 def upgrade_to_broken_executables(cluster: Cluster) -> None:
-    old = EXECUTABLE.read_bytes()
+    old = {host: (host.clusterd / "exe").read_bytes() for host in cluster.hosts.values()}
     broken = {
-        "truncated": old[: 1 << 20],
+        "truncated": EXECUTABLE.read_bytes()[: 1 << 20],
         "cannot-serve": f'#!/bin/sh\ncase $1 in server | agent) exit 1 ;; esac\nexec "{EXECUTABLE}" "$@"\n'.encode(),
     }
 
@@ -107,8 +107,8 @@ def upgrade_to_broken_executables(cluster: Cluster) -> None:
         require(states == ["failed"] + ["pending"] * (len(states) - 1), f"it did not stop at the first host: {status}")
 
         eventually(cluster.leader)
-        for host in cluster.hosts.values():
-            require_executable(host, old)
+        for host, expected in old.items():
+            require_executable(host, expected)
 
 
 def request_with(cluster: Cluster, address: str, *credential: str) -> str:

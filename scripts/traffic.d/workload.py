@@ -34,7 +34,9 @@ def host_selector(hosts: frozenset[int]) -> dict[str, Any]:
 def controller(kind: str, name: str, node_affinity: dict[str, Any]) -> dict[str, Any]:
     # A slow machine must not make a pod unready.
     probe = {"httpGet": {"path": "/healthz", "port": POD_PORT}, "periodSeconds": 2, "timeoutSeconds": 10}
-    container = {"name": "sample", "image": "clusterd/sample:v1", "readinessProbe": probe}
+    container: dict[str, Any] = {"name": "sample", "image": "clusterd/sample:v1", "readinessProbe": probe}
+    # Without a request, a pod gets almost no CPU time on a busy machine.
+    container["resources"] = {"requests": {"cpu": "200m"}}
     template = {
         "metadata": {"labels": {"app": name}},
         "spec": {"containers": [container], "affinity": {"nodeAffinity": node_affinity}},
