@@ -40,7 +40,8 @@ class Round:
 
 
 def spread(values: Sequence[float], digits: int) -> str:
-    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f}-{max(values):.{digits}f})"
+    separator = " to " if min(values) < 0 else "-"
+    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f}{separator}{max(values):.{digits}f})"
 
 
 def arrange_owner(site: Site, owners: Owners, is_leader: bool) -> int:
