@@ -169,6 +169,7 @@ impl Speaker {
             let mut pause = STEP;
             if self.candidacies.values().any(|candidacy| !candidacy.election.is_settled()) {
                 // Probes need time for their answers, however often the assignments change.
+                #[allow(clippy::disallowed_methods)] // The election has a thread of its own.
                 std::thread::sleep(FAST_STEP);
                 pause = Duration::ZERO;
             }
