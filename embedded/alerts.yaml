@@ -119,6 +119,28 @@ groups:
       description: >-
         The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has held data that is not on its
         node now. Its pods wait until the data returns. See where with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: VolumeBackupFailing
+    expr: >-
+      max by (namespace, persistentvolumeclaim)
+      (kube_persistentvolumeclaim_status_condition{condition="BackedUp", status="false"}) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: The backups of a volume fail or are overdue.
+      description: >-
+        Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no recent backup.
+        See why with: clusterd ctl get events -n {{ $labels.namespace }}
+  - alert: VolumeStandbyFailing
+    expr: >-
+      max by (namespace, persistentvolumeclaim)
+      (kube_persistentvolumeclaim_status_condition{condition="StandbyReady", status="false"}) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: The standby copy of a volume fails or is outdated.
+      description: >-
+        Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no recent standby copy.
+        See why with: clusterd ctl get events -n {{ $labels.namespace }}
   - alert: HostUnreachable
     expr: max by (node) (kube_node_status_condition{namespace="", condition="HostUnreachable", status="true"}) > 0
     labels: {severity: critical}
@@ -234,6 +256,14 @@ groups:
       summary: Old snapshots cannot be deleted.
       description: >-
         The snapshots in "{{ $labels.target }}" pile up. See why with: clusterd ctl get events -n default
+  - alert: VolumeRepositoryFailing
+    expr: max by (name) (clusterd_background_job_failing{namespace="", name=~"volume-repository|volume-verification"}) == 1
+    for: 15m
+    labels: {severity: critical}
+    annotations:
+      summary: The repository of the volume backups is unavailable or damaged.
+      description: >-
+        The job {{ $labels.name }} fails. See why with: clusterd ctl get events -n default
   - alert: CertificateRenewalFailing
     expr: max by (node, target) (clusterd_background_job_failing{namespace="", name="certificate-renewal"}) == 1
     for: 15m
@@ -256,7 +286,7 @@ groups:
   - alert: BackgroundJobFailing
     expr: >-
       max by (node, name) (clusterd_background_job_failing{namespace="",
-      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery"}) == 1
+      name!~"snapshot|snapshot-pruning|certificate-renewal|remote-write|log-export|alert-delivery|volume-.*"}) == 1
     for: 15m
     labels: {severity: warning}
     annotations:

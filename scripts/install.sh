@@ -17,8 +17,8 @@ usage() {
 Usage: install.sh [OPTION...] server [FLAG...]
        install.sh [OPTION...] agent --join URL --token-file FILE [FLAG...]
 
-Verifies a release, installs it, installs Docker if it is missing, and runs `clusterd install`
-with the role and the flags. Run it again with a newer release to upgrade.
+Verifies a release, installs it, installs Docker and restic if they are missing, and runs
+`clusterd install` with the role and the flags. Run it again with a newer release to upgrade.
 
   --from URL|DIRECTORY   the release's files (or set CLUSTERD_RELEASE_URL)
   --public-key KEY       the minisign key that signed them (or set CLUSTERD_PUBLIC_KEY)
@@ -174,6 +174,21 @@ install_docker() {
   systemctl enable --now docker
 }
 
+# Only volume backups need it, and some distributions do not have it.
+install_restic() {
+  step "Installing restic"
+  if has apt-get; then
+    apt_get install --no-install-recommends restic ||
+      { apt_get update && apt_get install --no-install-recommends restic; }
+  elif has dnf; then
+    dnf install -y restic </dev/null
+  elif has zypper; then
+    zypper --non-interactive install restic </dev/null
+  else
+    false
+  fi || step "Going on without restic; to back up volumes, install version 0.14 or later"
+}
+
 main() {
   PATH=$PATH:/usr/sbin:/sbin
   SOURCE=${CLUSTERD_RELEASE_URL:-$DEFAULT_SOURCE}
@@ -212,6 +227,7 @@ main() {
 
   install_package
   ! needs_docker "$@" || install_docker
+  has restic || install_restic
   "$EXECUTABLE" install "$@"
 }
 

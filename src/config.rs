@@ -23,6 +23,7 @@ mod oidc;
 mod paths;
 mod server;
 mod snapshots;
+mod volume_backups;
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;

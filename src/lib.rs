@@ -16,6 +16,7 @@
 //! |---|---|---|
 //! | L0 | [`stdx`] | clock, task supervisor, retries, dialling and TLS, budgets, metrics, CIDRs, SPDY |
 //! | L1 | [`object`] | objects as plain values: metadata, selectors, Status, schemas, patches, CEL |
+//! | L1 | `volume_data` | the worker process that copies volumes: to restic, and between nodes |
 //! | L2 | [`store`] | revisioned key-value store on Raft and RocksDB; knows no Kubernetes kind |
 //! | L2 | [`client`] | the `Client` trait: over HTTPS, with a persistent watch cache, and a fake |
 //! | L3 | [`api`] | the API server: filter chain, a handler per verb, a strategy per kind |
@@ -97,15 +98,21 @@
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
 //!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
+//! - **Backups, moves and standbys**: the leader's `controllers::volume_data` calls the nodes'
+//!   `runtime::volumes::copies`, which runs each job in a `volume_data` worker.
 //! - **Audit**: each request has an `api::audit` record, which handlers and admission reach through a
 //!   task-local variable. Events are redacted and written on a blocking thread.
 //! - **Manifests**: every master applies and prunes its own `manifests/` (`controllers::manifests`).
+//! - **HelmCharts**: the leader's `controllers::helm` runs `helm` as the author whom admission has recorded.
+//! - **Pushed images**: nodes keep them, and fetch them from each other through a master
+//!   (`runtime::images::shared`).
 //! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
 //!
 //! # Ingress and network policy
 //!
-//! - **On each serving node**, `ingress::node` and `ingress::gateway` translate objects into
-//!   `ingress::table`, which `ingress::proxy` reads for each request. `ingress::filters` applies annotations.
+//! - **On each serving node**, `ingress::node`, `ingress::gateway` and `ingress::traefik` translate objects
+//!   into `ingress::table`, which `ingress::proxy` reads for each request or stream. `ingress::filters`
+//!   applies annotations, snippets and middlewares.
 //! - **On the leader**, `ingress::control` maintains the IngressClass, status addresses, events and the
 //!   nodes' access to Secrets. `ingress::acme` orders certificates.
 //! - **NetworkPolicy**: `controllers::network_policy` resolves peer selectors into EndpointSlices.
@@ -202,6 +209,8 @@
 //! - The dev profile does not optimize this crate, to keep builds short on two cores.
 //! - This is one crate, so that `pub(crate)` spans the layers. `scripts/test unit` gets a workspace's short
 //!   rebuilds by compiling one folder with only its imports.
+//! - Volume backups run the `restic` program and not `rustic_core`. It adds nothing to the build, and its
+//!   locks make a user's own `restic prune` safe.
 //! - Bodies may nest 120 levels, so that every JSON parser we use can read what is stored.
 //! - Links and routes use `rtnetlink`. nf_tables and conntrack messages use our own encoder in
 //!   `net::netlink`, because no crate supports the expressions that we need.
@@ -228,3 +237,4 @@ pub mod runtime;
 pub mod scheduler;
 pub mod stdx;
 pub mod store;
+mod volume_data;

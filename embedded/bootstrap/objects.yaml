@@ -62,13 +62,13 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: "clusterd:node-config", namespace: kube-system}
 rules:
-- {apiGroups: [""], resources: [configmaps], resourceNames: [clusterd-node-config], verbs: [get, list, watch]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [clusterd-node-config, clusterd-images], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: "clusterd:dns-config", namespace: kube-system}
 rules:
-- {apiGroups: [""], resources: [configmaps], resourceNames: [kube-dns], verbs: [get, list, watch]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [kube-dns, coredns-custom], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,10 +1,10 @@
-# The file system of the images in scripts/stack-test and scripts/tutorial-test. Sourced, never run.
+# The file system of the images in scripts/stack-test, tutorial-test and volume-test. Sourced, never run.
 # shellcheck shell=bash
 
 # Named after this file's contents, so that a change here makes a new one.
 BASE=$CACHE/stack-test/base-$(cksum <"${BASH_SOURCE[0]}" | cut -d' ' -f1).tar
 
-# Packs busybox, nginx and PostgreSQL with their libraries. Nothing is installed on this machine.
+# Packs busybox, nginx, SQLite and PostgreSQL with their libraries. Nothing is installed on this machine.
 need_base_image() {
   [ ! -e "$BASE" ] || return 0
 
@@ -16,19 +16,19 @@ need_base_image() {
 
   apt-get install -y -qq --download-only --reinstall --no-install-recommends \
     -o Dir::Cache::archives="$debs" -o APT::Sandbox::User=root \
-    busybox-static nginx "postgresql-$major" "postgresql-client-$major" >/dev/null
+    busybox-static nginx sqlite3 "postgresql-$major" "postgresql-client-$major" >/dev/null
   for deb in "$debs"/*.deb; do dpkg-deb -x "$deb" "$all"; done
 
-  cp "$(find "$all" -type f -path '*/bin/busybox')" "$all/usr/sbin/nginx" "$root/bin"
+  cp "$(find "$all" -type f -path '*/bin/busybox')" "$all/usr/sbin/nginx" "$all/usr/bin/sqlite3" "$root/bin"
   chroot "$root" /bin/busybox --install -s /bin
   cp -r "$all/usr/share/postgresql/$major" "$root/usr/share/postgresql"
-  (cd "$all" && cp --parents "usr/lib/postgresql/$major"/lib/{plpgsql,dict_snowball}.so \
-    "usr/lib/postgresql/$major"/bin/{postgres,initdb,psql,pg_dump,pg_isready} "$root")
+  (cd "$all" && cp --parents "usr/lib/postgresql/$major"/lib/{plpgsql,dict_snowball,amcheck}.so \
+    "usr/lib/postgresql/$major"/bin/{postgres,initdb,psql,pg_dump,pg_isready,pgbench,pg_amcheck} "$root")
   for program in "$root/usr/lib/postgresql/$major"/bin/*; do ln -s "${program#"$root"}" "$root/bin"; done
 
   local libraries library
   libraries=$(LD_LIBRARY_PATH=$all/usr/lib/$(uname -m)-linux-gnu \
-    ldd "$root/bin/nginx" "$root/usr/lib/postgresql/$major"/bin/* | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
+    ldd "$root"/bin/{nginx,sqlite3} "$root/usr/lib/postgresql/$major"/bin/* | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
   for library in $libraries; do install -D "$library" "$root${library#"$all"}"; done
 
   printf '%s\n' root:x:0:0::/:/bin/sh postgres:x:70:70::/:/bin/sh nobody:x:99:99::/:/bin/sh >"$root/etc/passwd"

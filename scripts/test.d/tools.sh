@@ -39,15 +39,21 @@ need_lint_tools() {
   need_node || skipped "the dashboard's lints and browser test: Node.js 20 is not installed"
 }
 
+need_restic() {
+  need_unpacked restic restic || need_conda restic restic || step "No restic: the tests that use it are skipped"
+}
+
 need_integration_tools() {
   local server
   need ip:iproute2 nft:nftables socat:socat etcd:etcd-server etcdctl:etcd-client mkfs.ext4:e2fsprogs
   need htpasswd:apache2-utils readelf:binutils pebble:pebble curl:curl openssl:openssl
-  need rpmbuild:rpm minisign:minisign
+  need rpmbuild:rpm minisign:minisign knotd:knot
   need_pypi moto_server 'moto[server]' # an S3 server for the snapshot test
+  need_restic
 
   need_conda kubectl kubernetes-client || (need kubectl:kubernetes-client && command -v kubectl >/dev/null) ||
     step "No kubectl: the tests that use it are skipped"
+  need_conda helm kubernetes-helm || step "No helm, which needs micromamba: the tests that use it are skipped"
   need_conda weed seaweedfs || step "No SeaweedFS, which needs micromamba: the tests that use it are skipped"
 
   # Debian 13 has promtool in a package of its own.

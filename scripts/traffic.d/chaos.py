@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from clients import Http, Load, api_liveness
+from clients import Http, Load, api_request
 from cluster import (
     MASTERS,
     CheckFailed,
@@ -45,6 +45,9 @@ API_TIMEOUT_SECONDS = 5
 LASTING_SECONDS = 5
 # Well below the 50 s after which a node is NotReady, which would end most faults by itself.
 RECOVERY_SECONDS = 20
+# The kernel keeps a Service's address for 15 s without clusterd. Its move then resets the open connections.
+SERVICE_ADDRESS_MOVE_SECONDS = 20
+MOVE_FAILURE_SECONDS = 3
 ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 
 
@@ -62,7 +65,7 @@ class Observer:
         namespace = self.cluster.client_namespace
         self.owners = stack.enter_context(Owners(namespace, self.addresses.values()))
         self.loads = {name: Load(namespace, request, RATE, TIMEOUT_SECONDS) for name, request in requests.items()}
-        self.loads["api"] = Load(namespace, api_liveness(API_ADDRESS), API_RATE, API_TIMEOUT_SECONDS)
+        self.loads["api"] = Load(namespace, api_request(API_ADDRESS, "/livez"), API_RATE, API_TIMEOUT_SECONDS)
         for load in self.loads.values():
             stack.enter_context(load)
 
@@ -130,6 +133,17 @@ class Observer:
         for name in names:
             self.loads[name].require_served(name, since)
 
+    def require_only_moves_failed(self, names: list[str], since: float, began: float) -> None:
+        """Accepts failures only while the address of a Service leaves a host whose clusterd stopped at `began`."""
+        for name in names:
+            moves = self.owners.moves(self.addresses[name]) if name in LOAD_BALANCER_PORTS else []
+            moves = [move for move in moves if began <= move <= began + SERVICE_ADDRESS_MOVE_SECONDS]
+
+            load = self.loads[name]
+            failed = [sample.sent for sample in load.samples if sample.error and sample.ended >= since]
+            is_explained = all(any(abs(sent - move) < MOVE_FAILURE_SECONDS for move in moves) for sent in failed)
+            require(is_explained, f"{name}: {load.summary(since)}")
+
     def require_no_conflict(self, since: float) -> None:
         for name, address in self.addresses.items():
             seconds = self.owners.longest_conflict(address, since)
@@ -187,7 +201,12 @@ def hold(observer: Observer, fault: Fault, names: list[str]) -> None:
         print(f"    the pod was replaced after {time.monotonic() - began:.0f} s")
     time.sleep(max(0, began + fault.min_seconds - time.monotonic()))
 
-    observer.require_no_failure(names, began if fault.is_seamless else recovered)
+    if fault.is_seamless:
+        observer.require_no_failure(names, began)
+    elif fault.stopped:
+        observer.require_only_moves_failed(names, recovered, began)
+    else:
+        observer.require_no_failure(names, recovered)
 
 
 def run_round(observer: Observer, fault: Fault) -> list[str]:

@@ -10,6 +10,7 @@ import ssl
 import struct
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -54,7 +55,12 @@ class Http:
         self.keep_alive = keep_alive
         self.path = "/"
         self.tls: ssl.SSLContext | None = None
+        # The file of a bearer token. It is read for each request, because a rotation replaces it.
+        self.token: Path | None = None
         self.idle: list[Connection] = []
+
+    def credentials(self) -> dict[str, str]:
+        return {"authorization": f"Bearer {self.token.read_text().strip()}"} if self.token else {}
 
     async def connect(self) -> Connection:
         while self.idle:
@@ -68,9 +74,9 @@ class Http:
     async def exchange(self, connection: Connection) -> bool:
         """Returns whether the server keeps the connection open."""
         persistence = "keep-alive" if self.keep_alive else "close"
-        connection.writer.write(
-            f"GET {self.path} HTTP/1.1\r\nhost: {self.host}\r\nconnection: {persistence}\r\n\r\n".encode()
-        )
+        fields = {"host": self.host, "connection": persistence} | self.credentials()
+        head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+        connection.writer.write(f"GET {self.path} HTTP/1.1\r\n{head}\r\n".encode())
 
         status, *lines = (await connection.reader.readuntil(b"\r\n\r\n")).decode().lower().strip().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
@@ -93,10 +99,11 @@ class Http:
                 connection.writer.transport.abort()
 
 
-def api_liveness(address: str) -> Http:
-    """Requests for /livez. They accept any certificate, because a rotation replaces the CA."""
-    request = Http(address, 6443)
-    request.path = "/livez"
+def api_request(address: str, path: str, *, token: Path | None = None, keep_alive: bool = False) -> Http:
+    """Requests that accept any certificate, because a rotation replaces the CA."""
+    request = Http(address, 6443, keep_alive=keep_alive)
+    request.path = path
+    request.token = token
     request.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     request.tls.check_hostname = False
     request.tls.verify_mode = ssl.CERT_NONE
@@ -159,20 +166,16 @@ class Summary:
         return text
 
 
-class Load:
-    """Sends requests at a fixed rate, whether or not earlier ones have been answered."""
+class NamespaceThread(ABC):
+    """Runs `run` in a network namespace for as long as a `with` block lasts."""
 
-    def __init__(self, namespace: Path, request: Request, rate: float, timeout: float) -> None:
+    def __init__(self, namespace: Path) -> None:
         self.namespace = namespace
-        self.request = request
-        self.rate = rate
-        self.timeout = timeout
-        self.samples: list[Sample] = []
-        self.unsent: list[float] = []
         self.stopped = threading.Event()
         self.thread = ThreadPoolExecutor(1)
 
     def __enter__(self) -> Self:
+        self.thread.submit(enter_namespace, self.namespace).result()
         self.running = self.thread.submit(self.run)
         return self
 
@@ -181,8 +184,23 @@ class Load:
         self.thread.shutdown()
         self.running.result()
 
+    @abstractmethod
     def run(self) -> None:
-        enter_namespace(self.namespace)
+        """Must return once `stopped` is set."""
+
+
+class Load(NamespaceThread):
+    """Sends requests at a fixed rate, whether or not earlier ones have been answered."""
+
+    def __init__(self, namespace: Path, request: Request, rate: float, timeout: float) -> None:
+        super().__init__(namespace)
+        self.request = request
+        self.rate = rate
+        self.timeout = timeout
+        self.samples: list[Sample] = []
+        self.unsent: list[float] = []
+
+    def run(self) -> None:
         # A real client has a machine of its own.
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), -10)
         asyncio.run(self.send_all())

@@ -51,6 +51,11 @@ def power_cut(host: int) -> Fault:
     return Fault([("power-off", host)], [("power-on", host)], dead=frozenset({host}), awaits_replacement=True)
 
 
+def reboot(host: int) -> Fault:
+    """The host is back before its node is NotReady, so its lost pods still count as ready."""
+    return Fault([("power-off", host)], [("power-on", host)], dead=frozenset({host}))
+
+
 def link_cut(host: int, *kind: str) -> Fault:
     return Fault([("cut", host, *kind)], [("heal", host)], dead=frozenset({host}))
 
@@ -100,6 +105,7 @@ def lose_quorum(host: int) -> Fault:
 
 KINDS: dict[str, Callable[[int], Fault]] = {
     "power": power_cut,
+    "reboot": reboot,
     "cable": link_cut,
     "switch": lambda host: link_cut(host, "--silent"),
     "one-way": lambda host: link_cut(host, "--one-way"),

@@ -1,5 +1,5 @@
-"""Reloads, upgrades and rotates the CAs of a cluster under HTTP and DNS load. No request or query may
-fail, although none is retried, and no pod may restart.
+"""Reloads, upgrades and rotates the CAs of a cluster under HTTP, API and DNS load. No request or query
+may fail, although none is retried, and no pod may restart.
 """
 
 import argparse
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from clients import Load
+from clients import Load, Summary, api_request
 from cluster import (
     EXECUTABLE,
     MASTERS,
@@ -24,14 +24,40 @@ from cluster import (
     running_cluster,
     step,
 )
+from http2 import Http2
 from release import Release, make_release
-from workload import API_ADDRESS, CONFIG, LOAD_BALANCER_PORTS, Site, ingress_request
+from workload import (
+    API_ADDRESS,
+    CONFIG,
+    LOAD_BALANCER_PORTS,
+    SERVICES,
+    Site,
+    ingress_request,
+)
 
 RELOADS = 20
 RATE = 10
 # Generous, because this counts failures, and must not count a slow machine.
 TIMEOUT_SECONDS = 5
+API_RATE = 2
+# A request to a master that reloads waits for the new process.
+API_TIMEOUT_SECONDS = 20
 POD_TOKEN = "root/var/run/secrets/kubernetes.io/serviceaccount/token"
+
+
+def api_loads(cluster: Cluster) -> dict[str, Load]:
+    """Reads with a pod's token, each of which needs the store and the leader."""
+    cluster.kubectl("create", "rolebinding", "view", "--clusterrole=view", "--serviceaccount=default:default")
+    token = cluster.hosts[1].sample_processes()[0] / POD_TOKEN
+    read = partial(api_request, path=f"{SERVICES}/web", token=token)
+    load = partial(Load, cluster.client_namespace, rate=API_RATE, timeout=API_TIMEOUT_SECONDS)
+
+    loads = {"the API address": load(read(API_ADDRESS))}
+    for master in MASTERS:
+        host = cluster.hosts[master]
+        loads[f"{host.name}, API with keep-alive"] = load(read(host.address, keep_alive=True))
+        loads[f"{host.name}, API with HTTP/2"] = load(Http2(read(host.address)))
+    return loads
 
 
 def start_loads(site: Site, stack: ExitStack) -> dict[str, Load]:
@@ -44,8 +70,10 @@ def start_loads(site: Site, stack: ExitStack) -> dict[str, Load]:
     for host in site.cluster.hosts.values():
         loads[f"{host.name}, new connections"] = load(client, ingress_request(host.address))
         loads[f"{host.name}, keep-alive"] = load(client, ingress_request(host.address, keep_alive=True))
+        loads[f"{host.name}, HTTP/2"] = load(client, Http2(ingress_request(host.address)))
         loads[f"{host.name}, DNS"] = load(host.sample_processes()[0] / "ns/net", site.dns_request())
 
+    loads |= api_loads(site.cluster)
     return {name: stack.enter_context(load) for name, load in loads.items()}
 
 
@@ -155,6 +183,16 @@ PARTS = {
 }
 
 
+def report(clients: str, summaries: list[Summary]) -> None:
+    requests = sum(summary.requests for summary in summaries)
+    failed = sum(summary.failed for summary in summaries)
+    silence = max(summary.longest_silence for summary in summaries)
+    print(f"{clients}: {failed} of {requests} requests failed; at most {silence:.2f} s without answers")
+
+    if unsent := sum(summary.unsent for summary in summaries):
+        print(f"The clients were too slow to send {unsent} more")
+
+
 def run_part(site: Site, loads: dict[str, Load], part: str) -> list[str]:
     """Returns the failed checks."""
     containers = site.containers()
@@ -173,13 +211,8 @@ def run_part(site: Site, loads: dict[str, Load], part: str) -> list[str]:
     restarted = containers - site.containers()
     failures += [f"restarted or replaced: {name}" for name in sorted(restarted)]
 
-    requests = sum(summary.requests for summary in summaries.values())
-    failed = sum(summary.failed for summary in summaries.values())
-    unsent = sum(summary.unsent for summary in summaries.values())
-    silence = max(summary.longest_silence for summary in summaries.values())
-    print(f"{failed} of {requests} requests and queries failed; at most {silence:.2f} s without answers")
-    if unsent:
-        print(f"The clients were too slow to send {unsent} more")
+    report("Sites and DNS", [summary for name, summary in summaries.items() if "API" not in name])
+    report("API", [summary for name, summary in summaries.items() if "API" in name])
     return failures
 
 

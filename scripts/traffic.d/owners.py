@@ -1,16 +1,15 @@
 """Finds the owners of floating addresses as a machine on the link does: by asking with ARP."""
 
+import itertools
 import socket
 import struct
-import threading
 import time
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from clients import enter_namespace
+from clients import NamespaceThread
 from cluster import LINK, require
 
 ETHERTYPE_ARP = 0x0806
@@ -37,29 +36,21 @@ def arp_request(address: str) -> bytes:
     return ethernet + header + sender + bytes(6) + socket.inet_aton(address)
 
 
-class Owners:
+class Owners(NamespaceThread):
     """Polls the addresses four times a second."""
 
     def __init__(self, namespace: Path, addresses: Iterable[str]) -> None:
-        self.namespace = namespace
+        super().__init__(namespace)
         self.addresses = list(addresses)
         self.polls: list[Poll] = []
-        self.stopped = threading.Event()
-        self.thread = ThreadPoolExecutor(1)
 
     def __enter__(self) -> Self:
-        self.running = self.thread.submit(self.run)
+        super().__enter__()
         while not self.polls and not self.running.done():
             time.sleep(INTERVAL_SECONDS)
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.stopped.set()
-        self.thread.shutdown()
-        self.running.result()
-
     def run(self) -> None:
-        enter_namespace(self.namespace)
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0) as link:
             link.bind(("eth0", ETHERTYPE_ARP))
             while not self.stopped.is_set():
@@ -103,6 +94,11 @@ class Owners:
             began = began or poll.time
             longest = max(longest, poll.time - began + INTERVAL_SECONDS)
         return longest
+
+    def moves(self, address: str) -> list[float]:
+        """The times at which the owners changed."""
+        pairs = itertools.pairwise(self.polls)
+        return [later.time for earlier, later in pairs if earlier.owners[address] != later.owners[address]]
 
     def changes(self, address: str, since: float) -> str:
         """For example `[1] 0.2s:[] 2.5s:[3]`."""

@@ -4,7 +4,7 @@
 GUEST_PACKAGES=(
   systemd systemd-sysv systemd-resolved udev dbus kmod procps linux-image-amd64 openssh-server
   docker.io docker-cli docker-registry apparmor ufw firewalld nftables iptables iproute2
-  busybox-static dnsmasq-base curl ca-certificates libstdc++6
+  busybox-static dnsmasq-base curl ca-certificates libstdc++6 nfs-kernel-server nfs-common
 )
 
 systemctl_offline() { SYSTEMD_LOG_LEVEL=err chroot "$1" systemctl --quiet "${@:2}"; }
@@ -25,7 +25,8 @@ configure_guest() {
   printf '%s\n' 'UsePAM no' 'MaxSessions 50' >"$root/etc/ssh/sshd_config.d/vm-test.conf"
 
   systemctl_offline "$root" enable systemd-networkd
-  systemctl_offline "$root" disable docker-registry firewalld systemd-networkd-wait-online
+  systemctl_offline "$root" disable docker-registry firewalld systemd-networkd-wait-online \
+    nfs-server nfs-blkmap nfs-client.target rpcbind.service rpcbind.socket
   for unit in getty.target serial-getty@.service timers.target ldconfig.service systemd-binfmt.service \
     systemd-pstore.service sys-kernel-{config,debug,tracing}.mount sys-fs-fuse-connections.mount \
     modprobe@{drm,efi_pstore,fuse,configfs}.service; do

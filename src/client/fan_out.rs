@@ -48,11 +48,23 @@ pub(crate) trait NodeService: Send + Sync + 'static {
     async fn handle(&self, path: &str, body: Bytes) -> Result<NodeBody>;
 }
 
+/// A node's service whose request and response flow at the same time, without a size limit.
+pub(crate) trait StreamingNodeService: Send + Sync + 'static {
+    /// Starts a request for `path`. The response is dropped if the master gives up.
+    fn open(&self, path: &str, body: NodeBody) -> Result<NodeBody>;
+}
+
+#[derive(Clone)]
+enum Service {
+    Buffered(Arc<dyn NodeService>),
+    Streaming(Arc<dyn StreamingNodeService>),
+}
+
 /// Routes the masters' requests to a node's services, and all other requests to its kubelet.
 #[derive(Default)]
 pub(crate) struct NodeServices {
     kubelet: OnceLock<SharedNodeStreams>,
-    by_name: RwLock<HashMap<&'static str, Arc<dyn NodeService>>>,
+    by_name: RwLock<HashMap<&'static str, Service>>,
 }
 
 impl NodeServices {
@@ -61,7 +73,15 @@ impl NodeServices {
     }
 
     pub(crate) fn insert(&self, name: &'static str, service: Arc<dyn NodeService>) {
-        self.by_name.write().insert(name, service);
+        self.by_name.write().insert(name, Service::Buffered(service));
+    }
+
+    pub(crate) fn insert_streaming(
+        &self,
+        name: &'static str,
+        service: Arc<dyn StreamingNodeService>,
+    ) {
+        self.by_name.write().insert(name, Service::Streaming(service));
     }
 
     pub(crate) fn remove(&self, name: &str) {
@@ -79,8 +99,13 @@ impl NodeStreams for NodeServices {
 
         let (name, path) = path.split_at(path.find('/').unwrap_or(path.len()));
         let service = self.by_name.read().get(name).cloned();
-        let service =
-            service.ok_or_else(|| Status::unavailable(format!("it does not serve {name} now")))?;
+        let service = match service {
+            Some(Service::Buffered(service)) => service,
+            Some(Service::Streaming(service)) => {
+                return service.open(path, request.into_body()).map(Response::new);
+            }
+            None => return Err(Status::unavailable(format!("it does not serve {name} now"))),
+        };
 
         let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect().await;
         let body =

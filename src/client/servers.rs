@@ -22,6 +22,12 @@ const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_PROBES: u32 = 3;
 
+/// A node hears of its own master's death only from another master, and sends traffic to the dead host's
+/// pods until then.
+const NODE_SILENCE_MAX: Duration = Duration::from_secs(5);
+const NODE_KEEP_ALIVE_IDLE: Duration = Duration::from_secs(2);
+const NODE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The address and connection state of one API server.
 pub struct Server {
     /// The normalized URL, with a port and without a path, such as `https://10.0.0.1:6443`.
@@ -218,6 +224,18 @@ pub fn keep_alive(tcp: &TcpStream) -> std::io::Result<()> {
     sockopt::set_tcp_keepidle(tcp, KEEP_ALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(tcp, KEEP_ALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(tcp, KEEP_ALIVE_PROBES)?;
+    Ok(())
+}
+
+/// Makes a connection with [`keep_alive`] fail within seconds of its host, whether or not it is idle.
+///
+/// The kernels exchange the probes, so they wake no process, and a slow master keeps its connections.
+pub(super) fn fail_with_host(tcp: &TcpStream) -> std::io::Result<()> {
+    use rustix::net::sockopt;
+
+    sockopt::set_tcp_keepidle(tcp, NODE_KEEP_ALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(tcp, NODE_KEEP_ALIVE_INTERVAL)?;
+    sockopt::set_tcp_user_timeout(tcp, NODE_SILENCE_MAX.as_millis() as u32)?;
     Ok(())
 }
 

@@ -24,10 +24,12 @@ pub(crate) const LOGGING: &str = "logging";
 pub(crate) const DASHBOARD: &str = "dashboard";
 /// The Queue kind and the admission of Jobs that name one.
 pub(crate) const QUEUES: &str = "queues";
+/// The HelmChart kinds and their controller. The name is that of k3s.
+pub(crate) const HELM_CONTROLLER: &str = "helm-controller";
 /// Features whose names also disable a manifest, as they did in releases without these features.
-const FEATURES_AND_MANIFESTS: [&str; 4] = [MONITORING, LOGGING, DASHBOARD, QUEUES];
+const FEATURES_AND_MANIFESTS: [&str; 5] = [MONITORING, LOGGING, DASHBOARD, QUEUES, HELM_CONTROLLER];
 /// Components that clusterd does not include, but that configurations from k3s and others turn off.
-const ABSENT_FEATURES: [&str; 3] = ["traefik", "runtimes", "helm-controller"];
+const ABSENT_FEATURES: [&str; 2] = ["traefik", "runtimes"];
 
 fn feature_list() -> String {
     [&FEATURES[..], &FEATURES_AND_MANIFESTS[..]].concat().join(", ")
@@ -37,8 +39,8 @@ fn feature_list() -> String {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DisableOptions {
     /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
-    /// network-policy, monitoring, logging, dashboard, queues, or a file or directory in manifests/. Use
-    /// the same list on every master
+    /// network-policy, monitoring, logging, dashboard, queues, helm-controller, or a file or directory in
+    /// manifests/. Use the same list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
 }

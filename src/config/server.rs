@@ -12,6 +12,7 @@ use super::floating::{self, FloatingOptions};
 use super::machine::MachineOptions;
 use super::oidc::OidcOptions;
 use super::snapshots::{SnapshotSchedule, parse_schedule};
+use super::volume_backups::VolumeBackupOptions;
 use super::{
     DATA_DIR, DEFAULT_CLUSTER_DNS, Error, EtcdListen, KUBECONFIG, KUBELET_PORT, LogFormat,
     ProxyMode, address, node_name_or_host_name,
@@ -143,6 +144,8 @@ pub(crate) struct ServerOptions {
     #[command(flatten)]
     pub floating: FloatingOptions,
     #[command(flatten)]
+    pub volume_backups: VolumeBackupOptions,
+    #[command(flatten)]
     pub ingress: IngressOptions,
     #[command(flatten)]
     pub monitoring: MonitoringOptions,
@@ -215,6 +218,7 @@ impl ServerOptions {
         let rules = self.cluster_monitoring.rules.validate();
         rules.map_err(|error| Error::Value(format!("{error:#}")))?;
         self.machine.validate(!self.disable_agent)?;
+        self.volume_backups.validate(&self.data_dir)?;
 
         if let Some(location) = &self.snapshot_dir {
             Storage::parse(location)

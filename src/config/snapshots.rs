@@ -11,7 +11,7 @@ use super::{Error, ServerOptions};
 use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
 use crate::backup::{self, ScheduleConfig, passphrase};
-use crate::object::schedule::Schedule;
+use crate::object::schedule::{Schedule, interval_as_cron, means_off};
 
 const DEFAULT_SCHEDULE: &str = "12h";
 const DEFAULT_MAX_BYTES: u64 = 1 << 30;
@@ -29,18 +29,13 @@ pub(crate) enum SnapshotSchedule {
 
 impl From<String> for SnapshotSchedule {
     fn from(text: String) -> Self {
-        let words = ["off", "false", "no", "none", "never"];
-        let is_off = words.iter().any(|word| text.eq_ignore_ascii_case(word));
-        if is_off { Self::Off } else { Self::At(text) }
+        if means_off(&text) { Self::Off } else { Self::At(text) }
     }
 }
 
 /// Parses a cron expression or an interval.
 pub(super) fn parse_schedule(text: &str) -> Result<Schedule, Error> {
-    let is_interval = !text.starts_with('@') && !text.contains(' ');
-    let cron = if is_interval { format!("@every {text}") } else { text.to_owned() };
-
-    Schedule::parse(&cron)
+    Schedule::parse(&interval_as_cron(text))
         .map_err(|problem| Error::Value(format!("--snapshot-schedule {text:?}: {problem}")))
 }
 

@@ -19,6 +19,7 @@ mod endpoint_slices;
 mod endpoints;
 pub(crate) mod floating;
 mod garbage_collector;
+pub(crate) mod helm;
 mod job;
 mod job_ttl;
 mod kubernetes_service;
@@ -35,6 +36,7 @@ pub(crate) mod queues;
 mod registration;
 mod replicas;
 mod resource_quota;
+mod runtime_classes;
 mod service_account;
 mod service_cidrs;
 mod statefulset;
@@ -43,6 +45,7 @@ mod taint_eviction;
 mod tests;
 mod token_cleaner;
 pub(crate) mod token_secrets;
+pub(crate) mod volume_data;
 mod volumes;
 
 use std::sync::Arc;
@@ -119,11 +122,9 @@ fn controller_entries(
     let sign = context.sign.clone();
 
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
-    let kubernetes = KubernetesService::new(context.servers.clone(), tasks);
-    let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
 
-    let mut all = vec![
-        Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
+    let mut all = api_server_controllers(context, tasks);
+    all.extend([
         entry("namespace-controller", "", NamespaceController::new(informers, kinds(), clock())),
         entry(
             "service-account-controller",
@@ -148,7 +149,7 @@ fn controller_entries(
             "endpoint-slice-mirroring-controller",
             EndpointSliceMirroring::new(informers),
         ),
-    ];
+    ]);
 
     all.extend(workload_controllers(context));
 
@@ -182,6 +183,18 @@ fn controller_entries(
 
     all.extend(volumes::all_volume_controllers(context, optional.local_storage));
     all
+}
+
+/// The controllers that write as the API server itself.
+fn api_server_controllers(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
+    let kubernetes = KubernetesService::new(context.servers.clone(), tasks);
+    let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
+    let classes = Arc::new(runtime_classes::RuntimeClassController::new(&context.informers));
+
+    vec![
+        Entry { user: API_SERVER.to_owned(), component: "apiserver", controller: kubernetes },
+        Entry { user: API_SERVER.to_owned(), component: "runtime-classes", controller: classes },
+    ]
 }
 
 fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {

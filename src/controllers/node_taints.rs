@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
+use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::object::status::Result;
 use crate::object::well_known::taint;
 use crate::reconcile::change::Pass;
@@ -22,9 +23,10 @@ use crate::reconcile::{Change, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
 
 /// Condition type, condition status, and the taint key that they imply.
-const CONDITIONS: [(&str, &str, &str); 6] = [
+const CONDITIONS: [(&str, &str, &str); 7] = [
     ("Ready", "False", taint::NOT_READY),
     ("Ready", "Unknown", taint::UNREACHABLE),
+    (HOST_UNREACHABLE, "True", taint::UNREACHABLE),
     ("MemoryPressure", "True", taint::MEMORY_PRESSURE),
     ("DiskPressure", "True", taint::DISK_PRESSURE),
     ("PIDPressure", "True", taint::PID_PRESSURE),
@@ -137,6 +139,18 @@ mod tests {
 
     fn planned_taint_keys(node: &Node) -> Option<Vec<String>> {
         Some(plan(node, Timestamp::UNIX_EPOCH)?.into_iter().map(|taint| taint.key).collect())
+    }
+
+    #[test]
+    fn an_unreachable_host_gets_one_taint_whether_or_not_it_is_ready() {
+        for ready in ["True", "Unknown"] {
+            let mut node = node(ready, json!([]), false);
+            let condition = json!({"type": HOST_UNREACHABLE, "status": "True"});
+            let conditions = node.status.as_mut().unwrap().conditions.as_mut().unwrap();
+            conditions.push(serde_json::from_value(condition).unwrap());
+
+            assert_eq!(planned_taint_keys(&node).unwrap(), [taint::UNREACHABLE]);
+        }
     }
 
     #[test]

@@ -16,6 +16,8 @@
 //! | `stack` | converting and deploying Compose projects |
 //! | `streaming` | remote command protocol and terminal handling |
 //! | `view` | typed views of the objects that commands read |
+//! | `images` | pushing images to the cluster |
+//! | `volumes` | starting and following operations on the data of volumes |
 //! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
 
@@ -23,6 +25,7 @@ mod clusters;
 mod commands;
 mod compose;
 mod errors;
+mod images;
 mod output;
 mod prometheus;
 mod resource;
@@ -31,6 +34,7 @@ mod stack;
 mod streaming;
 mod temp_dir;
 mod view;
+mod volumes;
 
 use clap::Args;
 
@@ -62,7 +66,10 @@ impl Ctl {
 pub(crate) async fn run(options: Ctl) -> anyhow::Result<i32> {
     let Ctl { mut global, cluster, command } = options;
     let running = async {
-        if let Some(name) = cluster {
+        // In `config set-context`, the flag names an entry of the kubeconfig.
+        if let Some(name) = cluster
+            && !matches!(command, Command::Config(_))
+        {
             global.select_cluster(name).await?;
         }
         dispatch(command, &global).await

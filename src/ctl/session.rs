@@ -24,7 +24,7 @@ use crate::object::status::{Result, Status};
 use crate::object::{Value, federation, meta};
 
 /// Page size of list requests, as in kubectl.
-const PAGE_SIZE: u64 = 500;
+pub(super) const PAGE_SIZE: u64 = 500;
 
 /// Flags accepted by every subcommand.
 #[derive(Args, Clone, Debug)]
@@ -63,29 +63,37 @@ pub struct Session {
     kinds: OnceCell<Vec<Kind>>,
 }
 
-/// Returns the kubeconfig files from `--kubeconfig`, `$KUBECONFIG` or the default locations.
-fn kubeconfig_paths(global: &GlobalFlags) -> anyhow::Result<Vec<PathBuf>> {
-    if let Some(path) = &global.kubeconfig {
-        return Ok(vec![path.clone()]);
-    }
-
-    let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
-    let listed: Vec<PathBuf> =
-        std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect();
-    if !listed.is_empty() {
-        return Ok(listed);
-    }
-
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"));
-    let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home];
-    let found = candidates.into_iter().flatten().find(|path| path.exists());
-    Ok(vec![found.context("no kubeconfig found: pass --kubeconfig or set KUBECONFIG")?])
+fn home_kubeconfig() -> Option<PathBuf> {
+    std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".kube/config"))
 }
 
 impl GlobalFlags {
+    /// Returns the kubeconfig files from `--kubeconfig`, `$KUBECONFIG` or the default locations.
+    pub(super) fn kubeconfig_paths(&self) -> anyhow::Result<Vec<PathBuf>> {
+        if let Some(path) = &self.kubeconfig {
+            return Ok(vec![path.clone()]);
+        }
+
+        let list = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        let listed: Vec<PathBuf> =
+            std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect();
+        if !listed.is_empty() {
+            return Ok(listed);
+        }
+
+        let candidates = [Some(PathBuf::from(kubeconfig::ADMIN_PATH)), home_kubeconfig()];
+        let found = candidates.into_iter().flatten().find(|path| path.exists());
+        Ok(vec![found.context("no kubeconfig found: pass --kubeconfig or set KUBECONFIG")?])
+    }
+
+    /// Like [`Self::kubeconfig_paths`], but a user's first kubeconfig is `~/.kube/config`.
+    pub(super) fn kubeconfig_paths_to_write(&self) -> anyhow::Result<Vec<PathBuf>> {
+        self.kubeconfig_paths().or_else(|error| Ok(vec![home_kubeconfig().ok_or(error)?]))
+    }
+
     /// Reads the kubeconfig files that the flags and the environment select.
     pub(crate) fn read_kubeconfig(&self) -> anyhow::Result<KubeconfigFiles> {
-        Ok(KubeconfigFiles::read(&kubeconfig_paths(self)?)?)
+        Ok(KubeconfigFiles::read(&self.kubeconfig_paths()?)?)
     }
 
     /// Loads the server address and the fixed credentials. [`Self::client`] also runs exec plugins.

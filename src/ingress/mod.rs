@@ -9,3 +9,4 @@ pub(crate) mod node;
 pub(crate) mod options;
 pub(crate) mod proxy;
 pub(crate) mod table;
+pub(crate) mod traefik;

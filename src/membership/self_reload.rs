@@ -9,8 +9,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-/// The executable of this process, even after its file has been replaced.
-pub(crate) const RUNNING_EXECUTABLE: &str = "/proc/self/exe";
+use crate::stdx::files::RUNNING_EXECUTABLE;
 
 /// Why a reload did not happen. The running version goes on serving.
 #[derive(Debug, thiserror::Error)]

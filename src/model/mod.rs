@@ -12,4 +12,7 @@ pub(crate) mod pod_credentials;
 pub(crate) mod policy_budget;
 pub mod predicates;
 pub(crate) mod service_budget;
+pub(crate) mod shared_images;
 pub(crate) mod storage;
+pub(crate) mod volume_copies;
+pub(crate) mod volume_operations;

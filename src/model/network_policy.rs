@@ -46,6 +46,9 @@ pub(crate) trait PodView: Send + Sync {
 
     /// Whether the host's firewall lets a pod open a TCP connection to the address. Blocks.
     fn is_open_to_pods(&self, address: SocketAddr) -> bool;
+
+    /// Like [`Self::is_open_to_pods`], for a UDP datagram.
+    fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool;
 }
 
 /// The direction of a connection, as seen from the pod that a policy selects.

@@ -10,10 +10,14 @@ use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
+use serde_json::json;
 
+use crate::object::Value;
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
+use crate::object::storage_class::DataPolicy;
 use crate::object::well_known::annotation::BETA_STORAGE_CLASS;
+use crate::object::well_known::label;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers};
 use crate::reconcile::{CachedPod, Object, ObjectKey};
@@ -179,6 +183,35 @@ pub(crate) fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
+/// Whether a class's `allowedTopologies` admit a node.
+pub(crate) fn allows_topology(class: &StorageClass, node: &Node) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    terms.is_empty()
+        || terms.iter().filter_map(|term| term.match_label_expressions.as_ref()).any(|all| {
+            all.iter()
+                .all(|it| it.values.iter().any(|value| node.label(&it.key) == Some(value.as_str())))
+        })
+}
+
+/// Returns the `nodeAffinity` of a volume on this node.
+pub(crate) fn affinity_for_node(node: &Node) -> Value {
+    // Tools expect a PV's node affinity to use the hostname label, but only the node name is certain to
+    // be unique, so use the label only if it equals the node name.
+    let (list, key) = match node.label(label::HOSTNAME) == Some(node.name()) {
+        true => ("matchExpressions", label::HOSTNAME),
+        false => ("matchFields", "metadata.name"),
+    };
+    let term = json!({list: [{"key": key, "operator": "In", "values": [node.name()]}]});
+
+    json!({"required": {"nodeSelectorTerms": [term]}})
+}
+
+/// Whether a claim belongs to a generic ephemeral volume, and so is deleted with its pod. A StatefulSet's
+/// claim has a pod as its owner only after a scale-down, when it is about to be deleted too.
+pub(crate) fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
+    claim.controller().is_some_and(|owner| owner.kind == "Pod")
+}
+
 /// Returns the keys of a pod's PVCs, each with a flag that is true for a generic ephemeral volume.
 pub(crate) fn pod_claim_keys(pod: &Pod) -> BTreeSet<(ObjectKey, bool)> {
     let mut claims = BTreeSet::new();
@@ -266,6 +299,12 @@ impl StorageInformers {
             Arc::new(self.pods.clone()),
             Arc::new(self.nodes.clone()),
         ]
+    }
+
+    /// Returns the policy of a local-path class, or the default if the class is gone.
+    pub(crate) fn data_policy(&self, class: &str) -> DataPolicy {
+        let parameters = self.classes.get("", class).and_then(|class| class.parameters.clone());
+        DataPolicy::new(&parameters.unwrap_or_default())
     }
 
     /// The pods that reference a claim.

@@ -16,8 +16,13 @@ const HEADER: [u8; 4] = [FAMILY_IP, 0, 0, 0];
 // The attributes of an entry.
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
 const MARK: u16 = 8;
 const MARK_MASK: u16 = 21;
+const STATUS_MASK: u16 = 26;
+
+/// The status bit of an entry that has seen a packet in the reply direction.
+const SEEN_REPLY: u32 = 1 << 1;
 
 // The attributes of a tuple, as the types of the outer and the nested attribute.
 const SOURCE_ADDRESS: [u16; 2] = [1, 1];
@@ -62,10 +67,31 @@ impl Tuple<'_> {
 
 /// Deletes the entries whose original and reply tuples `matches` accepts. Returns their number.
 pub(super) fn delete_matching(matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool) -> Result<usize> {
+    delete_without_status(0, &matches)
+}
+
+/// Like [`delete_matching`], for the entries that have never seen a reply.
+pub(super) fn delete_unanswered(matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool) -> Result<usize> {
+    delete_without_status(SEEN_REPLY, &matches)
+}
+
+fn delete_without_status(
+    bits: u32,
+    matches: &dyn Fn(&Tuple<'_>, &Tuple<'_>) -> bool,
+) -> Result<usize> {
+    let mut request = Message::new(GET, 0, &HEADER);
+    if bits != 0 {
+        // This keeps the dump small. Older kernels ignore it, so each entry is checked again.
+        request.be32(STATUS, 0).be32(STATUS_MASK, bits);
+    }
+
     let mut socket = Socket::open()?;
-    let request = Message::new(GET, 0, &HEADER);
     let originals = socket.dump("list conntrack entries", &request, |found, received| {
         let entry = received.payload.get(HEADER.len()..).unwrap_or(&[]);
+        if attrs(entry).any(|attr| attr.kind == STATUS && attr.be32() & bits != 0) {
+            return;
+        }
+
         let tuple = |kind| attrs(entry).find(|attr| attr.kind == kind).map(Tuple);
         if let (Some(original), Some(reply)) = (tuple(TUPLE_ORIGINAL), tuple(TUPLE_REPLY))
             && matches(&original, &reply)

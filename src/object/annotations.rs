@@ -14,6 +14,10 @@ pub(crate) const DNS_ALIASES: &str = "clusterd.io/dns-aliases";
 pub(crate) const DNS_ALIASES_MAX: usize = 64;
 /// On a Service, "true": its cluster IP forwards every port, unchanged, to the ready endpoints.
 pub(crate) const ALL_PORTS: &str = "clusterd.io/all-ports";
+/// On a LoadBalancer Service, "true": each node also forwards its ports on 127.0.0.1.
+pub(crate) const LOCALHOST: &str = "clusterd.io/localhost";
+/// On a pod: the `hostPath` volumes, separated by commas, that its containers get as devices.
+pub(crate) const DEVICES: &str = "clusterd.io/devices";
 /// On a pod: the volumes, separated by commas, that get the image's files at their mount path while they are
 /// empty.
 pub(crate) const COPY_FROM_IMAGE: &str = "clusterd.io/copy-from-image";

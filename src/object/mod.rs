@@ -14,6 +14,7 @@ pub(crate) mod federation;
 #[cfg(test)]
 mod fuzz;
 pub mod gvk;
+pub(crate) mod helm;
 pub(crate) mod ingress;
 pub mod jsonpath;
 pub mod meta;

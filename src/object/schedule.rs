@@ -58,6 +58,17 @@ pub struct Schedule {
     zone: Option<TimeZone>,
 }
 
+/// Whether the value of a schedule flag turns the schedule off.
+pub(crate) fn means_off(text: &str) -> bool {
+    ["off", "false", "no", "none", "never"].iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// Flags take a bare interval, such as `12h`, besides cron expressions.
+pub(crate) fn interval_as_cron(text: &str) -> String {
+    let is_interval = !text.starts_with('@') && !text.contains(' ');
+    if is_interval { format!("@every {text}") } else { text.to_owned() }
+}
+
 impl Schedule {
     /// Parses a cron expression. Errors use upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {

@@ -1,19 +1,54 @@
-//! Selects the default StorageClass, for admission and the volume binder.
+//! The parameters of the built-in provisioner, and the choice of the default StorageClass.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{Value, meta};
+use crate::stdx::duration;
 
 /// The name of the built-in StorageClass that every cluster starts with.
 pub(crate) const BUILT_IN: &str = "local-path";
 /// The provisioner of the built-in `local-path` StorageClass.
 pub(crate) const PROVISIONER: &str = "local-path.clusterd.io";
-/// The StorageClass parameter that limits a `local-path` volume to its capacity. The provisioner has no
-/// other parameters.
+/// The StorageClass parameter that limits a `local-path` volume to its capacity.
 pub(crate) const ENFORCE_SIZE: &str = "enforceSize";
+/// The parameters of a [`DataPolicy`].
+pub(crate) const KEEP_DELETED: &str = "keepDeleted";
+pub(crate) const STANDBY_INTERVAL: &str = "standbyInterval";
+pub(crate) const STANDBY_FAILOVER: &str = "standbyFailover";
+pub(crate) const AUTOMATIC: &str = "automatic";
+pub(crate) const KEEP_DEFAULT: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const STANDBY_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// The only user who may change the node of a `local-path` volume, since it moves the data too.
+pub(crate) const DATA_CONTROLLER: &str = "system:serviceaccount:kube-system:clusterd-volume-data";
 /// The annotation that marks a default StorageClass.
 pub(crate) const IS_DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const BETA_IS_DEFAULT: &str = "storageclass.beta.kubernetes.io/is-default-class";
+
+/// How the volumes of a `local-path` class are protected against loss.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DataPolicy {
+    /// For how long a deleted claim's data stays on its node.
+    pub keep_deleted: Duration,
+    pub standby_interval: Option<Duration>,
+    pub fails_over_automatically: bool,
+}
+
+impl DataPolicy {
+    /// Reads parameters that the API has validated.
+    pub(crate) fn new(parameters: &BTreeMap<String, String>) -> Self {
+        let keep_deleted = parameters.get(KEEP_DELETED).and_then(|text| duration::parse(text));
+
+        Self {
+            keep_deleted: keep_deleted.unwrap_or(KEEP_DEFAULT),
+            standby_interval: parameters.get(STANDBY_INTERVAL).and_then(|it| duration::parse(it)),
+            fails_over_automatically: parameters
+                .get(STANDBY_FAILOVER)
+                .is_some_and(|it| it == AUTOMATIC),
+        }
+    }
+}
 
 /// Whether a StorageClass is the built-in `local-path`, and not a user's StorageClass of the same name.
 pub(crate) fn is_built_in(class: &Value) -> bool {

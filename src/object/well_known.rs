@@ -5,6 +5,10 @@
 
 /// Label keys.
 pub(crate) mod label {
+    /// The tool that has created an object.
+    pub(crate) const APP_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+    /// On a cluster service: its name in `cluster-info`.
+    pub(crate) const SERVICE_DISPLAY_NAME: &str = "kubernetes.io/name";
     /// On a node: the CPU architecture.
     pub(crate) const ARCH: &str = "kubernetes.io/arch";
     /// On a node: the operating system.
@@ -56,6 +60,8 @@ pub(crate) mod label {
 
 /// Annotation keys. Those that only stacks write are in `object::annotations`.
 pub(crate) mod annotation {
+    /// On a Job: `manual` if a user has started it from a CronJob.
+    pub(crate) const CRON_JOB_INSTANTIATE: &str = "cronjob.kubernetes.io/instantiate";
     /// The manifest of the last client-side apply.
     pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
     /// On an object from the manifests directory.
@@ -132,6 +138,7 @@ pub(crate) mod finalizer {
 
 /// The types of Secrets.
 pub(crate) mod secret_type {
+    pub(crate) const DOCKER_CONFIG_JSON: &str = "kubernetes.io/dockerconfigjson";
     pub(crate) const TLS: &str = "kubernetes.io/tls";
     pub(crate) const SERVICE_ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
     pub(crate) const BOOTSTRAP_TOKEN: &str = "bootstrap.kubernetes.io/token";

@@ -32,6 +32,7 @@ use clap::CommandFactory;
 
 use crate::config::merge::Merged;
 use crate::config::{self, address};
+use crate::volume_data::worker;
 use cli::{Cli, Command};
 use commands::{
     certificate, check, encryption, install, member, snapshot, support_bundle, token, uninstall,
@@ -49,6 +50,11 @@ pub fn set_commit(commit: &'static str) {
 
 /// Runs the command that `arguments` select and returns the exit code.
 pub fn main(arguments: Vec<OsString>) -> i32 {
+    // Only clusterd runs this command, which needs neither a configuration nor a runtime.
+    if arguments.get(1).is_some_and(|command| command == worker::COMMAND) {
+        return worker::main().map_or(EXIT_FAILURE, |()| 0);
+    }
+
     upgrade::undo_interrupted_trial(&arguments);
 
     if let Some(command) = reload::internal_command(&arguments) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::settings::ClusterSettings;
 use crate::client::SharedClient;
+use crate::config::{ServerOptions, disable};
 use crate::ingress::options::IngressOptions;
 use crate::net::options::IpvsScheduler;
 use crate::reconcile::Informers;
@@ -19,21 +20,56 @@ use crate::{ingress, net};
 /// How long the ports that the ingress has inherited wait for its first table.
 const INGRESS_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The part of [`super::node::Options`] that traffic needs.
+/// A node's identity, network settings and API access, which is all that traffic needs.
 pub(super) struct TrafficOptions {
     pub name: String,
     pub ip: IpAddr,
+    /// The node stores its files in subdirectories of this directory.
     pub data_dir: PathBuf,
+    /// The port published in the Node object; 0 if the kubelet does not listen.
     pub kubelet_port: u16,
+    /// The port of the API server in this process, if any.
     pub api_port: Option<u16>,
     pub resolv_conf: Option<PathBuf>,
+    /// The scheduler, if the Service proxy uses IPVS.
     pub ipvs: Option<IpvsScheduler>,
+    /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
     pub ingress: IngressOptions,
     pub cluster: ClusterSettings,
+    /// A client with the node's identity.
     pub client: SharedClient,
     pub informers: Informers,
     pub clock: SharedClock,
+}
+
+impl TrafficOptions {
+    /// Returns the options of a master's own node. `client_for` creates the client of a user.
+    pub(super) fn of_master(
+        options: &ServerOptions,
+        cluster: &ClusterSettings,
+        client_for: impl FnOnce(&str) -> SharedClient,
+        informers: Informers,
+        clock: SharedClock,
+    ) -> anyhow::Result<Self> {
+        let name = options.node_name()?;
+
+        Ok(Self {
+            client: client_for(&format!("system:node:{name}")),
+            name,
+            ip: options.node_ip(),
+            data_dir: options.data_dir.clone(),
+            kubelet_port: options.kubelet_port,
+            api_port: Some(options.https_port),
+            resolv_conf: options.kubelet.resolv_conf.clone(),
+            ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
+            disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
+            ingress: options.ingress.clone(),
+            cluster: cluster.clone(),
+            informers,
+            clock,
+        })
+    }
 }
 
 /// A node's running network and ingress.

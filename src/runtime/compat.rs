@@ -27,7 +27,7 @@ use super::pod::security::{self, Identity};
 use super::server::streaming::{forward, netns};
 use super::server::{self, LocalNode};
 use super::stats::sample::{SampleWithCpuRates, Sampler};
-use super::worker::probes::ThresholdTracker;
+use super::worker::probes::{self, ProbeKind, ProbeTarget, ThresholdTracker};
 use super::worker::start_limiter::StartPermit;
 use super::worker::{Mailbox, Worker};
 use super::{Host, Kubelet, Node, NodeConfig, SharedHost, SharedKubelet, node, stats, volumes};
@@ -280,6 +280,17 @@ impl Mailbox {
     pub fn has_left(&self) -> bool {
         self.is_finished()
     }
+}
+
+/// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
+/// whether to continue.
+pub async fn run_periodically(
+    host: SharedHost,
+    kind: ProbeKind,
+    subject: ProbeTarget,
+    on_change: impl Fn(bool) -> bool + Send + Sync,
+) {
+    probes::run_prober(host, Arc::default(), kind, subject, on_change).await;
 }
 
 impl ThresholdTracker {

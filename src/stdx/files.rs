@@ -10,6 +10,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// This process's executable, even after its file has been replaced.
+pub(crate) const RUNNING_EXECUTABLE: &str = "/proc/self/exe";
+
 /// The suffix of a file that is still being written.
 const TEMP_SUFFIX: &str = ".new";
 
@@ -73,6 +76,14 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = AtomicFile::create(path)?;
     file.write_all(bytes)?;
     file.commit()
+}
+
+/// Returns whether both paths lead to one existing file.
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
+    match (fs::metadata(one), fs::metadata(other)) {
+        (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
+        _ => false,
+    }
 }
 
 /// Runs `rewrite`, which replaces the file at `path`, and gives the new file the old one's group and mode.

@@ -23,6 +23,7 @@ pub mod http2;
 pub mod ids;
 pub(crate) mod json_size;
 pub mod limits;
+pub(crate) mod memory;
 pub(crate) mod metrics;
 pub(crate) mod percent;
 pub(crate) mod progress;

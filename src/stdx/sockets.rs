@@ -71,6 +71,12 @@ pub(crate) struct Port {
     _claim: Claim,
 }
 
+/// A UDP port that closes when this is dropped.
+pub(crate) struct UdpPort {
+    pub socket: tokio::net::UdpSocket,
+    _claim: Claim,
+}
+
 struct Entry {
     purpose: Purpose,
     kind: Type,
@@ -218,6 +224,30 @@ fn bind_tcp(address: SocketAddr, backlog: i32) -> io::Result<Socket> {
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(backlog)?;
+    Ok(socket)
+}
+
+/// Binds a UDP address for as long as the result lives. No other program can share it.
+pub(crate) fn bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<UdpPort> {
+    let socket = claim_or_bind_udp(purpose, address)?;
+    let claim = Claim { inode: descriptors::inode(&socket)? };
+    Ok(UdpPort { socket: tokio::net::UdpSocket::from_std(socket.into())?, _claim: claim })
+}
+
+fn claim_or_bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<Socket> {
+    let mut registry = REGISTRY.lock();
+    if let Some(registry) = registry.as_mut()
+        && let Some(socket) = registry.claim(purpose, Type::DGRAM, address)?.pop()
+    {
+        return Ok(socket);
+    }
+
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    let bound = socket.bind(&address.into());
+    let Some(registry) = registry.as_mut() else { return bound.map(|()| socket) };
+
+    bound.map_err(|error| registry.explain_conflict(address.port(), error))?;
+    registry.add(purpose, &socket)?;
     Ok(socket)
 }
 

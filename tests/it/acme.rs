@@ -1,7 +1,7 @@
 //! Automatic certificates from pebble, with a real server in a network namespace.
 
 use std::fs::{self, File};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,7 @@ const DIRECTORY: &str = "https://localhost:14000/dir";
 const BINDING_KEY: &str = "Y2x1c3RlcmQtdGVzdC1iaW5kaW5nLWtleS0wMTIzNDU2Nzg5";
 
 /// A process that is killed on drop.
-struct Process(Child);
+pub(crate) struct Process(pub(crate) Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
@@ -28,10 +28,11 @@ impl Drop for Process {
     }
 }
 
-/// An ACME server, and a DNS server that resolves every name to the node.
-struct Pebble {
+/// An ACME server, and the DNS server that it asks.
+pub(crate) struct Pebble {
     dir: tempfile::TempDir,
     server: Option<Process>,
+    dns_address: &'static str,
     _dns: Process,
 }
 
@@ -43,8 +44,8 @@ fn fetch(arguments: &[&str]) -> Option<String> {
 }
 
 impl Pebble {
+    /// Starts pebble with a DNS server that resolves every name to the node.
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
         let mut dns = Command::new("pebble-challtestsrv");
         dns.args([
             "-defaultIPv4",
@@ -55,8 +56,12 @@ impl Pebble {
             "-tlsalpn01=",
         ]);
         dns.args(["-dns01=127.0.0.1:8053", "-management=127.0.0.1:8055"]);
-        let dns = dns.stdout(File::create(dir.path().join("dns.log")).unwrap()).spawn().unwrap();
-        let mut pebble = Self { dir, server: None, _dns: Process(dns) };
+        Self::with_dns(Process(dns.stdout(Stdio::null()).spawn().unwrap()), "127.0.0.1:8053")
+    }
+
+    pub(crate) fn with_dns(dns: Process, dns_address: &'static str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut pebble = Self { dir, server: None, dns_address, _dns: dns };
         let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let config = json!({"pebble": {
             "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
@@ -81,8 +86,9 @@ impl Pebble {
         self.server = None;
         let log = File::create(self.path("log")).unwrap();
         let mut command = Command::new("pebble");
-        command.args(["-config", &self.path("config.json"), "-dnsserver", "127.0.0.1:8053"]);
+        command.args(["-config", &self.path("config.json"), "-dnsserver", self.dns_address]);
         command.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
+        command.env("PEBBLE_AUTHZREUSE", "0");
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.server = Some(Process(command.spawn().unwrap()));
         eventually("pebble responds", || fetch(&[DIRECTORY]));
@@ -90,7 +96,7 @@ impl Pebble {
         fs::write(self.path("root.crt"), root).unwrap();
     }
 
-    fn flags(&self) -> Vec<String> {
+    pub(crate) fn flags(&self) -> Vec<String> {
         vec![
             format!("--acme-server={DIRECTORY}"),
             "--acme-email=admin@example.test".to_owned(),
@@ -100,12 +106,12 @@ impl Pebble {
         ]
     }
 
-    fn order_count(&self) -> usize {
+    pub(crate) fn order_count(&self) -> usize {
         fs::read_to_string(self.path("log")).unwrap().matches("Added order").count()
     }
 
     /// Waits until a host is served with a certificate from this server's current root CA.
-    fn wait_for_trusted_site(&self, host: &str) {
+    pub(crate) fn wait_for_trusted_site(&self, host: &str) {
         let arguments = ["--cacert", &self.path("root.crt")];
         wait_for_reply(&format!("https://{host}/"), &arguments, |reply| reply.backend() == "web");
     }
@@ -117,7 +123,7 @@ impl Drop for Pebble {
     }
 }
 
-fn acme_ingress(name: &str, host: &str, secret: &str) -> Value {
+pub(crate) fn acme_ingress(name: &str, host: &str, secret: &str) -> Value {
     let mut object = ingress(name, host, "/", "web");
     object["metadata"]["annotations"] = json!({"kubernetes.io/tls-acme": "true"});
     object["spec"]["tls"] = json!([{"hosts": [host], "secretName": secret}]);
@@ -125,7 +131,7 @@ fn acme_ingress(name: &str, host: &str, secret: &str) -> Value {
 }
 
 /// Replaces the certificate in the Secret `site` with an expired one that is marked as ours.
-fn expire_certificate(cluster: &Cluster, hosts: [&str; 2]) -> Value {
+pub(crate) fn expire_certificate(cluster: &Cluster, hosts: [&str; 2]) -> Value {
     let mut parameters = rcgen::CertificateParams::new(hosts.map(str::to_owned)).unwrap();
     parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let key = rcgen::KeyPair::generate().unwrap();

@@ -9,9 +9,9 @@ use crate::support::ingress::{
     wait_for_backend, wait_for_reply,
 };
 
-const GROUP: &str = "gateway.networking.k8s.io";
+pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
 
-fn definition(kind: &str, plural: &str, version: &str) -> Value {
+pub(crate) fn definition(kind: &str, plural: &str, version: &str) -> Value {
     let scope = if kind == "GatewayClass" { "Cluster" } else { "Namespaced" };
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
@@ -22,7 +22,7 @@ fn definition(kind: &str, plural: &str, version: &str) -> Value {
                 "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema}}]}})
 }
 
-fn install(cluster: &Cluster, definitions: &[Value]) {
+pub(crate) fn install(cluster: &Cluster, definitions: &[Value]) {
     cluster.apply(definitions);
     for definition in definitions {
         let object = format!("crd {}", definition["metadata"]["name"].as_str().unwrap());
@@ -33,7 +33,7 @@ fn install(cluster: &Cluster, definitions: &[Value]) {
 }
 
 /// Installs all kinds but GRPCRoute, as in Gateway API 1.0.
-fn install_gateway_api(cluster: &Cluster) {
+pub(crate) fn install_gateway_api(cluster: &Cluster) {
     let definitions = [
         definition("GatewayClass", "gatewayclasses", "v1"),
         definition("Gateway", "gateways", "v1"),
@@ -46,21 +46,21 @@ fn install_gateway_api(cluster: &Cluster) {
     });
 }
 
-fn object(kind: &str, name: &str, spec: Value) -> Value {
+pub(crate) fn object(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": format!("{GROUP}/v1"), "kind": kind,
         "metadata": {"namespace": "default", "name": name}, "spec": spec})
 }
 
-fn gateway(name: &str) -> Value {
+pub(crate) fn gateway(name: &str) -> Value {
     let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
     object("Gateway", name, json!({"gatewayClassName": "clusterd", "listeners": listeners}))
 }
 
-fn route(name: &str, gateway: &str, rules: Value) -> Value {
+pub(crate) fn route(name: &str, gateway: &str, rules: Value) -> Value {
     object("HTTPRoute", name, json!({"parentRefs": [{"name": gateway}], "rules": rules}))
 }
 
-fn backend(name: &str) -> Value {
+pub(crate) fn backend(name: &str) -> Value {
     json!({"name": name, "port": 80})
 }
 
@@ -72,7 +72,13 @@ fn condition(holder: &Value, type_: &str) -> String {
     })
 }
 
-fn wait_for_condition(cluster: &Cluster, object: &str, holder: &str, type_: &str, expected: &str) {
+pub(crate) fn wait_for_condition(
+    cluster: &Cluster,
+    object: &str,
+    holder: &str,
+    type_: &str,
+    expected: &str,
+) {
     cluster.wait_for(object, &format!("{type_} is {expected}"), |object| {
         object.pointer(holder).is_some_and(|holder| condition(holder, type_) == expected)
     });

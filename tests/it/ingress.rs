@@ -45,7 +45,7 @@ fn an_ingress_publishes_a_service_and_its_deletion_closes_the_ports() {
             (Backend::start("web"), Backend::start("web"), cluster.backend("api"));
         cluster.apply(&service("default", "web", &[web.port, spare.port]));
         let mut foreign = ingress("foreign", "foreign.test", "/", "web");
-        foreign["spec"]["ingressClassName"] = "traefik".into();
+        foreign["spec"]["ingressClassName"] = "other".into();
         cluster.apply(&[foreign]);
         cluster.wait_for("ingressclass clusterd", "exists", |_| true);
         assert!(!is_open(80) && !is_open(443));

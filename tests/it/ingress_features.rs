@@ -34,6 +34,8 @@ fn ingress_nginx_annotations_take_effect() {
         applies_backend_settings(&cluster);
         checks_passwords(&cluster);
         asks_an_authentication_service(&cluster, &web);
+        applies_snippets(&cluster);
+        passes_tls_through(&cluster);
         limits_clients(&cluster);
         answers_cors_preflights(&cluster);
         keeps_sessions_on_their_endpoint(&cluster);
@@ -161,6 +163,61 @@ fn asks_an_authentication_service(cluster: &Cluster, web: &Backend) {
     wait_for_status(url, &[], 500);
 }
 
+fn applies_snippets(cluster: &Cluster) {
+    let server = r"
+        server_tokens off;
+        rewrite ^/app/old/(.*) /app/new/$1 last;
+        location = /.well-known/dav { return 301 $scheme://$host/app/dav; }
+        location ~ ^/app/(?:config|data)/ { deny all; }";
+    let annotations = [
+        ("server-snippet", server),
+        ("configuration-snippet", r#"more_set_headers "X-Frame-Options: DENY";"#),
+        ("auth-url", "http://gate.default.svc/"),
+        ("auth-response-headers", "X-Seen"),
+        ("auth-snippet", r#"proxy_set_header Echo-Header "X-Seen: $http_host$request_uri";"#),
+    ];
+    let _gate = cluster.backend("gate");
+    let output = cluster.apply(&[annotated("snippets", "/app", "web", &annotations)]);
+    assert!(!output.contains("Warning"), "{output}");
+
+    let reply = wait_for_backend("http://snippets.test/app/old/a?b", "web");
+    assert_eq!(reply.header("x-frame-options"), Some("DENY"));
+    assert_eq!(reply.json()["uri"], "/app/new/a?b");
+    assert_eq!(reply.json()["headers"]["x-seen"], "snippets.test/app/old/a?b");
+
+    let moved = curl("http://snippets.test/.well-known/dav", &[]);
+    assert_eq!(moved.header("location"), Some("http://snippets.test/app/dav"));
+    for path in ["/app/data/a", "/app//data/a", "/app/x/../%64ata/a"] {
+        let reply = curl(&format!("http://snippets.test{path}"), &["--path-as-is"]);
+        assert_eq!(reply.status, 403, "{path}");
+    }
+}
+
+/// The cluster's API server stands for a backend that ends TLS itself.
+fn passes_tls_through(cluster: &Cluster) {
+    let open = [("ssl-passthrough", "true")];
+    let guarded = [open[0], ("allowlist-source-range", OTHER_IP)];
+    cluster.apply(&service("default", "own-tls", &[6443]));
+    cluster.apply(&[
+        annotated("guarded-tls", "/", "own-tls", &guarded),
+        annotated("passed", "/", "own-tls", &open),
+    ]);
+
+    let reply = wait_for_status("https://passed.test/api", &["-k"], 403);
+    assert_eq!(reply.json()["kind"], "Status");
+    assert_eq!(curl("http://passed.test/", &[]).header("location"), Some("https://passed.test/"));
+
+    cluster.wait_for_event("guarded-tls", "TLS connections are closed");
+    assert_eq!(curl("https://guarded-tls.test/api", &["-k"]).status, 0);
+
+    let mut later = annotated("snippets", "/", "missing", &open);
+    later["metadata"] = json!({"namespace": "kube-public", "name": "later",
+        "annotations": later["metadata"]["annotations"]});
+    cluster.apply(&[later]);
+    cluster.wait_for_event("later", "default/snippets was first");
+    assert_eq!(curl("https://snippets.test/app/data/", &["-k"]).status, 403);
+}
+
 fn limits_clients(cluster: &Cluster) {
     let limits =
         [("limit-rpm", "1"), ("limit-burst-multiplier", "2"), ("limit-whitelist", NODE_IP)];
@@ -223,7 +280,7 @@ fn sends_selected_requests_to_a_canary(cluster: &Cluster) {
 }
 
 fn fails_closed_without_affecting_other_paths(cluster: &Cluster, web: &Backend) {
-    let mut admin = annotated("shared", "/admin", "web", &[("configuration-snippet", "deny all;")]);
+    let mut admin = annotated("shared", "/admin", "web", &[("configuration-snippet", "internal;")]);
     admin["metadata"]["name"] = json!("admin");
     cluster.apply(&[admin, annotated("shared", "/", "web", &[("proxy-buffer-size", "8k")])]);
     wait_for_backend("http://shared.test/", "web");

@@ -1,6 +1,7 @@
 //! The one integration binary (each more would link RocksDB again).
 
 mod acme;
+mod acme_dns;
 mod alerts;
 mod api;
 mod api_layers;
@@ -9,8 +10,10 @@ mod certificate;
 mod chaos;
 mod cluster;
 mod controllers;
+mod ctl_kubectl;
 mod custom;
 mod dashboard;
+mod devices;
 mod e2e;
 mod etcd;
 mod export;
@@ -19,8 +22,11 @@ mod federation;
 mod federation_access;
 mod flow_control;
 mod gateway;
+mod gateway_streams;
+mod helm;
 mod host;
 mod hosts;
+mod image_sharing;
 mod images;
 mod ingress;
 mod ingress_backend_tls;
@@ -56,4 +62,5 @@ mod store;
 mod streams;
 mod support;
 mod tidy;
+mod traefik;
 mod upgrade;

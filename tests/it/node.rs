@@ -12,11 +12,11 @@ use crate::support::installed;
 use crate::support::wait::{print_log_on_failure, text, within};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_clusterd");
-const TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A server whose kubelet directory is a tmpfs of 64 MiB. It is uninstalled on drop.
-struct Server {
-    node: String,
+pub(crate) struct Server {
+    pub node: String,
     dir: tempfile::TempDir,
     process: Child,
 }
@@ -52,30 +52,35 @@ impl Server {
         server
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    fn run(&self, line: &str) -> Output {
+    pub(crate) fn run(&self, line: &str) -> Output {
         let mut program = Command::new(BINARY);
         program.args(line.split_whitespace()).current_dir(self.dir.path()).output().unwrap()
     }
 
-    fn ctl(&self, line: &str) -> String {
+    pub(crate) fn ctl(&self, line: &str) -> String {
         let output = self.run(&format!("ctl --kubeconfig kubeconfig {line}"));
         assert!(output.status.success(), "ctl {line}: {}", text(&output));
         text(&output)
     }
 
     /// Waits until an object, such as "pod web", exists and meets a condition.
-    fn wait_for(&self, object: &str, what: &str, is_met: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for(
+        &self,
+        object: &str,
+        what: &str,
+        is_met: impl Fn(&Value) -> bool,
+    ) -> Value {
         within(TIMEOUT, &format!("{object} {what}"), || {
             let output = self.run(&format!("ctl --kubeconfig kubeconfig get {object} -o json"));
             serde_json::from_slice(&output.stdout).ok().filter(&is_met)
         })
     }
 
-    fn wait_for_phase(&self, pod: &str, phase: &str) -> Value {
+    pub(crate) fn wait_for_phase(&self, pod: &str, phase: &str) -> Value {
         let what = format!("is {phase}");
         self.wait_for(&format!("pod {pod}"), &what, |pod| pod["status"]["phase"] == phase)
     }
@@ -110,13 +115,13 @@ impl Drop for Server {
     }
 }
 
-fn sample_pod(name: &str) -> Value {
+pub(crate) fn sample_pod(name: &str) -> Value {
     let image = clusterd::runtime::images::embedded::SAMPLE_IMAGES[0].0;
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {"containers": [{"name": "main", "image": image}]}})
 }
 
-fn with_server(name: &'static str, test: fn(&Server)) {
+pub(crate) fn with_server(name: &'static str, test: fn(&Server)) {
     if installed("docker")
         && let Some(namespace) = Namespace::new()
     {

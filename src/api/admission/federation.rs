@@ -14,7 +14,7 @@ use crate::api::registry::Registry;
 use crate::object::federation::workload::{self, ANNOTATIONS, GATE, HUB_COPY, HubCopy};
 use crate::object::federation::{GROUP, OVERRIDE_POLICIES, PROPAGATION_POLICIES, ResourceSelector};
 use crate::object::status::Result;
-use crate::object::{Gvr, Value, meta};
+use crate::object::{Gvr, Value, helm, meta};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 /// What the hub does with a selected object on behalf of a policy's author.
@@ -137,6 +137,12 @@ fn required_permissions(registry: &Registry, selector: &ResourceSelector) -> Vec
         _ => {}
     }
 
+    // In a member, the hub is a chart's author, so the chart could do anything there.
+    if group == helm::GROUP {
+        let gvr = Gvr::new("*", "*", "*");
+        needed.push(Permission { verb: "*", gvr, is_namespaced: false, name: String::new() });
+    }
+
     needed
 }
 
@@ -248,6 +254,7 @@ mod tests {
             (rbac, "Role", "escalate roles"),
             (rbac, "RoleBinding", "bind clusterroles"),
             (rbac, "ClusterRoleBinding", "bind clusterroles everywhere"),
+            ("helm.cattle.io/v1", "HelmChart", "* * everywhere"),
             ("example.com/v1", "Undefined", "create * everywhere"),
         ] {
             assert!(needed(api_version, kind).contains(&permission.to_owned()), "{kind}");

@@ -6,6 +6,7 @@
 mod certificates;
 pub(crate) mod chain;
 mod federation;
+mod helm;
 mod ingress_class;
 mod limit_ranger;
 pub(crate) mod matching;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    Plugin, certificates, federation, ingress_class, limit_ranger, namespace_lifecycle,
+    Plugin, certificates, federation, helm, ingress_class, limit_ranger, namespace_lifecycle,
     node_restriction, node_taint, pod_resize, pod_security, priority, runtime_class,
     service_account, storage_class, storage_protection, toleration_seconds,
 };
@@ -39,6 +39,7 @@ pub fn plugins(
         Arc::new(ingress_class::DefaultIngressClass::new(objects())),
         Arc::new(pod_resize::PodResizeValidator(objects())),
         Arc::new(federation::PropagatedWorkloads(objects())),
+        Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),
     ]
 }

@@ -20,6 +20,7 @@ use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
 use crate::object::schema::decode::yaml_documents;
 use crate::object::status::Result;
+use crate::object::well_known::label;
 use crate::object::{Gvr, Status, Value, meta};
 
 const OBJECTS: &str = include_str!("../../../embedded/bootstrap/objects.yaml");
@@ -118,7 +119,7 @@ fn dns_service(address: &str) -> Value {
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": {"name": "kube-dns", "namespace": "kube-system",
-            "labels": {"k8s-app": "kube-dns", "kubernetes.io/name": "CoreDNS"}},
+            "labels": {"k8s-app": "kube-dns", label::SERVICE_DISPLAY_NAME: "CoreDNS"}},
         "spec": {"clusterIP": address, "ports": [port("dns", "UDP"), port("dns-tcp", "TCP")]},
     })
 }

@@ -39,7 +39,7 @@ use crate::api::chain::{self, Peer};
 use crate::api::flow_control::{RejectionDelay, Throttle};
 use crate::client::node::Connection;
 use crate::client::{REVISION, User};
-use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, is_handing_over, serve_until_shutdown};
+use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, announce_handover, serve_until_shutdown};
 use crate::stdx::http2::omit_body;
 
 /// How long a client may take to send the head of an HTTP/1 request.
@@ -259,8 +259,8 @@ fn respond(
 
         if is_http2 {
             exclude_from_header_table(reply.headers_mut());
-        } else if is_handing_over() && !reply.status().is_informational() {
-            reply.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        } else if !reply.status().is_informational() {
+            announce_handover(reply.headers_mut());
         }
 
         let record = reply.extensions_mut().remove::<Arc<AuditRecord>>();

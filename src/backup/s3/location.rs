@@ -75,6 +75,18 @@ impl Location {
         let ca_file = given("ca").map(PathBuf::from);
         Ok(Self { name: name.to_owned(), prefix, region, url, credentials_file, ca_file })
     }
+
+    /// Returns `SCHEME://HOST/BUCKET/PREFIX`, the only form that restic takes.
+    pub(super) fn path_style_url_with_prefix(&self) -> String {
+        let Self { name, url, prefix, .. } = self;
+        let host = url.strip_prefix(&format!("https://{name}.")).filter(|it| !it.contains('/'));
+        let url = match host {
+            Some(host) => format!("https://{host}/{name}/{prefix}"),
+            None => format!("{url}/{prefix}"),
+        };
+
+        url.trim_end_matches('/').to_owned()
+    }
 }
 
 /// Returns whether a bucket or region name can be put into URLs and headers without escaping. Ceph
@@ -109,6 +121,17 @@ fn amazon_url(bucket: &str, region: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restic_gets_the_bucket_in_the_path() {
+        for (text, expected) in [
+            ("s3://b/p/q?region=eu-west-1", "https://s3.eu-west-1.amazonaws.com/b/p/q"),
+            ("s3://b?endpoint=https://b.example:9000", "https://b.example:9000/b"),
+        ] {
+            let location = Location::parse(text, |_| None).unwrap();
+            assert_eq!(location.path_style_url_with_prefix(), expected);
+        }
+    }
 
     fn parse(text: &str) -> anyhow::Result<Location> {
         Location::parse(text, |_| None)

@@ -7,6 +7,7 @@
 mod checksum;
 mod credentials;
 mod location;
+mod repository;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -32,6 +33,8 @@ use self::location::Location;
 use self::transport::{IsTruncated, Transport};
 use super::chunks::{self, Chunk, Producer};
 use super::format::OpenedSnapshot;
+use crate::stdx::text;
+use crate::volume_data::job;
 
 /// Size of each part of a multipart upload. This is S3's minimum; an upload has at most 10,000 parts.
 const PART_BYTES: usize = 5 * 1024 * 1024;
@@ -84,6 +87,24 @@ impl Bucket {
             stall_timeout: Duration::from_secs(30),
             first_retry_delay: Duration::from_millis(200),
             incomplete_uploads: Arc::default(),
+        })
+    }
+
+    /// Reads the credentials, for a volume backup repository in this bucket. Does blocking I/O.
+    pub(crate) fn for_volumes(&self) -> anyhow::Result<job::Bucket> {
+        let Location { region, credentials_file, ca_file, .. } = &*self.location;
+        let credentials = credentials::load(credentials_file.as_deref(), env_var)?;
+        let ca_pem = ca_file.as_ref().map(|file| {
+            text::read(file).with_context(|| format!("cannot read {}", file.display()))
+        });
+
+        Ok(job::Bucket {
+            url: self.location.path_style_url_with_prefix(),
+            region: region.clone(),
+            key_id: credentials.key_id,
+            secret_key: credentials.secret_key,
+            session_token: credentials.token,
+            ca_pem: ca_pem.transpose()?,
         })
     }
 

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::stdx::tasks::Tasks;
+use crate::volume_data::creation::RepositoryFiles;
 
 type Reply = Response<BoxBody<Bytes, Infallible>>;
 
@@ -321,4 +322,37 @@ async fn a_cancelled_upload_is_aborted() {
     }
     server.bucket.abort_incomplete_uploads().await;
     assert_eq!(server.requests(), [CREATE, &part_request(1), ABORT]);
+}
+
+/// Serves the file `config`, which `config_after` PUT requests bring into being.
+async fn repository_server(conditional_status: u16, config_after: usize) -> MockServer {
+    let puts = AtomicUsize::new(0);
+
+    MockServer::start(move |request, earlier| match request {
+        "PUT /keep/p/config" => {
+            puts.fetch_add(1, Ordering::SeqCst);
+            if earlier == 0 { error_reply(conditional_status, "Refused") } else { reply(200, "") }
+        }
+        _ if puts.load(Ordering::SeqCst) >= config_after => reply(200, "config"),
+        _ => error_reply(404, "NoSuchKey"),
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_repository_file_is_written_unconditionally_only_if_it_is_still_missing() {
+    const GET: &str = "GET /keep/p/config";
+    const PUT: &str = "PUT /keep/p/config";
+
+    let existing = repository_server(412, 0).await;
+    existing.bucket.create("config", b"ours").await.unwrap();
+    assert_eq!(existing.requests(), [GET]);
+
+    let overtaken = repository_server(412, 1).await;
+    overtaken.bucket.create("config", b"ours").await.unwrap();
+    assert_eq!(overtaken.requests(), [GET, PUT, GET]);
+
+    let without_conditions = repository_server(400, 2).await;
+    without_conditions.bucket.create("config", b"ours").await.unwrap();
+    assert_eq!(without_conditions.requests(), [GET, PUT, GET, PUT]);
 }

@@ -34,7 +34,7 @@ use tokio_rustls::TlsConnector;
 pub(super) use self::sender::StreamSlot;
 use self::sender::{HTTP2, Sender};
 use super::error::{ConnectError, ServerError, transport_error};
-use super::servers::{Server, Servers, run_hedged_attempts};
+use super::servers::{Server, Servers, fail_with_host, run_hedged_attempts};
 use crate::object::status::{Result, Status};
 use crate::stdx::tasks::Tasks;
 
@@ -500,6 +500,10 @@ impl Connections {
 
         let connecting = async {
             let tcp = server.connect().await?;
+            if http2 {
+                fail_with_host(&tcp)?;
+            }
+
             let socket = tcp.as_fd().try_clone_to_owned()?;
             let handshake = connector.with_alpn(protocols).connect(server.name.clone(), tcp);
             Ok::<_, std::io::Error>((handshake.await?, socket))

@@ -30,7 +30,7 @@ pub(super) const STREAMS_MAX: usize = 200;
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 /// The silence after which an HTTP/2 connection is pinged. Heartbeat responses normally come sooner. TCP
-/// keepalive does not probe a connection that has an unacknowledged request.
+/// keepalive does not notice a process that hangs.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -31,7 +31,7 @@ const KEYS: &[(&str, &str)] = &[
     ),
     (
         "kube-cloud-controller-manager-arg kube-cloud-controller-arg helm-job-image helm-controller-arg",
-        "remove it: there is no cloud controller and no Helm controller",
+        "remove it: there is no cloud controller, and the Helm controller is built in",
     ),
     (
         "disable-apiserver disable-controller-manager disable-etcd",

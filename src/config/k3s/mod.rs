@@ -26,19 +26,18 @@ const RENAMED: [(&str, &str); 5] = [
 
 /// Boolean k3s keys that need no translation: `true` asks for what clusterd always does, and `false` is
 /// k3s's default.
-const ALWAYS_SATISFIED: [&str; 8] = [
+const ALWAYS_SATISFIED: [&str; 7] = [
     "cluster-init",
     "docker",
     "secrets-encryption",
     "etcd-snapshot-compress",
     "disable-cloud-controller",
-    "disable-helm-controller",
     "prefer-bundled-bin",
     "disable-apiserver-lb",
 ];
 
 /// k3s configuration keys that need custom translation code.
-const TRANSLATED: [&str; 7] = [
+const TRANSLATED: [&str; 8] = [
     "token",
     "debug",
     "v",
@@ -46,6 +45,7 @@ const TRANSLATED: [&str; 7] = [
     "kube-apiserver-arg",
     "kube-proxy-arg",
     "disable-network-policy",
+    "disable-helm-controller",
 ];
 
 /// Upstream flags in `kube-proxy-arg` that clusterd has under the same name.
@@ -156,8 +156,8 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
         ("kubelet-arg" | "kube-apiserver-arg", _) => translate_arguments(entry, role, merged),
         ("kube-proxy-arg", _) => translate_proxy_arguments(entry, role, merged),
         // As in k3s, the servers decide this for the whole cluster.
-        ("disable-network-policy", Ok(true)) if role.is_server => {
-            let name = "network-policy".to_owned();
+        ("disable-network-policy" | "disable-helm-controller", Ok(true)) if role.is_server => {
+            let name = key.trim_start_matches("disable-").to_owned();
             match merged.settings.get_mut("disable") {
                 Some(disabled) => disabled.values.push(name),
                 None => merged.set("disable", vec![name], entry, &role.own),

@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub(super) mod completion_indexes;
 pub(super) mod controller_ref;
+pub(super) mod definition;
 pub(super) mod duration;
 pub(super) mod failover;
 pub(super) mod failure_backoff;

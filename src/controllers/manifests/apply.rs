@@ -73,13 +73,6 @@ pub(super) async fn apply(
 }
 
 fn unknown_kind_error(Manifest { gvk, .. }: &Manifest) -> Status {
-    if gvk.group == "helm.cattle.io" {
-        return Status::bad_request(
-            "clusterd has no Helm controller; install the chart with `helm install`, or replace this \
-             object by the output of `helm template`",
-        );
-    }
-
     let message = format!(
         "no matches for kind {:?} in version {:?}; ensure CRDs are installed first",
         gvk.kind,

@@ -35,11 +35,13 @@ impl ObjectId {
     }
 
     /// Objects are applied in ascending rank, and pruned in descending rank. Webhooks come last, because
-    /// they reject writes until their backend runs.
+    /// they reject writes until their backend runs. A HelmChart follows its HelmChartConfig, or helm would
+    /// first run without those values.
     pub(super) fn rank(&self) -> u8 {
         match self.group.as_str() {
             _ if self.is_namespace() || self.is_definition() => 0,
-            "admissionregistration.k8s.io" | "apiregistration.k8s.io" => 2,
+            "admissionregistration.k8s.io" | "apiregistration.k8s.io" => 3,
+            "helm.cattle.io" if self.kind == "HelmChart" => 2,
             _ => 1,
         }
     }

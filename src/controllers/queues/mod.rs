@@ -24,11 +24,12 @@ use k8s_openapi::api::core::v1::{LimitRange, Node};
 use parking_lot::Mutex;
 
 use super::common::admission;
+use super::common::definition::DefinitionController;
 use super::{ACCOUNTS, ControllerContext, job};
 use crate::model::hub_view::running_copy;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
-use crate::reconcile::definitions::{self, Definition};
+use crate::reconcile::definitions;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::reflector::work_on_objects;
 use crate::reconcile::{
@@ -38,7 +39,7 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 use demand::Demands;
 use report::Report;
-use resource::{DEFINITION_NAME, DefinitionController, Queue};
+use resource::Queue;
 use survey::Objects;
 
 const ACCOUNT: &str = "clusterd-queue";
@@ -64,8 +65,8 @@ pub(crate) fn start(context: &ControllerContext, tasks: &Tasks) {
     let recorder = Recorder::new(client.clone(), clock.clone(), tasks, "queue-controller", "");
     let executor = Executor::new(client, informers.clone(), recorder);
 
-    let definitions = Definition::watch(tasks, informers.client(), DEFINITION_NAME);
-    driver::start(tasks, Arc::new(DefinitionController::new(definitions)), executor.clone());
+    let definition = DefinitionController::new(resource::KIND, informers, tasks);
+    driver::start(tasks, Arc::new(definition), executor.clone());
 
     let queues = definitions::watch_when_defined(informers.client(), tasks);
     let controller = QueueController::new(informers, queues, clock.clone());

@@ -1,27 +1,19 @@
-//! The Queue kind, and the controller that keeps its definition.
+//! The Queue kind.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
-use async_trait::async_trait;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{PatchKind, Target, WriteOptions};
+use crate::controllers::common::definition::OwnKind;
 use crate::model::predicates::Amounts;
+use crate::object::Value;
 use crate::object::quantity::Quantity;
-use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
-use crate::reconcile::change::Pass;
-use crate::reconcile::definitions::Definition;
-use crate::reconcile::informer::{CacheSync, Informer, Subscription};
-use crate::reconcile::{self, Action, Controller, Object, ObjectKey, custom_kind};
+use crate::reconcile::custom_kind;
 
-pub(super) const DEFINITION_NAME: &str = "queues.scheduling.clusterd.io";
-const DEFINITION: &str = include_str!("definition.json");
-/// The delay before a deleted definition is created again, so that clients see the deletion.
-const RECREATE_AFTER: Duration = Duration::from_secs(10);
+pub(super) const KIND: OwnKind = OwnKind {
+    controller: "queue-definition",
+    name: "queues.scheduling.clusterd.io",
+    definition: include_str!("definition.json"),
+};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -68,60 +60,4 @@ pub(super) fn format_amount(resource: &str, amount: i64) -> String {
         _ => Quantity::from_units(amount),
     }
     .to_string()
-}
-
-/// Applies the definition when this master becomes the leader, and after the definition is deleted.
-pub(super) struct DefinitionController {
-    definitions: Informer<Definition>,
-    is_applied: AtomicBool,
-}
-
-impl DefinitionController {
-    pub(super) fn new(definitions: Informer<Definition>) -> Self {
-        Self { definitions, is_applied: AtomicBool::new(false) }
-    }
-}
-
-#[async_trait]
-impl Controller for DefinitionController {
-    fn name(&self) -> &'static str {
-        "queue-definition"
-    }
-
-    fn workers(&self) -> usize {
-        1
-    }
-
-    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        vec![Arc::new(self.definitions.clone())]
-    }
-
-    fn watch(&self, queue: &reconcile::Queue<ObjectKey>) -> Vec<Subscription> {
-        let queue = queue.clone();
-        vec![self.definitions.subscribe_to_changes(move |event| {
-            if event.new.is_none() {
-                queue.add_after(ObjectKey::new("", DEFINITION_NAME), RECREATE_AFTER);
-            }
-        })]
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        vec![ObjectKey::new("", DEFINITION_NAME)]
-    }
-
-    async fn reconcile(&self, _: &ObjectKey, pass: &Pass) -> Result<Action> {
-        if self.is_applied.load(Ordering::Relaxed) && !self.definitions.is_empty() {
-            return Ok(Action::Await);
-        }
-
-        let definition: Value = serde_json::from_str(DEFINITION)
-            .map_err(|error| Status::internal(format!("invalid Queue definition: {error}")))?;
-        let target = Target::object(&Definition::gvr(), "", meta::name(&definition));
-        let field_manager = "clusterd".to_owned();
-        let options = WriteOptions { field_manager, force: true, ..WriteOptions::default() };
-        pass.client().patch(&target, PatchKind::Apply, definition, &options).await?;
-
-        self.is_applied.store(true, Ordering::Relaxed);
-        Ok(Action::Await)
-    }
 }

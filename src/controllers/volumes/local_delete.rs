@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use serde_json::{Map, Value, json};
 
-use super::local_provision::{ACCOUNT, FINALIZER, volume_node_name};
+use super::local_provision::{ACCOUNT, EPHEMERAL, FINALIZER, volume_node_name};
 use super::phases::reclaim_policy;
 use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, set_finalizer, warning_event,
@@ -19,6 +19,7 @@ use crate::model::local_path::{
     DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DELETE_REQUESTED, is_valid_volume_handle,
 };
 use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, volume_name};
+use crate::model::volume_copies::{KEEP_PREFIX, Keep, KeepReason, origin_of};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, InformerEvent, Object, ObjectKey};
 
@@ -109,6 +110,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     let remaining: BTreeSet<&str> =
         remaining.iter().map(|volume| csi_volume_handle(volume)).collect();
     let requests = deletion_request_states(&node);
+    let mut room = REQUESTS_MAX.saturating_sub(requests.len());
     let mut open = BTreeSet::new();
     let mut patch = Map::new();
     for volume in released {
@@ -127,19 +129,35 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
                 plan.changes
                     .extend(error.map(|error| warning_event(volume, "VolumeFailedDelete", error)));
             }
-            None if requests.len() + patch.len() < REQUESTS_MAX => {
+            None if room > 0 => {
+                room -= 1;
+                patch.insert(format!("{KEEP_PREFIX}{handle}"), keep_request(state, volume).into());
                 patch.insert(format!("{DELETE_PREFIX}{handle}"), DELETE_REQUESTED.into());
             }
             None => {}
         }
     }
 
-    let closed = requests.keys().filter(|handle| !open.contains(*handle));
-    patch.extend(closed.map(|handle| (format!("{DELETE_PREFIX}{handle}"), Value::Null)));
+    for handle in requests.keys().filter(|handle| !open.contains(*handle)) {
+        patch.insert(format!("{DELETE_PREFIX}{handle}"), Value::Null);
+        patch.insert(format!("{KEEP_PREFIX}{handle}"), Value::Null);
+    }
     if !patch.is_empty() {
         plan.changes.insert(0, Change::merge(&*node, json!({"metadata": {"annotations": patch}})));
     }
     Some(plan)
+}
+
+/// Returns what the node needs to keep the data for an undelete, unless it is to be erased at once.
+fn keep_request(state: &VolumeControllerState, volume: &PersistentVolume) -> Option<String> {
+    let duration = state.data_policy(volume.class()).keep_deleted;
+    if duration.is_zero() || volume.annotation(EPHEMERAL).is_some() {
+        return None;
+    }
+
+    let origin = origin_of(volume)?;
+    let keep = Keep { origin, reason: KeepReason::Deleted, seconds: Some(duration.as_secs()) };
+    Some(json!(keep).to_string())
 }
 
 /// Deletes a volume whose Node no longer exists, after [`NODE_WAIT`].

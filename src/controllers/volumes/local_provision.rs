@@ -1,8 +1,9 @@
 //! Creates the PersistentVolumes of the built-in provisioner; see [`crate::model::local_path`].
 
+use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     ControllerDefinition, PROVISIONED_BY, PROVISIONER, ReconcilePlan, VolumeControllerState,
@@ -11,10 +12,11 @@ use super::{
 use crate::client::Target;
 use crate::model::local_path::{DRIVER, ENFORCE_SIZE, NODE_ATTRIBUTE};
 use crate::model::storage::{
-    ClaimOrVolume, SELECTED_NODE, csi_source, requested_storage, volume_name,
+    ClaimOrVolume, SELECTED_NODE, affinity_for_node, csi_source, is_ephemeral, requested_storage,
+    volume_name,
 };
+use crate::model::volume_operations::{RESTORE_FROM, VolumeBackup};
 use crate::object::volume_usage::{HAS_HELD_DATA, Usage};
-use crate::object::well_known::label;
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Change, Object, ObjectKey};
 
@@ -23,6 +25,8 @@ pub(super) const ACCOUNT: &str = "clusterd-local-path";
 /// The finalizer that keeps a PV until its reclaim policy has been applied, even if the PV is deleted
 /// before its PVC.
 pub(super) const FINALIZER: &str = "local-path.clusterd.io/reclaim";
+/// The annotation of a generic ephemeral volume's PV, whose data is not kept after its deletion.
+pub(super) const EPHEMERAL: &str = "volume.clusterd.io/ephemeral";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "local-path-provisioner",
@@ -92,17 +96,39 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
 fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let selects = spec.selector.as_ref().is_some_and(|selector| *selector != Default::default());
+    let has_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
+
     let checks = [
         (claim.is_multi_node(), "the volume is on one node: use ReadWriteOnce or ReadWriteOncePod"),
         (claim.is_block(), "volumeMode Block is not supported: use Filesystem"),
         (selects, "a claim with a selector can only bind to an existing volume"),
-        (
-            spec.data_source.is_some() || spec.data_source_ref.is_some(),
-            "data sources are not supported",
-        ),
+        (has_source && backup_source(claim).is_none(), "a data source must be a VolumeBackup"),
         (!claim.attributes_class().is_empty(), "volumeAttributesClassName is not supported"),
     ];
     checks.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+}
+
+/// Returns the VolumeBackup that a claim names as its data source.
+fn backup_source(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let source = claim.spec.as_ref()?.data_source_ref.as_ref()?;
+    let is_backup = source.api_group.as_deref() == Some(VolumeBackup::GROUP)
+        && source.kind == VolumeBackup::KIND;
+
+    is_backup.then_some(&source.name)
+}
+
+fn volume_annotations(claim: &PersistentVolumeClaim) -> Value {
+    let mut annotations = json!({PROVISIONED_BY: DRIVER, HAS_HELD_DATA: Usage::Unused.as_str()});
+    if is_ephemeral(claim) {
+        annotations[EPHEMERAL] = "true".into();
+    }
+
+    if let Some(backup) = backup_source(claim).or(claim.annotation(RESTORE_FROM)) {
+        annotations[RESTORE_FROM] = backup.into();
+        // Whatever happens to the restore, the volume must not start empty.
+        annotations[HAS_HELD_DATA] = Usage::Used.as_str().into();
+    }
+    annotations
 }
 
 fn create_volume_change(
@@ -121,25 +147,17 @@ fn create_volume_change(
         attributes[ENFORCE_SIZE] = "true".into();
     }
 
-    // Tools expect a PV's node affinity to use the hostname label, but only the node name is certain to
-    // be unique, so use the label only if it equals the node name.
-    let (list, key) = match node.label(label::HOSTNAME) == Some(node.name()) {
-        true => ("matchExpressions", label::HOSTNAME),
-        false => ("matchFields", "metadata.name"),
-    };
-    let term = json!({list: [{"key": key, "operator": "In", "values": [node.name()]}]});
-
     let mut object = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         "metadata": {"name": name, "finalizers": [FINALIZER],
-            "annotations": {PROVISIONED_BY: DRIVER, HAS_HELD_DATA: Usage::Unused.as_str()}},
+            "annotations": volume_annotations(claim)},
         "spec": {
             "accessModes": claim.modes(),
             "capacity": {"storage": requested_storage(claim).to_string()},
             "claimRef": reference_to(claim),
             "csi": {"driver": DRIVER, "volumeHandle": name, "volumeAttributes": attributes},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+            "nodeAffinity": affinity_for_node(node),
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.name(),
         },

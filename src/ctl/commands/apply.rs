@@ -3,13 +3,17 @@
 //! Client-side apply is not implemented, because it would duplicate the server's merging and conflict
 //! detection in a weaker form. The default field manager is kubectl's, so both tools can be used on the
 //! same objects.
+//!
+//! Plain `kubectl apply` overwrites what others have changed, so conflicts are errors only with
+//! `--server-side`.
 
 use clap::Args;
 
 use crate::client::{Client, PatchKind, WriteOptions};
 use crate::ctl::errors;
-use crate::ctl::output::{self, notice};
+use crate::ctl::output::{self, OutputFormat, notice};
 use crate::ctl::resource::manifests::Files;
+use crate::ctl::resource::mutation::{DryRun, MutationFlags};
 use crate::ctl::resource::{self, ObjectInfo};
 use crate::ctl::session::Session;
 use crate::object::status::Status;
@@ -20,36 +24,38 @@ use crate::object::{Value, meta};
 pub struct Apply {
     #[command(flatten)]
     files: Files,
-    /// Always on; accepted for kubectl compatibility
+    /// Fail if another field manager, such as `set` or `scale`, has changed a field of the manifest
     #[arg(long)]
     server_side: bool,
-    /// Take ownership of fields that conflict with other field managers
+    /// With --server-side, take ownership of fields that conflict with other field managers
     #[arg(long)]
     force_conflicts: bool,
-    /// Validate on the server without persisting the change
-    #[arg(long, value_name = "server", value_parser = ["server"])]
-    dry_run: Option<String>,
-    /// Name of the field manager recorded in managedFields
-    #[arg(long, value_name = "NAME", default_value = "kubectl")]
-    field_manager: String,
+    #[command(flatten)]
+    mutation: MutationFlags,
 }
 
 impl Apply {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
-        anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
+        self.files.require()?;
         let options = WriteOptions {
-            dry_run: self.dry_run.is_some(),
-            field_manager: self.field_manager.clone(),
-            force: self.force_conflicts,
+            force: self.force_conflicts || !self.server_side,
             field_validation: "Strict".to_owned(),
+            ..self.mutation.options("kubectl")
         };
-        let suffix = if self.dry_run.is_some() { " (server dry run)" } else { "" };
 
         let mut code = 0;
         for info in resource::from_files(session, &self.files).await? {
-            match apply(session, &info, &options).await {
-                Ok(_) => {
-                    output::print(&format!("{} serverside-applied{suffix}\n", info.display_name()))?
+            let applied = match self.mutation.dry_run {
+                DryRun::Client => Ok(info.object.clone()),
+                _ => apply(session, &info, &options).await,
+            };
+
+            match applied {
+                Ok(object) => {
+                    if self.mutation.output == OutputFormat::Yaml {
+                        output::print("---\n")?;
+                    }
+                    self.mutation.print_result(info.kind, &object, "serverside-applied")?;
                 }
                 Err(status) => {
                     code = errors::EXIT_FAILURE;

@@ -64,10 +64,20 @@ pub struct Delete {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum CascadeStrategy {
+pub(super) enum CascadeStrategy {
     Background,
     Foreground,
     Orphan,
+}
+
+impl From<CascadeStrategy> for Propagation {
+    fn from(strategy: CascadeStrategy) -> Self {
+        match strategy {
+            CascadeStrategy::Background => Self::Background,
+            CascadeStrategy::Foreground => Self::Foreground,
+            CascadeStrategy::Orphan => Self::Orphan,
+        }
+    }
 }
 
 impl Delete {
@@ -96,11 +106,7 @@ impl Delete {
 
         Ok(DeleteOptions {
             grace_period_seconds: grace,
-            propagation: Some(match self.cascade {
-                CascadeStrategy::Background => Propagation::Background,
-                CascadeStrategy::Foreground => Propagation::Foreground,
-                CascadeStrategy::Orphan => Propagation::Orphan,
-            }),
+            propagation: Some(self.cascade.into()),
             dry_run: self.dry_run.is_some(),
             ..DeleteOptions::default()
         })
@@ -159,7 +165,7 @@ impl Delete {
         &self,
         session: &'s Session,
     ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
-        if !self.files.filename.is_empty() {
+        if self.files.is_given() {
             anyhow::ensure!(
                 self.selection.args.is_empty(),
                 "resource arguments cannot be combined with --filename"
@@ -212,7 +218,7 @@ impl Delete {
 }
 
 /// Returns the UID from a delete response, which is either a Status or the terminating object.
-fn deleted_object_uid(response: &Value) -> String {
+pub(super) fn deleted_object_uid(response: &Value) -> String {
     match meta::text(response, &["details", "uid"]) {
         "" => meta::uid(response).to_owned(),
         uid => uid.to_owned(),

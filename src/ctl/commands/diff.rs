@@ -22,10 +22,10 @@ const EXIT_ERROR: i32 = 2;
 pub struct Diff {
     #[command(flatten)]
     files: Files,
-    /// Always on; accepted for kubectl compatibility
+    /// Fail if another field manager, such as `set` or `scale`, has changed a field of the manifest
     #[arg(long)]
     server_side: bool,
-    /// Take ownership of fields that conflict with other field managers
+    /// With --server-side, take ownership of fields that conflict with other field managers
     #[arg(long)]
     force_conflicts: bool,
     /// Name of the field manager for the dry-run apply
@@ -47,7 +47,7 @@ impl Diff {
     }
 
     async fn diff_against_live(&self, session: &Session) -> anyhow::Result<i32> {
-        anyhow::ensure!(!self.files.filename.is_empty(), "must specify -f");
+        self.files.require()?;
         let live = TempDir::new("LIVE")?;
         let merged = TempDir::new("MERGED")?;
 
@@ -100,7 +100,7 @@ impl Diff {
 
         let options = WriteOptions {
             dry_run: true,
-            force: self.force_conflicts,
+            force: self.force_conflicts || !self.server_side,
             field_manager: self.field_manager.clone(),
             field_validation: "Strict".to_owned(),
         };

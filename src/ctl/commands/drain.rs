@@ -1,7 +1,7 @@
 //! `ctl drain`: cordons nodes, evicts their pods, and waits for the pods to be deleted.
 //!
 //! One watch per node tracks all of its pods, which avoids a connection per pod. Evictions that the
-//! server rejects temporarily are retried.
+//! server rejects temporarily are retried. With `--move-volumes`, local-path volumes move first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -13,6 +13,7 @@ use futures::future::join_all;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::client::{Client, DeleteOptions, ListOptions, Target, WriteOptions};
 use crate::ctl::commands::cordon::{self, NodeSelection};
@@ -24,6 +25,8 @@ use crate::ctl::resource::watcher::{Watcher, WatcherEvent};
 use crate::ctl::session::Session;
 use crate::ctl::view;
 use crate::ctl::view::pod::Pod;
+use crate::ctl::volumes::drain::{self as volumes, MovePlan, NodeVolume};
+use crate::ctl::volumes::operations::Operations;
 use crate::object::status::Status;
 use crate::object::well_known::annotation::MIRROR_POD;
 use crate::object::{Gvr, Value, meta};
@@ -59,6 +62,10 @@ pub struct Drain {
     /// Delete pods instead of evicting them, bypassing PodDisruptionBudgets
     #[arg(long)]
     disable_eviction: bool,
+    /// Move local-path volumes to other nodes first; this restarts their pods, bypassing
+    /// PodDisruptionBudgets
+    #[arg(long)]
+    move_volumes: bool,
     /// Preview the drain without changing anything
     #[arg(long, value_enum, default_value = "none", hide_default_value = true)]
     dry_run: DryRun,
@@ -75,6 +82,13 @@ enum PodAction {
     Block(String),
 }
 
+/// The pods to evict from a node, and what the user should know about that.
+#[derive(Default)]
+struct Evictions {
+    pods: Vec<Value>,
+    warnings: Vec<String>,
+}
+
 /// All errors for one node, formatted like Kubernetes' aggregate error.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", match .0.as_slice() { [item] => item.clone(), all => format!("[{}]", all.join(", ")) })]
@@ -82,6 +96,16 @@ struct AggregateError(Vec<String>);
 
 impl Drain {
     pub async fn run(&self, session: &Session) -> anyhow::Result<i32> {
+        let operations = Operations::new(&session.http);
+        let draining = self.drain_nodes(session, &operations);
+        if self.move_volumes { operations.run_command(draining).await } else { draining.await }
+    }
+
+    async fn drain_nodes(
+        &self,
+        session: &Session,
+        operations: &Operations<'_>,
+    ) -> anyhow::Result<i32> {
         let mutation = MutationFlags { dry_run: self.dry_run, ..MutationFlags::default() };
         let nodes = self.nodes.find(session).await?;
         for node in &nodes {
@@ -90,7 +114,7 @@ impl Drain {
 
         let mut pending = Vec::new();
         for node in &nodes {
-            match self.drain_node(session, node).await {
+            match self.drain_node(session, operations, node).await {
                 Ok(()) => mutation.print_result(node.kind, &node.object, "drained")?,
                 Err(error) => {
                     notice!(
@@ -117,10 +141,67 @@ impl Drain {
         Ok(EXIT_FAILURE)
     }
 
-    async fn drain_node(&self, session: &Session, node: &ObjectInfo<'_>) -> anyhow::Result<()> {
-        let pods = self.pods_to_evict(session, &node.name).await?;
+    async fn drain_node(
+        &self,
+        session: &Session,
+        operations: &Operations<'_>,
+        node: &ObjectInfo<'_>,
+    ) -> anyhow::Result<()> {
+        // This comes first, so that nothing moves if a pod blocks the drain.
+        let Evictions { pods, warnings } = self.pods_to_evict(session, &node.name).await?;
+        if !warnings.is_empty() {
+            notice!("Warning: {}", warnings.join("; "));
+        }
+
+        let found = volumes::node_volumes(&session.http, &node.name, &pods).await;
+        let deadline = Instant::now().checked_add(self.timeout).filter(|_| !self.timeout.is_zero());
+        if !self.move_volumes {
+            // A plain drain needs no permission to read volumes, so it goes on without the warning.
+            if let Some(warning) = volumes::pending_warning(&found.unwrap_or_default()) {
+                notice!("Warning: {warning}");
+            }
+            return self.evict_and_report(session, node, &pods, deadline).await;
+        }
+
+        let plan = MovePlan::new(found?, self.pod_selector.is_empty());
+        if !plan.shared.is_empty() {
+            notice!(
+                "Warning: not moving claims that are shared with Pods that remain, so their other \
+                 Pods will stay Pending: {}",
+                plan.shared.join(", ")
+            );
+        }
+        self.move_all(operations, &plan.before_eviction, deadline).await?;
+
+        // A StatefulSet's pod that has moved has its old name, and must not be evicted from its new node.
+        let remaining = self.pods_to_evict(session, &node.name).await?.pods;
+        self.evict_and_report(session, node, &remaining, deadline).await?;
+
+        self.move_all(operations, &plan.after_eviction, deadline).await
+    }
+
+    async fn move_all(
+        &self,
+        operations: &Operations<'_>,
+        volumes: &[NodeVolume],
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<()> {
+        let moving = volumes::move_volumes(operations, volumes, self.dry_run);
+        with_deadline(deadline, moving).await.unwrap_or_else(|| {
+            let limit = duration::format(self.timeout);
+            anyhow::bail!("error when moving volumes: global timeout reached: {limit}")
+        })
+    }
+
+    async fn evict_and_report(
+        &self,
+        session: &Session,
+        node: &ObjectInfo<'_>,
+        pods: &[Value],
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<()> {
         if self.dry_run == DryRun::Client {
-            for pod in &pods {
+            for pod in pods {
                 self.print_evicting(pod)?;
             }
             return Ok(());
@@ -129,9 +210,9 @@ impl Drain {
             return Ok(());
         }
 
-        let result = self.evict_all(session, &node.name, &pods).await;
+        let result = self.evict_all(session, &node.name, pods, deadline).await;
         if let Err(error) = &result {
-            let pending = self.pods_to_evict(session, &node.name).await.unwrap_or_default();
+            let pending = self.pods_to_evict(session, &node.name).await.unwrap_or_default().pods;
             if !pending.is_empty() {
                 notice!(
                     "There are pending pods in node {:?} when an error occurred: {error}",
@@ -144,7 +225,7 @@ impl Drain {
     }
 
     /// Returns the pods to evict from a node, or an error that lists the pods that block the drain.
-    async fn pods_to_evict(&self, session: &Session, node: &str) -> anyhow::Result<Vec<Value>> {
+    async fn pods_to_evict(&self, session: &Session, node: &str) -> anyhow::Result<Evictions> {
         let kind = session.kind("pods").await?;
         let options = ListOptions {
             label_selector: self.pod_selector.clone(),
@@ -181,11 +262,7 @@ impl Drain {
         }
 
         let warnings = warnings.iter().filter(|(reason, _)| !reason.is_empty()).map(line);
-        let warnings: Vec<String> = warnings.collect();
-        if !warnings.is_empty() {
-            notice!("Warning: {}", warnings.join("; "));
-        }
-        Ok(pods_to_evict)
+        Ok(Evictions { pods: pods_to_evict, warnings: warnings.collect() })
     }
 
     /// Decides how to treat a pod. `daemon_set_lookup` is the result of fetching its owning DaemonSet, if
@@ -242,10 +319,17 @@ impl Drain {
         output::print(&format!("evicting pod {}{}\n", pod_key(pod), self.dry_run.suffix()))
     }
 
-    async fn evict_all(&self, session: &Session, node: &str, pods: &[Value]) -> anyhow::Result<()> {
+    async fn evict_all(
+        &self,
+        session: &Session,
+        node: &str,
+        pods: &[Value],
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<()> {
         let (sender, receiver) = watch::channel(None);
         let bar = progress::item_progress_bar(&format!("Draining {node}"), pods.len() as u64);
-        let removals = pods.iter().map(|pod| self.remove_pod(session, pod, receiver.clone(), &bar));
+        let removals =
+            pods.iter().map(|pod| self.remove_pod(session, pod, receiver.clone(), &bar, deadline));
 
         let all = async {
             let errors = join_all(removals).await.into_iter().filter_map(Result::err);
@@ -265,14 +349,14 @@ impl Drain {
         pod: &Value,
         mut pod_uids: watch::Receiver<Option<PodUids>>,
         bar: &ProgressBar,
+        deadline: Option<Instant>,
     ) -> anyhow::Result<()> {
         let name = meta::name(pod);
         let namespace = meta::namespace(pod);
-        let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
         let timeout_error = || {
             anyhow::anyhow!(
                 "error when evicting pods/{name:?} -n {namespace:?}: global timeout reached: {}",
-                duration::format(limit)
+                duration::format(self.timeout)
             )
         };
 
@@ -297,7 +381,7 @@ impl Drain {
             bar.inc(1);
             bar.suspend(|| output::print(&format!("pod/{name} {operation}\n")))
         };
-        with_timeout(limit, work).await.unwrap_or_else(|| Err(timeout_error()))
+        with_deadline(deadline, work).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
     fn delete_options(&self) -> DeleteOptions {
@@ -369,11 +453,11 @@ impl Drain {
     }
 }
 
-async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-    if limit == Duration::MAX {
-        return Some(work.await);
+async fn with_deadline<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => tokio::time::timeout_at(deadline, work).await.ok(),
+        None => Some(work.await),
     }
-    tokio::time::timeout(limit, work).await.ok()
 }
 
 /// The UIDs of the pods on a node, keyed by "namespace/name".

@@ -139,7 +139,7 @@ impl MetadataArgs {
             map_field.singular_noun()
         );
         anyhow::ensure!(
-            !args.is_empty() || !self.files.filename.is_empty(),
+            !args.is_empty() || self.files.is_given(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
 

@@ -9,12 +9,15 @@ mod apply;
 mod attach;
 mod auth;
 mod autoscale;
+mod certificate;
 mod cluster;
+mod cluster_info;
 mod config;
 mod cordon;
 mod cp;
 mod create;
 mod dashboard;
+mod debug;
 mod delete;
 mod describe;
 mod diff;
@@ -25,11 +28,15 @@ mod exec;
 mod explain;
 mod expose;
 mod get;
+mod image;
+mod kustomize;
 mod label;
 mod logs;
 mod patch;
 mod port_forward;
+mod proxy;
 mod query;
+mod replace;
 mod rollout;
 mod run;
 mod scale;
@@ -39,6 +46,7 @@ mod stack;
 mod taint;
 mod top;
 mod version;
+mod volume;
 mod wait;
 
 use clap::Subcommand;
@@ -51,11 +59,15 @@ macro_rules! commands {
     ($($(#[$help:meta])* $name:ident($options:ty),)*) => {
         #[derive(Debug, Subcommand)]
         pub(super) enum Command {
+            /// Create resources from manifests or from arguments
+            Create(Box<create::Create>),
             $($(#[$help])* $name(Box<$options>),)*
             /// Deploy, list and remove stacks from Compose files
             Stack(Box<stack::Stack>),
-            /// View the kubeconfig or switch contexts
-            Config(config::Config),
+            /// Show or change the kubeconfig
+            Config(Box<config::Config>),
+            /// Print the manifests of a kustomization (requires kustomize or kubectl)
+            Kustomize(kustomize::Kustomize),
         }
 
         pub(super) async fn dispatch(
@@ -64,6 +76,8 @@ macro_rules! commands {
         ) -> anyhow::Result<i32> {
             match command {
                 $(Command::$name(options) => options.run(&Session::open(global)?).await,)*
+                Command::Create(options) => options.run(global).await,
+                Command::Kustomize(options) => options.run().await,
                 Command::Stack(options) => options.run(global).await,
                 Command::Config(options) => options.run(global).await,
             }
@@ -76,10 +90,10 @@ commands! {
     Get(get::Get),
     /// Show the details and events of resources
     Describe(describe::Describe),
-    /// Create resources from manifests, or a Namespace, ConfigMap or Deployment from arguments
-    Create(create::Create),
     /// Create or update resources from manifests (server-side apply)
     Apply(apply::Apply),
+    /// Overwrite resources with manifests, or delete and recreate them
+    Replace(replace::Replace),
     /// Delete resources by name, selector or manifest
     Delete(delete::Delete),
     /// Set the replica count of a workload
@@ -96,10 +110,14 @@ commands! {
     Exec(exec::Exec),
     /// Attach to a running container
     Attach(attach::Attach),
+    /// Start a debugging container in a pod, in a copy of it, or on a node
+    Debug(debug::DebugCommand),
     /// Copy files and directories to and from containers (requires tar in the container)
     Cp(cp::Cp),
     /// Forward local ports to a pod
     PortForward(port_forward::PortForward),
+    /// Serve the API on a local port, with your credentials
+    Proxy(proxy::Proxy),
     /// List recent events
     Events(events::Events),
     /// Wait for a condition on resources
@@ -120,6 +138,8 @@ commands! {
     Explain(explain::Explain),
     /// Check your identity and permissions
     Auth(auth::Auth),
+    /// Approve or deny CertificateSigningRequests
+    Certificate(certificate::Certificate),
     /// Show the CPU and memory usage of nodes or pods
     Top(top::Top),
     /// Evaluate a PromQL expression on the cluster's metrics
@@ -138,10 +158,16 @@ commands! {
     Drain(drain::Drain),
     /// Add, update or remove node taints
     Taint(taint::Taint),
+    /// Back up, restore and move the data of local-path volumes
+    Volume(volume::Volume),
+    /// Push images from this host's Docker to the cluster, without a registry
+    Image(image::Image),
     /// Join, list or remove the members of a federation
     Cluster(cluster::Cluster),
     /// Print a one-time link that signs in to the web dashboard
     Dashboard(dashboard::Dashboard),
+    /// Print the addresses of the control plane and of the cluster's Services
+    ClusterInfo(cluster_info::ClusterInfo),
     /// List the resource types that the server supports
     ApiResources(api_resources::ApiResources),
     /// List the API versions that the server supports

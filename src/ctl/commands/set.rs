@@ -161,7 +161,7 @@ impl CommonArgs {
         args: Vec<String>,
     ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
         anyhow::ensure!(
-            !args.is_empty() || !self.files.filename.is_empty(),
+            !args.is_empty() || self.files.is_given(),
             "one or more resources must be specified as <resource> <name> or <resource>/<name>"
         );
         let selection = ObjectSelectionArgs { args, ..self.selection.clone() };

@@ -8,18 +8,19 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 
 use crate::ctl::compose::{self, model::Project};
+use crate::ctl::images::Images;
 use crate::ctl::output::{self, ColumnWidths, notice};
 use crate::ctl::session::{GlobalFlags, Session};
 use crate::ctl::stack::convert::{Cluster, Inputs, Manifests, convert};
 use crate::ctl::stack::{
-    SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, objects, progress,
+    SERVICE_LABEL, STACK_LABEL, build, containers, deploy, files, label, local_node, objects,
+    progress,
 };
 use crate::ctl::view;
-use crate::ctl::view::node::Node;
 use crate::ctl::view::pod::Pod;
 use crate::object::schema::encode;
 use crate::object::{Value, meta, names};
-use crate::stdx::{duration, ids, text};
+use crate::stdx::{duration, ids};
 
 /// Arguments of `ctl stack`.
 #[derive(Args, Debug)]
@@ -107,7 +108,7 @@ struct Deploy {
     /// Wait only for the services that others depend on
     #[arg(long, short)]
     detach: bool,
-    /// Push built images to their registries, so that every node can run them
+    /// Push built images to their registries instead of the cluster
     #[arg(long, conflicts_with = "no_build")]
     push: bool,
     /// Build nothing: the nodes have the images, or can pull them
@@ -199,7 +200,7 @@ impl Source {
         }
 
         let mut inputs = self.inputs(global, &project);
-        inputs.local_node.get_or_insert_with(hostname);
+        inputs.local_node.get_or_insert_with(local_node::hostname);
         let manifests = convert(&project, &inputs)?;
         print_warnings(&manifests.warnings);
 
@@ -225,8 +226,19 @@ impl Deploy {
         // Convert before building, so that an unsupported key is reported at once.
         let mut manifests = convert(&project, &inputs)?;
         print_warnings(&manifests.warnings);
+
+        let images = Images { session, namespace };
+        let shares_images = builds && !self.push && may_push(&images).await?;
         if builds {
+            inputs.is_pushed = self.push || shares_images;
             self.build_images(&project, &mut inputs).await?;
+            if shares_images {
+                stack.create_namespace().await?;
+                for (service, image) in &inputs.images {
+                    output::print(&format!("{service}: {}\n", images.push(image).await?))?;
+                }
+            }
+
             let printed = manifests.warnings;
             manifests = convert(&project, &inputs)?;
             manifests.warnings.retain(|warning| !printed.contains(warning));
@@ -236,12 +248,18 @@ impl Deploy {
 
         let options =
             deploy::Options { prune: self.prune, detach: self.detach, timeout: self.timeout };
-        deploy::run(&stack, &project, &manifests, &options).await
+        deploy::run(&stack, &project, &manifests, &options).await?;
+
+        let built: Vec<&str> = inputs.images.values().map(String::as_str).collect();
+        if shares_images && let Err(error) = images.remove_earlier_builds(&built).await {
+            notice!("Warning: cannot remove the images of earlier builds: {error:#}");
+        }
+        Ok(())
     }
 
     async fn build_images(&self, project: &Project, inputs: &mut Inputs) -> Result<()> {
         ensure!(
-            self.push || inputs.local_node.is_some(),
+            inputs.is_pushed || inputs.local_node.is_some(),
             "this machine is not a node, so the cluster cannot run the images that it builds. \
              {SHARE_IMAGES}"
         );
@@ -268,8 +286,16 @@ impl Deploy {
             }
             inputs.images.insert(name.clone(), built);
         }
-        inputs.is_pushed = self.push;
         Ok(())
+    }
+}
+
+/// Whether the cluster takes images, and the user has been given access to them.
+async fn may_push(images: &Images<'_>) -> Result<bool> {
+    match images.list().await {
+        Ok(_) => Ok(true),
+        Err(status) if matches!(status.code, 403 | 404) => Ok(false),
+        Err(status) => Err(status.into()),
     }
 }
 
@@ -281,10 +307,7 @@ async fn read_cluster(stack: &objects::Stack<'_>, inputs: &mut Inputs) -> Result
         let exists = nodes.is_empty() || nodes.iter().any(|node| meta::name(node) == name);
         ensure!(exists, "--local-node: there is no node {name:?}; see `ctl get nodes`");
     } else {
-        let boot_id = text::read("/proc/sys/kernel/random/boot_id")
-            .inspect_err(|error| tracing::debug!(%error, "failed to read the boot ID"))
-            .unwrap_or_default();
-        inputs.local_node = find_local_node(&nodes, boot_id.trim(), &hostname());
+        inputs.local_node = local_node::find(&nodes);
     }
 
     let claims = objects::list(stack.session, &[objects::CLAIMS], stack.namespace, "").await;
@@ -318,24 +341,8 @@ fn report_bound_services(manifests: &Manifests, inputs: &Inputs) {
     }
 }
 
-const SHARE_IMAGES: &str = "To run it on any node, name a registry in `image` and pass --push, or \
-                            load the image on each node and pass --no-build.";
-
-fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().to_lowercase()
-}
-
-/// Finds the node that runs on this machine. Nodes in containers share the boot ID of their host.
-fn find_local_node(nodes: &[Value], boot_id: &str, hostname: &str) -> Option<String> {
-    let here = nodes.iter().filter(|node| {
-        let own = view::read::<Node>(node).status.node_info.boot_id;
-        !own.is_empty() && own == boot_id
-    });
-    match here.map(meta::name).collect::<Vec<_>>()[..] {
-        [only] => Some(only.to_owned()),
-        ref several => several.contains(&hostname).then(|| hostname.to_owned()),
-    }
-}
+const SHARE_IMAGES: &str = "To run it on any node, get the permission for `ctl image push`, or \
+                            name a registry in `image` and pass --push.";
 
 /// Returns the namespace, stack and service of a workload or pod.
 fn service_of(object: &Value) -> [&str; 3] {
@@ -385,20 +392,4 @@ async fn list_pods(stack: &objects::Stack<'_>) -> Result<()> {
         ]
     });
     print_table(&["NAME", "SERVICE", "IMAGE", "NODE", "RESTARTS", "STATUS"], rows)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn the_local_node_has_this_boot_id() {
-        let node = |name: &str, boot_id: &str| json!({"metadata": {"name": name}, "status": {"nodeInfo": {"bootID": boot_id}}});
-        let nodes = [node("a", "1"), node("b", "2"), node("c", "2")];
-        assert_eq!(find_local_node(&nodes, "1", "other").as_deref(), Some("a"));
-        assert_eq!(find_local_node(&nodes, "2", "c").as_deref(), Some("c"));
-        assert_eq!(find_local_node(&nodes, "2", "other"), None);
-        assert_eq!(find_local_node(&nodes, "3", "a"), None);
-    }
 }

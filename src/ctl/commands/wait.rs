@@ -220,7 +220,7 @@ impl Wait {
         deadline: Instant,
     ) -> anyhow::Result<Vec<(&'s Kind, String, String)>> {
         let to_key = |found: ObjectInfo<'s>| (found.kind, found.namespace, found.name);
-        if !self.files.filename.is_empty() {
+        if self.files.is_given() {
             let found = resource::from_files(session, &self.files).await?;
             return Ok(found.into_iter().map(to_key).collect());
         }

@@ -25,6 +25,8 @@ pub(super) enum FormError {
     UnknownMountOption(String),
     #[error("`{0}` is not HOST=ADDRESS")]
     InvalidHost(String),
+    #[error("`{0}` is not SOURCE[:TARGET][:PERMISSIONS], with permissions such as rwm")]
+    InvalidDevice(String),
 }
 
 /// Why a value does not fit its place in the schema.

@@ -17,6 +17,25 @@ pub(super) fn bytes(text: &str) -> Option<u64> {
     (size < i64::MAX as f64).then_some(size as u64)
 }
 
+/// A device as `SOURCE[:TARGET][:PERMISSIONS]`, or a CDI name. An unset variable leaves none.
+pub(super) fn device(text: &str) -> Result<Value, FormError> {
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, permissions) = match parts[..] {
+        [""] => return Ok(json!([])),
+        _ if !text.starts_with('/') && text.contains('=') => (text, text, "rwm"),
+        [source] => (source, source, "rwm"),
+        [source, target] if target.starts_with('/') => (source, target, "rwm"),
+        [source, permissions] => (source, source, permissions),
+        [source, target, permissions] => (source, target, permissions),
+        _ => return Err(FormError::InvalidDevice(text.to_owned())),
+    };
+
+    if permissions.is_empty() || !permissions.chars().all(|letter| "rwm".contains(letter)) {
+        return Err(FormError::InvalidDevice(text.to_owned()));
+    }
+    Ok(json!({"source": source, "target": target, "permissions": permissions}))
+}
+
 /// Splits a command line into words, without running or expanding anything. As in Docker, the
 /// command ends at an operator of the shell, which is returned too.
 pub(super) fn words(line: &str) -> Result<(Vec<String>, Option<char>), FormError> {

@@ -97,6 +97,8 @@ pub(crate) struct Service {
     pub cap_drop: Vec<String>,
     pub security_opt: Vec<String>,
     pub sysctls: Pairs,
+    pub devices: Vec<Device>,
+    pub gpus: Vec<DeviceRequest>,
     pub privileged: bool,
     pub read_only: bool,
     pub init: bool,
@@ -246,6 +248,29 @@ pub(crate) struct Resources {
 pub(crate) struct Amounts {
     pub cpus: Option<f64>,
     pub memory: Option<u64>,
+    /// Only of reservations.
+    pub devices: Vec<DeviceRequest>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Device {
+    /// A path on the host, or a CDI name.
+    pub source: String,
+    pub target: Option<String>,
+    /// Any of `r`, `w` and `m`.
+    pub permissions: Option<String>,
+}
+
+/// Devices that a driver selects, usually GPUs.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct DeviceRequest {
+    pub driver: Option<String>,
+    /// A number or `all`.
+    pub count: Option<String>,
+    pub device_ids: Vec<String>,
+    pub capabilities: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -397,6 +397,16 @@ fn required(node: &Node, key: &'static str) -> Result<String, ValueError> {
     node.text_of(key).filter(|text| !text.is_empty()).ok_or(ValueError::MissingKey(key))
 }
 
+pub(super) fn device(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
+    let source = required(node, "source")?;
+    match node.text_of("target") {
+        Some(target) if target != source && !target.starts_with('/') => {
+            Err(ValueError::RelativeTarget(target))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn port(node: &mut Node, _: &Scope) -> Result<(), ValueError> {
     forms::port_range(&required(node, "target")?)?;
     match node.text_of("published").as_deref() {

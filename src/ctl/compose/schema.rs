@@ -56,7 +56,6 @@ const ADDRESS: Shape = Warn("the cluster assigns addresses, so reach the service
 const NETWORK: Shape = Warn("all pods are on the cluster's network");
 const BUILDER: Shape = Warn("the image is built once, for the local engine, with its cache");
 const BUILD_FIRST: Shape = Refuse("build and push the image yourself, and name it in `image`");
-const DEVICES: Shape = Refuse("a pod gets devices from a device plugin or a ResourceClaim");
 const HOOK_USER: Shape = Refuse("a hook runs with the user and environment of its container");
 const DATA_DRIVER: Shape = Refuse("create the Secret or ConfigMap yourself, and set `external`");
 const MODELS: Shape = Refuse("it needs Docker's model runner");
@@ -102,8 +101,8 @@ const SERVICE: Shape = Fields(&[
     ("depends_on", Names(&DEPENDENCY, &[("condition", "service_started"), ("required", "true")])),
     ("deploy", DEPLOY),
     ("develop", Warn("files are not watched, so deploy again after a change")),
-    ("device_cgroup_rules", DEVICES),
-    ("devices", DEVICES),
+    ("device_cgroup_rules", Refuse("list the devices under `devices`, or set `privileged`")),
+    ("devices", List(&Short(forms::device, &Then(&DEVICE, normalize::device)))),
     ("dns", TEXT_OR_LIST),
     ("dns_opt", TEXTS),
     ("dns_search", TEXT_OR_LIST),
@@ -115,7 +114,7 @@ const SERVICE: Shape = Fields(&[
     ("extends", Short(|service| Ok(json!({"service": service})), &EXTENDS)),
     ("external_links", Refuse("reach a service of another stack as SERVICE.STACK")),
     ("extra_hosts", Hosts),
-    ("gpus", DEVICES),
+    ("gpus", Short(|count| Ok(json!([{"count": count}])), &List(&DEVICE_REQUEST))),
     ("group_add", TEXTS),
     ("healthcheck", HEALTHCHECK),
     ("hostname", Text),
@@ -224,6 +223,16 @@ const PORT: Shape = Fields(&[
     ("target", Count),
 ]);
 
+const DEVICE: Shape = Fields(&[("permissions", Text), ("source", Text), ("target", Text)]);
+
+const DEVICE_REQUEST: Shape = Fields(&[
+    ("capabilities", TEXTS),
+    ("count", Text),
+    ("device_ids", TEXTS),
+    ("driver", Text),
+    ("options", Warn("the runtime of the node has its own settings")),
+]);
+
 const ATTACHMENT: Shape = Fields(&[
     ("aliases", TEXTS),
     ("driver_opts", NETWORK),
@@ -310,8 +319,8 @@ const LIMITS: Shape = Fields(&[("cpus", Cpus), ("memory", Bytes), ("pids", PIDS)
 
 const RESERVATIONS: Shape = Fields(&[
     ("cpus", Cpus),
-    ("devices", DEVICES),
-    ("generic_resources", DEVICES),
+    ("devices", List(&DEVICE_REQUEST)),
+    ("generic_resources", Refuse("reserve GPUs under `devices` instead")),
     ("memory", Bytes),
 ]);
 

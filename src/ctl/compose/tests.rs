@@ -323,7 +323,7 @@ fn errors_name_the_file_the_line_and_the_key() {
 
 #[test]
 fn keys_without_effect_warn_and_harmful_ones_are_unsupported() {
-    let project = web("logging: {driver: local}\ndevices: [/dev/dri]\ngpus: []").unwrap();
+    let project = web("logging: {driver: local}\nvolumes_from: [db]\nexternal_links: []").unwrap();
     assert_eq!(
         project.warnings,
         [
@@ -331,7 +331,7 @@ fn keys_without_effect_warn_and_harmful_ones_are_unsupported() {
         ]
     );
     assert_eq!(project.unsupported.len(), 1);
-    assert!(project.unsupported[0].starts_with("compose.yaml:5: services.web.devices: "));
+    assert!(project.unsupported[0].starts_with("compose.yaml:5: services.web.volumes_from: "));
 
     let fixed = |peer: &str| {
         web(&format!("networks: {{default: {{ipv4_address: 10.0.0.2}}}}\nenvironment: [A={peer}]"))

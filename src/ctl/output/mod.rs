@@ -150,11 +150,13 @@ impl ColumnWidths {
 
 /// Options for printing a table.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TableOptions {
+pub struct TableOptions<'a> {
     /// Include columns with a priority above 0.
     pub wide: bool,
     /// Add a leading NAMESPACE column.
     pub namespace: bool,
+    /// Add a column for each of these labels.
+    pub label_columns: &'a [String],
     /// Add a trailing LABELS column.
     pub labels: bool,
     /// Prefix names with their kind.
@@ -218,7 +220,14 @@ impl TableColumnDefinitions {
         let namespace = table_options.namespace.then(|| "NAMESPACE".to_owned());
         let visible = self.columns.iter().filter(|(_, visible)| *visible);
         let labels = table_options.labels.then(|| "LABELS".to_owned());
-        namespace.into_iter().chain(visible.map(|(name, _)| name.clone())).chain(labels).collect()
+
+        let mut cells: Vec<String> = namespace.into_iter().collect();
+        cells.extend(visible.map(|(name, _)| name.clone()));
+        for label in table_options.label_columns {
+            cells.push(label.rsplit('/').next().unwrap_or(label).to_uppercase());
+        }
+        cells.extend(labels);
+        cells
     }
 
     /// Returns the visible cells of each row of `table`.
@@ -248,6 +257,9 @@ impl TableColumnDefinitions {
             }
         }
 
+        for label in table_options.label_columns {
+            cells.push(metadata.labels.get(label).cloned().unwrap_or_default());
+        }
         if table_options.labels {
             cells.push(format_label_pairs(&metadata.labels));
         }
@@ -304,7 +316,8 @@ mod tests {
         let header = TableColumnDefinitions::from_table(&table, default_view).unwrap();
         assert_eq!(header.cells(default_view), ["NAME"]);
         assert_eq!(header.rows(&table, &sample_pod_kind(), default_view), [["pod/a"]]);
-        let all = TableOptions { wide: true, namespace: true, labels: true, kind: false };
+        let all =
+            TableOptions { wide: true, namespace: true, labels: true, ..TableOptions::default() };
         let header = TableColumnDefinitions::from_table(&table, all).unwrap();
         assert_eq!(header.cells(all), ["NAMESPACE", "NAME", "NODE", "LABELS"]);
         assert_eq!(header.rows(&table, &sample_pod_kind(), all), [["x", "a", "n", "k=v"]]);

@@ -1,4 +1,26 @@
-//! Parses the `KEY=VALUE` and `KEY-` arguments of `label`, `annotate` and `set`.
+//! Parses the `KEY=VALUE` and `KEY-` arguments of commands such as `label`, `annotate` and `set`.
+
+/// The value of a flag that takes `KEY=VALUE`.
+#[derive(Clone, Debug)]
+pub struct KeyValue {
+    pub key: String,
+    pub value: String,
+}
+
+/// Text that is not a [`KeyValue`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected KEY=VALUE")]
+pub struct NotKeyValue;
+
+impl std::str::FromStr for KeyValue {
+    type Err = NotKeyValue;
+
+    fn from_str(text: &str) -> Result<Self, NotKeyValue> {
+        let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+        let (key, value) = pair.ok_or(NotKeyValue)?;
+        Ok(Self { key: key.to_owned(), value: value.to_owned() })
+    }
+}
 
 /// Splits `args` into the leading resource arguments and the trailing `KEY=VALUE` or `KEY-` arguments.
 pub fn split_resources_and_pairs(

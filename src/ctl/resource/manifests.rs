@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use super::kustomize;
 use crate::object::schema::decode;
 use crate::object::{Value, meta};
 use crate::stdx::text;
 
-/// The `--filename` and `--recursive` flags.
+/// The `--filename`, `--recursive` and `--kustomize` flags.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Files {
     /// Manifest file, directory, or - for standard input (repeatable)
@@ -19,11 +20,34 @@ pub struct Files {
     /// Read the directories given with -f recursively
     #[arg(long, short = 'R')]
     pub recursive: bool,
+    /// Directory of a kustomization (requires kustomize or kubectl)
+    #[arg(long, short = 'k', value_name = "DIR", conflicts_with_all = ["filename", "recursive"])]
+    pub kustomize: Option<String>,
+}
+
+impl Files {
+    /// Returns whether the flags name any manifests.
+    pub fn is_given(&self) -> bool {
+        !self.filename.is_empty() || self.kustomize.is_some()
+    }
+
+    pub fn require(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(self.is_given(), "must specify -f or -k");
+        Ok(())
+    }
 }
 
 /// Returns each object with the name of its source file. `List` objects are flattened.
 pub async fn read(files: &Files) -> anyhow::Result<Vec<(String, Value)>> {
     let mut objects = Vec::new();
+    if let Some(directory) = &files.kustomize {
+        // kustomize takes an empty name, as in `delete -k "$DIR"` with DIR unset, as the current directory.
+        anyhow::ensure!(!directory.is_empty(), "-k needs a directory");
+
+        let body = kustomize::render(&["--".to_owned(), directory.clone()]).await?;
+        append_parsed_objects(directory, &body, &mut objects)?;
+    }
+
     for name in &files.filename {
         anyhow::ensure!(
             !name.starts_with("http://") && !name.starts_with("https://"),

@@ -3,6 +3,7 @@
 
 pub(super) mod discovery;
 pub(super) mod key_values;
+pub(super) mod kustomize;
 pub(super) mod manifests;
 pub(super) mod mutation;
 pub(super) mod pending_crds;
@@ -142,7 +143,7 @@ impl ObjectSelectionArgs {
         all: bool,
         all_namespaces: bool,
     ) -> anyhow::Result<Vec<ObjectInfo<'s>>> {
-        if !files.filename.is_empty() {
+        if files.is_given() {
             anyhow::ensure!(
                 self.args.is_empty(),
                 "resource arguments cannot be combined with --filename"

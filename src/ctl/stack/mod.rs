@@ -9,12 +9,16 @@
 //! | `deploy` | applies services in the order of `depends_on`, and reports their progress |
 //! | `progress` | derives the state of a service from its workload and pods |
 //! | `containers` | tells whether the containers of a service have ended, crash or keep running |
+//! | `import` | copies a Docker volume into a claim |
+//! | `local_node` | finds the node that runs on this machine |
 
 pub(super) mod build;
 pub(super) mod containers;
 pub(super) mod convert;
 pub(super) mod deploy;
 pub(super) mod files;
+pub(super) mod import;
+pub(super) mod local_node;
 pub(super) mod objects;
 pub(super) mod progress;
 

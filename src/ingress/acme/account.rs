@@ -11,7 +11,7 @@ use crate::client::{DeleteOptions, Target};
 use crate::reconcile::change::Pass;
 use crate::reconcile::{Change, Object};
 
-const NAMESPACE: &str = "kube-system";
+pub(super) const NAMESPACE: &str = "kube-system";
 const CREDENTIALS_KEY: &str = "account.json";
 const EMAIL_KEY: &str = "email";
 

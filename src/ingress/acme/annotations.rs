@@ -16,8 +16,8 @@ use crate::ingress::table::{
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded};
 
-/// The annotation with which an Ingress asks for certificates.
-const OPT_IN: &str = "kubernetes.io/tls-acme";
+/// The annotation with which an Ingress or a Gateway asks for certificates.
+pub(super) const OPT_IN: &str = "kubernetes.io/tls-acme";
 const CERT_MANAGER_ISSUERS: [&str; 2] =
     ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 /// The prefix of the annotations that hold an [`OrderState`].
@@ -55,20 +55,28 @@ pub(super) fn state_key(secret: &str) -> String {
     }
 }
 
-pub(super) fn order_states(ingress: &Ingress) -> impl Iterator<Item = OrderState> {
-    let annotations = ingress.metadata.annotations.iter().flatten();
+pub(super) fn order_states(object: &impl Object) -> impl Iterator<Item = OrderState> {
+    let annotations = k8s_openapi::Metadata::metadata(object).annotations.iter().flatten();
     let ours = annotations.filter(|(key, _)| key.starts_with(STATE_PREFIX));
     ours.filter_map(|(_, value)| serde_json::from_str(value).ok())
 }
 
-pub(crate) fn uses_cert_manager(ingress: &Ingress) -> bool {
-    CERT_MANAGER_ISSUERS.iter().any(|key| ingress.annotation(key).is_some())
+fn names_issuer(object: &impl Object) -> bool {
+    CERT_MANAGER_ISSUERS.iter().any(|key| object.annotation(key).is_some())
 }
 
-/// Whether an Ingress asks for certificates, and not from cert-manager.
+/// Whether an object asks for certificates, and not from cert-manager.
+pub(super) fn opts_in(object: &impl Object) -> bool {
+    object.annotation(OPT_IN).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+        && !names_issuer(object)
+}
+
+pub(crate) fn uses_cert_manager(ingress: &Ingress) -> bool {
+    names_issuer(ingress)
+}
+
 pub(crate) fn is_requested(ingress: &Ingress) -> bool {
-    ingress.annotation(OPT_IN).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
-        && !uses_cert_manager(ingress)
+    opts_in(ingress)
 }
 
 fn requested_entries(ingress: &Ingress) -> &[IngressTLS] {
@@ -76,7 +84,7 @@ fn requested_entries(ingress: &Ingress) -> &[IngressTLS] {
     spec.and_then(|spec| spec.tls.as_deref()).unwrap_or_default()
 }
 
-fn is_wildcard(host: &str) -> bool {
+pub(super) fn is_wildcard(host: &str) -> bool {
     host.starts_with('*')
 }
 
@@ -85,7 +93,7 @@ pub(super) fn requested_hosts(ingress: &Ingress) -> BTreeMap<&str, BTreeSet<&str
     let mut requests: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for tls in requested_entries(ingress) {
         let Some(secret) = tls.secret_name.as_deref().filter(|it| !it.is_empty()) else { continue };
-        for host in tls.hosts.iter().flatten().filter(|host| !is_wildcard(host)) {
+        for host in tls.hosts.iter().flatten() {
             requests.entry(secret).or_default().insert(host);
         }
     }
@@ -105,11 +113,6 @@ pub(crate) fn warnings(ingress: &Ingress) -> Vec<String> {
         if hosts.is_empty() || tls.secret_name.as_deref().is_none_or(str::is_empty) {
             warnings.push(format!("spec.tls[{index}]: {OPT_IN} needs hosts and a secretName"));
         }
-        warnings.extend(hosts.iter().filter(|host| is_wildcard(host)).map(|host| {
-            format!(
-                "spec.tls[{index}]: {host} gets no certificate: HTTP-01 cannot validate wildcards"
-            )
-        }));
     }
 
     warnings.truncate(WARNINGS_MAX);
@@ -133,7 +136,7 @@ pub(crate) fn challenge_routes(
     for state in order_states(ingress) {
         let Some(hosts) = requested.get(state.secret.as_str()) else { continue };
         for (host, response) in state.challenges {
-            if hosts.contains(host.as_str()) {
+            if hosts.contains(host.as_str()) && !is_wildcard(&host) {
                 charge.add(2 * (ENTRY_BYTES + response.len()))?;
                 routes.push(Arc::new(Route::new(
                     Source::new("Ingress", ingress.namespace(), ingress.name()),

@@ -1,37 +1,41 @@
-//! Gets and renews the certificate of each TLS Secret that an Ingress asks for.
+//! Gets and renews the certificate of each TLS Secret that an Ingress or a Gateway asks for.
 //!
-//! The queue's keys are Secrets. Ingresses that name the same Secret share a certificate for all their
+//! The queue's keys are Secrets. Objects that name the same Secret share a certificate for all their
 //! hosts. A Secret outlives its Ingress, so that recreating the Ingress needs no new order.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::Ingress;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::annotations::{OrderState, order_states, requested_hosts, state_key};
+use super::annotations::{OrderState, state_key};
 use super::certificate::{IssuedCertificate, is_managed, renewal_time, updated_secret};
+use super::dns::Ledger;
 use super::failure::Failure;
+use super::gateways::GatewayCaches;
 use super::order::PendingOrder;
-use super::ownership::{BY_HOST, BY_REQUESTED_HOST, foreign_owner, named_hosts};
+use super::request::CertificateRequest;
+use super::requesters::Requesters;
 use super::transport::Transport;
-use super::{AcmeConfig, account, sha256_hex};
+use super::{AcmeConfig, account};
 use crate::client::{Target, WriteOptions};
 use crate::ingress::control::{Caches, get_secret};
-use crate::ingress::node::class_name;
 use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
-use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{Action, Change, Controller, EventType, Object, ObjectKey, Queue};
+use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::{
+    Action, Change, Controller, EventType, Informers, Object, ObjectKey, Queue,
+};
 use crate::stdx::background_job::{JobKind, NamespacedJobs};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::tasks::Tasks;
 
 /// The backoff between orders. Let's Encrypt allows five failed validations of a host per hour, and one
 /// per day indefinitely.
@@ -46,54 +50,14 @@ const NAMESPACE_ORDERS_MAX: usize = 5;
 /// The delay before an order that has to wait for others, or for a node, is tried again.
 const WAITING_RETRY: Duration = Duration::from_secs(5);
 
-static BY_SECRET: IndexBy<Ingress> =
-    IndexBy(|ingress| secret_keys(ingress).iter().map(ObjectKey::to_string).collect());
-
-/// Returns the Secrets that an Ingress asks for, or has an order state for.
-fn secret_keys(ingress: &Ingress) -> Vec<ObjectKey> {
-    let requested = requested_hosts(ingress).into_keys().map(str::to_owned);
-    let names = requested.chain(order_states(ingress).map(|state| state.secret));
-    names.map(|name| ObjectKey::new(ingress.namespace(), name)).collect()
-}
-
-/// What the Ingresses of our classes ask for one Secret.
-struct CertificateRequest {
-    key: ObjectKey,
-    ingresses: Vec<Arc<Ingress>>,
-    hosts: BTreeSet<String>,
-    /// Says which host is left out because it belongs to another namespace.
-    refusal: Option<String>,
-    /// The value of [`OrderState::request`].
-    digest: String,
-}
-
-impl CertificateRequest {
-    fn stored_state(&self) -> OrderState {
-        let states = self.ingresses.iter().flat_map(|ingress| order_states(ingress));
-        let own = states.filter(|it| it.secret == self.key.name && it.request == self.digest);
-        let mut state = own.max_by_key(|state| state.retry_at.clone()).unwrap_or_default();
-        state.secret = self.key.name.clone();
-        state.request = self.digest.clone();
-        state.challenges.clear();
-        state
-    }
-
-    fn event(&self, pass: &Pass, kind: EventType, reason: &str, message: &str) {
-        for ingress in &self.ingresses {
-            pass.event(&**ingress, kind, reason, message.to_owned());
-        }
-    }
-
-    fn host_list(&self) -> String {
-        self.hosts.iter().cloned().collect::<Vec<_>>().join(", ")
-    }
-}
-
-/// The state to store in the Ingresses, and when to reconcile again.
+/// The state to store in the requesters, and when to reconcile again.
 type Outcome = (Option<OrderState>, Action);
 
 pub(crate) struct AcmeController {
     caches: Caches,
+    requesters: Requesters,
+    /// `None` without `--acme-dns-file`.
+    ledger: Option<Ledger>,
     config: Arc<AcmeConfig>,
     clock: SharedClock,
     pending: Mutex<HashMap<ObjectKey, (PendingOrder, OrderState)>>,
@@ -117,13 +81,20 @@ async fn check_writable(secret: &Secret, pass: &Pass) -> Result<()> {
 }
 
 impl AcmeController {
-    pub(crate) fn new(caches: &Caches, config: Arc<AcmeConfig>, clock: SharedClock) -> Self {
-        caches.ingresses.add_index(&BY_SECRET);
-        caches.ingresses.add_index(&BY_HOST);
-        caches.ingresses.add_index(&BY_REQUESTED_HOST);
+    pub(crate) fn new(
+        caches: &Caches,
+        config: Arc<AcmeConfig>,
+        clock: SharedClock,
+        informers: &Informers,
+        tasks: &Tasks,
+    ) -> Self {
+        let client = informers.client();
+        let gateway_api = GatewayCaches::start(&client, tasks, config.dns.is_some());
 
         Self {
             caches: caches.clone(),
+            requesters: Requesters::new(caches.ingresses.clone(), gateway_api),
+            ledger: config.dns.clone().map(Ledger::new),
             config,
             clock,
             pending: Mutex::default(),
@@ -133,69 +104,14 @@ impl AcmeController {
         }
     }
 
-    fn collect_request(&self, key: &ObjectKey, all: &[Arc<Ingress>]) -> CertificateRequest {
-        let classes = self.caches.served_classes();
-        let mut ingresses = Vec::new();
-        let mut hosts = BTreeSet::new();
-        for ingress in all.iter().filter(|ingress| classes.serves(ingress)) {
-            if let Some(own) = requested_hosts(ingress).remove(key.name.as_str()) {
-                hosts.extend(own.into_iter().map(str::to_owned));
-                ingresses.push(ingress.clone());
-            }
-        }
-
-        let mut refusal = None;
-        hosts.retain(|host: &String| {
-            let Some(owner) = foreign_owner(&self.caches.ingresses, &classes, &key.namespace, host)
-            else {
-                return true;
-            };
-            let owner = owner.key();
-            refusal =
-                Some(format!("{host} gets no certificate: Ingress {owner} was first to claim it"));
-            false
-        });
-
-        let digest = sha256_hex(json!([self.config.server, hosts]).to_string())[..16].to_owned();
-        CertificateRequest { key: key.clone(), ingresses, hosts, refusal, digest }
-    }
-
-    /// Returns a callback that enqueues the Secrets of all Ingresses.
-    fn enqueue_all(&self, queue: &Queue<ObjectKey>) -> impl Fn() + Send + Sync + use<> {
-        let ingresses = self.caches.ingresses.clone();
-        let queue = queue.clone();
-
-        move || {
-            for ingress in ingresses.list("") {
-                secret_keys(&ingress).into_iter().for_each(|key| queue.add(key));
-            }
-        }
-    }
-
-    /// Enqueues the Secrets that wait for a host when another namespace's Ingress gives it up.
-    fn watch_owners(&self, queue: &Queue<ObjectKey>) -> Subscription {
-        let ingresses = self.caches.ingresses.clone();
-        let queue = queue.clone();
-        self.caches.ingresses.subscribe(move |event| {
-            let Some(old) = event.old else { return };
-            let kept = event.new.filter(|new| class_name(new) == class_name(old));
-            let kept = kept.map(|new| named_hosts(new)).unwrap_or_default();
-
-            for host in named_hosts(old).difference(&kept) {
-                let waiting = ingresses.by_index(&BY_REQUESTED_HOST, host);
-                let foreign = waiting.iter().filter(|it| it.namespace() != old.namespace());
-                foreign.flat_map(|it| secret_keys(it)).for_each(|key| queue.add(key));
-            }
-        })
-    }
-
     /// Returns the time until `at`, or `None` if it has passed.
     fn time_until(&self, at: Timestamp) -> Option<Duration> {
         Duration::try_from(at.duration_since(self.clock.now())).ok().filter(|left| !left.is_zero())
     }
 
     /// Returns how long a new order must wait.
-    fn required_pause(&self, key: &ObjectKey, state: &OrderState) -> Option<Duration> {
+    fn required_pause(&self, request: &CertificateRequest, state: &OrderState) -> Option<Duration> {
+        let key = &request.key;
         let now = self.clock.now();
         let mut recent = self.recent_orders.lock();
         recent.retain(|(_, at)| now.duration_since(*at) < HOUR);
@@ -206,7 +122,8 @@ impl AcmeController {
 
         earliest.and_then(|at| self.time_until(at)).or_else(|| {
             let has_node = self.caches.serving_nodes().iter().any(|node| node.is_ready);
-            (!has_node || !self.has_room_for_order(&key.namespace)).then_some(WAITING_RETRY)
+            let lacks_node = request.uses_http() && !has_node;
+            (lacks_node || !self.has_room_for_order(&key.namespace)).then_some(WAITING_RETRY)
         })
     }
 
@@ -224,7 +141,11 @@ impl AcmeController {
         };
 
         let pending = self.pending.lock().remove(key);
-        if request.hosts.is_empty() || secret.as_ref().is_some_and(|secret| !is_managed(secret)) {
+        if request.hosts.is_empty() {
+            return Ok((None, Action::Await));
+        }
+        if secret.as_ref().is_some_and(|secret| !is_managed(secret)) {
+            request.report_foreign_secret(pass);
             return Ok((None, Action::Await));
         }
 
@@ -248,7 +169,7 @@ impl AcmeController {
         pass: &Pass,
     ) -> Result<Outcome> {
         let mut state = request.stored_state();
-        if let Some(delay) = self.required_pause(&request.key, &state) {
+        if let Some(delay) = self.required_pause(request, &state) {
             return Ok(((!state.retry_at.is_empty()).then_some(state), Action::After(delay)));
         }
 
@@ -288,7 +209,7 @@ impl AcmeController {
         let guard = self.account_lock.lock().await;
         let account = account::load_or_register(&self.config, &transport, pass).await?;
         drop(guard);
-        PendingOrder::place(&account, transport, &request.hosts).await
+        PendingOrder::place(&account, transport, request, self.ledger.as_ref(), pass).await
     }
 
     fn keep_pending(&self, key: &ObjectKey, order: PendingOrder, state: OrderState) -> Outcome {
@@ -369,42 +290,47 @@ impl Controller for AcmeController {
     }
 
     fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
-        self.caches.all()
+        [self.caches.all(), self.requesters.gateway_api.all()].concat()
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.caches.ingresses.list("").iter().flat_map(|ingress| secret_keys(ingress)).collect()
+        let mut keys = self.requesters.keys();
+        keys.extend(self.ledger.as_ref().map(|_| Ledger::key()));
+        keys
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let for_class = self.enqueue_all(queue);
-        let for_relist = self.enqueue_all(queue);
-        let for_ingress = queue.clone();
-        let for_secret = queue.clone();
-        let ingresses = self.caches.ingresses.clone();
+        if let Some(ledger) = &self.ledger {
+            ledger.notify(queue);
+        }
 
-        vec![
-            self.caches.ingresses.subscribe(move |event| {
-                event
-                    .old_and_new()
-                    .flat_map(|it| secret_keys(it))
-                    .for_each(|it| for_ingress.add(it));
-            }),
-            self.watch_owners(queue),
-            self.caches.classes.subscribe(move |_| for_class()),
-            self.caches.secrets.subscribe(move |key| match key {
-                Some(key) if ingresses.by_index(&BY_SECRET, &key.to_string()).is_empty() => {}
-                Some(key) => for_secret.add(key.clone()),
-                None => for_relist(),
-            }),
-        ]
+        let for_class = self.requesters.enqueue_all(queue);
+        let for_relist = self.requesters.enqueue_all(queue);
+        let for_secret = queue.clone();
+        let requesters = self.requesters.clone();
+
+        let mut subscriptions = self.requesters.watch(queue);
+        subscriptions.push(self.caches.classes.subscribe(move |_| for_class()));
+        subscriptions.push(self.caches.secrets.subscribe(move |key| match key {
+            Some(key) if requesters.of_secret(key).is_empty() => {}
+            Some(key) => for_secret.add(key.clone()),
+            None => for_relist(),
+        }));
+        subscriptions
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
-        let ingresses = self.caches.ingresses.by_index(&BY_SECRET, &key.to_string());
-        let request = self.collect_request(key, &ingresses);
-        if let Some(message) = &request.refusal {
+        if let Some(ledger) = self.ledger.as_ref().filter(|_| *key == Ledger::key()) {
+            return ledger.remove_unused(&self.jobs, pass).await;
+        }
+
+        let classes = self.caches.served_classes();
+        let request = CertificateRequest::collect(key, &self.requesters, &classes, &self.config);
+        if let Some(message) = &request.conflict {
             request.event(pass, EventType::Warning, "HostConflict", message);
+        }
+        if let Some(message) = &request.problem {
+            request.event(pass, EventType::Warning, "InvalidConfiguration", message);
         }
 
         let (state, action) = self.next_step(&request, pass).await?;
@@ -417,14 +343,13 @@ impl Controller for AcmeController {
 
         let annotation = state_key(&key.name);
         let text = state.map(|it| json!(it).to_string());
-        for ingress in &ingresses {
-            let is_requester = request.ingresses.iter().any(|it| Arc::ptr_eq(it, ingress));
-            let wanted = text.as_deref().filter(|_| is_requester);
-            if ingress.annotation(&annotation) != wanted {
-                let patch = json!({"metadata": {"annotations": {&annotation: wanted}}});
-                pass.apply(Change::merge(&**ingress, patch)).await?;
-            }
+        for requester in &request.requesters {
+            pass.apply_all(requester.annotate(&annotation, text.as_deref())).await?;
         }
+        for former in &request.former_requesters {
+            pass.apply_all(former.annotate(&annotation, None)).await?;
+        }
+
         Ok(action)
     }
 }

@@ -9,7 +9,7 @@ use crate::object::Status;
 const MESSAGE_CHARS_MAX: usize = 600;
 
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// A network or server error that does not count against rate limits.
     #[error("{0}")]
     Transient(String),

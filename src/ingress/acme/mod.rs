@@ -1,17 +1,21 @@
-//! Automatic certificates from an ACME server (RFC 8555), with HTTP-01 challenges.
+//! Automatic certificates from an ACME server (RFC 8555), with HTTP-01 and DNS-01 challenges.
 //!
-//! The leader places one order per TLS Secret. It writes the order's challenges into an annotation of
-//! the Ingress, from which every serving node makes routes. The same annotation holds the time of the
-//! next attempt, so that a restart or a new leader does not reset the backoff.
+//! The leader places one order per TLS Secret. It writes the order's HTTP-01 challenges into an
+//! annotation of the Ingress, from which every serving node makes routes. The same annotation, also on a
+//! Gateway, holds the time of the next attempt, so that a restart or a new leader does not reset the backoff.
 
 mod account;
 mod annotations;
 mod certificate;
 mod controller;
+mod dns;
 mod failure;
+mod gateways;
 mod options;
 mod order;
 mod ownership;
+mod request;
+mod requesters;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -11,6 +12,7 @@ use instant_acme::{ExternalAccountKey, LetsEncrypt};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use super::dns::{ConfigError, DnsSettings};
 use crate::stdx::text;
 use crate::stdx::tls::TrustedCertificates;
 
@@ -39,6 +41,9 @@ pub(crate) struct AcmeOptions {
     #[arg(long, value_name = "FILE", requires_all = [SERVER, "acme_eab_key_id"])]
     #[arg(help_heading = HEADING)]
     acme_eab_key_file: Option<PathBuf>,
+    /// YAML file with the DNS zones whose hosts are validated with DNS-01, which wildcards and Gateways need
+    #[arg(long, value_name = "FILE", requires = SERVER, help_heading = HEADING)]
+    acme_dns_file: Option<PathBuf>,
 }
 
 /// The ACME settings, with the content of their files.
@@ -49,6 +54,8 @@ pub(crate) struct AcmeConfig {
     /// `None` selects the host's root CAs.
     pub(super) roots: Option<TrustedCertificates>,
     pub(super) external_account: Option<ExternalAccountKey>,
+    /// `None` if all hosts are validated with HTTP-01.
+    pub(super) dns: Option<Arc<DnsSettings>>,
 }
 
 fn parse_server(text: &str) -> Result<String, &'static str> {
@@ -87,6 +94,8 @@ enum FileError {
     NoCertificate(PathBuf),
     #[error("--acme-eab-key-file {}: must hold only the key, in base64url", .0.display())]
     InvalidKey(PathBuf),
+    #[error("--acme-dns-file {}: {error}", path.display())]
+    InvalidZones { path: PathBuf, error: ConfigError },
 }
 
 fn read_file(flag: &'static str, path: &Path) -> Result<String, FileError> {
@@ -110,6 +119,13 @@ fn read_external_account(id: &str, path: &Path) -> Result<ExternalAccountKey, Fi
     Ok(ExternalAccountKey::new(id.to_owned(), &key))
 }
 
+fn read_zones(path: &Path) -> Result<Arc<DnsSettings>, FileError> {
+    let text = read_file("--acme-dns-file", path)?;
+
+    let settings = DnsSettings::parse(&text, path.parent().unwrap_or(path));
+    settings.map(Arc::new).map_err(|error| FileError::InvalidZones { path: path.to_owned(), error })
+}
+
 impl AcmeOptions {
     /// Reads the files that the flags name. Returns `None` if automatic certificates are off.
     pub(crate) fn load(&self) -> Result<Option<AcmeConfig>, String> {
@@ -126,6 +142,7 @@ impl AcmeOptions {
             external_account: binding
                 .map(|(id, path)| read_external_account(id, path))
                 .transpose()?,
+            dns: self.acme_dns_file.as_deref().map(read_zones).transpose()?,
         }))
     }
 }

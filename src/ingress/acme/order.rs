@@ -10,9 +10,12 @@ use instant_acme::{
 use tokio::time::Instant;
 
 use super::certificate::IssuedCertificate;
+use super::dns::{DnsChallenge, DnsChallenges, Ledger};
 use super::failure::{Failure, describe_problem};
+use super::request::CertificateRequest;
 use super::transport::Transport;
 use crate::ingress::control::ServingNode;
+use crate::reconcile::change::Pass;
 
 /// How long to wait for all nodes to answer the challenges. The validation is then tried anyway, because
 /// a firewall may keep only the leader from a node.
@@ -20,9 +23,11 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(20);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(300);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(15);
+const HTTP_ADVICE: &str =
+    "the name must resolve to the Ingress's addresses, and their port 80 must be open";
 
 enum Phase {
-    /// The challenges are on their way to the nodes.
+    /// The challenges are on their way to the nodes and the name servers.
     Publishing,
     Validating,
     /// The server is signing a certificate for this private key.
@@ -35,20 +40,30 @@ pub(super) struct PendingOrder {
     transport: Transport,
     phase: Phase,
     started: Instant,
-    /// The key authorization of each host that the server has yet to validate.
+    /// The key authorization of each host that the server has yet to validate with HTTP-01.
     pub(super) challenges: BTreeMap<String, String>,
+    dns_hosts: BTreeSet<String>,
+    dns: Option<DnsChallenges>,
+}
+
+fn challenge_type(dns_hosts: &BTreeSet<String>, host: &str) -> ChallengeType {
+    if dns_hosts.contains(host) { ChallengeType::Dns01 } else { ChallengeType::Http01 }
 }
 
 impl PendingOrder {
     pub(super) async fn place(
         account: &Account,
         transport: Transport,
-        hosts: &BTreeSet<String>,
+        request: &CertificateRequest,
+        ledger: Option<&Ledger>,
+        pass: &Pass,
     ) -> Result<Self, Failure> {
-        let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+        let identifiers: Vec<_> = request.hosts.iter().cloned().map(Identifier::Dns).collect();
         let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
 
+        let dns_hosts = request.dns_hosts.clone();
         let mut challenges = BTreeMap::new();
+        let mut dns_challenges = Vec::new();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -57,13 +72,27 @@ impl PendingOrder {
             }
 
             let host = authorization.identifier().to_string();
-            let Some(challenge) = authorization.challenge(ChallengeType::Http01) else {
-                return Err(Failure::Rejected(format!("the server offers no HTTP-01 for {host}")));
+            let uses_dns = dns_hosts.contains(&host);
+            let Some(challenge) = authorization.challenge(challenge_type(&dns_hosts, &host)) else {
+                let kind = if uses_dns { "DNS-01" } else { "HTTP-01" };
+                return Err(Failure::Rejected(format!("the server offers no {kind} for {host}")));
             };
-            challenges.insert(host, challenge.key_authorization().as_str().to_owned());
+
+            let answer = challenge.key_authorization();
+            if uses_dns {
+                dns_challenges.push(DnsChallenge { host, value: answer.dns_value() });
+            } else {
+                challenges.insert(host, answer.as_str().to_owned());
+            }
         }
 
-        Ok(Self { order, transport, phase: Phase::Publishing, started: Instant::now(), challenges })
+        let dns = match ledger.filter(|_| !dns_challenges.is_empty()) {
+            Some(ledger) => Some(DnsChallenges::publish(dns_challenges, ledger, pass).await?),
+            None => None,
+        };
+
+        let started = Instant::now();
+        Ok(Self { order, transport, phase: Phase::Publishing, started, challenges, dns_hosts, dns })
     }
 
     /// Returns the delay before the next step, which grows with the order's age.
@@ -77,7 +106,9 @@ impl PendingOrder {
         nodes: &[ServingNode],
     ) -> Result<Option<IssuedCertificate>, Failure> {
         let result = self.try_next_phase(nodes).await;
-        let is_late = self.started.elapsed() > ORDER_TIMEOUT;
+        let propagation = self.dns.as_ref().map_or(Duration::ZERO, DnsChallenges::timeout);
+        let is_late = self.started.elapsed() > ORDER_TIMEOUT + propagation;
+
         match (result, &self.phase) {
             (_, Phase::Issued(issued)) => Ok(Some(issued.clone())),
             (Ok(()), _) if is_late => {
@@ -92,9 +123,7 @@ impl PendingOrder {
     async fn try_next_phase(&mut self, nodes: &[ServingNode]) -> Result<(), Failure> {
         match &self.phase {
             Phase::Publishing => {
-                if self.started.elapsed() > PUBLISH_TIMEOUT
-                    || self.transport.nodes_answer(nodes, &self.challenges).await
-                {
+                if self.is_published(nodes).await {
                     self.request_validation().await?;
                     self.phase = Phase::Validating;
                 }
@@ -117,13 +146,26 @@ impl PendingOrder {
         Ok(())
     }
 
+    async fn is_published(&mut self, nodes: &[ServingNode]) -> bool {
+        if let Some(dns) = &mut self.dns
+            && !dns.are_ready().await
+        {
+            return false;
+        }
+
+        self.started.elapsed() > PUBLISH_TIMEOUT
+            || self.transport.nodes_answer(nodes, &self.challenges).await
+    }
+
     async fn request_validation(&mut self) -> Result<(), Failure> {
         let mut authorizations = self.order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
+            let kind = challenge_type(&self.dns_hosts, &authorization.identifier().to_string());
+
             // An earlier call may have failed halfway.
             if authorization.refresh().await?.status == AuthorizationStatus::Pending
-                && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
+                && let Some(mut challenge) = authorization.challenge(kind)
                 && challenge.status == ChallengeStatus::Pending
             {
                 challenge.set_ready().await?;
@@ -139,11 +181,15 @@ impl PendingOrder {
             let mut authorization = authorization?;
             let state = authorization.refresh().await?;
             if let Some(problem) = state.challenges.iter().find_map(|it| it.error.as_ref()) {
+                let host = state.identifier().to_string();
+                let advice = match self.dns.as_ref().filter(|_| self.dns_hosts.contains(&host)) {
+                    Some(dns) => dns.advice(),
+                    None => HTTP_ADVICE.to_owned(),
+                };
+
+                let problem = describe_problem(problem);
                 return Ok(format!(
-                    "the ACME server could not validate {}: {}; the name must resolve to the \
-                     Ingress's addresses, and their port 80 must be open",
-                    state.identifier(),
-                    describe_problem(problem)
+                    "the ACME server could not validate {host}: {problem}; {advice}"
                 ));
             }
         }

@@ -1,6 +1,8 @@
 //! Tests which certificates are requested and renewed. `tests/it/acme.rs` tests orders.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -8,11 +10,16 @@ use serde_json::{Value, json};
 
 use super::annotations::{requested_hosts, state_key};
 use super::certificate::{IssuedCertificate, renewal_time, updated_secret};
-use super::ownership::{BY_HOST, foreign_owner};
+use super::dns::DnsSettings;
+use super::gateways::{GatewayCaches, RouteCaches};
+use super::ownership::{BY_HOST, Owners};
+use super::request::CertificateRequest;
+use super::requesters::Requesters;
 use super::*;
 use crate::ingress::claims::STAMPS_ANNOTATION;
 use crate::ingress::node::Classes;
 use crate::ingress::table::budget::object_charge;
+use crate::model::floating::GATEWAY_CONTROLLER;
 use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME};
 use crate::object::selector::is_qualified_name;
 use crate::reconcile::reflector::Sink;
@@ -26,10 +33,10 @@ fn ingress(mut annotations: Value) -> Ingress {
 }
 
 #[test]
-fn only_named_secrets_and_plain_hosts_are_requested() {
+fn only_the_hosts_of_named_secrets_are_requested() {
     let plain = ingress(json!({}));
-    assert_eq!(json!(requested_hosts(&plain)), json!({"a": ["a.test"]}));
-    assert_eq!(warnings(&plain).len(), 2);
+    assert_eq!(json!(requested_hosts(&plain)), json!({"a": ["*.a.test", "a.test"]}));
+    assert_eq!(warnings(&plain).len(), 1);
     let with_issuer = ingress(json!({"cert-manager.io/cluster-issuer": "x"}));
     assert!(requested_hosts(&with_issuer).is_empty() && warnings(&with_issuer).is_empty());
     assert!(is_qualified_name(&state_key(&"a".repeat(253))));
@@ -37,8 +44,8 @@ fn only_named_secrets_and_plain_hosts_are_requested() {
 
 #[test]
 fn an_ingress_answers_challenges_only_for_its_own_hosts() {
-    let state =
-        json!({"secret": "a", "challenges": {"a.test": "one.key", "other.test": "two.key"}});
+    let challenges = json!({"a.test": "one.key", "other.test": "two.key", "*.a.test": "three.key"});
+    let state = json!({"secret": "a", "challenges": challenges});
     let ingress = ingress(json!({state_key("a"): state.to_string()}));
     let routes = challenge_routes(&ingress, &mut object_charge()).unwrap();
     let paths: Vec<&str> = routes.iter().map(|route| route.path.as_str()).collect();
@@ -68,8 +75,6 @@ fn a_certificate_is_renewed_after_two_thirds_and_a_replaced_one_is_left_alone() 
 fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
     // Stored annotations hold this key for the host, so it must never change.
     let stamps = json!({"8b5956d0f829380d": 1_800_000_000_000_i64}).to_string();
-    let class = json!({"metadata": {"name": CLASS_NAME}, "spec": {"controller": CONTROLLER_NAME}});
-    let classes = Classes::new([&IngressClass::from_value(class).unwrap()]);
 
     let ingresses = Informer::<Ingress>::detached();
     ingresses.add_index(&BY_HOST);
@@ -85,10 +90,155 @@ fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
         ingresses.upsert(json!({"metadata": metadata, "spec": spec}).to_string().into());
     }
 
-    for (namespace, expected) in
-        [("edited", Some("owner")), ("later", Some("owner")), ("owner", None)]
-    {
-        let owner = foreign_owner(&ingresses, &classes, namespace, "a.test");
-        assert_eq!(owner.as_ref().map(|it| it.namespace()), expected, "{namespace}");
+    let hosts = BTreeSet::from(["a.test".to_owned()]);
+    let owners = Owners::find(&ingresses, &classes(), &gateway_caches(), &hosts);
+    let conflict = Some("Ingress owner/web was first to claim it");
+    for (namespace, expected) in [("edited", conflict), ("later", conflict), ("owner", None)] {
+        assert_eq!(owners.conflict(namespace, "a.test", None).as_deref(), expected, "{namespace}");
+    }
+}
+
+fn classes() -> Classes {
+    let class = json!({"metadata": {"name": CLASS_NAME}, "spec": {"controller": CONTROLLER_NAME}});
+    Classes::new([&IngressClass::from_value(class).unwrap()])
+}
+
+fn gateway_caches() -> GatewayCaches {
+    let routes = RouteCaches {
+        http: Informer::detached(),
+        grpc: Informer::detached(),
+        tls: Informer::detached(),
+    };
+    let caches = GatewayCaches {
+        classes: Informer::detached(),
+        gateways: Informer::detached(),
+        routes: Some(routes),
+    };
+
+    let class =
+        json!({"metadata": {"name": "ours"}, "spec": {"controllerName": GATEWAY_CONTROLLER}});
+    caches.classes.upsert(class.to_string().into());
+    caches
+}
+
+/// Objects that all ask for a Secret named `tls`, each created a year after the one before.
+struct Cluster {
+    requesters: Requesters,
+    year: u32,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        Self { requesters: Requesters::new(Informer::detached(), gateway_caches()), year: 2000 }
+    }
+
+    fn object(&mut self, namespace: &str, spec: Value) -> bytes::Bytes {
+        self.year += 1;
+        let metadata = json!({"namespace": namespace, "name": "web",
+            "annotations": {"kubernetes.io/tls-acme": "true"},
+            "creationTimestamp": format!("{}-01-01T00:00:00Z", self.year)});
+
+        json!({"metadata": metadata, "spec": spec}).to_string().into()
+    }
+
+    fn add_ingress(&mut self, namespace: &str, hosts: &[&str]) {
+        let tls = json!([{"hosts": hosts, "secretName": "tls"}]);
+        let object = self.object(namespace, json!({"ingressClassName": CLASS_NAME, "tls": tls}));
+        self.requesters.ingresses.upsert(object);
+    }
+
+    fn add_gateway(&mut self, namespace: &str, class: &str, host: &str, secret: Value) {
+        let listener =
+            json!({"name": "https", "hostname": host, "tls": {"certificateRefs": [secret]}});
+        let object =
+            self.object(namespace, json!({"gatewayClassName": class, "listeners": [listener]}));
+        self.requesters.gateway_api.gateways.upsert(object);
+    }
+
+    /// Returns a namespace's request while these namespaces have the zone `a.test`.
+    fn request(&self, namespace: &str, allowed: &str) -> CertificateRequest {
+        let zones = format!(
+            "zones: [{{name: a.test, namespaces: [{allowed}], webhook: {{url: 'http://localhost'}}}}]"
+        );
+        let config = AcmeConfig {
+            server: "server".to_owned(),
+            email: None,
+            roots: None,
+            external_account: None,
+            dns: Some(Arc::new(DnsSettings::parse(&zones, Path::new("")).unwrap())),
+        };
+
+        let key = ObjectKey::new(namespace, "tls");
+        CertificateRequest::collect(&key, &self.requesters, &classes(), &config)
+    }
+}
+
+#[test]
+fn only_the_namespaces_of_a_zone_use_dns() {
+    let mut cluster = Cluster::new();
+    cluster.add_ingress("shop", &["*.a.test", "a.test", "*.b.test", "b.test"]);
+
+    let allowed = cluster.request("shop", "shop");
+    assert_eq!(allowed.host_list(), "*.a.test, a.test, b.test");
+    assert_eq!(json!(allowed.dns_hosts), json!(["*.a.test", "a.test"]));
+    assert!(allowed.problem.unwrap().starts_with("*.b.test gets no certificate"));
+
+    let refused = cluster.request("shop", "other");
+    assert_eq!(refused.host_list(), "a.test, b.test");
+    assert!(refused.dns_hosts.is_empty());
+
+    // The stored backoff of earlier releases has this digest.
+    assert_eq!(refused.digest, sha256_hex(r#"["server",["a.test","b.test"]]"#)[..16]);
+}
+
+#[test]
+fn a_wildcard_does_not_cover_the_hosts_of_another_namespace_of_the_zone() {
+    let mut cluster = Cluster::new();
+    cluster.add_ingress("shop", &["*.a.test"]);
+    cluster.add_ingress("deep", &["x.y.a.test"]);
+    assert_eq!(cluster.request("shop", "'*'").host_list(), "*.a.test");
+
+    cluster.add_ingress("blog", &["blog.a.test"]);
+    let shared = cluster.request("shop", "'*'");
+    assert!(shared.hosts.is_empty());
+    assert!(shared.conflict.unwrap().contains("blog.a.test, which belongs to Ingress blog/web"));
+    assert_eq!(cluster.request("shop", "shop").host_list(), "*.a.test");
+
+    cluster.add_gateway("late", "ours", "*.a.test", json!({"name": "tls"}));
+    let late = cluster.request("late", "shop, late");
+    assert!(late.conflict.unwrap().contains("Ingress shop/web was first"));
+}
+
+#[test]
+fn gateways_and_their_routes_own_hosts() {
+    let mut cluster = Cluster::new();
+    cluster.add_gateway("foreign", "theirs", "*.a.test", json!({"name": "tls"}));
+    cluster.add_gateway("edge", "ours", "*.a.test", json!({"name": "tls"}));
+    let parents = json!([{"namespace": "edge", "name": "web"}]);
+    let route = cluster.object("app", json!({"hostnames": ["app.a.test"], "parentRefs": parents}));
+    cluster.requesters.gateway_api.routes.as_ref().unwrap().http.upsert(route);
+    cluster.add_ingress("late", &["app.a.test"]);
+
+    assert_eq!(cluster.request("edge", "'*'").host_list(), "*.a.test");
+    assert!(cluster.request("foreign", "'*'").requesters.is_empty());
+
+    let late = cluster.request("late", "'*'");
+    assert!(late.hosts.is_empty());
+    assert!(late.conflict.unwrap().contains("HTTPRoute app/web was first"));
+}
+
+#[test]
+fn a_listener_needs_a_hostname_a_zone_and_its_own_secret() {
+    for (host, secret, expected) in [
+        ("", json!({"name": "tls"}), "needs a hostname"),
+        ("b.test", json!({"name": "tls"}), "need DNS-01"),
+        ("a.test", json!({"name": "tls", "namespace": "other"}), "the Gateway's own namespace"),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.add_gateway("edge", "ours", host, secret);
+
+        let request = cluster.request("edge", "'*'");
+        assert!(request.hosts.is_empty() && cluster.request("other", "'*'").hosts.is_empty());
+        assert!(request.problem.unwrap().contains(expected), "{expected}");
     }
 }

@@ -11,10 +11,11 @@ use super::port_conflicts::{PODS_BY_HOST_PORT, SERVICES_BY_EXTERNAL_PORT};
 use super::secret_watch::SecretWatch;
 use crate::ingress::filters;
 use crate::ingress::node::Classes;
+use crate::ingress::traefik;
 use crate::model::floating::SettingsCache;
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
-use crate::reconcile::{CachedPod, Informer, Informers, Object};
+use crate::reconcile::{CachedPod, Informer, Informers, Object, ObjectKey};
 use crate::stdx::tasks::Tasks;
 
 #[derive(Clone)]
@@ -26,6 +27,7 @@ pub(crate) struct Caches {
     pub(crate) pods: Informer<CachedPod>,
     pub(crate) secrets: Arc<SecretWatch>,
     pub(crate) floating: SettingsCache,
+    pub(super) traefik: traefik::Caches,
 }
 
 impl Caches {
@@ -42,18 +44,21 @@ impl Caches {
             pods,
             secrets: Arc::new(SecretWatch::new(informers.client(), tasks)),
             floating: SettingsCache::new(informers),
+            traefik: traefik::Caches::start(informers.client(), tasks),
         }
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn CacheSync>> {
-        vec![
+        let mut caches: Vec<Arc<dyn CacheSync>> = vec![
             Arc::new(self.ingresses.clone()),
             Arc::new(self.classes.clone()),
             Arc::new(self.nodes.clone()),
             Arc::new(self.services.clone()),
             Arc::new(self.pods.clone()),
             Arc::new(self.floating.informer.clone()),
-        ]
+        ];
+        caches.extend(self.traefik.all());
+        caches
     }
 
     pub(crate) fn served_classes(&self) -> Classes {
@@ -66,6 +71,19 @@ impl Caches {
         let mut ingresses = self.ingresses.list(namespace);
         ingresses.retain(|ingress| classes.serves(ingress));
         ingresses
+    }
+
+    /// Lists the Secrets that the served objects of Traefik name in a namespace, or in all for "".
+    pub(super) fn traefik_secrets(&self, namespace: &str) -> Vec<ObjectKey> {
+        match self.served_classes().replaces_traefik() {
+            true => self.traefik.secrets(namespace),
+            false => Vec::new(),
+        }
+    }
+
+    pub(super) fn has_served_objects(&self) -> bool {
+        !self.served_ingresses("").is_empty()
+            || (self.served_classes().replaces_traefik() && self.traefik.has_routes())
     }
 
     /// Lists the nodes that run the ingress, by name.

@@ -134,7 +134,7 @@ impl ClassController {
         let current = ports_in_use(class);
         let mut ports: BTreeSet<u16> =
             self.demand.current().map_or_else(|| current.clone(), |demand| demand.ports);
-        if !self.caches.served_ingresses("").is_empty() {
+        if self.caches.has_served_objects() {
             ports.extend([HTTP_PORT, HTTPS_PORT]);
         }
         if ports == current {
@@ -173,10 +173,11 @@ impl Controller for ClassController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
-        let [for_class, for_ingress, for_service, for_node, for_gateway] = [(); 5].map(|()| {
-            let queue = queue.clone();
-            move || queue.add(class_key())
-        });
+        let [for_class, for_ingress, for_service, for_node, for_gateway, for_route] =
+            [(); 6].map(|()| {
+                let queue = queue.clone();
+                move || queue.add(class_key())
+            });
 
         vec![
             self.caches.classes.subscribe(move |_| for_class()),
@@ -190,6 +191,7 @@ impl Controller for ClassController {
                     for_service();
                 }
             }),
+            self.caches.traefik.on_route_change(move |_| for_route()),
             self.caches.on_serving_node_change(for_node),
             self.demand.subscribe(move |_| for_gateway()),
         ]

@@ -1,4 +1,5 @@
-//! Lets the serving nodes read the Secrets that routes name, with a Role and a RoleBinding per namespace.
+//! Lets the serving nodes read the Secrets and ConfigMaps that routes need, with a Role and a RoleBinding per
+//! namespace.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,6 +34,12 @@ fn grant_key(namespace: &str) -> ObjectKey {
     ObjectKey::new(namespace, NAME)
 }
 
+fn granted_names(role: Option<&Role>, resource: &str) -> BTreeSet<String> {
+    let rules = role.iter().flat_map(|role| role.rules.iter().flatten());
+    let rules = rules.filter(|rule| rule.resources.iter().flatten().any(|it| it == resource));
+    rules.flat_map(|rule| rule.resource_names.iter().flatten().cloned()).collect()
+}
+
 impl GrantController {
     pub(super) fn new(caches: &Caches, informers: &Informers, demand: GatewayDemand) -> Self {
         let by_name = format!("metadata.name={NAME}");
@@ -48,18 +55,27 @@ impl GrantController {
         let ingresses = self.caches.served_ingresses(namespace);
         let mut names: BTreeSet<String> =
             ingresses.iter().flat_map(|ingress| secret_names(ingress)).collect();
+        names.extend(
+            self.caches.traefik_secrets(namespace).into_iter().map(|key| key.name.to_string()),
+        );
+
         match self.demand.current() {
             Some(demand) => {
                 let here = demand.secrets.iter().filter(|secret| &*secret.namespace == namespace);
                 names.extend(here.map(|secret| secret.name.to_string()));
             }
             // Revoke nothing until it is known what Gateways need.
-            None => {
-                let rules = role.iter().flat_map(|role| role.rules.iter().flatten());
-                names.extend(rules.flat_map(|rule| rule.resource_names.iter().flatten().cloned()));
-            }
+            None => names.extend(granted_names(role, "secrets")),
         }
         names
+    }
+
+    /// Returns the ConfigMaps with the CAs of BackendTLSPolicies.
+    fn needed_config_maps(&self, namespace: &str, role: Option<&Role>) -> BTreeSet<String> {
+        let Some(demand) = self.demand.current() else { return granted_names(role, "configmaps") };
+
+        let here = demand.config_maps.iter().filter(|it| &*it.namespace == namespace);
+        here.map(|it| it.name.to_string()).collect()
     }
 
     fn serving_subjects(&self) -> Vec<Subject> {
@@ -95,8 +111,10 @@ impl Controller for GrantController {
         let mut keys: BTreeSet<ObjectKey> =
             self.caches.ingresses.keys().iter().map(|key| grant_key(&key.namespace)).collect();
         keys.extend(self.roles.keys().into_iter().chain(self.bindings.keys()));
-        let secrets = self.demand.current().unwrap_or_default().secrets;
-        keys.extend(secrets.iter().map(|secret| grant_key(&secret.namespace)));
+        keys.extend(self.caches.traefik_secrets("").iter().map(|key| grant_key(&key.namespace)));
+        let demand = self.demand.current().unwrap_or_default();
+        let needed = demand.secrets.iter().chain(&demand.config_maps);
+        keys.extend(needed.map(|name| grant_key(&name.namespace)));
         keys.into_iter().collect()
     }
 
@@ -107,11 +125,15 @@ impl Controller for GrantController {
             move || controller.keys().into_iter().for_each(|key| queue.add(key))
         });
         let [for_ingress, for_role, for_binding, for_node] = [(); 4].map(|()| queue.clone());
+        let [for_route, for_middleware] = [(); 2].map(|()| queue.clone());
+        let traefik = &self.caches.traefik;
         let roles = self.roles.clone();
 
         vec![
             self.caches.classes.subscribe(move |_| for_class()),
             self.demand.subscribe(move |_| for_gateway()),
+            traefik.on_route_change(move |key| for_route.add(grant_key(&key.namespace))),
+            traefik.on_middleware_change(move |key| for_middleware.add(grant_key(&key.namespace))),
             self.caches.ingresses.subscribe(move |event| {
                 let names = |ingress: Option<&Arc<Ingress>>| {
                     ingress.map(|ingress| secret_names(ingress)).unwrap_or_default()
@@ -144,14 +166,16 @@ impl Controller for GrantController {
         let role = self.roles.get_by_key(key);
         let binding = self.bindings.get_by_key(key);
         let secrets = self.needed_secrets(&key.namespace, role.as_deref());
-        let subjects = if secrets.is_empty() { Vec::new() } else { self.serving_subjects() };
+        let config_maps = self.needed_config_maps(&key.namespace, role.as_deref());
+        let is_unused = secrets.is_empty() && config_maps.is_empty();
+        let subjects = if is_unused { Vec::new() } else { self.serving_subjects() };
 
         let changes = [
             plan_role(
                 key,
                 role.as_deref(),
                 &["get", "list", "watch"],
-                [("secrets", secrets)].into(),
+                [("configmaps", config_maps), ("secrets", secrets)].into(),
             ),
             plan_binding(key, binding.as_deref(), subjects),
         ];

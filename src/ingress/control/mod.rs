@@ -80,7 +80,9 @@ pub(crate) fn start(context: &ControlContext, tasks: &Tasks) {
     }
 
     if let Some((config, client)) = &context.acme {
-        let controller = AcmeController::new(&caches, config.clone(), context.clock.clone());
+        let clock = context.clock.clone();
+        let controller =
+            AcmeController::new(&caches, config.clone(), clock, &context.informers, tasks);
         driver::start(tasks, Arc::new(controller), executor(client, "clusterd-acme"));
     }
 

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use super::basic_auth::BasicAuth;
 use super::error::FilterError;
 use super::external_auth::ExternalAuth;
+use super::headers::is_plain_success;
 use super::{FilterState, RequestInfo, error_response};
 
 /// A list of IPv4 and IPv6 ranges.
@@ -70,7 +71,7 @@ impl AccessControl {
     /// Whether a response with this status carries the cookies of the authentication service.
     pub(super) fn forwards_cookies(&self, status: StatusCode) -> bool {
         self.external.as_ref().is_some_and(|external| external.always_sets_cookies)
-            || matches!(status.as_u16(), 200 | 201 | 204 | 206 | 301..=304 | 307 | 308)
+            || is_plain_success(status)
     }
 
     /// Stores the cookies of the authentication service in `cookies`.

@@ -6,12 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use parking_lot::Mutex;
-use ring::hmac;
+use ring::{digest, hmac};
 use tokio::sync::Semaphore;
 
 use super::error_response;
@@ -93,6 +93,8 @@ pub(super) enum SecretFormat {
     File,
     /// User names as keys, and their hashes as values.
     Map,
+    /// An htpasswd file in the only key, or the keys `username` and `password`.
+    Traefik,
 }
 
 struct User {
@@ -119,6 +121,17 @@ impl Users {
             SecretFormat::Map => {
                 data.iter().map(|(name, hash)| format!("{name}:{}", decode(hash))).collect()
             }
+            SecretFormat::Traefik => match (data.get("username"), data.get("password")) {
+                (Some(name), Some(password)) => {
+                    let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password);
+                    vec![format!("{}:{{SHA}}{}", decode(name), STANDARD.encode(digest))]
+                }
+                _ => {
+                    let file = data.values().next().filter(|_| data.len() == 1);
+                    let file = file.map(|file| decode(file)).unwrap_or_default();
+                    file.lines().map(str::to_owned).collect()
+                }
+            },
         };
 
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
@@ -269,7 +282,7 @@ impl BasicAuth {
 }
 
 /// The user name and the password of a request.
-fn parse_credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(super) fn parse_credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let mut name = STANDARD_NO_PAD.decode(encoded.trim().trim_end_matches('=')).ok()?;
     let password = name.split_off(name.iter().position(|byte| *byte == b':')? + 1);

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::redirect::redirect_response;
 use super::variables::{self, Template, TemplateError, TooLong};
-use super::{RequestInfo, error_response, rewrite};
+use super::{RequestInfo, error_response, headers, rewrite};
 use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
 use crate::ingress::table::{Backend, ObjectName, ServicePort};
 
@@ -266,25 +266,37 @@ pub(super) struct ExternalAuth {
     pub(super) identity_headers: Vec<HeaderName>,
     /// Whether error responses also carry the service's cookies.
     pub(super) always_sets_cookies: bool,
+    /// Further headers for the service. An empty value removes the header.
+    pub(super) request_headers: Vec<(HeaderName, Template)>,
+    pub(super) relay: Option<Relay>,
 }
 
-fn with_dashes(name: &HeaderName) -> impl Iterator<Item = u8> {
-    name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
+/// How Traefik's forwardAuth differs: the client gets every answer other than a 2xx as it is.
+#[derive(Debug)]
+pub(super) struct Relay {
+    /// Unless it is empty, the service gets only these of the client's headers.
+    pub(super) client_headers: Vec<HeaderName>,
+    /// The names of the service's cookies that the response of an admitted request carries.
+    pub(super) cookies: Vec<String>,
+}
+
+impl Relay {
+    fn passes_header(&self, name: &HeaderName) -> bool {
+        self.client_headers.is_empty()
+            || self.client_headers.contains(name)
+            || name.as_str().starts_with("x-forwarded-")
+    }
+
+    fn passes_cookie(&self, cookie: &HeaderValue) -> bool {
+        let name = cookie.as_bytes().split(|byte| *byte == b'=').next();
+        self.cookies.iter().any(|wanted| Some(wanted.as_bytes()) == name)
+    }
 }
 
 impl ExternalAuth {
-    /// Removes what a client sent under the names of the identity headers. Many backends do not tell `_`
-    /// from `-` in a name.
+    /// Removes what a client sent under the names of the identity headers.
     pub(super) fn remove_identity_headers(&self, headers: &mut HeaderMap) {
-        let names: Vec<HeaderName> =
-            headers.keys().filter(|name| self.is_identity_header(name)).cloned().collect();
-        for name in names {
-            headers.remove(name);
-        }
-    }
-
-    fn is_identity_header(&self, name: &HeaderName) -> bool {
-        self.identity_headers.iter().any(|identity| with_dashes(identity).eq(with_dashes(name)))
+        headers::remove_aliases(&self.identity_headers, headers);
     }
 
     pub(super) fn redirect_to_sign_in(
@@ -319,7 +331,15 @@ impl ExternalAuth {
             .send(subrequest, &location.addresses, chosen_by, TIMEOUT)
             .await
             .map_err(|error| fail(error.into()))?;
-        cookies.extend(answer.headers().get_all(SET_COOKIE).iter().cloned());
+        if self.relay.is_some() && !answer.status().is_success() {
+            return Err(relayed(answer));
+        }
+
+        let offered = answer.headers().get_all(SET_COOKIE).iter();
+        let relay = self.relay.as_ref();
+        cookies.extend(
+            offered.filter(|it| relay.is_none_or(|relay| relay.passes_cookie(it))).cloned(),
+        );
 
         match answer.status() {
             status if status.is_success() => {
@@ -360,6 +380,12 @@ impl ExternalAuth {
         for name in OMITTED_HEADERS {
             headers.remove(name);
         }
+        if let Some(relay) = &self.relay {
+            for name in request.headers.keys().filter(|name| !relay.passes_header(name)) {
+                headers.remove(name);
+            }
+        }
+
         let added: [(&'static str, &str); 8] = [
             ("host", uri.host().unwrap_or_default()),
             ("x-original-url", &format!("{}://{original_host}{target}", info.scheme())),
@@ -375,12 +401,32 @@ impl ExternalAuth {
             headers.insert(name, value);
         }
 
+        let own = headers::expand_all(&self.request_headers, request, info, &[]);
+        let own = own.map_err(|_| AuthError::InvalidHeader("of auth-snippet"))?;
+        headers::replace_all(
+            own.into_iter().filter(|(name, _)| name != DEPTH_HEADER),
+            &mut headers,
+        );
+
         let mut subrequest = Request::new(());
         *subrequest.method_mut() = self.method.clone();
         *subrequest.uri_mut() = uri;
         *subrequest.headers_mut() = headers;
         Ok(subrequest)
     }
+}
+
+/// The service's answer, without the headers that describe its connection.
+fn relayed(answer: Response<Bytes>) -> Response<Bytes> {
+    let (head, body) = answer.into_parts();
+    let mut response = Response::new(body);
+    *response.status_mut() = head.status;
+    *response.headers_mut() = head.headers;
+
+    for name in OMITTED_HEADERS.into_iter().chain(["keep-alive", "trailer"]) {
+        response.headers_mut().remove(name);
+    }
+    response
 }
 
 fn copy_header(name: &HeaderName, from: &HeaderMap, to: &mut HeaderMap) {

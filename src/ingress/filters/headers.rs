@@ -1,9 +1,15 @@
 //! Changes to request and response headers, and reading of cookies.
 
-use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING, UPGRADE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
+use super::RequestInfo;
 use super::error::FilterError;
+use super::variables::{Template, TooLong};
+
+/// The limit of all headers that one filter sets, after their variables are replaced.
+const EXPANDED_BYTES_MAX: usize = 128 * 1024;
 
 /// Removes, replaces and adds headers, in this order.
 #[derive(Clone, Debug)]
@@ -35,6 +41,97 @@ impl HeaderModifier {
             headers.append(name, value.clone());
         }
     }
+}
+
+/// A change to the response that was prepared when its request passed.
+#[derive(Clone, Debug)]
+pub(super) struct ResponseEdit {
+    pub(super) name: HeaderName,
+    /// Without one, nothing is added.
+    pub(super) value: Option<HeaderValue>,
+    pub(super) kind: EditKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum EditKind {
+    /// Removes the backend's header, before the other edits.
+    Hide,
+    Set,
+    Add,
+    /// Adds the header for the statuses of nginx's `add_header`.
+    AddUnlessError,
+}
+
+pub(super) fn edit_response(edits: &[ResponseEdit], status: StatusCode, headers: &mut HeaderMap) {
+    for edit in edits.iter().filter(|edit| edit.kind == EditKind::Hide) {
+        headers.remove(&edit.name);
+    }
+
+    for ResponseEdit { name, value, kind } in edits {
+        if *kind == EditKind::Set {
+            headers.remove(name);
+        }
+        if let Some(value) = value
+            && (*kind != EditKind::AddUnlessError || is_plain_success(status))
+        {
+            headers.append(name, value.clone());
+        }
+    }
+}
+
+/// Whether nginx's `add_header` applies to a response without `always`.
+pub(super) fn is_plain_success(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 200 | 201 | 204 | 206 | 301..=304 | 307 | 308)
+}
+
+/// Replaces the variables of several headers. No value sees the change that another makes.
+pub(super) fn expand_all(
+    templates: &[(HeaderName, Template)],
+    request: &Parts,
+    info: &RequestInfo<'_>,
+    captures: &[&str],
+) -> Result<Vec<(HeaderName, HeaderValue)>, StatusCode> {
+    let mut values = Vec::new();
+    let mut bytes = 0;
+    for (name, template) in templates {
+        let value = template.expand(request, info, captures)?;
+        bytes += value.len();
+        if bytes > EXPANDED_BYTES_MAX {
+            return Err(TooLong.into());
+        }
+
+        let value = HeaderValue::try_from(value).map_err(|_| StatusCode::BAD_REQUEST)?;
+        values.push((name.clone(), value));
+    }
+
+    Ok(values)
+}
+
+/// Sets headers of a request. An empty value removes its header, unless that is Host.
+pub(super) fn replace_all(
+    values: impl IntoIterator<Item = (HeaderName, HeaderValue)>,
+    headers: &mut HeaderMap,
+) {
+    for (name, value) in values {
+        if !value.is_empty() {
+            headers.insert(name, value);
+        } else if name != HOST {
+            headers.remove(name);
+        }
+    }
+}
+
+/// Removes the headers with these names. Many backends do not tell `_` from `-` in a name.
+pub(super) fn remove_aliases(names: &[HeaderName], headers: &mut HeaderMap) {
+    let aliases =
+        headers.keys().filter(|key| names.iter().any(|it| with_dashes(it).eq(with_dashes(key))));
+    for alias in aliases.cloned().collect::<Vec<_>>() {
+        headers.remove(alias);
+    }
+}
+
+fn with_dashes(name: &HeaderName) -> impl Iterator<Item = u8> {
+    name.as_str().bytes().map(|byte| if byte == b'_' { b'-' } else { byte })
 }
 
 fn parse_entries(entries: &[(&str, &str)]) -> Result<Vec<(HeaderName, HeaderValue)>, FilterError> {

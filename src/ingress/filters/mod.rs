@@ -13,28 +13,31 @@ mod cors;
 mod error;
 mod external_auth;
 mod headers;
+mod middlewares;
 mod password_hash;
 mod rate_limit;
 mod redirect;
 mod response_rewrite;
 mod rewrite;
 mod settings;
+mod snippet;
 #[cfg(test)]
 mod tests;
 mod variables;
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, SET_COOKIE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 
 use self::access::AccessControl;
 use self::affinity::{CookieAffinity, Session};
 pub(crate) use self::annotations::{
-    ParsedAnnotations, annotation_cost, auth_secret_name, parse_annotations, server_aliases,
+    ParsedAnnotations, annotation_cost, auth_secret_name, middleware_names, parse_annotations,
+    server_aliases,
 };
 use self::basic_auth::PasswordChecker;
 use self::canary::Canary;
@@ -42,6 +45,9 @@ pub(crate) use self::cors::Cors;
 pub(crate) use self::error::FilterError;
 use self::external_auth::AuthClient;
 pub(crate) use self::headers::HeaderModifier;
+use self::headers::ResponseEdit;
+use self::middlewares::Step;
+pub(crate) use self::middlewares::{Chain, MiddlewareError, MiddlewareUse};
 use self::rate_limit::{ClientCounters, ConnectionPermit, RateLimit};
 use self::redirect::TemplateRedirect;
 pub(crate) use self::redirect::{Redirect, redirect_to_https};
@@ -49,8 +55,10 @@ use self::response_rewrite::{LocationRewrite, ResponseRewrite};
 use self::rewrite::TemplateRewrite;
 pub(crate) use self::rewrite::{PathModifier, UrlRewrite};
 pub(crate) use self::settings::{BackendProtocol, HttpsRedirect, RouteSettings};
+use self::snippet::Snippet;
 use self::variables::Template;
 use super::proxy::AddressGuard;
+use super::table::PathMatch;
 
 /// What the proxy knows about a request besides its head.
 #[derive(Clone, Copy, Debug)]
@@ -108,6 +116,11 @@ pub(crate) enum FilterRule {
     CookieAffinity(Arc<CookieAffinity>),
     /// Sends requests with the same value to the same endpoint.
     HashBy(Template),
+    /// A snippet, on the route with this path.
+    Snippet(Arc<Snippet>, PathMatch),
+    /// Makes the rewrites of the snippets take effect.
+    SnippetTarget,
+    Middleware(Arc<Step>),
 }
 
 /// The settings and rules of a route or of one of its backends.
@@ -124,6 +137,15 @@ impl Filters {
         Self { settings, rules: (!rules.is_empty()).then(|| rules.into()), canary: None }
     }
 
+    /// Returns the filters that answer all requests with 503.
+    pub(crate) fn denying() -> Arc<Self> {
+        static SHARED: LazyLock<Arc<Filters>> = LazyLock::new(|| {
+            let rule = FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE);
+            Arc::new(Filters::new(RouteSettings::default(), vec![rule]))
+        });
+        SHARED.clone()
+    }
+
     /// Whether [`Self::on_request`] has anything to do.
     pub(crate) fn has_rules(&self) -> bool {
         self.rules.is_some()
@@ -132,11 +154,11 @@ impl Filters {
     /// Whether a rule may refuse a request that the backend would serve.
     pub(crate) fn restricts_access(&self) -> bool {
         let mut rules = self.rules.as_deref().unwrap_or_default().iter();
-        rules.any(|rule| {
-            matches!(
-                rule,
-                FilterRule::Access(_) | FilterRule::Respond(_) | FilterRule::RateLimit(_)
-            )
+        rules.any(|rule| match rule {
+            FilterRule::Access(_) | FilterRule::Respond(_) | FilterRule::RateLimit(_) => true,
+            FilterRule::Snippet(snippet, _) => snippet.restricts_access(),
+            FilterRule::Middleware(step) => step.restricts_access(),
+            _ => false,
         })
     }
 
@@ -205,6 +227,9 @@ struct ExchangeState {
     session: Option<Session>,
     hash_key: Option<u64>,
     connection: Option<ConnectionPermit>,
+    response_edits: Vec<ResponseEdit>,
+    rewritten_target: Option<Uri>,
+    skips_access_log: bool,
 }
 
 impl ExchangeState {
@@ -248,12 +273,23 @@ impl ExchangeState {
                 let key = key.expand(request, info, &[]).map_err(|it| error_response(it.into()))?;
                 self.hash_key = Some(affinity::stable_hash(key.as_bytes()));
             }
+            FilterRule::Snippet(snippet, path) => snippet.apply(path, request, info, self)?,
+            FilterRule::Middleware(step) => step.apply(state, request, info, self).await?,
+            FilterRule::SnippetTarget => {
+                if let Some(target) = self.rewritten_target.take() {
+                    request.uri = target;
+                }
+            }
         }
         Ok(())
     }
 }
 
 impl Exchange {
+    pub(crate) fn skips_access_log(&self) -> bool {
+        self.0.skips_access_log
+    }
+
     /// The index of the endpoint to try first, or `None` to balance as usual.
     pub(crate) fn preferred_endpoint(&self, ready: &[SocketAddr]) -> Option<usize> {
         match &self.0.session {
@@ -285,6 +321,8 @@ impl Exchange {
                 _ => {}
             }
         }
+
+        headers::edit_response(&state.response_edits, status, headers);
 
         let session = state.session.as_ref().zip(endpoint);
         let session_cookie = session.and_then(|(session, endpoint)| session.cookie(endpoint));

@@ -42,6 +42,12 @@ impl Rate {
         let interval = period.checked_div(requests)?;
         Some(Self { interval, tolerance: interval * requests.saturating_mul(burst_multiplier) })
     }
+
+    /// As in Traefik, an idle client may send `burst` requests at once, and at least one.
+    pub(super) fn with_burst(requests: u32, period: Duration, burst: u32) -> Option<Self> {
+        let interval = period.checked_div(requests)?;
+        Some(Self { interval, tolerance: interval * burst.saturating_sub(1) })
+    }
 }
 
 /// The limits of one Ingress. All its paths count together.

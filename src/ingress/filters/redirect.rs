@@ -20,7 +20,7 @@ pub(super) fn redirect_response(status: StatusCode, url: &str) -> Response<Bytes
 }
 
 /// Omits the port if it is `None` or the scheme's default.
-fn format_url(https: bool, host: &str, port: Option<u16>, target: &str) -> String {
+pub(super) fn format_url(https: bool, host: &str, port: Option<u16>, target: &str) -> String {
     let (scheme, default_port) = if https { ("https", 443) } else { ("http", 80) };
     match port.filter(|port| *port != default_port) {
         Some(port) => format!("{scheme}://{host}:{port}{target}"),

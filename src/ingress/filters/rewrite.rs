@@ -6,9 +6,9 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use super::RequestInfo;
 use super::error::FilterError;
 use super::variables::{self, Template, TemplateError, TooLong};
+use super::{RequestInfo, headers};
 use crate::ingress::table::PathMatch;
 use crate::stdx::percent;
 
@@ -55,7 +55,7 @@ pub(super) fn modified_target(modifier: Option<&PathModifier>, uri: &Uri) -> Str
     }
 }
 
-fn with_leading_slash(path: String) -> String {
+pub(super) fn with_leading_slash(path: String) -> String {
     if path.starts_with('/') { path } else { format!("/{path}") }
 }
 
@@ -69,7 +69,7 @@ fn append_query(mut target: String, uri: &Uri) -> String {
 
 /// Refuses a dot segment, which a capture can produce from a normalized path: `/app(.*)` to `/public/$1`
 /// would turn `/app../secret` into `/public/../secret`.
-fn set_target(request: &mut Parts, target: &str) -> Result<(), StatusCode> {
+pub(super) fn set_target(request: &mut Parts, target: &str) -> Result<(), StatusCode> {
     let target = utf8_percent_encode(target, INVALID_IN_TARGET).to_string();
     let target = PathAndQuery::try_from(target).map_err(|_| StatusCode::BAD_REQUEST)?;
 
@@ -165,13 +165,13 @@ pub(super) fn capture<'a>(matcher: &PathMatch, uri: &'a Uri) -> Vec<&'a str> {
 }
 
 /// A decoded path with merged slashes.
-struct DecodedPath {
-    text: String,
+pub(super) struct DecodedPath {
+    pub(super) text: String,
     /// The offset in the encoded path of each byte, and of the end.
-    offsets: Vec<usize>,
+    pub(super) offsets: Vec<usize>,
 }
 
-fn decode_with_offsets(path: &str) -> DecodedPath {
+pub(super) fn decode_with_offsets(path: &str) -> DecodedPath {
     let mut bytes = Vec::new();
     let mut offsets = Vec::new();
     let mut offset = 0;
@@ -216,10 +216,8 @@ impl TemplateRewrite {
         let target = self.target.as_ref().map(|target| target.expand(request, info, captures));
         let target = target.transpose()?;
 
-        for (name, value) in &self.headers {
-            let value = HeaderValue::try_from(value.expand(request, info, captures)?);
-            request.headers.insert(name, value.map_err(|_| StatusCode::BAD_REQUEST)?);
-        }
+        let values = headers::expand_all(&self.headers, request, info, captures)?;
+        headers::replace_all(values, &mut request.headers);
 
         target.map_or(Ok(()), |target| set_target(request, &with_leading_slash(target)))
     }

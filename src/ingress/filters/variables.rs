@@ -28,7 +28,7 @@ impl From<TooLong> for StatusCode {
 
 /// Why a text is not a [`Template`].
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TemplateError {
+pub(crate) enum TemplateError {
     #[error("it contains a control character")]
     ControlCharacter,
     #[error("it exceeds the limit of {TEXT_BYTES_MAX} bytes and {VARIABLES_MAX} variables")]
@@ -186,6 +186,7 @@ fn parse_variable(name: &str) -> Option<Part> {
         "args" | "query_string" => Part::Query,
         "is_args" => Part::QuerySeparator,
         "remote_addr" | "binary_remote_addr" => Part::ClientAddress,
+        "proxy_add_x_forwarded_for" => Part::Header(HeaderName::from_static("x-forwarded-for")),
         "req_id" | "request_id" => Part::Header(HeaderName::from_static("x-request-id")),
         _ => match name.split_once('_') {
             Some(("http", header)) => Part::Header(header.replace('_', "-").parse().ok()?),

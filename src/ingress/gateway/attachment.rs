@@ -114,7 +114,7 @@ pub(super) fn served_hostnames<'a>(
 ) -> Vec<(&'a str, Vec<&'a str>)> {
     let is_more_specific = |other: &&ResolvedListener| {
         other.rejection.is_none()
-            && other.port == listener.port
+            && other.socket() == listener.socket()
             && other.hostname != listener.hostname
             && covers(&listener.hostname, &other.hostname)
     };

@@ -10,7 +10,9 @@ use tokio::sync::Notify;
 use super::GROUP;
 use super::conditions::Problem;
 use super::installation::Installation;
-use super::resources::{Gateway, GatewayClass, ReferenceGrant, RouteKey, RouteKind, RouteObject};
+use super::resources::{
+    BackendTlsPolicy, Gateway, GatewayClass, ReferenceGrant, RouteKey, RouteKind, RouteObject,
+};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, InformerEvent, Object, ObjectKey};
 
@@ -19,8 +21,9 @@ pub(super) struct Caches {
     pub(super) gateways: Informer<Gateway>,
     pub(super) grants: Informer<ReferenceGrant>,
     pub(super) namespaces: Informer<Namespace>,
-    http_routes: Informer<RouteObject>,
-    grpc_routes: Informer<RouteObject>,
+    pub(super) policies: Informer<BackendTlsPolicy>,
+    /// In the order of [`RouteKind`].
+    routes: [Informer<RouteObject>; RouteKind::ALL.len()],
 }
 
 impl Caches {
@@ -31,16 +34,13 @@ impl Caches {
             gateways: Informer::detached(),
             grants: Informer::detached(),
             namespaces,
-            http_routes: Informer::detached(),
-            grpc_routes: Informer::detached(),
+            policies: Informer::detached(),
+            routes: RouteKind::ALL.map(|_| Informer::detached()),
         }
     }
 
     pub(super) fn routes(&self, kind: RouteKind) -> &Informer<RouteObject> {
-        match kind {
-            RouteKind::Http => &self.http_routes,
-            RouteKind::Grpc => &self.grpc_routes,
-        }
+        &self.routes[kind as usize]
     }
 
     /// Starts watching classes and Gateways, and waits for their first list.
@@ -51,16 +51,20 @@ impl Caches {
         self.gateways.synced().await;
     }
 
-    /// Starts watching routes and grants, and waits for their first list and that of the namespaces.
+    /// Starts watching routes, grants and policies, and waits for their first list and that of the
+    /// namespaces.
     pub(super) async fn load_routes(&self, installation: &Installation) {
         installation.watch("referencegrants", Arc::new(self.grants.clone()));
+        installation.watch("backendtlspolicies", Arc::new(self.policies.clone()));
         for kind in RouteKind::ALL {
             installation.watch(kind.plural(), Arc::new(self.routes(kind).clone()));
         }
 
         self.grants.synced().await;
-        self.http_routes.synced().await;
-        self.grpc_routes.synced().await;
+        self.policies.synced().await;
+        for routes in &self.routes {
+            routes.synced().await;
+        }
         self.namespaces.synced().await;
     }
 
@@ -102,6 +106,7 @@ impl Caches {
         let mut subscriptions = vec![
             queue.subscribe(&self.classes, |_| true, |changes, _| changes.recheck_gateways = true),
             queue.subscribe(&self.gateways, |_| true, |changes, _| changes.recheck_gateways = true),
+            queue.subscribe(&self.policies, |_| true, |changes, _| changes.recheck_policies = true),
             queue.subscribe(
                 &self.grants,
                 |_| true,
@@ -174,6 +179,8 @@ fn has_new_spec(old: &RouteObject, new: &RouteObject) -> bool {
 pub(super) struct Changes {
     /// Whether a class, a Gateway or a grant changed.
     pub(super) recheck_gateways: bool,
+    /// Whether a BackendTLSPolicy or one of its CAs changed.
+    pub(super) recheck_policies: bool,
     /// The Gateways whose resolved form changed.
     pub(super) gateways: BTreeSet<ObjectKey>,
     pub(super) routes: BTreeSet<RouteKey>,
@@ -209,6 +216,11 @@ impl ChangeQueue {
 
     pub(super) fn request_pass(&self) {
         self.wake.notify_one();
+    }
+
+    pub(super) fn recheck_policies(&self) {
+        self.changes.lock().recheck_policies = true;
+        self.request_pass();
     }
 
     pub(super) async fn wait(&self) {

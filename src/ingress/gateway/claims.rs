@@ -12,7 +12,8 @@ use crate::ingress::table::HostMatch;
 use crate::object::Value;
 
 /// The resources whose objects claim hosts.
-pub(crate) const CLAIMING_RESOURCES: [&str; 3] = ["gateways", "httproutes", "grpcroutes"];
+pub(crate) const CLAIMING_RESOURCES: [&str; 6] =
+    ["gateways", "httproutes", "grpcroutes", "tlsroutes", "tcproutes", "udproutes"];
 
 /// Returns the claims of an object of one of the [`CLAIMING_RESOURCES`]. It has none if it is malformed.
 pub(crate) fn claims_of(resource: &str, object: &Value) -> Claims {

@@ -16,9 +16,10 @@ use crate::ingress::table::{Listener, Scheme, creation_seconds};
 use crate::object::selector::{Selector, is_dns_subdomain};
 use crate::reconcile::{Object, ObjectKey};
 use crate::stdx::cidr::Cidr;
+use crate::stdx::limits::TUNNEL_PORT;
 use crate::stdx::sort::StableSort;
 
-/// Ports that a listener could take from their owner while that restarts.
+/// TCP ports that a listener could take from their owner while that restarts.
 const RESERVED_PORTS: [(u16, &str); 6] = [
     (22, "SSH"),
     (6443, "the API server"),
@@ -27,6 +28,8 @@ const RESERVED_PORTS: [(u16, &str); 6] = [
     (10250, "the kubelet API"),
     (10256, "the Service proxy's health check"),
 ];
+
+const RESERVED_UDP_PORTS: [(u16, &str); 2] = [(TUNNEL_PORT, "the pod network"), (10053, "DNS")];
 
 /// The Gateways of our classes.
 pub(super) type Gateways = BTreeMap<ObjectKey, ResolvedGateway>;
@@ -62,6 +65,31 @@ pub(super) struct ResolvedListener {
     pub(super) unresolved: Option<Problem>,
 }
 
+/// A socket of a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Socket {
+    port: u16,
+    is_udp: bool,
+}
+
+impl ResolvedListener {
+    pub(super) fn terminates_tls(&self) -> bool {
+        matches!(self.scheme, Some(Scheme::Https | Scheme::Tls))
+    }
+
+    pub(super) fn socket(&self) -> Socket {
+        Socket { port: self.port, is_udp: self.scheme == Some(Scheme::Udp) }
+    }
+}
+
+/// Returns the scheme for which a listener's port is bound. Listeners with the same one can share a port.
+pub(super) fn port_scheme(scheme: Scheme) -> Scheme {
+    match scheme {
+        Scheme::Tls | Scheme::Passthrough => Scheme::Https,
+        other => other,
+    }
+}
+
 impl ResolvedGateway {
     /// Returns where one of the Gateway's listeners is served, which may be nowhere. An address equal to
     /// `node_ip` stays shared, so that a Gateway that names it does not hide the node's other routes.
@@ -71,7 +99,7 @@ impl ResolvedGateway {
         node_ip: Option<IpAddr>,
     ) -> Vec<Listener> {
         let Some(scheme) = listener.scheme else { return Vec::new() };
-        let lacks_certificate = scheme == Scheme::Https && listener.certificates.is_empty();
+        let lacks_certificate = listener.terminates_tls() && listener.certificates.is_empty();
         if self.rejection.is_some() || listener.rejection.is_some() || lacks_certificate {
             return Vec::new();
         }
@@ -179,32 +207,52 @@ fn check_gateway(gateway: &Gateway) -> Result<(), Problem> {
     Err(Problem::new("Invalid", format!("spec.{field} is not supported")))
 }
 
+fn scheme_of(spec: &ListenerSpec) -> Option<Scheme> {
+    match spec.protocol.as_str() {
+        "HTTP" => Some(Scheme::Http),
+        "HTTPS" => Some(Scheme::Https),
+        "TLS" if spec.tls.mode.as_deref() == Some("Passthrough") => Some(Scheme::Passthrough),
+        "TLS" => Some(Scheme::Tls),
+        "TCP" => Some(Scheme::Tcp),
+        "UDP" => Some(Scheme::Udp),
+        _ => None,
+    }
+}
+
+fn route_kinds(scheme: Scheme) -> Vec<RouteKind> {
+    match scheme {
+        Scheme::Http | Scheme::Https => vec![RouteKind::Http, RouteKind::Grpc],
+        Scheme::Tls | Scheme::Passthrough => vec![RouteKind::Tls],
+        Scheme::Tcp => vec![RouteKind::Tcp],
+        Scheme::Udp => vec![RouteKind::Udp],
+    }
+}
+
 fn resolve_listener(
     caches: &Caches,
     gateway: &Gateway,
     stamps: &Stamps,
     spec: &ListenerSpec,
 ) -> ResolvedListener {
-    let scheme = match spec.protocol.as_str() {
-        "HTTP" => Some(Scheme::Http),
-        "HTTPS" => Some(Scheme::Https),
-        _ => None,
-    };
+    let scheme = scheme_of(spec);
 
     let mut certificates = Vec::new();
     let mut problems = Vec::new();
-    if scheme == Some(Scheme::Https) {
+    if matches!(scheme, Some(Scheme::Https | Scheme::Tls)) {
         certificates = resolve_certificates(caches, gateway.namespace(), spec, &mut problems);
     }
 
-    let mut kinds = if scheme.is_some() { RouteKind::ALL.to_vec() } else { Vec::new() };
+    let mut kinds = scheme.map(route_kinds).unwrap_or_default();
     let allowed = &spec.allowed_routes.kinds;
     if !allowed.is_empty() {
         kinds.retain(|kind| allowed.iter().any(|allowed| allowed.is_to(GROUP, kind.name())));
     }
     for allowed in allowed {
         if !kinds.iter().any(|kind| allowed.is_to(GROUP, kind.name())) {
-            let message = format!("the route kind {} is not supported", allowed.qualified_kind());
+            let message = format!(
+                "the listener does not support the route kind {}",
+                allowed.qualified_kind()
+            );
             problems.push(Problem::new("InvalidRouteKinds", message));
         }
     }
@@ -231,7 +279,7 @@ fn resolve_certificates(
     problems: &mut Vec<Problem>,
 ) -> Vec<ObjectKey> {
     if spec.tls.certificate_refs.is_empty() {
-        let message = "an HTTPS listener needs tls.certificateRefs";
+        let message = "a listener that terminates TLS needs tls.certificateRefs";
         problems.push(Problem::new("InvalidCertificateRef", message));
     }
 
@@ -272,14 +320,16 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
     let port = spec.port;
     let protocol = &spec.protocol;
     let Some(scheme) = scheme else {
-        let message = format!("the protocol {protocol} is not supported; use HTTP or HTTPS");
+        let message =
+            format!("the protocol {protocol} is not supported; use HTTP, HTTPS, TLS, TCP or UDP");
         return Err(Problem::new("UnsupportedProtocol", message));
     };
 
-    let owner = match (port, scheme) {
-        (80, Scheme::Https) => Some("HTTP"),
-        (443, Scheme::Http) => Some("HTTPS"),
-        _ => RESERVED_PORTS.iter().find(|(own, _)| *own == port).map(|(_, owner)| *owner),
+    let reserved = if scheme == Scheme::Udp { &RESERVED_UDP_PORTS[..] } else { &RESERVED_PORTS };
+    let owner = match (port, port_scheme(scheme)) {
+        (80, Scheme::Https | Scheme::Tcp) => Some("HTTP"),
+        (443, Scheme::Http | Scheme::Tcp) => Some("HTTPS and TLS"),
+        _ => reserved.iter().find(|(own, _)| *own == port).map(|(_, owner)| *owner),
     };
     if let Some(owner) = owner {
         return Err(Problem::new(
@@ -288,8 +338,11 @@ fn check_listener(spec: &ListenerSpec, scheme: Option<Scheme>) -> Result<(), Pro
         ));
     }
 
-    let field = if let Some(mode) = spec.tls.mode.as_deref().filter(|mode| *mode != "Terminate") {
-        format!("tls.mode {mode}")
+    let mode = spec.tls.mode.as_deref().filter(|_| scheme != Scheme::Passthrough);
+    let field = if let Some(mode) = mode.filter(|mode| *mode != "Terminate") {
+        format!("tls.mode {mode} with the protocol {protocol}")
+    } else if matches!(scheme, Scheme::Tcp | Scheme::Udp) && !spec.hostname.is_empty() {
+        format!("a hostname with the protocol {protocol}")
     } else if let Some(option) = spec.tls.options.keys().next() {
         format!("tls.options[{option}]")
     } else if let Some(field) = spec.tls.other.keys().next() {
@@ -313,11 +366,12 @@ fn reject_conflicting_listeners(listeners: &mut [ResolvedListener]) {
 }
 
 fn conflict_with(listener: &ResolvedListener, other: &ResolvedListener) -> Option<Problem> {
-    if other.port != listener.port || other.name == listener.name {
+    if other.socket() != listener.socket() || other.name == listener.name {
         return None;
     }
 
-    let (reason, difference) = if other.scheme != listener.scheme {
+    let (reason, difference) = if other.scheme.map(port_scheme) != listener.scheme.map(port_scheme)
+    {
         ("ProtocolConflict", "another protocol")
     } else if other.hostname == listener.hostname {
         ("HostnameConflict", "the same hostname")
@@ -334,13 +388,14 @@ fn conflict_with(listener: &ResolvedListener, other: &ResolvedListener) -> Optio
 fn claim_ports(
     gateway: &ObjectKey,
     listeners: &mut [ResolvedListener],
-    owners: &mut BTreeMap<u16, (ObjectKey, Option<Scheme>)>,
+    owners: &mut BTreeMap<Socket, (ObjectKey, Option<Scheme>)>,
 ) {
     for listener in listeners.iter_mut().filter(|listener| listener.rejection.is_none()) {
         let port = listener.port;
+        let wanted = listener.scheme.map(port_scheme);
         let (owner, scheme) =
-            owners.entry(port).or_insert_with(|| (gateway.clone(), listener.scheme));
-        if *scheme != listener.scheme {
+            owners.entry(listener.socket()).or_insert_with(|| (gateway.clone(), wanted));
+        if *scheme != wanted {
             let message = format!("Gateway {owner} uses port {port} with another protocol");
             listener.rejection = Some(Problem::new("ProtocolConflict", message));
         }

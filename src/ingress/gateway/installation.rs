@@ -18,28 +18,39 @@ use crate::reconcile::{Informer, Object};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The resources that clusterd reads, with the versions that it understands, preferred first.
-const RESOURCES: [(&str, &[&str]); 5] = [
+const RESOURCES: [(&str, &[&str]); 9] = [
     ("gatewayclasses", &["v1"]),
     ("gateways", &["v1"]),
     ("httproutes", &["v1"]),
     ("grpcroutes", &["v1"]),
     ("referencegrants", &["v1", "v1beta1"]),
+    ("tlsroutes", &["v1", "v1alpha3", "v1alpha2"]),
+    ("tcproutes", &["v1", "v1alpha2"]),
+    ("udproutes", &["v1", "v1alpha2"]),
+    ("backendtlspolicies", &["v1", "v1alpha3"]),
 ];
 
 /// The version to read and the uid of the definition, by resource.
 type ServedVersions = BTreeMap<&'static str, (&'static str, String)>;
 
 /// One state of the installed definitions.
+#[derive(Clone)]
 pub(super) struct Installation {
     /// The tasks that stop when the definitions change.
     pub(super) tasks: Tasks,
-    client: SharedClient,
+    pub(super) client: SharedClient,
     versions: ServedVersions,
 }
 
 impl Installation {
     pub(super) fn has_gateways(&self) -> bool {
         self.versions.contains_key("gatewayclasses") && self.versions.contains_key("gateways")
+    }
+
+    /// Returns a Gateway API resource in the version that is read.
+    pub(super) fn resource(&self, resource: &str) -> Gvr {
+        let version = self.versions.get(resource).map_or("v1", |(version, _)| *version);
+        Gvr::new(GROUP, version, resource)
     }
 
     /// Starts filling `cache` with a Gateway API resource. One that is not installed has no objects.

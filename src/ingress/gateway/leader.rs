@@ -12,18 +12,19 @@ use tokio::sync::watch;
 
 use super::addresses::Addresses;
 use super::attachment::{Attachment, attach_route};
+use super::backend_tls::{Policies, ServiceUsers, policy_status};
 use super::caches::{Caches, ChangeQueue, Changes, differs};
 use super::certificates::CertificateWatches;
 use super::gateways::{Gateways, refresh_gateways};
 use super::installation::{Installation, spawn_per_installation};
-use super::resources::{GatewayClass, RouteKey, RouteKind, RouteObject};
+use super::resources::{Gateway, GatewayClass, RouteKey, RouteKind, RouteObject};
 use super::rules::{TranslatedRules, translate_rules};
 use super::status::{GatewayInputs, class_status, gateway_status, route_rejection, route_status};
 use super::translate::{ServedHosts, off_the_workers};
 use super::{CLASS_NAME, CONTROLLER_NAME, GROUP};
 use crate::client::{DeleteOptions, PatchKind, SharedClient, Target, WriteOptions};
 use crate::ingress::table::budget::object_charge;
-use crate::ingress::table::{ObjectName, References};
+use crate::ingress::table::{ObjectName, References, Scheme};
 use crate::model::floating::{GatewayGrant, SettingsCache};
 use crate::object::status::Result;
 use crate::object::{Gvr, Value, meta, time};
@@ -60,6 +61,8 @@ pub(crate) struct LeaderContext {
 pub(crate) struct Demand {
     pub(crate) has_gateways: bool,
     pub(crate) secrets: BTreeSet<ObjectName>,
+    pub(crate) config_maps: BTreeSet<ObjectName>,
+    /// The TCP ports.
     pub(crate) ports: BTreeSet<u16>,
 }
 
@@ -122,6 +125,9 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
         context: context.clone(),
         caches,
         services,
+        policies: Policies::new(&installation, queue.clone()),
+        service_users: ServiceUsers::default(),
+        installation,
         floating: SettingsCache::new(&context.informers),
         certificates: CertificateWatches::new(tasks, client, queue.clone()),
         gateways: Gateways::new(),
@@ -144,10 +150,10 @@ async fn run(installation: Installation, context: Arc<LeaderContext>) {
         failed_routes.extend(failed.into_iter().filter_map(|write| write.route));
 
         tokio::select! {
-                    () = queue.wait() => {}
-                    Ok(()) = addresses.changed() => {}
-        () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
-                }
+            () = queue.wait() => {}
+            Ok(()) = addresses.changed() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
+        }
         changes = queue.take();
     }
 }
@@ -158,15 +164,15 @@ struct Write {
     body: Value,
     /// The cache in which the result appears.
     cache: Arc<dyn CacheSync>,
-    /// The route to check again if the write fails. Classes and Gateways are checked in every pass.
+    /// The route to check again if the write fails. The other kinds are checked in every pass.
     route: Option<RouteKey>,
 }
 
 impl Write {
     /// The patch replaces lists that other controllers also write, so it has the revision as precondition.
-    fn status(resource: &str, of: &ObjectMeta, status: Value, cache: Arc<dyn CacheSync>) -> Self {
+    fn status(resource: &Gvr, of: &ObjectMeta, status: Value, cache: Arc<dyn CacheSync>) -> Self {
         let key = ObjectKey::of(of);
-        let target = Target::object(&Gvr::new(GROUP, "v1", resource), &key.namespace, &key.name);
+        let target = Target::object(resource, &key.namespace, &key.name);
         let body = json!({"metadata": {"resourceVersion": of.resource_version}, "status": status});
         Self { target: target.sub("status"), body, cache, route: None }
     }
@@ -238,6 +244,9 @@ struct Planner {
     context: Arc<LeaderContext>,
     caches: Caches,
     services: Informer<Service>,
+    installation: Installation,
+    policies: Policies,
+    service_users: ServiceUsers,
     floating: SettingsCache,
     certificates: CertificateWatches,
     gateways: Gateways,
@@ -250,6 +259,12 @@ impl Planner {
         let now = time::seconds(self.context.clock.now());
         if changes.recheck_gateways {
             changes.gateways = refresh_gateways(&mut self.gateways, &self.caches);
+        }
+        if changes.recheck_gateways || changes.recheck_policies {
+            // Without a Gateway, all policies are meant for other controllers.
+            let has_gateways = !self.gateways.is_empty();
+            let objects = if has_gateways { self.caches.policies.list("") } else { Vec::new() };
+            off_the_workers(|| self.policies.refresh(objects));
             self.update_demand();
         }
 
@@ -262,6 +277,7 @@ impl Planner {
         let mut writes = self.plan_classes(&now);
         writes.extend(self.plan_gateways(node_addresses, &now));
         writes.extend(route_writes);
+        writes.extend(self.plan_policies(&now));
         writes
     }
 
@@ -276,11 +292,14 @@ impl Planner {
                     demand
                         .secrets
                         .extend(secrets.map(|key| ObjectName::new(&key.namespace, &key.name)));
-                    demand.ports.insert(listener.port);
+                    if listener.scheme != Some(Scheme::Udp) {
+                        demand.ports.insert(listener.port);
+                    }
                 }
             }
         }
 
+        demand.config_maps = self.policies.config_maps();
         self.certificates.watch_only(&named);
         self.context.publish_demand(demand);
     }
@@ -303,7 +322,12 @@ impl Planner {
                 && let Some(status) = class_status(&class, now)
             {
                 let cache = Arc::new(classes.clone());
-                writes.push(Write::status("gatewayclasses", &class.metadata, json!(status), cache));
+                writes.push(Write::status(
+                    &GatewayClass::gvr(),
+                    &class.metadata,
+                    json!(status),
+                    cache,
+                ));
             }
         }
         writes
@@ -335,7 +359,28 @@ impl Planner {
                 && status != object.status
             {
                 let cache = Arc::new(self.caches.gateways.clone());
-                writes.push(Write::status("gateways", &object.metadata, json!(status), cache));
+                writes.push(Write::status(&Gateway::gvr(), &object.metadata, json!(status), cache));
+            }
+        }
+        writes
+    }
+
+    fn plan_policies(&self, now: &str) -> Vec<Write> {
+        let cache = &self.caches.policies;
+        if cache.is_empty() {
+            return Vec::new();
+        }
+
+        let resource = self.installation.resource("backendtlspolicies");
+        let users = self.service_users.by_service();
+        let mut writes = Vec::new();
+        for object in cache.list("") {
+            if let Some(status) =
+                policy_status(&object, &self.policies, &users, &self.services, now)
+                && status != object.status
+            {
+                let cache = Arc::new(cache.clone());
+                writes.push(Write::status(&resource, &object.metadata, json!(status), cache));
             }
         }
         writes
@@ -348,6 +393,8 @@ impl Planner {
             !routes.is_empty()
         });
 
+        self.service_users.remove(&key);
+
         let kind = key.0;
         let cache = self.caches.routes(key.0);
         let route = cache.get_by_key(&key.1)?;
@@ -358,6 +405,7 @@ impl Planner {
         };
 
         if route_rejection(&route, &rules).is_none() {
+            self.service_users.insert(key.clone(), &attachments, &rules);
             for attachment in &attachments {
                 for listener in attachment.listeners.iter().flatten() {
                     let listener = (attachment.key.clone(), listener.name.clone());
@@ -369,7 +417,8 @@ impl Planner {
         let status = route_status(&route, &attachments, &rules, &self.services, now);
         (status != route.status).then(|| {
             let cache = Arc::new(cache.clone());
-            let write = Write::status(kind.plural(), &route.metadata, json!(status), cache);
+            let resource = self.installation.resource(kind.plural());
+            let write = Write::status(&resource, &route.metadata, json!(status), cache);
             Write { route: Some(key), ..write }
         })
     }

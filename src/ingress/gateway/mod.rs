@@ -1,4 +1,4 @@
-//! Gateway API: GatewayClass, Gateway, HTTPRoute, GRPCRoute and ReferenceGrant.
+//! Gateway API: GatewayClass, Gateway, the five kinds of routes, ReferenceGrant and BackendTLSPolicy.
 //!
 //! The kinds are custom resources, so `installation` starts and stops their informers as the definitions
 //! come and go. Serving nodes and the leader run the same pure functions on those caches: `gateways`
@@ -7,6 +7,7 @@
 
 mod addresses;
 mod attachment;
+mod backend_tls;
 mod caches;
 mod certificates;
 mod claims;

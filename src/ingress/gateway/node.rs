@@ -3,28 +3,32 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::Namespace;
 use tokio::sync::watch;
 
 use super::attachment::attach_route;
+use super::backend_tls::Policies;
 use super::caches::{Caches, ChangeQueue, Changes};
-use super::gateways::{Gateways, ResolvedGateway, refresh_gateways, resolve_gateways};
+use super::gateways::{Gateways, ResolvedGateway, port_scheme, refresh_gateways, resolve_gateways};
 use super::installation::{Installation, spawn_per_installation};
 use super::resources::{RouteKind, RouteObject};
 use super::rules::translate_rules;
 use super::translate::{ServedHosts, off_the_workers};
 use crate::client::SharedClient;
 use crate::ingress::table::{
-    Backlog, HostCertificate, HostMatch, ObjectName, RETRY_INTERVAL, RouteSet, Router, Source,
-    Translated, creation_seconds,
+    Backlog, HostCertificate, HostMatch, Listener, ObjectName, RETRY_INTERVAL, RouteSet, Router,
+    Source, Translated, creation_seconds,
 };
 use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::tasks::Tasks;
 
 const GATEWAY_KIND: &str = "Gateway";
+/// How long the first table waits for the CAs of policies. Their backends get no requests without them.
+const CA_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// Starts serving Gateway API on this node, until `tasks` shut down. The receiver becomes true once the
 /// table has the existing Gateways and routes.
@@ -63,8 +67,19 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
     installation.watch_resource(&Namespace::gvr(), Arc::new(caches.namespaces.clone()));
     caches.load_routes(&installation).await;
 
+    let mut policies = Policies::new(&installation, queue.clone());
+    let _ = tokio::time::timeout(CA_WAIT_MAX, load_policies(&mut policies, &caches, &queue)).await;
+    queue.recheck_policies();
+
     loop {
-        table.apply(&caches, queue.take()).await;
+        // Policies come first, so that no new route reaches its backend without them.
+        let changes = queue.take();
+        if changes.recheck_policies {
+            off_the_workers(|| policies.refresh(caches.policies.list("")));
+            table.router.tls_policies().replace(policies.by_service());
+        }
+
+        table.apply(&caches, changes).await;
         if !table.backlog.is_empty() {
             continue;
         }
@@ -74,6 +89,13 @@ async fn run(installation: Installation, mut table: TableWriter, loaded: watch::
             () = queue.wait() => {}
             () = tokio::time::sleep(RETRY_INTERVAL), if table.router.ledger().has_waiting() => {}
         }
+    }
+}
+
+async fn load_policies(policies: &mut Policies, caches: &Caches, queue: &ChangeQueue) {
+    off_the_workers(|| policies.refresh(caches.policies.list("")));
+    while policies.is_loading() {
+        queue.wait().await;
     }
 }
 
@@ -149,10 +171,14 @@ impl TableWriter {
     fn translate_gateway(&self, gateway: &ResolvedGateway) -> RouteSet {
         let mut set = RouteSet::default();
         for resolved in &gateway.listeners {
-            for listener in gateway.table_listeners(resolved, Some(self.node_ip)) {
-                if !set.listeners.contains(&listener) {
-                    set.listeners.push(listener);
+            for own in gateway.table_listeners(resolved, Some(self.node_ip)) {
+                let listener = Listener { scheme: port_scheme(own.scheme), ..own };
+                for needed in [listener, own] {
+                    if !set.listeners.contains(&needed) {
+                        set.listeners.push(needed);
+                    }
                 }
+
                 for key in &resolved.certificates {
                     let name = ObjectName::new(&key.namespace, &key.name);
                     set.certificates.push(HostCertificate {

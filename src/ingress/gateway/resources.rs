@@ -46,7 +46,7 @@ resource! {
     NamespaceResourceScope, GatewaySpec, GatewayStatus
 }
 resource! {
-    /// An HTTPRoute or a GRPCRoute, which differ only in their matches. Requests for one take their
+    /// A route of any kind. The kinds differ only in which fields they have. Requests for one take their
     /// resource from [`RouteKind`].
     RouteObject, "HTTPRoute", "httproutes",
     NamespaceResourceScope, RouteSpec, RouteStatus
@@ -55,20 +55,35 @@ resource! {
     ReferenceGrant, "ReferenceGrant", "referencegrants",
     NamespaceResourceScope, GrantSpec, Value
 }
+resource! {
+    BackendTlsPolicy, "BackendTLSPolicy", "backendtlspolicies",
+    NamespaceResourceScope, PolicySpec, PolicyStatus
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RouteKind {
     Http,
     Grpc,
+    Tls,
+    Tcp,
+    Udp,
 }
 
 impl RouteKind {
-    pub(super) const ALL: [Self; 2] = [Self::Http, Self::Grpc];
+    pub(super) const ALL: [Self; 5] = [Self::Http, Self::Grpc, Self::Tls, Self::Tcp, Self::Udp];
+
+    /// Whether its traffic is forwarded without being read as HTTP.
+    pub(super) fn is_stream(self) -> bool {
+        matches!(self, Self::Tls | Self::Tcp | Self::Udp)
+    }
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Http => "HTTPRoute",
             Self::Grpc => "GRPCRoute",
+            Self::Tls => "TLSRoute",
+            Self::Tcp => "TCPRoute",
+            Self::Udp => "UDPRoute",
         }
     }
 
@@ -76,6 +91,9 @@ impl RouteKind {
         match self {
             Self::Http => "httproutes",
             Self::Grpc => "grpcroutes",
+            Self::Tls => "tlsroutes",
+            Self::Tcp => "tcproutes",
+            Self::Udp => "udproutes",
         }
     }
 }
@@ -360,4 +378,49 @@ pub(super) struct ParentStatus {
 pub(super) struct GrantSpec {
     pub(super) from: Vec<Reference>,
     pub(super) to: Vec<Reference>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct PolicySpec {
+    pub(super) target_refs: Vec<Reference>,
+    pub(super) validation: Validation,
+    pub(super) options: OtherFields,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Validation {
+    pub(super) ca_certificate_refs: Vec<Reference>,
+    #[serde(rename = "wellKnownCACertificates")]
+    pub(super) well_known_ca_certificates: String,
+    pub(super) hostname: String,
+    pub(super) subject_alt_names: Vec<SubjectAltName>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct SubjectAltName {
+    #[serde(rename = "type")]
+    pub(super) type_: String,
+    pub(super) hostname: String,
+    pub(super) uri: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct PolicyStatus {
+    pub(super) ancestors: Vec<AncestorStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct AncestorStatus {
+    pub(super) ancestor_ref: Reference,
+    pub(super) controller_name: String,
+    pub(super) conditions: Vec<Condition>,
 }

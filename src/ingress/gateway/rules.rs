@@ -1,8 +1,11 @@
-//! Translates the rules of an HTTPRoute or GRPCRoute: matches, filters and backends.
+//! Translates the rules of a route: matches, filters and backends.
 //!
 //! An invalid rule answers its requests with 500. If it were left out, a broader rule could serve them
 //! without the filter that it lacks, such as authentication. A match that is itself invalid matches nothing,
 //! because it is unknown which requests it means.
+//!
+//! A TLSRoute, TCPRoute or UDPRoute becomes a rule that matches everything. If it is invalid, it
+//! gets no backend.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +60,10 @@ enum RuleError {
     InvalidRegex(RegexError),
     #[error("ReplacePrefixMatch needs a PathPrefix match")]
     NoPrefixToReplace,
+    #[error("only the first rule is used; move these backends to it")]
+    FurtherStreamRule,
+    #[error("this kind of route has no matches, filters or timeouts")]
+    HttpFieldInStreamRule,
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// This refuses the whole route.
@@ -89,7 +96,7 @@ pub(super) struct TranslatedRules {
     /// The first reference that is invalid or not permitted.
     pub(super) unresolved: Option<Problem>,
     /// The Services and ports that the rules may use. They need not exist.
-    pub(super) services: Vec<(ObjectKey, u16)>,
+    pub(super) services: Vec<(ObjectKey, ServicePort)>,
     /// Set on the leader, instead of everything else, if the route is too large to be served.
     pub(super) exceeded: Option<Exceeded>,
 }
@@ -111,7 +118,7 @@ pub(super) fn translate_rules(
             let service = resolve_backend(caches, kind, route.namespace(), backend);
             let handle = service.as_ref().ok().map(|(key, port)| {
                 let name = ObjectName::new(&key.namespace, &key.name);
-                references.backend(name, ServicePort::Number(*port))
+                references.backend(name, port.clone())
             });
             let weight = backend.weight.unwrap_or(1);
             backends.push(WeightedBackend { weight, backend: handle, filters: None });
@@ -138,6 +145,9 @@ pub(super) fn translate_rules(
             };
 
             let action = reject_other_fields(&route.spec.other)
+                .and_then(
+                    |()| if kind.is_stream() { check_stream_rule(index, rule) } else { Ok(()) },
+                )
                 .and_then(|()| translate_action(kind, rule, &path, backends.clone()));
             let (filters, action) = action.unwrap_or_else(|error| {
                 first_error.get_or_insert(error);
@@ -168,7 +178,7 @@ fn resolve_backend(
     kind: RouteKind,
     namespace: &str,
     backend: &BackendRef,
-) -> Result<(ObjectKey, u16), Problem> {
+) -> Result<(ObjectKey, ServicePort), Problem> {
     let target = &backend.target;
     if !target.is_to("", "Service") {
         let message = format!("a backend must be a Service, not a {}", target.qualified_kind());
@@ -178,7 +188,8 @@ fn resolve_backend(
     let service = target.target_key(namespace);
     caches.check_reference(kind.name(), namespace, "Service", &service)?;
     match target.port {
-        Some(port) => Ok((service, port)),
+        Some(port) if kind == RouteKind::Udp => Ok((service, ServicePort::Udp(port))),
+        Some(port) => Ok((service, ServicePort::Number(port))),
         None => {
             let message = format!("the reference to Service {service} has no port");
             Err(Problem::new("BackendNotFound", message))
@@ -199,6 +210,20 @@ fn reject_other_fields(fields: &OtherFields) -> Result<(), RuleError> {
         Some(field) => Err(unsupported("field", field)),
         None => Ok(()),
     }
+}
+
+fn check_stream_rule(index: usize, rule: &Rule) -> Result<(), RuleError> {
+    if index > 0 {
+        return Err(RuleError::FurtherStreamRule);
+    }
+
+    let has_filters =
+        !rule.filters.is_empty() || rule.backend_refs.iter().any(|it| !it.filters.is_empty());
+    let has_timeouts = rule.timeouts.request.is_some() || rule.timeouts.backend_request.is_some();
+    if has_filters || has_timeouts || !rule.matches.is_empty() {
+        return Err(RuleError::HttpFieldInStreamRule);
+    }
+    Ok(())
 }
 
 fn translate_match(

@@ -16,14 +16,16 @@ use super::resources::{
 };
 use super::rules::TranslatedRules;
 use super::{CONTROLLER_NAME, GROUP};
-use crate::ingress::table::Scheme;
+use crate::ingress::table::ServicePort;
 use crate::reconcile::{Informer, ObjectKey};
 
 /// The API's limit on `status.addresses`.
 const ADDRESSES_MAX: usize = 16;
 
 /// The conformance features that clusterd implements, in ascending order as the API requires.
-const SUPPORTED_FEATURES: [&str; 30] = [
+const SUPPORTED_FEATURES: [&str; 37] = [
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -54,6 +56,11 @@ const SUPPORTED_FEATURES: [&str; 30] = [
     "HTTPRouteResponseHeaderModification",
     "HTTPRouteSchemeRedirect",
     "ReferenceGrant",
+    "TCPRoute",
+    "TLSRoute",
+    "TLSRouteModeMixed",
+    "TLSRouteModeTerminate",
+    "UDPRoute",
 ];
 
 /// Returns the new status of one of our classes, or `None` if it is current.
@@ -165,7 +172,7 @@ fn check_certificates(
     inputs: &GatewayInputs<'_>,
 ) -> Option<ListenerProblems> {
     let mut unresolved = listener.unresolved.clone();
-    let mut lacks_certificate = listener.scheme == Some(Scheme::Https);
+    let mut lacks_certificate = listener.terminates_tls();
     for secret in &listener.certificates {
         match (inputs.certificate_validity)(secret)? {
             Ok(()) => lacks_certificate = false,
@@ -237,7 +244,7 @@ pub(super) fn route_status(
 ) -> RouteStatus {
     let rejection = route_rejection(route, rules);
     let unresolved = rules.unresolved.clone().or_else(|| {
-        rules.services.iter().find_map(|(key, port)| check_service(services, key, *port).err())
+        rules.services.iter().find_map(|(key, port)| check_service(services, key, port).err())
     });
 
     let mut parents = route.status.parents.clone();
@@ -279,18 +286,24 @@ pub(super) fn route_status(
     RouteStatus { parents }
 }
 
-fn check_service(services: &Informer<Service>, key: &ObjectKey, port: u16) -> Result<(), Problem> {
+fn check_service(
+    services: &Informer<Service>,
+    key: &ObjectKey,
+    port: &ServicePort,
+) -> Result<(), Problem> {
     let Some(service) = services.get_by_key(key) else {
         return Err(Problem::new("BackendNotFound", format!("Service {key} does not exist")));
     };
 
     let is_external = service.spec.iter().any(|spec| spec.type_.as_deref() == Some("ExternalName"));
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let protocol = port.protocol();
     let has_port = ports.any(|own| {
-        own.port == i32::from(port) && own.protocol.as_deref().is_none_or(|name| name == "TCP")
+        matches!(port, ServicePort::Number(it) | ServicePort::Udp(it) if own.port == i32::from(*it))
+            && own.protocol.as_deref().unwrap_or("TCP") == protocol
     });
     if has_port || is_external {
         return Ok(());
     }
-    Err(Problem::new("BackendNotFound", format!("Service {key} has no TCP port {port}")))
+    Err(Problem::new("BackendNotFound", format!("Service {key} has no {protocol} port {port}")))
 }

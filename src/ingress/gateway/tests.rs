@@ -55,8 +55,10 @@ impl Fixture {
             "Gateway" => &self.caches.gateways,
             "ReferenceGrant" => &self.caches.grants,
             "Namespace" => &self.caches.namespaces,
-            "GRPCRoute" => self.caches.routes(RouteKind::Grpc),
-            _ => self.caches.routes(RouteKind::Http),
+            name => {
+                let kind = RouteKind::ALL.into_iter().find(|kind| kind.name() == name);
+                self.caches.routes(kind.unwrap())
+            }
         }
     }
 
@@ -386,7 +388,7 @@ async fn an_invalid_listener_does_not_affect_the_others() {
         (https(8080, valid()), "Conflicted", "True ProtocolConflict"),
         (options, "Accepted", "False UnsupportedValue"),
         (
-            with(https(443, valid()), "", "protocol", json!("TLS")),
+            with(https(443, valid()), "", "protocol", json!("SCTP")),
             "Accepted",
             "False UnsupportedProtocol",
         ),
@@ -519,4 +521,82 @@ async fn an_older_route_that_is_edited_does_not_take_a_host() {
         ["web", "older"]
     );
     assert_eq!(&*fixture.router.table().conflicts()[0].source.name, "older");
+}
+
+fn on_port(name: &str, protocol: &str, port: u16) -> Value {
+    let tls = match protocol {
+        "TLS" => json!({"mode": "Passthrough"}),
+        "HTTPS" => json!({"certificateRefs": [{"name": "valid"}]}),
+        _ => json!({}),
+    };
+    json!({"name": name, "port": port, "protocol": protocol, "tls": tls,
+        "allowedRoutes": {"namespaces": {"from": "All"}}})
+}
+
+fn route_of_kind(kind: &str, namespace: &str, name: &str, hostnames: &[&str]) -> Value {
+    let object = with(route(name, "public", hostnames), "", "kind", json!(kind));
+    with(object, "/metadata", "namespace", json!(namespace))
+}
+
+#[tokio::test]
+async fn stream_listeners_share_a_port_only_where_clients_can_be_told_apart() {
+    let named = |listener: Value| with(listener, "", "hostname", json!("a.example"));
+    for (first, second, expected) in [
+        (on_port("a", "TCP", 53), on_port("b", "UDP", 53), "True Accepted"),
+        (on_port("a", "HTTPS", 443), on_port("b", "UDP", 443), "True Accepted"),
+        (on_port("a", "HTTPS", 443), named(on_port("b", "TLS", 443)), "True Accepted"),
+        (on_port("a", "HTTPS", 443), on_port("b", "TLS", 443), "False HostnameConflict"),
+        (on_port("a", "HTTP", 81), on_port("b", "TCP", 81), "False ProtocolConflict"),
+        (on_port("a", "HTTP", 81), on_port("b", "TCP", 443), "False PortUnavailable"),
+        (on_port("a", "HTTP", 81), on_port("b", "UDP", 8472), "False PortUnavailable"),
+        (on_port("a", "HTTP", 81), named(on_port("b", "TCP", 82)), "False UnsupportedValue"),
+    ] {
+        let fixture = Fixture::new(&[gateway("public", &[first, second.clone()])]).await;
+        let status = fixture.gateway_status("public");
+        assert_eq!(condition(&status["listeners"][1], "Accepted"), expected, "{second}");
+    }
+}
+
+#[tokio::test]
+async fn a_tls_route_gets_only_hosts_that_its_namespace_claimed_first() {
+    let fixture = Fixture::new(&[
+        gateway("public", &[on_port("http", "HTTP", 80), on_port("tls", "TLS", 443)]),
+        route_of_kind("HTTPRoute", "shop", "web", &["shop.example", "own.example"]),
+        route_of_kind("TLSRoute", "db", "first", &["db.example", "*.db.example"]),
+        route_of_kind("TLSRoute", "late", "late", &["shop.example", "db.example", "a.db.example"]),
+        route_of_kind("TLSRoute", "shop", "own", &["own.example"]),
+    ])
+    .await;
+
+    let table = fixture.router.table();
+    assert_eq!(*fixture.router.listeners().borrow(), [Listener::HTTP, Listener::HTTPS]);
+    for (host, expected) in [
+        ("db.example", Some("first")),
+        ("x.y.db.example", Some("first")),
+        ("a.db.example", Some("late")),
+        ("own.example", Some("own")),
+        ("shop.example", None),
+        ("", None),
+    ] {
+        let found = table.tls_route(Listener::HTTPS, host);
+        assert_eq!(found.as_ref().map(|it| &*it.route.source.name), expected, "{host}");
+    }
+
+    let losers: Vec<_> = table.conflicts().iter().map(|it| it.source.name.to_string()).collect();
+    assert_eq!(losers, ["late"]);
+}
+
+#[tokio::test]
+async fn the_oldest_tcp_route_gets_the_port() {
+    let older = route_of_kind("TCPRoute", "default", "older", &[]);
+    let newer = route_of_kind("TCPRoute", "default", "newer", &[]);
+    let public = gateway("public", &[on_port("tcp", "TCP", 5432)]);
+    let mut fixture = Fixture::new(&[public, older.clone(), newer]).await;
+    let listener = fixture.router.listeners().borrow()[0];
+
+    assert_eq!(&*fixture.router.table().port_route(listener).unwrap().source.name, "older");
+    assert_eq!(&*fixture.router.table().conflicts()[0].source.name, "newer");
+
+    fixture.delete(&older).await;
+    assert_eq!(&*fixture.router.table().port_route(listener).unwrap().source.name, "newer");
 }

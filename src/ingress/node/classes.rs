@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
+use crate::ingress::traefik;
 use crate::object::ingress::{CLASS_NAME, CONTROLLER_NAME, NGINX_CLASS_ANNOTATION};
 use crate::object::well_known::annotation::{INGRESS_CLASS, IS_DEFAULT_INGRESS_CLASS};
 use crate::reconcile::Object;
@@ -11,11 +12,15 @@ use crate::reconcile::Object;
 /// The class name in the manifests of ingress-nginx users.
 pub(super) const NGINX_CLASS_NAME: &str = "nginx";
 
+/// The annotation of the built-in class that, if "false", leaves Traefik's class name and kinds to others.
+const TRAEFIK_ANNOTATION: &str = "clusterd.io/serve-traefik";
+
 /// The class names that the built-in controller serves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Classes {
     names: BTreeSet<String>,
     serves_without_class: bool,
+    replaces_traefik: bool,
 }
 
 impl Classes {
@@ -35,7 +40,19 @@ impl Classes {
             names.insert(NGINX_CLASS_NAME.to_owned());
         }
 
-        Self { names, serves_without_class: has_default(&ours) && !has_default(&others) }
+        let replaces_traefik = built_in.annotation(TRAEFIK_ANNOTATION) != Some("false")
+            && !others.iter().any(|class| is_traefik(class));
+        if replaces_traefik {
+            names.insert(traefik::CLASS_NAME.to_owned());
+        }
+
+        let serves_without_class = has_default(&ours) && !has_default(&others);
+        Self { names, serves_without_class, replaces_traefik }
+    }
+
+    /// Whether IngressRoutes and Middlewares are served.
+    pub(crate) fn replaces_traefik(&self) -> bool {
+        self.replaces_traefik
     }
 
     /// Whether the built-in class exists. Without it, nodes serve nothing.
@@ -51,6 +68,11 @@ impl Classes {
 /// Whether a class names the built-in controller.
 pub(crate) fn is_ours(class: &IngressClass) -> bool {
     class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER_NAME)
+}
+
+fn is_traefik(class: &IngressClass) -> bool {
+    let controller = class.spec.as_ref().and_then(|spec| spec.controller.as_deref());
+    class.name() == traefik::CLASS_NAME || controller == Some(traefik::CONTROLLER_NAME)
 }
 
 fn has_default(classes: &[&IngressClass]) -> bool {
@@ -97,10 +119,13 @@ mod tests {
         let internal = class("internal", CONTROLLER_NAME, json!({}));
         let nginx = class("nginx", "k8s.io/ingress-nginx", json!({}));
         let traefik = class("traefik", "traefik.io/ingress-controller", default());
-        assert_eq!(served_names(&[&ours]), ["", "clusterd", "nginx"]);
-        assert_eq!(served_names(&[&ours, &internal, &nginx]), ["", "clusterd", "internal"]);
+        assert_eq!(served_names(&[&ours]), ["", "clusterd", "nginx", "traefik"]);
+        assert_eq!(
+            served_names(&[&ours, &internal, &nginx]),
+            ["", "clusterd", "internal", "traefik"]
+        );
         assert_eq!(served_names(&[&ours, &traefik]), ["clusterd", "nginx"]);
-        assert_eq!(served_names(&[&upgraded]), ["clusterd"]);
+        assert_eq!(served_names(&[&upgraded]), ["clusterd", "traefik"]);
         assert_eq!(served_names(&[&internal, &traefik]), [""; 0]);
     }
 }

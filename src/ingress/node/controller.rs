@@ -1,8 +1,10 @@
-//! The node's control loop: decides whether the node serves, and keeps the routes of Ingresses current.
+//! The node's control loop: decides whether the node serves, and keeps the routes of Ingresses and
+//! IngressRoutes current.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -14,12 +16,15 @@ use tokio::time::Instant;
 
 use super::NodeContext;
 use super::classes::Classes;
+use super::routed::Routed;
 use super::secrets::SecretWatches;
-use super::translate::{INGRESS_KIND, refusing_routes, translate_ingress};
+use super::translate::INGRESS_KIND;
+use crate::ingress::filters::middleware_names;
 use crate::ingress::gateway;
 use crate::ingress::table::{
     Backlog, RETRY_INTERVAL, Router, Source, Translated, creation_seconds,
 };
+use crate::ingress::traefik::{self, Middlewares, ROUTE_KIND};
 use crate::object::ingress::{ServingNodes, serving_label};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Object, ObjectKey};
@@ -32,9 +37,24 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// What has changed since the controller last looked.
 #[derive(Default)]
 struct PendingChanges {
-    ingresses: Mutex<BTreeSet<ObjectKey>>,
+    sources: Mutex<BTreeSet<Source>>,
+    has_changed_middlewares: AtomicBool,
     ingress_changed: Notify,
     classes_or_nodes_changed: Notify,
+}
+
+impl PendingChanges {
+    fn mark(&self, sources: impl IntoIterator<Item = Source>) {
+        self.sources.lock().extend(sources);
+        self.ingress_changed.notify_one();
+    }
+}
+
+/// What a serving node has to serve.
+#[derive(Clone)]
+struct Served {
+    classes: Classes,
+    traefik: traefik::Caches,
 }
 
 struct Controller {
@@ -69,6 +89,15 @@ fn has_same_routes(old: &Ingress, new: &Ingress) -> bool {
         && old.metadata.annotations == new.metadata.annotations
 }
 
+fn source_of(kind: &'static str, key: &ObjectKey) -> Source {
+    Source::new(kind, &key.namespace, &key.name)
+}
+
+/// The objects of Gateway API have a controller of their own.
+fn is_translated_here(source: &Source) -> bool {
+    [INGRESS_KIND, ROUTE_KIND].contains(&source.kind)
+}
+
 impl Controller {
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         let _subscriptions = self.subscribe_to_classes_and_nodes();
@@ -86,6 +115,7 @@ impl Controller {
             let sources = self.router.sources().into_iter();
             self.router.update(sources.map(|source| (source, None)).collect());
             self.router.ledger().release_all();
+            self.router.clear_warnings();
             self.router.set_loaded();
             self.pending.classes_or_nodes_changed.notified().await;
         }
@@ -100,7 +130,7 @@ impl Controller {
     }
 
     /// Serves until this node is no longer one of the serving nodes.
-    async fn serve(self: &Arc<Self>, mut classes: Classes) -> anyhow::Result<()> {
+    async fn serve(self: &Arc<Self>, classes: Classes) -> anyhow::Result<()> {
         let tasks = self.tasks.child();
         let _stop_tasks = tasks.stop_token().drop_guard();
         let mut secrets = SecretWatches::new(self.context.informers.client(), &tasks);
@@ -110,14 +140,19 @@ impl Controller {
         let client = self.context.informers.client();
         let mut gateways =
             gateway::start_node(self.router.clone(), self.context.node_ip, client, &tasks);
+
+        let traefik = traefik::Caches::start(self.context.informers.client(), &tasks);
+        tokio::time::timeout(LOAD_TIMEOUT, traefik.synced()).await.ok();
+        let _traefik_subscriptions = self.subscribe_to_traefik(&traefik);
         let _subscription = self.subscribe_to_ingresses();
-        self.mark_all_ingresses();
+        let mut served = Served { classes, traefik };
+        self.mark_all(&served.traefik);
 
         let mut backlog = Backlog::default();
         let deadline = Instant::now() + LOAD_TIMEOUT;
-        self.apply_ingress_changes(&classes, &mut backlog).await?;
+        self.apply_changes(&served, &mut backlog).await?;
         while !backlog.is_empty() && Instant::now() < deadline {
-            self.apply_ingress_changes(&classes, &mut backlog).await?;
+            self.apply_changes(&served, &mut backlog).await?;
         }
         secrets.sync(references);
 
@@ -133,7 +168,7 @@ impl Controller {
         loop {
             tokio::select! {
                 () = self.pending.ingress_changed.notified() => {
-                    self.apply_ingress_changes(&classes, &mut backlog).await?;
+                    self.apply_changes(&served, &mut backlog).await?;
                 }
                 () = tokio::time::sleep(RETRY_INTERVAL), if self.router.ledger().has_waiting() => {
                     self.pending.ingress_changed.notify_one();
@@ -141,9 +176,9 @@ impl Controller {
                 () = references.secrets_changed() => secrets.sync(references),
                 () = self.pending.classes_or_nodes_changed.notified() => {
                     let Some(current) = self.served_classes() else { break };
-                    if current != classes {
-                        classes = current;
-                        self.mark_all_ingresses();
+                    if current != served.classes {
+                        served.classes = current;
+                        self.mark_all(&served.traefik);
                     }
                 }
             }
@@ -171,37 +206,59 @@ impl Controller {
         let pending = self.pending.clone();
         self.ingresses.subscribe(move |event| {
             if !event.old.zip(event.new).is_some_and(|(old, new)| has_same_routes(old, new)) {
-                pending.ingresses.lock().extend(event.newest().map(|ingress| ingress.key()));
-                pending.ingress_changed.notify_one();
+                pending.mark(event.newest().map(|ingress| source_of(INGRESS_KIND, &ingress.key())));
             }
         })
     }
 
-    /// Marks every Ingress that exists or still has routes as changed.
-    fn mark_all_ingresses(&self) {
-        let mut keys = self.ingresses.keys();
-        let routed = self.router.sources().into_iter().filter(|it| it.kind == INGRESS_KIND);
-        keys.extend(routed.map(|source| ObjectKey::new(&*source.namespace, &*source.name)));
-        self.pending.ingresses.lock().extend(keys);
-        self.pending.ingress_changed.notify_one();
+    fn subscribe_to_traefik(&self, traefik: &traefik::Caches) -> [Subscription; 2] {
+        let on_route = self.pending.clone();
+        let on_middleware = self.pending.clone();
+        [
+            traefik.on_route_change(move |key| on_route.mark([source_of(ROUTE_KIND, &key)])),
+            traefik.on_middleware_change(move |_| {
+                on_middleware.has_changed_middlewares.store(true, Ordering::Relaxed);
+                on_middleware.ingress_changed.notify_one();
+            }),
+        ]
     }
 
-    /// Adds the changed Ingresses to the backlog, and gives each namespace in it one turn.
-    async fn apply_ingress_changes(
+    /// Marks every Ingress and IngressRoute that exists or still has routes as changed.
+    fn mark_all(&self, traefik: &traefik::Caches) {
+        self.pending.mark(self.ingresses.keys().iter().map(|key| source_of(INGRESS_KIND, key)));
+        self.pending.mark(traefik.routes.keys().iter().map(|key| source_of(ROUTE_KIND, key)));
+        self.pending.mark(self.router.sources().into_iter().filter(is_translated_here));
+    }
+
+    /// Chains and other namespaces can lead to a Middleware, so its change affects all who name any.
+    fn middleware_users(&self, traefik: &traefik::Caches) -> Vec<Source> {
+        let mut ingresses = self.ingresses.list("");
+        ingresses.retain(|it| middleware_names(it.metadata.annotations.as_ref()).is_some());
+        let mut routes = traefik.routes.list("");
+        routes.retain(|route| route.has_middlewares());
+
+        let ingresses = ingresses.iter().map(|it| source_of(INGRESS_KIND, &it.key()));
+        ingresses.chain(routes.iter().map(|it| source_of(ROUTE_KIND, &it.key()))).collect()
+    }
+
+    /// Adds the changed objects to the backlog, and gives each namespace in it one turn.
+    async fn apply_changes(
         self: &Arc<Self>,
-        classes: &Classes,
+        served: &Served,
         backlog: &mut Backlog,
     ) -> anyhow::Result<()> {
-        let mut keys = std::mem::take(&mut *self.pending.ingresses.lock());
+        let mut sources = std::mem::take(&mut *self.pending.sources.lock());
+        if self.pending.has_changed_middlewares.swap(false, Ordering::Relaxed) {
+            sources.extend(self.middleware_users(&served.traefik));
+        }
         if backlog.is_empty() {
             let retries = self.router.ledger().worth_retrying();
-            let ours = retries.iter().filter(|source| source.kind == INGRESS_KIND);
-            keys.extend(ours.map(|source| ObjectKey::new(&*source.namespace, &*source.name)));
+            sources.extend(retries.into_iter().filter(is_translated_here));
         }
 
-        for key in keys {
-            let created = self.ingresses.get_by_key(&key).map(|it| creation_seconds(&it.metadata));
-            backlog.add(Source::new(INGRESS_KIND, &key.namespace, &key.name), created);
+        for source in sources {
+            let created = self.find(&source, served).map(|it| creation_seconds(it.metadata()));
+            backlog.add(source, created);
         }
         if backlog.is_empty() {
             return Ok(());
@@ -209,43 +266,60 @@ impl Controller {
 
         // Compiling regular expressions can take long.
         let controller = self.clone();
-        let classes = classes.clone();
+        let served = served.clone();
         let mut moved = std::mem::take(backlog);
         let round = tokio::task::spawn_blocking(move || {
-            let changes = moved.run_round(|source| controller.translate(source, &classes));
+            let changes = moved.run_round(|source| controller.translate(source, &served));
             controller.router.update(changes);
             moved
         });
         *backlog = round.await?;
 
-        // The round may have made room for Ingresses that were refused.
+        // The round may have made room for objects that were refused.
         let retries = self.router.ledger().worth_retrying();
-        if !backlog.is_empty() || retries.iter().any(|source| source.kind == INGRESS_KIND) {
+        if !backlog.is_empty() || retries.iter().any(is_translated_here) {
             self.pending.ingress_changed.notify_one();
         }
         Ok(())
     }
 
-    fn translate(&self, source: Source, classes: &Classes) -> Translated {
+    /// Returns `None` for an object that is deleted or belongs to another controller.
+    fn find(&self, source: &Source, served: &Served) -> Option<Routed> {
+        if source.kind == INGRESS_KIND {
+            let ingress = self.ingresses.get(&source.namespace, &source.name)?;
+            return served.classes.serves(&ingress).then_some(Routed::Ingress(ingress));
+        }
+
+        let route = served.traefik.routes.get(&source.namespace, &source.name)?;
+        let is_ours = served.classes.replaces_traefik() && route.has_our_class();
+        is_ours.then_some(Routed::IngressRoute(route))
+    }
+
+    fn translate(&self, source: Source, served: &Served) -> Translated {
         let ledger = self.router.ledger();
-        let ingress = self.ingresses.get(&source.namespace, &source.name);
-        let Some(ingress) = ingress.filter(|ingress| classes.serves(ingress)) else {
+        let Some(object) = self.find(&source, served) else {
             ledger.release(&source);
+            self.router.set_warnings(&source, None);
             return Translated { change: Some((source, None)), spent: 0 };
         };
 
+        let middlewares = match served.classes.replaces_traefik() {
+            true => served.traefik.middlewares(),
+            false => Middlewares::default(),
+        };
         let mut charge = ledger.open(&source);
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            translate_ingress(&ingress, self.router.references(), &mut charge)
+            object.translate(&middlewares, self.router.references(), &mut charge)
         }));
         let spent = charge.amount();
         let Ok(translation) = outcome else {
-            tracing::error!(ingress = %ingress.key(), "panicked while translating an Ingress; skipping it");
+            tracing::error!(?source, "panicked while translating an object; skipping it");
             return Translated { change: None, spent };
         };
 
         ledger.settle(&source, charge, translation.as_ref().map(|it| &it.routes));
-        let routes = translation.ok().map(|it| it.routes).or_else(|| refusing_routes(&ingress));
+        self.router.set_warnings(&source, object.node_warnings(&translation));
+        let routes = translation.ok().map(|it| it.routes).or_else(|| object.refusing_routes());
         Translated { change: Some((source, routes)), spent }
     }
 }

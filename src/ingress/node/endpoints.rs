@@ -114,6 +114,7 @@ impl EndpointResolver {
             service_exists: true,
             addresses: usable_addresses(&slices, port.name.as_deref().unwrap_or_default()),
             cluster_address: cluster_ip(spec).zip(port.port.try_into().ok()).map(SocketAddr::from),
+            port_name: port.name.clone(),
             app_protocol: port.app_protocol.clone(),
             external_name: None,
             is_chosen_by_tenant: !has_only_selected_pods(spec, &slices),
@@ -181,7 +182,7 @@ impl EndpointResolver {
                 Some(IntOrString::Int(target)) if target > 0 => target.try_into().ok()?,
                 _ => declared.port.try_into().ok()?,
             },
-            (None, ServicePort::Number(number)) => *number,
+            (None, ServicePort::Number(number) | ServicePort::Udp(number)) => *number,
             (None, ServicePort::Name(_)) => return None,
         };
         let name = spec.external_name.as_deref()?;
@@ -197,6 +198,7 @@ impl EndpointResolver {
             service_exists: true,
             addresses: addresses.iter().map(|ip| SocketAddr::new(*ip, number)).collect(),
             cluster_address: None,
+            port_name: declared.and_then(|port| port.name.clone()),
             app_protocol: declared.and_then(|port| port.app_protocol.clone()),
             external_name: Some(name.trim_end_matches('.').to_owned()),
             is_chosen_by_tenant,
@@ -309,9 +311,11 @@ fn cluster_ip(spec: &core::ServiceSpec) -> Option<IpAddr> {
 
 fn find_port<'a>(spec: &'a core::ServiceSpec, port: &ServicePort) -> Option<&'a core::ServicePort> {
     let ports = spec.ports.iter().flatten();
-    let mut ports = ports.filter(|it| it.protocol.as_deref().is_none_or(|it| it == "TCP"));
+    let mut ports = ports.filter(|it| it.protocol.as_deref().unwrap_or("TCP") == port.protocol());
     ports.find(|candidate| match port {
-        ServicePort::Number(number) => candidate.port == i32::from(*number),
+        ServicePort::Number(number) | ServicePort::Udp(number) => {
+            candidate.port == i32::from(*number)
+        }
         ServicePort::Name(name) => candidate.name.as_deref() == Some(&**name),
     })
 }

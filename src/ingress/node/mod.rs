@@ -10,6 +10,7 @@ mod controller;
 mod endpoints;
 mod port_events;
 mod route_events;
+mod routed;
 mod secrets;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use self::classes::{Classes, class_name, is_ours};
+pub(crate) use self::translate::Translation;
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};

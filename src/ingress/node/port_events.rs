@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::Ingress;
 use tokio::sync::watch;
@@ -11,6 +12,7 @@ use super::NodeContext;
 use super::translate::INGRESS_KIND;
 use crate::ingress::proxy::Binding;
 use crate::ingress::table::{Router, Source};
+use crate::ingress::traefik::{self, IngressRoute};
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Recorder};
 use crate::stdx::tasks::Tasks;
@@ -64,9 +66,14 @@ pub(super) fn source_reference(source: &Source, context: &NodeContext) -> Object
     if is_ingress && let Some(ingress) = ingresses.get(&source.namespace, &source.name) {
         return reference_to(&*ingress);
     }
-    let group = if is_ingress { "networking.k8s.io" } else { "gateway.networking.k8s.io" };
+
+    let api_version = match source.kind {
+        INGRESS_KIND => Ingress::API_VERSION,
+        traefik::ROUTE_KIND => IngressRoute::API_VERSION,
+        _ => "gateway.networking.k8s.io/v1",
+    };
     ObjectReference {
-        api_version: Some(format!("{group}/v1")),
+        api_version: Some(api_version.to_owned()),
         kind: Some(source.kind.to_owned()),
         namespace: Some(source.namespace.to_string()),
         name: Some(source.name.to_string()),

@@ -1,4 +1,5 @@
-//! Reports objects whose routes this node leaves out because of other objects, as warning events.
+//! Reports objects whose routes this node leaves out because of other objects, and the problems of
+//! IngressRoutes and Middlewares, as warning events.
 //!
 //! Only a node's table has the routes of all kinds and namespaces. All serving nodes come to the same
 //! result, so only one of them reports it.
@@ -27,6 +28,7 @@ const NAMESPACE_EVENTS_MAX: usize = 20;
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Problem {
     source: Source,
+    uid: Option<String>,
     reason: &'static str,
     message: String,
 }
@@ -67,17 +69,14 @@ async fn report_problems(
 
         let (due, has_more) = select_due(problems, &mut reported);
         is_complete = !has_more;
-        for Problem { source, reason, message } in due {
+        for Problem { source, uid, reason, message } in due {
             let recorder = recorder.get_or_insert_with(|| {
                 let client = context.informers.client();
                 Recorder::new(client, context.clock.clone(), &tasks, "ingress", &context.node_name)
             });
-            recorder.event(
-                &source_reference(&source, &context),
-                EventType::Warning,
-                reason,
-                message,
-            );
+            let mut object = source_reference(&source, &context);
+            object.uid = object.uid.or(uid);
+            recorder.event(&object, EventType::Warning, reason, message);
         }
     }
 }
@@ -86,13 +85,27 @@ fn find_problems(router: &Router) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (source, error) in router.ledger().waiting() {
         let message = format!("the {} is not served: {error}", source.kind);
-        problems.push(Problem { source, reason: "LimitExceeded", message });
+        problems.push(Problem { source, uid: None, reason: "LimitExceeded", message });
+    }
+
+    for (source, warnings) in router.warnings() {
+        problems.extend(warnings.messages.into_iter().map(|message| Problem {
+            source: source.clone(),
+            uid: Some(warnings.uid.clone()),
+            reason: "InvalidConfiguration",
+            message,
+        }));
     }
 
     let table = Arc::clone(&router.table());
     for conflict in table.conflicts() {
         let message = conflict.message;
-        problems.push(Problem { source: conflict.source, reason: "HostConflict", message });
+        problems.push(Problem {
+            source: conflict.source,
+            uid: None,
+            reason: "HostConflict",
+            message,
+        });
     }
 
     problems

@@ -170,7 +170,7 @@ async fn a_secret_is_loaded_only_while_a_served_ingress_names_it() {
         node.put::<Secret>("tls", json!({"data": {"key": encoded}}));
         wait_until(|| loaded() == Some(value.to_vec())).await;
     }
-    web["spec"]["ingressClassName"] = "traefik".into();
+    web["spec"]["ingressClassName"] = "other".into();
     node.put::<Ingress>("web", web);
     wait_until(|| node.router.references().secrets().is_empty()).await;
     wait_until(|| node.router.listeners().borrow().is_empty()).await;

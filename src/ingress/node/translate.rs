@@ -1,5 +1,6 @@
 //! Translates an Ingress to routes. Nodes serve the result, and the leader reports its warnings.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -10,12 +11,15 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 use super::classes::{NGINX_CLASS_NAME, class_name};
 use crate::ingress::acme;
 use crate::ingress::claims::Stamps;
-use crate::ingress::filters::{Filters, ParsedAnnotations, annotation_cost, parse_annotations};
+use crate::ingress::filters::{
+    Filters, ParsedAnnotations, annotation_cost, middleware_names, parse_annotations,
+};
 use crate::ingress::table::budget::{ENTRY_BYTES, SECRET_BYTES};
 use crate::ingress::table::{
     Action, Claim, HostCertificate, HostMatch, Listener, ObjectName, PathMatch, References, Route,
     RouteSet, SecretHandle, ServicePort, Source, WeightedBackend, creation_seconds, literal_start,
 };
+use crate::ingress::traefik::{self, Middlewares};
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded};
 
@@ -30,19 +34,42 @@ const WARNINGS_MAX: usize = 20;
 pub(crate) struct Translation {
     pub(crate) routes: RouteSet,
     pub(crate) warnings: Vec<String>,
+    /// The warnings that depend on Middlewares, which only nodes look at.
+    pub(crate) middleware_warnings: Vec<String>,
+}
+
+/// Translates an Ingress without its Middlewares, which change neither its hosts nor its paths.
+pub(crate) fn translate_ingress(
+    ingress: &Ingress,
+    references: &References,
+    charge: &mut Charge,
+) -> Result<Translation, Exceeded> {
+    translate_with_middlewares(ingress, &Middlewares::default(), references, charge)
 }
 
 /// Translates an Ingress. Each part is added to `charge` before it is built.
-pub(crate) fn translate_ingress(
+pub(super) fn translate_with_middlewares(
     ingress: &Ingress,
+    middlewares: &Middlewares,
     references: &References,
     charge: &mut Charge,
 ) -> Result<Translation, Exceeded> {
     let Some(spec) = &ingress.spec else { return Ok(Translation::default()) };
 
     charge.add(ENTRY_BYTES + annotation_cost(ingress))?;
-    let annotations = parse_annotations(ingress, references);
+    let mut annotations = parse_annotations(ingress, references);
     charge.add_each(annotations.server_aliases.len(), ENTRY_BYTES)?;
+
+    let mut middleware_warnings = Vec::new();
+    if let Some(names) = middleware_names(ingress.metadata.annotations.as_ref()) {
+        let user = ObjectName::new(ingress.namespace(), ingress.name());
+        let mut chain = middlewares.for_annotation(names, &user, references, charge)?;
+        middleware_warnings = std::mem::take(&mut chain.warnings);
+        annotations.set_middlewares(chain);
+    }
+    if class_name(ingress) == Some(traefik::CLASS_NAME) {
+        annotations.keep_plain_http();
+    }
 
     let mut translator = Translator {
         source: Source::new(INGRESS_KIND, ingress.namespace(), ingress.name()),
@@ -67,15 +94,21 @@ pub(crate) fn translate_ingress(
         }
     }
 
+    let mut listeners = LISTENERS.to_vec();
+    if translator.annotations.passes_tls {
+        translator.add_passthrough(spec)?;
+        listeners.push(Listener::PASSTHROUGH);
+    }
+
     let certificates = translator.certificates(spec, &hosts)?;
 
     let Translator { mut routes, mut warnings, annotations, charge, .. } = translator;
     warnings.extend(annotations.warnings);
     routes.extend(acme::challenge_routes(ingress, charge)?);
 
-    let mut routes = RouteSet { listeners: LISTENERS.to_vec(), certificates, routes };
+    let mut routes = RouteSet { listeners, certificates, routes };
     Stamps::of(&ingress.metadata).apply(&mut routes);
-    Ok(Translation { routes, warnings })
+    Ok(Translation { routes, warnings, middleware_warnings })
 }
 
 /// Returns what stands in for an Ingress that is over a limit. If it restricts access, its paths answer 503,
@@ -139,8 +172,9 @@ impl Translator<'_> {
         action: Action,
     ) -> Route {
         let index = u32::try_from(self.routes.len()).unwrap_or(u32::MAX);
+        let listeners = if self.annotations.is_http_only { &[Listener::HTTP] } else { LISTENERS };
         let route =
-            Route::new(self.source.clone(), self.created, index, LISTENERS, host, path, action);
+            Route::new(self.source.clone(), self.created, index, listeners, host, path, action);
         Route { filters: self.references.share_filters(filters), ..route }
     }
 
@@ -216,6 +250,39 @@ impl Translator<'_> {
             let route = self.route(host, path.clone(), filters.clone(), action.clone());
             self.routes.push(Arc::new(route));
         }
+        Ok(())
+    }
+
+    /// As in ingress-nginx, the backend of the path `/` gets all TLS connections for the rule's host.
+    fn add_passthrough(&mut self, spec: &IngressSpec) -> Result<(), Exceeded> {
+        let is_closed = self.annotations.is_protected();
+        if is_closed {
+            let warning = "TLS connections are closed, because access control cannot be applied to \
+                           them with ssl-passthrough; remove one of the two";
+            self.warn(warning.into());
+        }
+
+        for rule in spec.rules.iter().flatten() {
+            let host = rule.host.as_deref().unwrap_or_default();
+            let mut paths = rule.http.iter().flat_map(|http| &http.paths);
+            let root = paths.find(|path| path_text(path) == "/").filter(|_| !host.is_empty());
+            let Some(root) = root else {
+                let warning = "ssl-passthrough is ignored for a rule without a host and the path /";
+                self.warn(warning.into());
+                continue;
+            };
+
+            let action =
+                if is_closed { Action::Forward(Vec::new()) } else { self.action(&root.backend) };
+            let filters = self.annotations.passthrough_filters();
+            for host in self.with_aliases(host)? {
+                let route =
+                    self.route(host, PathMatch::prefix("/"), filters.clone(), action.clone());
+                let listeners = Cow::Borrowed(&[Listener::PASSTHROUGH][..]);
+                self.routes.push(Arc::new(Route { listeners, ..route }));
+            }
+        }
+
         Ok(())
     }
 

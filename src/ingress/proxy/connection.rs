@@ -1,4 +1,4 @@
-//! Serves one client connection: the PROXY protocol, TLS, and then HTTP/1.1 or HTTP/2.
+//! Serves one client connection: the PROXY protocol, TLS, and then HTTP/1.1, HTTP/2 or a stream of bytes.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -28,12 +28,13 @@ use super::failure::Failure;
 use super::peer::{Peer, is_in_ranges};
 use super::proxy_protocol::{self, ProxyHeader};
 use super::response::{ResponseBody, failure_text};
+use super::stream::Stream;
 use super::target::MaskedTargets;
 use super::transport::{ALPN_HTTP2, Transport};
 use super::tunnel::Tunnel;
 use super::wake_filter::WakeFilter;
-use super::{ProxyState, request};
-use crate::ingress::table::{Listener, Scheme};
+use super::{ProxyState, client_hello, request};
+use crate::ingress::table::{Listener, Scheme, TlsRoute};
 use crate::stdx::http2::InlineExecutor;
 
 /// The maximum size of a request's head, as in ingress-nginx. A larger one gets a 431.
@@ -86,16 +87,6 @@ impl Client {
         self.has_been_sent_to.swap(false, Ordering::Relaxed)
             || self.waiting_requests.load(Ordering::Relaxed) > 0
     }
-
-    /// Waits for as long as requests may continue once `stop` is cancelled. After a reload, only the exit of
-    /// the process ends them.
-    async fn outlast(&self, stop: &CancellationToken, grace: Duration) {
-        stop.cancelled().await;
-        if self.is_served_by_old_process() {
-            std::future::pending::<()>().await;
-        }
-        tokio::time::sleep(grace).await;
-    }
 }
 
 struct RequestService(Arc<Client>);
@@ -143,7 +134,7 @@ pub(super) async fn serve(
     let Some(opened) = stop.run_until_cancelled(opening).await else { return };
 
     match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-        Ok(Opened { client, transport, is_http2 }) => {
+        Ok(Opened::Http { client, transport, is_http2 }) => {
             let stream = ClientStream::new(transport, client.clone(), is_http2, stop.clone());
             if is_http2 {
                 Box::pin(serve_http2(stream, RequestService(client), &stop)).await;
@@ -151,15 +142,25 @@ pub(super) async fn serve(
                 Box::pin(serve_http1(stream, RequestService(client), &stop)).await;
             }
         }
+        Ok(Opened::Stream(stream)) => {
+            let state = stream.state.clone();
+            tokio::select! {
+                () = Box::pin(stream.forward()) => {}
+                () = state.outlast(&stop, DRAIN_TIMEOUT) => {}
+            }
+        }
         Err(error) => tracing::debug!(%peer, %error, "failed to open an ingress connection"),
     }
 }
 
-/// A connection whose first request can be read.
-struct Opened {
-    client: Arc<Client>,
-    transport: Transport,
-    is_http2: bool,
+enum Opened {
+    /// A connection whose first request can be read.
+    Http {
+        client: Arc<Client>,
+        transport: Transport,
+        is_http2: bool,
+    },
+    Stream(Stream),
 }
 
 /// Reads what precedes the first request.
@@ -183,25 +184,35 @@ async fn open(
         port = destination_port;
     }
 
+    if listener.scheme == Scheme::Tcp {
+        let table = state.router.table();
+        let route = table.port_route(table.listener(local_ip, listener)).cloned();
+        let route = route.ok_or_else(|| io::Error::other("the port has no route"))?;
+        let client = Transport::Plain(socket);
+        return Ok(Opened::Stream(Stream { state, route, scheme: Scheme::Tcp, client }));
+    }
+
     let mut start = [0; 4];
     if socket.peek(&mut start).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
 
-    let (transport, is_http2) = match listener.scheme {
+    let (transport, is_http2) = if listener.scheme == Scheme::Http {
         // HTTP/2 without TLS is recognized by its connection preface.
-        Scheme::Http => (Transport::Plain(socket), &start == b"PRI "),
-        Scheme::Https if start[0] == TLS_HANDSHAKE_RECORD => {
-            let config = state.tls.for_connection(&state.router, listener, local_ip)?;
-            let stream = TlsAcceptor::from(config).accept(socket).await?;
-            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
-            (Transport::Tls(Box::new(stream.into())), is_http2)
+        (Transport::Plain(socket), &start == b"PRI ")
+    } else if start[0] == TLS_HANDSHAKE_RECORD {
+        if let Some(found) = find_tls_route(&state, listener, local_ip, &socket).await? {
+            return open_tls_stream(state, listener, local_ip, socket, found).await;
         }
-        Scheme::Https => {
-            let failure = Failure::BadRequest("a plain HTTP request was sent to an HTTPS port");
-            close(Transport::Plain(socket), Some(failure)).await;
-            return Err(io::Error::other(failure));
-        }
+
+        let config = state.tls.for_connection(&state.router, listener, local_ip)?;
+        let stream = TlsAcceptor::from(Arc::new(config)).accept(socket).await?;
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
+        (Transport::Tls(Box::new(stream.into())), is_http2)
+    } else {
+        let failure = Failure::BadRequest("a plain HTTP request was sent to an HTTPS port");
+        close(Transport::Plain(socket), Some(failure)).await;
+        return Err(io::Error::other(failure));
     };
 
     let client = Client {
@@ -215,7 +226,49 @@ async fn open(
         tunnel: Mutex::new(None),
         state,
     };
-    Ok(Opened { client: Arc::new(client), transport, is_http2 })
+    Ok(Opened::Http { client: Arc::new(client), transport, is_http2 })
+}
+
+/// Returns the route of a TLS connection that is not for HTTPS. It consumes none of the client's bytes, and
+/// looks at them only if the listener has such routes.
+async fn find_tls_route(
+    state: &ProxyState,
+    bound: Listener,
+    local_ip: IpAddr,
+    socket: &TcpStream,
+) -> io::Result<Option<TlsRoute>> {
+    let listener = {
+        let table = state.router.table();
+        let listener = table.listener(local_ip, bound);
+        if !table.has_tls_routes(listener) {
+            return Ok(None);
+        }
+        listener
+    };
+
+    let name = Box::pin(client_hello::peek_server_name(socket)).await?;
+    Ok(name.and_then(|name| state.router.table().tls_route(listener, &name)))
+}
+
+async fn open_tls_stream(
+    state: Arc<ProxyState>,
+    listener: Listener,
+    local_ip: IpAddr,
+    socket: TcpStream,
+    TlsRoute { route, is_passthrough }: TlsRoute,
+) -> io::Result<Opened> {
+    if is_passthrough {
+        let client = Transport::Plain(socket);
+        return Ok(Opened::Stream(Stream { state, route, scheme: Scheme::Passthrough, client }));
+    }
+
+    // The backend's protocol is unknown, so none is promised to the client.
+    let mut config = state.tls.for_connection(&state.router, listener, local_ip)?;
+    config.alpn_protocols.clear();
+
+    let secured = TlsAcceptor::from(Arc::new(config)).accept(socket).await?;
+    let client = Transport::Tls(Box::new(secured.into()));
+    Ok(Opened::Stream(Stream { state, route, scheme: Scheme::Tls, client }))
 }
 
 /// As `stop.cancelled()`, but cheap to poll.
@@ -242,7 +295,7 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
             std::pin::Pin::new(&mut connection).graceful_shutdown();
             tokio::select! {
                 _ = &mut connection => {}
-                () = client.outlast(stop, DRAIN_TIMEOUT) => {}
+                () = client.state.outlast(stop, DRAIN_TIMEOUT) => {}
             }
             return;
         }
@@ -256,7 +309,7 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
             let received = [&read_buf[..], stream.read_ahead.as_slice()].concat().into();
             tokio::select! {
                 () = tunnel.run(stream.transport, received) => {}
-                () = client.outlast(stop, Duration::ZERO) => {}
+                () = client.state.outlast(stop, Duration::ZERO) => {}
             }
         }
         _ if stream.has_head_timed_out() => {
@@ -286,7 +339,7 @@ async fn serve_http2(stream: ClientStream, service: RequestService, stop: &Cance
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     _ = connection => {}
-                    () = client.outlast(stop, DRAIN_TIMEOUT) => {}
+                    () = client.state.outlast(stop, DRAIN_TIMEOUT) => {}
                 }
             }
         }

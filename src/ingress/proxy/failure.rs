@@ -22,6 +22,8 @@ pub(crate) enum Failure {
     UriTooLong,
     #[error("the route has no valid backend")]
     InvalidBackend,
+    #[error("the backend's BackendTLSPolicy is invalid; see its status")]
+    InvalidTlsPolicy,
     #[error("the backend has no ready endpoint")]
     NoEndpoint,
     #[error("cannot connect to the backend")]
@@ -61,6 +63,8 @@ pub(crate) enum TlsCause {
     NoCommonAlgorithm,
     #[error("it does not offer the HTTP version of backend-protocol")]
     Protocol,
+    #[error("its certificate does not satisfy the BackendTLSPolicy")]
+    Certificate,
     #[error("it closed the connection")]
     Closed,
     #[error("the node's log has the reason")]
@@ -82,6 +86,7 @@ impl TlsCause {
                 AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
             )) => Self::NoCommonAlgorithm,
             Some(AlertReceived(AlertDescription::NoApplicationProtocol)) => Self::Protocol,
+            Some(rustls::Error::InvalidCertificate(_)) => Self::Certificate,
             Some(_) => Self::Other,
         }
     }
@@ -96,7 +101,7 @@ impl Failure {
             Self::ClientTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::UriTooLong => StatusCode::URI_TOO_LONG,
-            Self::InvalidBackend => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::InvalidBackend | Self::InvalidTlsPolicy => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
             Self::Connect
             | Self::Tls(_)

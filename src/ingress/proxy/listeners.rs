@@ -12,9 +12,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::connection::KEEP_ALIVE_AFTER_RELOAD;
+use super::udp::UdpListener;
 use super::{Binding, ProxyState, connection};
 use crate::ingress::options::IngressOptions;
-use crate::ingress::table::Listener;
+use crate::ingress::table::{Listener, Scheme};
 use crate::stdx::retry::Retry;
 use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -59,8 +60,8 @@ impl BindError {
 
 /// Limits the client connections of all listeners. Further clients wait in the kernel's backlog.
 pub(super) struct ConnectionLimit {
-    permits: Arc<Semaphore>,
-    total: u32,
+    pub permits: Arc<Semaphore>,
+    pub total: u32,
 }
 
 impl ConnectionLimit {
@@ -184,17 +185,24 @@ fn listen(
     listener: Listener,
     address: SocketAddr,
 ) -> io::Result<OpenPort> {
-    let port = sockets::listen(Purpose::Ingress, address, BACKLOG)?;
-    let address = port.listener.local_addr()?;
-
     let tasks = Tasks::new();
     let connections = Tasks::new();
-    let open = OpenPort {
+    let mut open = OpenPort {
         address,
         acceptor: tasks.clone(),
         _stop_acceptor: tasks.stop_token().drop_guard(),
         _stop_connections: connections.stop_token().drop_guard(),
     };
+
+    if listener.scheme == Scheme::Udp {
+        let udp = Arc::new(UdpListener::bind(state.clone(), listener, address, connections)?);
+        open.address = udp.local_address()?;
+        tasks.spawn_loop("ingress UDP listener", RESTART, move || udp.clone().run());
+        return Ok(open);
+    }
+
+    let port = sockets::listen(Purpose::Ingress, address, BACKLOG)?;
+    open.address = port.listener.local_addr()?;
 
     let acceptor = Arc::new(Acceptor { state: state.clone(), listener, port, connections });
     tasks.spawn_loop("ingress listener", RESTART, move || acceptor.clone().run());
@@ -203,9 +211,10 @@ fn listen(
 
 /// Returns the host's port for a listener, and how a user can change it.
 fn host_port(options: &IngressOptions, listener: Listener) -> (u16, &'static str) {
-    if listener.port == Listener::HTTP.port {
+    let is_tcp = listener.scheme != Scheme::Udp;
+    if is_tcp && listener.port == Listener::HTTP.port {
         (options.ingress_http_port, "set --ingress-http-port")
-    } else if listener.port == Listener::HTTPS.port {
+    } else if is_tcp && listener.port == Listener::HTTPS.port {
         (options.ingress_https_port, "set --ingress-https-port")
     } else {
         (listener.port, "change the port of the Gateway's listener")

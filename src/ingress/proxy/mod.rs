@@ -3,11 +3,13 @@
 //! `listeners` binds the ports that the table asks for. `connection` runs the PROXY protocol, TLS and
 //! hyper's servers. `request` checks and routes a request and runs its filters, and `backend` forwards it.
 //! All of that runs in the task of the client's connection, unless the backend speaks HTTP/2.
+//! `stream` forwards connections that are not read as HTTP, and `udp` forwards datagrams.
 //!
 //! No port is bound and no timer runs while the table has no listener.
 
 mod access_log;
 mod backend;
+mod client_hello;
 mod client_stream;
 mod connection;
 mod counters;
@@ -23,20 +25,26 @@ mod proxy_protocol;
 mod request;
 mod request_body;
 mod response;
+mod stream;
+mod stream_usage;
 mod target;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod tls_policy;
 mod transport;
 mod tunnel;
+mod udp;
 mod wake_filter;
 mod written_target;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use self::access_log::AccessLog;
 pub(crate) use self::backend::{AddressGuard, ServiceEndpoints, SubrequestClient, SubrequestError};
@@ -72,10 +80,23 @@ struct ProxyState {
     metrics: Metrics,
     access_log: Option<Arc<AccessLog>>,
     connections: listeners::ConnectionLimit,
+    streams: stream_usage::StreamUsage,
     bindings: watch::Sender<Vec<Binding>>,
     data_plane: DataPlane,
     /// Whether another process has taken over the ports.
     is_replaced: AtomicBool,
+}
+
+impl ProxyState {
+    /// Waits for as long as a connection may continue once `stop` is cancelled. After a reload, only the exit
+    /// of the process ends it.
+    async fn outlast(&self, stop: &CancellationToken, grace: Duration) {
+        stop.cancelled().await;
+        if self.is_replaced.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(grace).await;
+    }
 }
 
 impl Proxy {
@@ -89,6 +110,7 @@ impl Proxy {
     ) -> Self {
         let data_plane = tasks.data_plane();
         let tasks = &data_plane.tasks;
+        let connections = listeners::ConnectionLimit::new();
         let state = Arc::new(ProxyState {
             router,
             filters: FilterState::new(cluster_domain, guard.clone()),
@@ -99,7 +121,8 @@ impl Proxy {
                 .ingress_access_log
                 .clone()
                 .map(|path| AccessLog::start(path, tasks)),
-            connections: listeners::ConnectionLimit::new(),
+            streams: stream_usage::StreamUsage::new(connections.total as usize),
+            connections,
             bindings: watch::Sender::new(Vec::new()),
             data_plane: data_plane.clone(),
             is_replaced: AtomicBool::new(false),
@@ -133,6 +156,7 @@ impl Proxy {
     /// Appends the proxy's metrics in the Prometheus text format.
     pub(crate) fn write_metrics(&self, out: &mut String) {
         self.state.metrics.write(out);
+        self.state.streams.write_metrics(&self.state.router, out);
         if !self.state.bindings.borrow().is_empty()
             && let Some(log) = &self.state.access_log
         {

@@ -19,6 +19,7 @@ use super::failure::Failure;
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use super::response::{self, RequestRecord, ResponseBody};
+use super::tls_policy::required_tls;
 use super::tunnel::Tunnel;
 use super::written_target::WrittenTarget;
 use super::{headers, path, target};
@@ -162,10 +163,11 @@ async fn respond(
         return Err(Failure::InvalidBackend.into());
     }
 
+    let tls = required_tls(&client.state.router, target, backend)?;
     let settings = &route.filters.settings;
     let body = RequestBody::new(body, settings.body_bytes_max).await?;
     let preferred = preferred_endpoint(record.route_exchange.as_ref(), backend);
-    let destination = Destination::Service { backend, preferred };
+    let destination = Destination::Service { backend, preferred, tls: tls.as_deref() };
 
     // A filter that has rewritten the target decides what the backend gets.
     let written = written.filter(|it| request.uri.path_and_query() == Some(&it.normalized));

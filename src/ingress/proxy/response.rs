@@ -159,6 +159,7 @@ impl Drop for RequestRecord {
         if let Some(log) = &state.access_log
             && let Some(request) = &self.logged
             && !route.is_some_and(|route| route.filters.settings.skip_access_log)
+            && !self.route_exchange.as_ref().is_some_and(Exchange::skips_access_log)
         {
             log.append(request, self, duration);
         }

@@ -28,14 +28,14 @@ impl ServerConfigs {
         router: &Arc<Router>,
         listener: Listener,
         local_ip: IpAddr,
-    ) -> io::Result<Arc<ServerConfig>> {
+    ) -> io::Result<ServerConfig> {
         let template = self.template.get_or_init(template).as_ref();
         let mut config = template.map_err(|error| io::Error::other(error.to_string()))?.clone();
 
         let default = config.cert_resolver.clone();
         config.cert_resolver =
             Arc::new(CertificateResolver { router: router.clone(), listener, local_ip, default });
-        Ok(Arc::new(config))
+        Ok(config)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Copies bytes in both directions after a 101 response, as for a WebSocket.
+//! Copies bytes in both directions: for a stream, or after a 101 response as for a WebSocket.
 
 use std::future::poll_fn;
 use std::io;
@@ -25,26 +25,59 @@ pub(super) struct Tunnel {
 impl Tunnel {
     /// Runs until both sides have closed. `from_client` is what the client sent after its request head.
     pub(super) async fn run(mut self: Box<Self>, mut client: Transport, from_client: Bytes) {
-        let mut upstream = Direction::new(from_client);
-        let mut downstream = Direction::new(std::mem::take(&mut self.from_backend));
-        let mut timer = pin!(sleep(self.idle_timeout));
+        let Self { backend, from_backend, idle_timeout, record } = &mut *self;
+        let client = Side { transport: &mut client, received: from_client };
+        let backend = Side { transport: backend, received: std::mem::take(from_backend) };
 
-        let _: io::Result<()> = poll_fn(|context| {
-            let before = (upstream.bytes, downstream.bytes);
-            let sent = upstream.poll_copy(&mut client, &mut self.backend, context);
-            let received = downstream.poll_copy(&mut self.backend, &mut client, context);
-            self.record.response_bytes = downstream.bytes;
-            if sent?.is_ready() & received?.is_ready() {
-                return Poll::Ready(Ok(()));
-            }
-
-            if before != (upstream.bytes, downstream.bytes) {
-                timer.as_mut().reset(Instant::now() + self.idle_timeout);
-            }
-            timer.as_mut().poll(context).map(Ok)
-        })
-        .await;
+        let count = |copied: Copied| record.response_bytes += copied.to_client;
+        let _ = copy_both_ways(client, backend, *idle_timeout, count).await;
     }
+}
+
+/// One of the two connections, and what has already been read from it.
+pub(super) struct Side<'a> {
+    pub transport: &'a mut Transport,
+    pub received: Bytes,
+}
+
+/// Numbers of bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Copied {
+    pub to_backend: u64,
+    pub to_client: u64,
+}
+
+/// Copies until both sides have closed, one fails, or neither has sent anything for `idle_timeout`. Each
+/// call of `count` gets the bytes since the previous one.
+pub(super) async fn copy_both_ways(
+    client: Side<'_>,
+    backend: Side<'_>,
+    idle_timeout: Duration,
+    mut count: impl FnMut(Copied),
+) -> io::Result<()> {
+    let mut upstream = Direction::new(client.received);
+    let mut downstream = Direction::new(backend.received);
+    let client = client.transport;
+    let backend = backend.transport;
+    let mut timer = pin!(sleep(idle_timeout));
+
+    poll_fn(|context| {
+        let sent = upstream.poll_copy(client, backend, context);
+        let received = downstream.poll_copy(backend, client, context);
+
+        let to_backend = std::mem::take(&mut upstream.bytes);
+        let to_client = std::mem::take(&mut downstream.bytes);
+        if to_backend > 0 || to_client > 0 {
+            count(Copied { to_backend, to_client });
+            timer.as_mut().reset(Instant::now() + idle_timeout);
+        }
+
+        if sent?.is_ready() & received?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        timer.as_mut().poll(context).map(Ok)
+    })
+    .await
 }
 
 struct Direction {

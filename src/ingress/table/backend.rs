@@ -1,5 +1,6 @@
-//! A port of a Service, and its current endpoints.
+//! A port of a Service, its current endpoints, and the TLS that a policy requires for it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
@@ -8,6 +9,8 @@ use std::sync::{Arc, LazyLock};
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 
 use super::names::ObjectName;
 use crate::stdx::budget::Charge;
@@ -17,12 +20,21 @@ use crate::stdx::budget::Charge;
 pub(crate) enum ServicePort {
     Number(u16),
     Name(Arc<str>),
+    /// The number of a UDP port. The other variants are TCP ports.
+    Udp(u16),
+}
+
+impl ServicePort {
+    /// Returns the protocol as a Service spells it.
+    pub(crate) fn protocol(&self) -> &'static str {
+        if matches!(self, Self::Udp(_)) { "UDP" } else { "TCP" }
+    }
 }
 
 impl fmt::Display for ServicePort {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Number(number) => write!(out, "{number}"),
+            Self::Number(number) | Self::Udp(number) => write!(out, "{number}"),
             Self::Name(name) => out.write_str(name),
         }
     }
@@ -37,6 +49,7 @@ pub(crate) struct Endpoints {
     pub(crate) addresses: Vec<SocketAddr>,
     /// The cluster IP and port.
     pub(crate) cluster_address: Option<SocketAddr>,
+    pub(crate) port_name: Option<String>,
     pub(crate) app_protocol: Option<String>,
     /// The host name of an ExternalName Service.
     pub(crate) external_name: Option<String>,
@@ -94,5 +107,56 @@ impl Backend {
     /// Advances the round-robin counter.
     pub(crate) fn next_index(&self) -> usize {
         self.next_index.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+/// How to connect to a backend whose certificate is verified.
+#[derive(Debug)]
+pub(crate) struct BackendTls {
+    /// Differs between all values, so that no connection is reused under other rules than it was opened.
+    pub(crate) id: usize,
+    pub(crate) server_name: ServerName<'static>,
+    pub(crate) config: ClientConfig,
+}
+
+impl BackendTls {
+    pub(crate) fn new(server_name: ServerName<'static>, config: ClientConfig) -> Self {
+        static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
+        Self { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), server_name, config }
+    }
+}
+
+/// What a BackendTLSPolicy requires.
+#[derive(Clone, Debug)]
+pub(crate) enum TlsPolicy {
+    Verify(Arc<BackendTls>),
+    /// Nothing may be sent to the backend.
+    Invalid,
+}
+
+/// The policy for one port of a Service, or for all that have none of their own.
+#[derive(Clone, Debug)]
+pub(crate) struct PortPolicy {
+    pub(crate) port_name: Option<String>,
+    pub(crate) policy: TlsPolicy,
+}
+
+/// The policies of all Services. A change needs no translation and no new table.
+#[derive(Default)]
+pub(crate) struct TlsPolicies(ArcSwap<BTreeMap<ObjectName, Vec<PortPolicy>>>);
+
+impl TlsPolicies {
+    pub(crate) fn replace(&self, by_service: BTreeMap<ObjectName, Vec<PortPolicy>>) {
+        self.0.store(Arc::new(by_service));
+    }
+
+    pub(crate) fn of(&self, backend: &Backend) -> Option<TlsPolicy> {
+        let by_service = self.0.load();
+        let policies = by_service.get(&backend.service)?;
+
+        let endpoints = backend.endpoints();
+        let of_port = policies.iter().find(|it| it.port_name == endpoints.port_name);
+        let found = of_port.or_else(|| policies.iter().find(|it| it.port_name.is_none()))?;
+        Some(found.policy.clone())
     }
 }

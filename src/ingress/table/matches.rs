@@ -71,6 +71,13 @@ impl HostMatch {
         [Self::Exact(host.into())].into_iter().chain(wildcards)
     }
 
+    pub(super) fn text_bytes(&self) -> usize {
+        match self {
+            Self::Exact(text) | Self::OneLabel(text) | Self::Suffix(text) => text.len(),
+            Self::Any => 0,
+        }
+    }
+
     pub(crate) fn matches(&self, host: &str) -> bool {
         let labels_before = |suffix: &str| host.strip_suffix(suffix).filter(|it| !it.is_empty());
         match self {
@@ -135,6 +142,17 @@ impl PathMatch {
         Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
     }
 
+    /// Compiles an expression that may match any part of the path.
+    pub(crate) fn unanchored_regex(
+        pattern: &str,
+        case_insensitive: bool,
+        charge: &mut Charge,
+    ) -> Result<Self, regex::Error> {
+        let options = Options { case_insensitive, ..Options::default() };
+        let regex = Regex::compile(pattern, options, charge)?;
+        Ok(Self::Regex(Arc::new(PathRegex { text: pattern.into(), regex })))
+    }
+
     /// Compiles an expression that must match the whole path.
     pub(crate) fn full_regex(pattern: &str, charge: &mut Charge) -> Result<Self, regex::Error> {
         let regex = compile_anchored(pattern, charge)?;
@@ -157,7 +175,7 @@ impl PathMatch {
         }
     }
 
-    pub(super) fn matches(&self, path: &str) -> bool {
+    pub(crate) fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(text) => **text == *path,
             Self::Prefix(text) => {
@@ -173,7 +191,7 @@ impl PathMatch {
 
 /// Decodes all escapes and merges the slashes that result. Backends decode paths too, so an escape must
 /// not let a request miss the route that has the access rules for its path.
-pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
+pub(crate) fn decode_path(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
     }
@@ -211,14 +229,14 @@ impl ValueMatch {
         compile_anchored(pattern, charge).map(|regex| Self::Regex(Arc::new(regex)))
     }
 
-    fn regex_size(&self) -> usize {
+    pub(super) fn regex_size(&self) -> usize {
         match self {
             Self::Exact(_) => 0,
             Self::Regex(regex) => regex.size(),
         }
     }
 
-    fn matches(&self, value: &str) -> bool {
+    pub(super) fn matches(&self, value: &str) -> bool {
         match self {
             Self::Exact(expected) => expected == value,
             Self::Regex(regex) => regex.is_match(value),

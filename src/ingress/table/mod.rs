@@ -16,8 +16,10 @@ mod paths;
 mod references;
 mod route;
 mod router;
+mod rule;
 mod search_cost;
 mod secret;
+mod streams;
 #[cfg(test)]
 mod tests;
 
@@ -27,12 +29,14 @@ use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
 
-pub(crate) use self::backend::{Backend, Endpoints, NamespaceId, ServicePort};
+pub(crate) use self::backend::{
+    Backend, BackendTls, Endpoints, NamespaceId, PortPolicy, ServicePort, TlsPolicy,
+};
 pub(crate) use self::backlog::{Backlog, RETRY_INTERVAL, Translated};
 use self::hosts::HostMap;
 pub(crate) use self::matches::{
     Conditions, HostMatch, PathMatch, REGEX_OPERATORS, RouteRequest, SEARCH_COST_MAX, ValueMatch,
-    literal_start,
+    decode_path, literal_start,
 };
 pub(crate) use self::names::{Listener, ObjectName, Scheme, Source};
 use self::ownership::CHALLENGE_PATH;
@@ -41,9 +45,11 @@ pub(crate) use self::references::References;
 pub(crate) use self::route::{
     Action, Claim, HostCertificate, Route, RouteSet, WeightedBackend, creation_seconds,
 };
-pub(crate) use self::router::Router;
+pub(crate) use self::router::{Router, Warnings};
+pub(crate) use self::rule::{RuleCondition, RuleMatch, RuleTest};
 use self::secret::Certificate;
 pub(crate) use self::secret::{CertificateError, SecretData, SecretHandle, parse_certificate};
+pub(crate) use self::streams::TlsRoute;
 use crate::stdx::sort::StableSort;
 
 /// The routes, certificates and listeners of all objects that a node serves.
@@ -97,6 +103,7 @@ impl RouteTable {
     pub(crate) fn takes_all_paths(&self, host: &str, route: &Route) -> bool {
         let most_specific = self.routes.find_map(host, Some);
         route.path.as_str().is_empty()
+            && !route.has_rule_conditions()
             && most_specific
                 .is_some_and(|routes| routes.main_routes().all(|it| std::ptr::eq(&**it, route)))
     }
@@ -164,12 +171,13 @@ impl RouteTable {
         found.is_some()
     }
 
-    /// Returns one listener per port. If both schemes are wanted, 443 gets HTTPS and other ports HTTP.
+    /// Returns one listener per TCP or UDP port. If both schemes are wanted, 443 gets HTTPS and
+    /// other ports HTTP.
     fn listeners_to_bind(&self) -> Vec<Listener> {
         let listeners = self.listeners.keys().map(|it| Listener { address: None, ..*it });
         let mut listeners: Vec<Listener> = listeners.collect();
         listeners.sort_stable_by_key(|it| (it.port, *it != Listener::HTTPS, it.scheme));
-        listeners.dedup_by_key(|it| it.port);
+        listeners.dedup_by_key(|it| (it.port, it.scheme == Scheme::Udp));
         listeners
     }
 

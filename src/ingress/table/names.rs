@@ -37,11 +37,18 @@ impl Source {
     }
 }
 
-/// Whether a listener terminates TLS.
+/// What a listener does with its clients. A port for `Https` also serves `Tls` and `Passthrough`, by the
+/// server name, so an object that lists one of these lists `Https` too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Scheme {
     Http,
     Https,
+    /// Terminates TLS, and forwards the bytes in it.
+    Tls,
+    /// Forwards TLS without decrypting it.
+    Passthrough,
+    Tcp,
+    Udp,
 }
 
 impl Scheme {
@@ -49,6 +56,10 @@ impl Scheme {
         match self {
             Self::Http => "http",
             Self::Https => "https",
+            Self::Tls => "tls",
+            Self::Passthrough => "passthrough",
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
         }
     }
 }
@@ -65,4 +76,14 @@ pub(crate) struct Listener {
 impl Listener {
     pub(crate) const HTTP: Self = Self { address: None, port: 80, scheme: Scheme::Http };
     pub(crate) const HTTPS: Self = Self { address: None, port: 443, scheme: Scheme::Https };
+    pub(crate) const PASSTHROUGH: Self = Self { scheme: Scheme::Passthrough, ..Self::HTTPS };
+
+    /// Returns the listener for the name that Traefik's entry point has in k3s.
+    pub(crate) fn of_entry_point(name: &str) -> Option<Self> {
+        match name {
+            "web" => Some(Self::HTTP),
+            "websecure" => Some(Self::HTTPS),
+            _ => None,
+        }
+    }
 }

@@ -148,6 +148,7 @@ impl RouteTable {
                 find_path_conflicts(&host, routes, &mut messages);
             }
             self.find_challenge_conflicts(&host, routes, &mut messages);
+            self.find_stream_conflicts(&host, routes, &mut messages);
         }
         for (host, offers) in self.certificates.iter() {
             find_certificate_conflicts(&host, offers, &mut messages);
@@ -228,12 +229,13 @@ fn is_conflict(route: &Route, other: &Route) -> bool {
     is_comparable
         && is_senior(other, route)
         && route.listeners.iter().any(|listener| other.listeners.contains(listener))
+        && !other.has_rule_conditions()
         && other.conditions.is_implied_by(&route.conditions)
         && (route.path.regex().is_some() || other.path.matches(stem(route)))
         && repeats(route, other)
 }
 
-fn conflict_message(what: &str, owner: &Source) -> String {
+pub(super) fn conflict_message(what: &str, owner: &Source) -> String {
     let Source { kind, namespace, name } = owner;
     format!("{kind} {namespace}/{name} was first to claim {what}; remove that from one of the two")
 }

@@ -3,6 +3,8 @@
 //! An exact path comes first. Prefixes and regular expressions follow, by the length of their text.
 //! Ties are broken as the Gateway API specifies: by method, number of headers, number of query parameters,
 //! age, name, and position in the object. Between namespaces, `ownership` has the last word.
+//!
+//! Where a namespace has routes of an IngressRoute, priorities decide between its own routes.
 
 use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use super::matches::{PathMatch, RouteRequest};
 use super::names::Source;
 use super::ownership::{self, Owner};
 use super::route::Route;
+use super::rule::priority;
 use super::search_cost::{RegexSizes, TOO_COSTLY, namespaces_over_limit};
 
 /// A shorter list of routes has no spare capacity.
@@ -29,6 +32,7 @@ pub(super) struct HostRoutes {
     regex_sizes: RegexSizes,
     /// Whether the main routes belong to several namespaces.
     is_shared: bool,
+    has_priorities: bool,
 }
 
 fn path_bytes(route: &Route) -> &[u8] {
@@ -99,6 +103,7 @@ impl HostRoutes {
         let is_foreign =
             self.main_routes().next().is_some_and(|it| it.source.namespace != *namespace);
         self.is_shared |= is_foreign && !route.filters.is_canary();
+        self.has_priorities |= route.rule.is_some();
 
         let (list, compare_paths) = self.list_for(route);
         let position = list.partition_point(|other| {
@@ -131,6 +136,9 @@ impl HostRoutes {
         let first = self.main_routes().next().map(|route| &route.source.namespace);
         let is_shared = self.main_routes().any(|route| Some(&route.source.namespace) != first);
         self.is_shared = is_shared;
+
+        let has_priorities = self.main_routes().any(|route| route.rule.is_some());
+        self.has_priorities = has_priorities;
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -182,6 +190,23 @@ impl HostRoutes {
 
     /// Returns the first route in order of precedence that `accepts`.
     fn select(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+        let by_path = self.select_by_path(path, &accepts)?;
+        if !self.has_priorities {
+            return Some(by_path);
+        }
+
+        // Paths have decided which namespace gets the request, so that a priority cannot take it away.
+        let is_candidate =
+            |route: &Route| route.source.namespace == by_path.source.namespace && accepts(route);
+        let plain = self.select_by_path(path, |route| route.rule.is_none() && is_candidate(route));
+        let with_rules = self.literals.iter().filter(|it| it.rule.is_some() && is_candidate(it));
+
+        with_rules
+            .chain(plain)
+            .min_by(|a, b| priority(b).cmp(&priority(a)).then_with(|| compare_precedence(a, b)))
+    }
+
+    fn select_by_path(&self, path: &str, accepts: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
         if self.is_shared {
             return self.select_between_namespaces(path, accepts);
         }

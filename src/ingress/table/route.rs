@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::backend::Backend;
 use super::matches::{Conditions, HostMatch, PathMatch, RouteRequest};
 use super::names::{Listener, Source};
+use super::rule::RuleMatch;
 use super::secret::SecretHandle;
 use crate::ingress::filters::Filters;
 use crate::ingress::proxy::RouteMetrics;
@@ -69,6 +70,8 @@ pub(crate) struct Route {
     pub(crate) host: HostMatch,
     pub(crate) path: PathMatch,
     pub(crate) conditions: Arc<Conditions>,
+    /// For the routes of an IngressRoute.
+    pub(crate) rule: Option<Box<RuleMatch>>,
     pub(crate) filters: Arc<Filters>,
     pub(crate) action: Action,
     /// Set by the proxy at the first request.
@@ -114,6 +117,7 @@ impl Route {
             host,
             path,
             conditions: NO_CONDITIONS.clone(),
+            rule: None,
             filters: Arc::default(),
             action,
             metrics: OnceLock::new(),
@@ -125,6 +129,11 @@ impl Route {
         self.listeners.contains(&request.listener)
             && self.conditions.matches(request)
             && self.path.matches(path)
+            && self.rule.as_ref().is_none_or(|rule| rule.matches(request, path))
+    }
+
+    pub(super) fn has_rule_conditions(&self) -> bool {
+        self.rule.as_ref().is_some_and(|rule| !rule.conditions.is_empty())
     }
 
     /// Chooses a backend at random, in proportion to the weights.

@@ -7,6 +7,7 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::backend::TlsPolicies;
 use super::backlog::TableChange;
 use super::budget::Ledger;
 use super::names::{Listener, Source};
@@ -23,11 +24,20 @@ pub(crate) struct Router {
     table: ArcSwap<RouteTable>,
     references: References,
     ledger: Ledger,
+    tls_policies: TlsPolicies,
     /// Notified after each update.
     updates: watch::Sender<()>,
     listeners: watch::Sender<Vec<Listener>>,
     is_loaded: watch::Sender<bool>,
     state: Mutex<WriterState>,
+    warnings: Mutex<BTreeMap<Source, Warnings>>,
+}
+
+/// The warnings of one object that only nodes can find.
+#[derive(Clone)]
+pub(crate) struct Warnings {
+    pub(crate) uid: String,
+    pub(crate) messages: Vec<String>,
 }
 
 #[derive(Default)]
@@ -60,6 +70,10 @@ impl Router {
 
     pub(crate) fn ledger(&self) -> &Ledger {
         &self.ledger
+    }
+
+    pub(crate) fn tls_policies(&self) -> &TlsPolicies {
+        &self.tls_policies
     }
 
     /// Returns a receiver that is notified after each update of the table.
@@ -99,6 +113,23 @@ impl Router {
         self.references.remove_unused();
         self.publish_listeners(&state);
         self.updates.send_replace(());
+    }
+
+    /// Replaces the warnings of an object. They are reported after the next update.
+    pub(crate) fn set_warnings(&self, source: &Source, warnings: Option<Warnings>) {
+        let mut all = self.warnings.lock();
+        match warnings.filter(|it| !it.messages.is_empty()) {
+            Some(warnings) => all.insert(source.clone(), warnings),
+            None => all.remove(source),
+        };
+    }
+
+    pub(crate) fn clear_warnings(&self) {
+        self.warnings.lock().clear();
+    }
+
+    pub(crate) fn warnings(&self) -> BTreeMap<Source, Warnings> {
+        self.warnings.lock().clone()
     }
 
     /// Pauses or resumes changes to [`Self::listeners`], so that no port opens on an incomplete table.

@@ -31,8 +31,10 @@ pub(super) struct RegexSizes {
 
 impl RegexSizes {
     pub(super) fn add(&mut self, route: &Route) {
-        self.paths += path_size(route);
-        self.values += route.conditions.regex_size();
+        // The expressions of a rule may read either.
+        let of_rule = route.rule.as_ref().map_or(0, |rule| rule.regex_size());
+        self.paths += path_size(route) + of_rule;
+        self.values += route.conditions.regex_size() + of_rule;
     }
 
     /// Whether the request is within the limit even if every expression reads all of it.
@@ -59,7 +61,9 @@ pub(super) fn namespaces_over_limit<'a>(
 ) -> BTreeSet<&'a str> {
     let mut costs: BTreeMap<&str, usize> = BTreeMap::new();
     for route in routes {
-        let cost = path_size(route) * request.path.len() + route.conditions.search_cost(request);
+        let cost = path_size(route) * request.path.len()
+            + route.conditions.search_cost(request)
+            + route.rule.as_ref().map_or(0, |rule| rule.search_cost(request));
         let total = costs.entry(&route.source.namespace).or_default();
         *total = total.saturating_add(cost);
     }

@@ -6,8 +6,8 @@
 //! ([`detector`]). Before it records a host as unreachable ([`verdicts`]), every master looks for a sign of
 //! life ([`witness`]).
 //!
-//! Only clusterd can clear the condition, by its tunnel or its Lease. The kernel of a host that has rebooted
-//! answers long before the pods run again.
+//! Only a new Lease clears the condition. After a reboot, the kernel and the tunnel answer while the pods
+//! that were lost still count as ready. The kubelet corrects that before it renews the Lease.
 
 mod detector;
 mod echo;
@@ -89,7 +89,6 @@ pub(crate) fn start(context: HostsContext, tasks: &Tasks) {
             witness: witness.clone(),
             recorder: recorder.clone(),
             next_refresh: Instant::now(),
-            examined: 0,
             is_isolated: false,
             has_socket_error: false,
         };
@@ -104,8 +103,6 @@ struct Monitor {
     witness: Arc<Witness>,
     recorder: Recorder,
     next_refresh: Instant,
-    /// The position at which unreachable nodes take turns to be examined.
-    examined: usize,
     is_isolated: bool,
     has_socket_error: bool,
 }
@@ -178,19 +175,14 @@ impl Monitor {
     async fn lead_round(&mut self, verdicts: &mut Verdicts) {
         let probes = self.detector.lock().next_round(|node| verdicts.counts_as_reachable(node));
         let suspects = probes.iter().filter(|probe| probe.is_last).map(|probe| probe.node.clone());
-        let mut examined: Vec<String> = suspects.collect();
-
-        let unreachable = verdicts.unreachable_nodes();
-        let count = unreachable.len().min(witness::NODES_MAX - examined.len());
-        self.examined = (self.examined + count).checked_rem(unreachable.len()).unwrap_or(0);
-        examined.extend(unreachable.iter().cycle().skip(self.examined).take(count).cloned());
+        let suspects: Vec<String> = suspects.collect();
 
         let witness = self.witness.clone();
         let (findings, signs) =
-            tokio::join!(self.probe(&probes), witness.ask_all_masters(&examined));
+            tokio::join!(self.probe(&probes), witness.ask_all_masters(&suspects));
 
         let renewed = verdicts.nodes_with_new_lease();
-        let changes = judge(&mut self.detector.lock(), findings, &unreachable, &renewed, &signs);
+        let changes = judge(&mut self.detector.lock(), findings, &renewed, &signs);
 
         let verdicts = &*verdicts;
         let record = |change: Verdict| async move {
@@ -240,11 +232,10 @@ struct Verdict {
     is_unreachable: bool,
 }
 
-/// Returns the changes that a round calls for. `renewed` are the `unreachable` nodes with a new Lease.
+/// Returns the changes that a round calls for. `renewed` are the unreachable nodes with a new Lease.
 fn judge(
     detector: &mut Detector,
     findings: Findings,
-    unreachable: &[String],
     renewed: &[String],
     signs: &Signs,
 ) -> Vec<Verdict> {
@@ -258,11 +249,9 @@ fn judge(
         }
     }
 
-    for node in unreachable {
-        if signs.get(node) == Some(&Sign::Clusterd) || renewed.contains(node) {
-            detector.distrust_probes(node);
-            changes.push(Verdict { node: node.clone(), is_unreachable: false });
-        }
+    for node in renewed {
+        detector.distrust_probes(node);
+        changes.push(Verdict { node: node.clone(), is_unreachable: false });
     }
     changes
 }
@@ -286,16 +275,15 @@ mod tests {
     #[test]
     fn any_sign_of_life_prevents_a_verdict() {
         let findings = Findings { silent: names("dead kernel running"), ..Findings::default() };
-        let changes = judge(&mut Detector::default(), findings, &[], &[], &signs());
+        let changes = judge(&mut Detector::default(), findings, &[], &signs());
         assert_eq!(changes, [verdict("dead", true)]);
     }
 
     #[test]
-    fn only_clusterd_clears_a_verdict() {
-        let unreachable = names("dead kernel running renewing");
+    fn only_a_lease_clears_a_verdict() {
         let renewed = names("renewing");
         let mut detector = Detector::default();
-        let changes = judge(&mut detector, Findings::default(), &unreachable, &renewed, &signs());
-        assert_eq!(changes, [verdict("running", false), verdict("renewing", false)]);
+        let changes = judge(&mut detector, Findings::default(), &renewed, &signs());
+        assert_eq!(changes, [verdict("renewing", false)]);
     }
 }

@@ -23,7 +23,7 @@ use crate::object::status::{Result, Status};
 pub(super) const SERVICE: &str = "hosts";
 /// The request is a JSON list of node names, and the response is [`Signs`].
 const PATH: &str = "/v1/examine";
-pub(super) const NODES_MAX: usize = 256;
+const NODES_MAX: usize = 256;
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// How long a master waits for a host, and the leader for that master.
 const HOST_TIMEOUT: Duration = Duration::from_millis(600);

@@ -11,10 +11,12 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD};
+
+use crate::stdx::files::is_same_file;
 
 /// The state of the trial of a new executable.
 #[derive(Debug, PartialEq, Eq)]
@@ -123,14 +125,6 @@ impl Executable {
         // If both names are links to one file, rename(2) keeps both.
         remove_if_present(from)?;
         File::open(self.directory())?.sync_all()
-    }
-}
-
-/// Returns whether both paths lead to one existing file.
-pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
-    match (fs::metadata(one), fs::metadata(other)) {
-        (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
-        _ => false,
     }
 }
 

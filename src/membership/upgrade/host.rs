@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::from_slice;
 
 use super::archives::{ArchiveError, Archives, SPARE_BYTES, at, require_space};
-use super::executable::{Executable, Trial, is_same_file};
+use super::executable::{Executable, Trial};
 use super::installer::{self, Installer};
 use super::protocol::{
     self, Build, Chunk, Description, InstallRequest, Received, Report, ReportRequest, Source,
@@ -23,8 +23,8 @@ use super::protocol::{
 use super::release::{Architecture, Checksum, Release, ReleaseError};
 use crate::client::fan_out::NodeService;
 use crate::client::node::{NodeBody, full_body};
-use crate::membership::self_reload::RUNNING_EXECUTABLE;
 use crate::object::Status;
+use crate::stdx::files::{RUNNING_EXECUTABLE, is_same_file};
 use crate::stdx::tasks::Tasks;
 
 /// Where the Debian and RPM packages put the executable.

@@ -13,10 +13,10 @@ use clap::Args;
 use tokio::time::Instant;
 
 use super::archives::DIRECTORY;
-use super::executable::{Executable, is_same_file};
+use super::executable::Executable;
 use super::protocol::Failure;
 use crate::membership::self_reload::{self, ReloadError};
-use crate::stdx::files;
+use crate::stdx::files::{self, is_same_file};
 
 /// The file in [`DIRECTORY`] that holds the latest [`Failure`].
 const FAILURE_FILE: &str = "failure.json";

@@ -3,9 +3,12 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
 use super::kind::{Kind, amount, text};
+use crate::model::volume_operations::{BACKED_UP, STANDBY_READY, claim_condition};
 
 const VOLUME_PHASES: [&str; 5] = ["Pending", "Available", "Bound", "Released", "Failed"];
 const CLAIM_PHASES: [&str; 3] = ["Pending", "Bound", "Lost"];
+const CLAIM_CONDITIONS: [&str; 4] =
+    ["Resizing", "FileSystemResizePending", BACKED_UP, STANDBY_READY];
 
 pub(super) static VOLUMES: Kind<PersistentVolume> = Kind {
     name: "persistentvolume",
@@ -44,10 +47,18 @@ pub(super) static CLAIMS: Kind<PersistentVolumeClaim> = Kind {
     name_label: "persistentvolumeclaim",
     has_uid_label: false,
     counts: &[],
-    values: &[("resource_requests_storage_bytes", "The requested capacity.", |claim| {
-        let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-        Some(amount(requests.get("storage")?)? as i64)
-    })],
+
+    values: &[
+        ("resource_requests_storage_bytes", "The requested capacity.", |claim| {
+            let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
+            Some(amount(requests.get("storage")?)? as i64)
+        }),
+        ("backup_time", "Unix time of the newest backup.", |claim| data_time(claim, BACKED_UP)),
+        ("standby_time", "Unix time of the standby copy's data.", |claim| {
+            data_time(claim, STANDBY_READY)
+        }),
+    ],
+
     labelled: &[
         ("info", "Information about the claim.", |claim, samples| {
             let Some(spec) = &claim.spec else { return };
@@ -67,5 +78,14 @@ pub(super) static CLAIMS: Kind<PersistentVolumeClaim> = Kind {
             let phase = claim.status.as_ref().map_or("", |status| text(&status.phase));
             samples.add_states("phase", &CLAIM_PHASES, phase);
         }),
+        ("status_condition", "The claim's conditions.", |claim, samples| {
+            for condition in CLAIM_CONDITIONS.iter().filter_map(|it| claim_condition(claim, it)) {
+                samples.add_condition(&[("condition", &condition.type_)], &condition.status);
+            }
+        }),
     ],
 };
+
+fn data_time(claim: &PersistentVolumeClaim, condition: &str) -> Option<i64> {
+    Some(claim_condition(claim, condition)?.last_probe_time.as_ref()?.0.as_second())
+}

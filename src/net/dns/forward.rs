@@ -194,38 +194,31 @@ impl Forwarder {
         target: Name,
         mut response: Response,
     ) -> Vec<u8> {
-        let mut bytes = request[..HEADER].to_vec();
-        // Ask for recursion, with one question and no other records.
-        bytes[2..HEADER].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-        bytes.extend_from_slice(&target);
-        bytes.extend(original.kind.to_be_bytes());
-        bytes.extend(original.class.to_be_bytes());
-
+        let bytes = query_for(&target, request, original);
         let Ok(target_question) = question(&bytes) else {
             return response.finish(Code::ServFail);
         };
 
         let found = self.resolve(&bytes, &target_question, Transport::Tcp).await;
-        let found = found.and_then(|bytes| Message::from_vec(&bytes).ok());
         response.not_authoritative();
-        let Some(message) = found else { return response.finish(Code::ServFail) };
-
-        for record in
-            message.answers.iter().filter(|record| record.record_type() != RecordType::OPT)
-        {
-            let mut bytes = Vec::new();
-            let mut encoder = BinEncoder::new(&mut bytes);
-            encoder.set_name_encoding(NameEncoding::Uncompressed);
-            if record.emit(&mut encoder).is_ok() {
-                response.record(&bytes);
-            }
+        match found.and_then(|bytes| Message::from_vec(&bytes).ok()) {
+            Some(message) => finish_with_answers(response, &message),
+            None => response.finish(Code::ServFail),
         }
+    }
 
-        match message.metadata.response_code.low() {
-            0 => response.finish(Code::NoError),
-            3 => response.finish(Code::NxDomain),
-            _ => response.finish(Code::ServFail),
+    /// Returns the name that a rule puts in place of `name`.
+    pub(super) async fn rewrite(&self, name: &[u8]) -> Option<String> {
+        self.overrides_loaded().await?;
+        self.overrides.load().rewrite(name)
+    }
+
+    async fn overrides_loaded(&self) -> Option<()> {
+        let has_overrides = *self.has_overrides.borrow();
+        if !has_overrides {
+            self.has_overrides.subscribe().wait_for(|loaded| *loaded).await.ok()?;
         }
+        Some(())
     }
 
     /// Returns the overridden, cached or upstream response, with this request's ID and name casing.
@@ -235,11 +228,7 @@ impl Forwarder {
         question: &Question,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let has_overrides = *self.has_overrides.borrow();
-        if !has_overrides {
-            self.has_overrides.subscribe().wait_for(|loaded| *loaded).await.ok()?;
-        }
-
+        self.overrides_loaded().await?;
         if let Some(response) = self.overrides.load().answer(request, question, transport) {
             return Some(response);
         }
@@ -340,6 +329,35 @@ impl Forwarder {
         }
 
         servers.list.clone()
+    }
+}
+
+/// Returns a query like `request`, for another name.
+pub(super) fn query_for(name: &[u8], request: &[u8], original: &Question) -> Vec<u8> {
+    let mut bytes = request[..HEADER].to_vec();
+    // Ask for recursion, with one question and no other records.
+    bytes[2..HEADER].copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    bytes.extend_from_slice(name);
+    bytes.extend(original.kind.to_be_bytes());
+    bytes.extend(original.class.to_be_bytes());
+    bytes
+}
+
+/// Completes a response with the answers and the response code of another.
+pub(super) fn finish_with_answers(mut response: Response, message: &Message) -> Vec<u8> {
+    for record in message.answers.iter().filter(|record| record.record_type() != RecordType::OPT) {
+        let mut bytes = Vec::new();
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_name_encoding(NameEncoding::Uncompressed);
+        if record.emit(&mut encoder).is_ok() {
+            response.record(&bytes);
+        }
+    }
+
+    match message.metadata.response_code.low() {
+        0 => response.finish(Code::NoError),
+        3 => response.finish(Code::NxDomain),
+        _ => response.finish(Code::ServFail),
     }
 }
 

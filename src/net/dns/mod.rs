@@ -1,8 +1,9 @@
 //! The cluster DNS server, which runs on every node.
 //!
 //! `records` computes the records of one Service, `zone` merges and encodes them, `answer` builds
-//! responses, `forward` queries the host's name servers, `overrides` adds node names, custom hosts and stub
-//! domains, `pods` gives the pods of stacks Docker's resolver, and `server` owns the sockets.
+//! responses, `forward` queries the host's name servers, `overrides` adds node names, custom hosts, stub
+//! domains and rewrites, `pods` gives the pods of stacks Docker's resolver, and `server` owns the
+//! sockets.
 
 pub mod answer;
 pub mod forward;

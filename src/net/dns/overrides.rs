@@ -1,7 +1,7 @@
-//! What the cluster decides about names outside its zone: node names, custom hosts and the name servers of
-//! stub domains. They come from the Node objects and from the ConfigMap of [`dns_config`].
+//! What the cluster decides about names outside its zone: node names, custom hosts, rewrites and the name
+//! servers of stub domains. They come from the Node objects and from the two ConfigMaps of [`dns_config`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,15 @@ use super::wire::{self, Code, HEADER, Name, Question, kind};
 use super::zone::{TTL_SECONDS, record_bytes};
 use crate::net::config::NetworkConfig;
 use crate::net::peers::plan::Peer;
+use crate::object::dns_config::custom::{self, CustomConfig, Upstream};
+use crate::object::dns_config::rewrite::Rewrites;
 use crate::object::dns_config::{self, DnsConfig};
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers, Object as _};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long after startup queries wait for the overrides. A master of an older release never sends the
-/// ConfigMap.
+/// ConfigMaps.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 /// The record type of IPv6 addresses.
 const AAAA: u16 = 28;
@@ -30,14 +32,26 @@ const AAAA: u16 = 28;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct NameServers {
     /// By domain. The root domain holds `upstreamNameservers`.
-    by_domain: HashMap<Name, Vec<SocketAddr>>,
+    by_domain: HashMap<Name, Upstream>,
 }
 
 impl NameServers {
-    /// Returns the name servers of the most specific domain that contains `name`.
+    /// Returns the name servers of the most specific domain that contains `name`, or `None` for those of
+    /// the host.
     pub(super) fn find(&self, name: &[u8]) -> Option<Vec<SocketAddr>> {
         let mut domains = std::iter::successors(Some(name), |name| wire::parent(name));
-        domains.find_map(|domain| self.by_domain.get(domain)).cloned()
+        match domains.find_map(|domain| self.by_domain.get(domain))? {
+            Upstream::Host => None,
+            Upstream::Servers(servers) => Some(servers.clone()),
+        }
+    }
+
+    fn insert(&mut self, domain: &str, mut upstream: Upstream, own_address: Ipv4Addr) {
+        if let Upstream::Servers(servers) = &mut upstream {
+            servers.retain(|server| server.ip() != own_address);
+        }
+
+        self.by_domain.extend(wire::name(domain).map(|domain| (domain, upstream)));
     }
 }
 
@@ -50,33 +64,53 @@ pub(super) struct Overrides {
     /// The first name of each IPv4 address, for reverse lookups.
     names: HashMap<Ipv4Addr, Name>,
     pub(super) servers: NameServers,
+    /// `None` if there is no rule.
+    rewrites: Option<Arc<Rewrites>>,
 }
 
 impl Overrides {
-    /// Builds the overrides. A custom host replaces a node of the same name. The name server `own_address`
-    /// is skipped, because it would cause a loop.
+    /// Builds the overrides. `config` takes precedence over `custom`, and both over the nodes. The name
+    /// server `own_address` is skipped, because it would cause a loop.
     pub(super) fn new(
         config: &DnsConfig,
+        custom: &CustomConfig,
         nodes: &[(String, Ipv4Addr)],
         own_address: Ipv4Addr,
     ) -> Self {
-        let mut this = Self::default();
-        config.hosts.iter().for_each(|(name, address)| this.add_host(name, *address));
+        let rewrites = (!custom.rewrites.is_empty()).then(|| custom.rewrites.clone());
+        let mut this = Self { rewrites, ..Self::default() };
+
+        let taken: HashSet<&String> = config.hosts.iter().map(|(name, _)| name).collect();
+        let custom_hosts = custom.hosts.iter().filter(|(name, _)| !taken.contains(name));
+        for (name, address) in config.hosts.iter().chain(custom_hosts) {
+            this.add_host(name, *address);
+        }
         for (name, address) in nodes {
             if wire::name(name).is_some_and(|name| !this.addresses.contains_key(&name)) {
                 this.add_host(name, (*address).into());
             }
         }
 
+        for (domain, upstream) in &custom.forwards {
+            this.servers.insert(domain, upstream.clone(), own_address);
+        }
+
         let stubs = config.stub_domains.iter().map(|(domain, servers)| (domain.as_str(), servers));
         for (domain, servers) in stubs.chain([("", &config.upstream_servers)]) {
-            let others = servers.iter().filter(|server| server.ip() != own_address);
-            if let Some(domain) = wire::name(domain).filter(|_| !servers.is_empty()) {
-                this.servers.by_domain.insert(domain, others.copied().collect());
+            if !servers.is_empty() {
+                this.servers.insert(domain, Upstream::Servers(servers.clone()), own_address);
             }
         }
 
         this
+    }
+
+    /// Returns the name that is resolved in place of `name`. A rule can make one that is invalid.
+    pub(super) fn rewrite(&self, name: &[u8]) -> Option<String> {
+        let rewrites = self.rewrites.as_ref()?;
+
+        let labels: Vec<_> = wire::labels(name).map(String::from_utf8_lossy).collect();
+        rewrites.apply(&labels.join("."))
     }
 
     fn add_host(&mut self, text: &str, address: IpAddr) {
@@ -135,6 +169,7 @@ struct OverrideSync {
     server: Arc<Server>,
     nodes: Informer<Node>,
     config_maps: Informer<ConfigMap>,
+    custom_maps: Informer<ConfigMap>,
 }
 
 /// Starts the task that updates the server's overrides. Call it before the server receives queries.
@@ -146,23 +181,49 @@ pub(in crate::net) fn start(
 ) {
     server.forwarder.wait_for_overrides();
 
-    let by_name = format!("metadata.name={}", dns_config::NAME);
-    let config_maps =
-        Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name);
-    let nodes = informers.of();
-
-    let sync = Arc::new(OverrideSync { config: config.clone(), server, nodes, config_maps });
+    let sync = Arc::new(OverrideSync {
+        config: config.clone(),
+        server,
+        nodes: informers.of(),
+        config_maps: watch_config_map(dns_config::NAME, informers, tasks),
+        custom_maps: watch_config_map(custom::NAME, informers, tasks),
+    });
     tasks.spawn_loop("dns overrides", RESTART, move || sync.clone().run());
+}
+
+fn watch_config_map(name: &str, informers: &Informers, tasks: &Tasks) -> Informer<ConfigMap> {
+    let by_name = format!("metadata.name={name}");
+    Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name)
+}
+
+/// The parsed form of a ConfigMap, which is kept while nodes change.
+#[derive(Default)]
+struct Parsed<T> {
+    revision: Option<u64>,
+    value: T,
+}
+
+impl<T: Default> Parsed<T> {
+    fn update(&mut self, config_map: Option<Arc<ConfigMap>>, parse: impl Fn(&ConfigMap) -> T) {
+        let revision = config_map.as_ref().map(|map| map.revision());
+        if self.revision != revision {
+            self.revision = revision;
+            self.value = config_map.map(|map| parse(&map)).unwrap_or_default();
+        }
+    }
 }
 
 impl OverrideSync {
     async fn run(self: Arc<Self>) -> anyhow::Result<()> {
-        let synced = async { tokio::join!(self.nodes.synced(), self.config_maps.synced()) };
+        let synced = async {
+            tokio::join!(self.nodes.synced(), self.config_maps.synced(), self.custom_maps.synced())
+        };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, synced).await;
 
         let wake = Arc::new(Notify::new());
         let on_node = wake.clone();
         let on_config_map = wake.clone();
+        let on_custom_map = wake.clone();
         let cluster = self.config.cluster_cidr;
         let address = move |node: &Arc<Node>| Peer::of(node, cluster).address;
         let _subscriptions = [
@@ -172,23 +233,24 @@ impl OverrideSync {
                 }
             }),
             self.config_maps.subscribe(move |_| on_config_map.notify_one()),
+            self.custom_maps.subscribe(move |_| on_custom_map.notify_one()),
         ];
 
-        let mut revision = None;
-        let mut config = DnsConfig::default();
+        let mut config = Parsed::default();
+        let mut custom = Parsed::default();
         loop {
             let config_map = self.config_maps.get(dns_config::NAMESPACE, dns_config::NAME);
-            if revision != config_map.as_ref().map(|map| map.revision()) {
-                revision = config_map.as_ref().map(|map| map.revision());
-                config = config_map.map(|map| self.parse(&map)).unwrap_or_default();
-            }
+            config.update(config_map, |map| self.parse(map));
+            let custom_map = self.custom_maps.get(dns_config::NAMESPACE, custom::NAME);
+            custom.update(custom_map, |map| self.parse_custom(map));
 
             let named_address = |node: &Arc<Node>| {
                 Some((node.name().to_owned(), address(node).filter(|it| !it.is_loopback())?))
             };
             let nodes: Vec<_> = self.nodes.list("").iter().filter_map(named_address).collect();
 
-            let overrides = Overrides::new(&config, &nodes, self.config.cluster_dns);
+            let overrides =
+                Overrides::new(&config.value, &custom.value, &nodes, self.config.cluster_dns);
             self.server.forwarder.set_overrides(overrides);
             wake.notified().await;
         }
@@ -204,15 +266,36 @@ impl OverrideSync {
             }
         }
 
-        let suffix = format!(".{}", self.config.cluster_domain);
-        let mut names = config.stub_domains.keys().chain(config.hosts.iter().map(|(name, _)| name));
-        if let Some(name) = names.find(|name| format!(".{name}").ends_with(&suffix)) {
-            tracing::warn!(
-                "ignoring {name} in the ConfigMap {source}: names in the cluster domain come only \
-                 from Services"
-            );
+        let names = config.stub_domains.keys().chain(config.hosts.iter().map(|(name, _)| name));
+        self.warn_about_cluster_names(config_map, names.map(String::as_str));
+        config
+    }
+
+    fn parse_custom(&self, config_map: &ConfigMap) -> CustomConfig {
+        let data = config_map.data.iter().flatten();
+        let custom = CustomConfig::parse(data.map(|(key, text)| (key.as_str(), text.as_str())));
+        for warning in &custom.warnings {
+            tracing::warn!("in the ConfigMap {}: {warning}", config_map.key());
         }
 
-        config
+        let names = custom.forwards.keys().chain(custom.hosts.iter().map(|(name, _)| name));
+        let names = names.map(String::as_str).chain(custom.rewrites.literal_names());
+        self.warn_about_cluster_names(config_map, names);
+        custom
+    }
+
+    fn warn_about_cluster_names<'a>(
+        &self,
+        config_map: &ConfigMap,
+        mut names: impl Iterator<Item = &'a str>,
+    ) {
+        let suffix = format!(".{}", self.config.cluster_domain);
+        if let Some(name) = names.find(|name| format!(".{name}").ends_with(&suffix)) {
+            tracing::warn!(
+                "ignoring {name} in the ConfigMap {}: names in the cluster domain come only from \
+                 Services",
+                config_map.key()
+            );
+        }
     }
 }

@@ -14,6 +14,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use hickory_proto::op::Message;
+use hickory_proto::rr::Name;
+use hickory_proto::serialize::binary::BinDecodable as _;
 use rustix::net::addr::SocketAddrArg as _;
 use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 use tokio::io::unix::AsyncFd;
@@ -21,11 +24,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::answer::{Outcome, STREAM_BYTES_MAX, Transport, answer, answer_as};
-use super::forward::Forwarder;
+use super::answer::{Outcome, Response, STREAM_BYTES_MAX, Transport, answer, answer_as};
+use super::forward::{Forwarder, finish_with_answers, query_for};
 use super::metrics::{ForwardEvent, Tally};
 use super::pods::PodResolver;
-use super::wire::Question;
+use super::wire::{self, Code, HEADER, Question};
 use super::zone::Snapshot;
 use crate::stdx::data_plane::DataPlane;
 use crate::stdx::sockets::{self, Purpose};
@@ -77,10 +80,38 @@ impl Server {
         };
 
         let mut tally = Tally::start();
-        let response = match outcome {
+        let pod = pod.as_deref();
+        let response = if let Outcome::Forward(question) = &outcome
+            && let Some(target) = self.forwarder.rewrite(&question.name).await
+        {
+            // Boxed, so that the futures of all other queries stay small.
+            let found = Box::pin(self.resolve_rewritten(&target, request, question, pod)).await;
+            let mut response = Response::new(request, question, transport);
+            response.not_authoritative();
+            match found {
+                Some(message) => finish_with_answers(response, &message),
+                None => response.finish(Code::ServFail),
+            }
+        } else {
+            self.complete(request, transport, outcome, pod).await?
+        };
+
+        tally.add(request, &response);
+        tally.finish(transport);
+        Some(response)
+    }
+
+    async fn complete(
+        &self,
+        request: &[u8],
+        transport: Transport,
+        outcome: Outcome,
+        pod: Option<&PodResolver>,
+    ) -> Option<Vec<u8>> {
+        Some(match outcome {
             Outcome::Send(response) => response,
             Outcome::Drop => return None,
-            Outcome::Forward(question) => match &pod {
+            Outcome::Forward(question) => match pod {
                 Some(pod) => {
                     self.forwarder.forward_for_pod(pod, request, &question, transport).await
                 }
@@ -89,10 +120,29 @@ impl Server {
             Outcome::Chase(question, target, response) => {
                 self.forwarder.chase(request, &question, target, response).await
             }
-        };
-        tally.add(request, &response);
-        tally.finish(transport);
-        Some(response)
+        })
+    }
+
+    /// Resolves `target`, and gives its records the name that was asked for: clients discard any others.
+    /// The target is not rewritten again, so rules cannot loop.
+    async fn resolve_rewritten(
+        &self,
+        target: &str,
+        request: &[u8],
+        question: &Question,
+        pod: Option<&PodResolver>,
+    ) -> Option<Message> {
+        let query = query_for(&wire::name(target)?, request, question);
+        let outcome = answer(&query, &self.snapshot.load(), Transport::Tcp);
+        let response = self.complete(&query, Transport::Tcp, outcome, pod).await?;
+        let mut message = Message::from_vec(&response).ok()?;
+
+        let asked = Name::from_bytes(&request[HEADER..]).ok()?;
+        let resolved = &message.queries.first()?.name;
+        for record in message.answers.iter_mut().filter(|record| record.name == *resolved) {
+            record.name = asked.clone();
+        }
+        Some(message)
     }
 
     /// Answers a pod of a stack that asks for a Service of its namespace without any domain.

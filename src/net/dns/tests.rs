@@ -19,6 +19,7 @@ use super::records::{plan, tests::service};
 use super::server::{Server, start};
 use super::zone::{Zone, ZoneConfig};
 use crate::object::dns_config::DnsConfig;
+use crate::object::dns_config::custom::CustomConfig;
 use crate::reconcile::ObjectKey;
 use crate::stdx::clock::SystemClock;
 use crate::stdx::tasks::Tasks;
@@ -265,9 +266,10 @@ async fn caches_upstream_responses_and_resolves_external_cnames() {
 fn set_overrides(server: &Server, data: &[(&str, &str)]) {
     let mut config = DnsConfig::default();
     data.iter().for_each(|(key, text)| config.set(key, text).unwrap());
+    let custom = CustomConfig::parse(data.iter().copied());
     let nodes = [("node-1", 1), ("node-2", 2), ("web.default.svc.cluster.local", 3)];
     let nodes = nodes.map(|(name, host)| (name.to_owned(), Ipv4Addr::new(192, 168, 7, host)));
-    server.forwarder.set_overrides(Overrides::new(&config, &nodes, OWN));
+    server.forwarder.set_overrides(Overrides::new(&config, &custom, &nodes, OWN));
 }
 
 /// Returns the data of the answer records, or the response code of an error.
@@ -279,6 +281,42 @@ async fn answer_data(server: &Server, name: &str, kind: RecordType) -> String {
         ResponseCode::NoError => data.join(" "),
         code => format!("{code:?}"),
     }
+}
+
+#[tokio::test]
+async fn rewritten_names_are_answered_under_the_name_that_was_asked_for() {
+    let tasks = Tasks::new();
+    let (address, _) = mock_upstream(&tasks).await;
+    let resolv = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(resolv.path(), format!("nameserver {address}\n")).unwrap();
+    let server = test_server(resolv.path().to_owned());
+
+    let rules = r"
+        rewrite name regex (.*)\.apps\.test {1}.default.svc.cluster.local
+        rewrite name far.test alias.example.org
+        rewrite name a.test b.test
+        rewrite name b.test a.test
+        rewrite name invalid.test a..b
+        hosts {
+            10.0.0.1 a.test
+            10.0.0.2 b.test
+        }";
+    set_overrides(&server, &[("a.override", rules), ("hosts", "10.0.0.3 a.test")]);
+
+    for (name, expected) in [
+        ("web.apps.test.", &["web.apps.test. 10.43.1.1"][..]),
+        ("far.test.", &["far.test. real.example.org.", "real.example.org. 192.0.2.7"]),
+        ("a.test.", &["a.test. 10.0.0.2"]),
+        ("b.test.", &["b.test. 10.0.0.3"]),
+    ] {
+        let request = encode_query(name, RecordType::A, None);
+        let response = server.respond(&request, Transport::Udp).await.unwrap();
+        assert_eq!(answer_lines(&Message::from_vec(&response).unwrap()), expected);
+    }
+    assert_eq!(answer_data(&server, "web.apps.test.", RecordType::AAAA).await, "");
+    assert_eq!(answer_data(&server, "none.apps.test.", RecordType::A).await, "NXDomain");
+    assert_eq!(answer_data(&server, "invalid.test.", RecordType::A).await, "ServFail");
+    tasks.stop_token().cancel();
 }
 
 #[tokio::test]

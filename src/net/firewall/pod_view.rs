@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 
-use super::packet::{Interface, Packet, TCP};
+use super::packet::{Interface, Packet, TCP, UDP};
 use super::{FilterTable, find_uplink, read_filter_tables};
 use crate::model::network_policy::PodView;
 use crate::net::podnet::ipam::Ipam;
@@ -56,20 +56,28 @@ impl PodView for FirewallView {
     }
 
     fn is_open_to_pods(&self, address: SocketAddr) -> bool {
+        self.is_open(address, TCP)
+    }
+
+    fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool {
+        self.is_open(address, UDP)
+    }
+}
+
+impl FirewallView {
+    fn is_open(&self, address: SocketAddr, protocol: u8) -> bool {
         let IpAddr::V4(destination) = address.ip().to_canonical() else {
             // Pods have no IPv6, so none of the node's IPv6 addresses is open to them.
             return !is_routed_to_self(address);
         };
 
-        self.simulate(destination, address.port()).unwrap_or_else(|error| {
+        self.simulate(destination, address.port(), protocol).unwrap_or_else(|error| {
             tracing::warn!("cannot inspect the host's firewall for the ingress: {error:#}");
             destination != self.node_ip && !is_routed_to_self(address)
         })
     }
-}
 
-impl FirewallView {
-    fn simulate(&self, destination: Ipv4Addr, port: u16) -> anyhow::Result<bool> {
+    fn simulate(&self, destination: Ipv4Addr, port: u16, protocol: u8) -> anyhow::Result<bool> {
         // Such an address is translated before any filter sees it. The ingress asks for the endpoints too.
         if self.service_cidr.contains(destination) {
             return Ok(true);
@@ -93,7 +101,7 @@ impl FirewallView {
             output: (!is_own).then(|| host.uplink.clone().unwrap_or_default()),
             source,
             destination,
-            protocol: TCP,
+            protocol,
             port,
             translated: false,
         };

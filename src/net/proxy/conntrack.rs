@@ -1,7 +1,7 @@
 //! Deletes stale UDP conntrack entries after endpoints change.
 //!
-//! TCP needs no cleanup, because the client reconnects and the new connection is DNATed again. A UDP
-//! client that keeps its source port would keep using the old entry for as long as it sends.
+//! A UDP client that keeps its source port would keep using the old entry for as long as it sends. TCP
+//! connections keep their entries, except for those in `unanswered`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -12,7 +12,7 @@ use super::table::{Delta, Table};
 use crate::net::conntrack::{Tuple, delete_matching};
 use crate::net::netlink::Result;
 
-/// A UDP conntrack entry.
+/// A conntrack entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Flow {
@@ -24,20 +24,21 @@ pub struct Flow {
 
 /// Returns the UDP Service frontends (address and port) that an nftables diff adds, changes or removes.
 pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
-    delta.keys().filter_map(udp_frontend).collect()
+    delta.keys().filter_map(|element| frontend_of(element, Protocol::Udp)).collect()
 }
 
-fn udp_frontend((set, key): &(Set, Vec<u8>)) -> Option<Frontend> {
+/// Returns the frontend that a set element belongs to, if it has this protocol.
+pub(super) fn frontend_of((set, key): &(Set, Vec<u8>), protocol: Protocol) -> Option<Frontend> {
     let full_key = match set {
         Set::Services | Set::Endpoints => key.clone(),
         Set::NodePorts => [&[0; 4], &key[..]].concat(),
         _ => return None,
     };
 
-    let [a, b, c, d, protocol, _, _, _, high, low, ..] = full_key[..] else { return None };
-    (protocol == Protocol::Udp as u8).then_some(Frontend {
+    let [a, b, c, d, number, _, _, _, high, low, ..] = full_key[..] else { return None };
+    (number == protocol as u8).then_some(Frontend {
         address: Ipv4Addr::new(a, b, c, d),
-        protocol: Protocol::Udp,
+        protocol,
         port: u16::from_be_bytes([high, low]),
     })
 }
@@ -50,8 +51,19 @@ pub fn stale(
     table: &Table,
     local: &BTreeSet<Ipv4Addr>,
 ) -> bool {
+    is_stale(flow, Protocol::Udp, frontends, table, local)
+}
+
+/// Like [`stale`], for any protocol.
+pub(super) fn is_stale(
+    flow: &Flow,
+    protocol: Protocol,
+    frontends: &BTreeSet<Frontend>,
+    table: &Table,
+    local: &BTreeSet<Ipv4Addr>,
+) -> bool {
     let port = flow.to.port();
-    let at = |address| Frontend { address, protocol: Protocol::Udp, port };
+    let at = |address| Frontend { address, protocol, port };
     let exact = at(*flow.to.ip());
     let all_ports = Frontend { port: 0, ..exact };
 
@@ -83,12 +95,13 @@ pub fn flush(
     local: &BTreeSet<Ipv4Addr>,
 ) -> Result<usize> {
     delete_matching(|original, reply| {
-        udp_flow(original, reply).is_some_and(|flow| stale(&flow, frontends, table, local))
+        flow_of(original, reply, Protocol::Udp)
+            .is_some_and(|flow| stale(&flow, frontends, table, local))
     })
 }
 
-fn udp_flow(original: &Tuple<'_>, reply: &Tuple<'_>) -> Option<Flow> {
-    if original.protocol()? != Protocol::Udp as u8 {
+pub(super) fn flow_of(original: &Tuple<'_>, reply: &Tuple<'_>, protocol: Protocol) -> Option<Flow> {
+    if original.protocol()? != protocol as u8 {
         return None;
     }
     Some(Flow { to: original.destination()?, from: reply.source()? })

@@ -2,9 +2,9 @@
 //! nftables set elements.
 //!
 //! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
-//! defines the static rules, `affinity` adds session affinity, `conntrack` deletes stale UDP entries, and
-//! `health` serves load balancer health checks. In IPVS mode, `ipvs` moves the endpoints from the
-//! merged elements to IPVS.
+//! defines the static rules, `affinity` adds session affinity, `conntrack` and `unanswered` delete stale
+//! conntrack entries, and `health` serves load balancer health checks. In IPVS mode, `ipvs` moves the
+//! endpoints from the merged elements to IPVS.
 
 mod affinity;
 mod all_ports;
@@ -13,11 +13,13 @@ pub mod health;
 pub(crate) mod ipvs;
 pub mod kernel;
 pub mod layout;
+mod localhost;
 pub(crate) mod metrics;
 pub mod plan;
 pub(crate) mod status;
 pub mod table;
 mod topology;
+mod unanswered;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -37,6 +39,7 @@ use kernel::Kernel;
 use layout::ClusterCidrs;
 use plan::{Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
 use table::{Delta, Table};
+use unanswered::PendingRemovals;
 
 /// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
@@ -58,6 +61,7 @@ pub struct Proxy {
     /// Changed UDP Service frontends (address and port) whose stale conntrack entries have not been
     /// deleted yet.
     pending_conntrack: BTreeSet<Frontend>,
+    pending_removals: PendingRemovals,
     /// Whether nftables supports the `socket` expression. `None` until probed.
     socket_match_supported: Option<bool>,
 }
@@ -93,6 +97,7 @@ impl Proxy {
             in_sync: false,
             pending: Delta::new(),
             pending_conntrack: BTreeSet::new(),
+            pending_removals: PendingRemovals::default(),
             socket_match_supported: None,
         }
     }
@@ -110,9 +115,10 @@ impl Proxy {
         }
     }
 
-    /// Returns when [`Proxy::sync`] must run even if nothing changes. Only IPVS mode needs that.
+    /// Returns when [`Proxy::sync`] must run even if nothing changes.
     pub(crate) fn next_sync(&self) -> Option<Instant> {
-        self.ipvs.as_ref().map(IpvsSync::next_sync)
+        let of_ipvs = self.ipvs.as_ref().map(IpvsSync::next_sync);
+        of_ipvs.into_iter().chain(self.pending_removals.due_at()).min()
     }
 
     /// Sets the host port mappings. They are applied by the next [`Proxy::sync`].
@@ -153,7 +159,9 @@ impl Proxy {
         for (key, state) in changed {
             let wanted = match state {
                 Some(state) => {
-                    plan::plan_in_zone(&state, &self.node, self.zone.as_deref(), &self.reserved)
+                    let localhost = localhost::free_frontends(&state);
+                    let zone = self.zone.as_deref();
+                    plan::plan_in_zone(&state, &self.node, zone, &self.reserved, &localhost)
                 }
                 None => Elements::new(),
             };
@@ -164,6 +172,8 @@ impl Proxy {
         if let Some(ipvs) = &mut self.ipvs {
             delta = ipvs.sync(&self.table, &delta);
         }
+        // IPVS has its own table of connections, so only the endpoints that stay in nftables count.
+        self.pending_removals.record(&delta);
 
         if self.in_sync && delta.is_empty() {
             return self.flush_conntrack();
@@ -199,14 +209,18 @@ impl Proxy {
     }
 
     fn flush_conntrack(&mut self) -> Result<()> {
+        if let Some(removals) = self.pending_removals.take_due(Instant::now()) {
+            let flushed = removals.flush(&self.table, &local_addresses()?)?;
+            if flushed > 0 {
+                tracing::debug!(flushed, "deleted unanswered TCP conntrack entries");
+            }
+        }
+
         if self.pending_conntrack.is_empty() {
             return Ok(());
         }
 
-        let addresses = Links::open()?.addresses()?;
-        let local: BTreeSet<Ipv4Addr> =
-            addresses.into_iter().map(|assigned| assigned.address).collect();
-        let flushed = conntrack::flush(&self.pending_conntrack, &self.table, &local)?;
+        let flushed = conntrack::flush(&self.pending_conntrack, &self.table, &local_addresses()?)?;
         if flushed > 0 {
             tracing::debug!(flushed, "deleted stale UDP conntrack entries");
         }
@@ -214,4 +228,9 @@ impl Proxy {
         self.pending_conntrack.clear();
         Ok(())
     }
+}
+
+fn local_addresses() -> Result<BTreeSet<Ipv4Addr>> {
+    let addresses = Links::open()?.addresses()?;
+    Ok(addresses.into_iter().map(|assigned| assigned.address).collect())
 }

@@ -6,6 +6,8 @@ pub(crate) mod policy;
 use self::checks::Pod;
 use super::{Map, Value, meta};
 
+pub(crate) use checks::sysctls::SAFE_SYSCTLS;
+
 /// A pod that the enforced standard of its namespace does not admit.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("violates PodSecurity {standard:?}: {details}")]

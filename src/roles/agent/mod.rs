@@ -14,6 +14,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 
 use super::reload::{self, Launch, Role, Service};
+use super::traffic::TrafficOptions;
 use super::{ca_rotation, node, settings};
 use crate::client::SharedClient;
 use crate::client::http::Http;
@@ -104,44 +105,46 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let cached = CachingClient::open(Arc::new(http.clone()), &directory.join(CACHE), tasks)?;
     let client: SharedClient = Arc::new(cached);
     let informers = Informers::new(client.clone(), tasks);
-    let masters = masters.spawn_updater(
-        discovery::watch_masters(informers.of(), "", tasks),
-        http.clone(),
-        tasks,
-    );
+    let discovered = discovery::watch_masters(informers.of(), "", tasks);
+    let masters = masters.spawn_updater(discovered, http.clone(), tasks);
 
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
     let ip = crate::config::address::agent_address(options).await;
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
-    let owner = Owner { name: name.clone(), ip, ca_pem, http, clock: clock.clone() };
+    let owner = Owner { name: name.clone(), ip, ca_pem, http: http.clone(), clock: clock.clone() };
     let port = options.kubelet_port;
     let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
 
-    let node_options = node::Options {
+    let base = TrafficOptions {
         name: name.clone(),
         ip,
         data_dir: options.data_dir.clone(),
-        docker_host: options.docker_host.clone(),
         kubelet_port: if kubelet.is_some() { port } else { 0 },
-        kubelet,
-        kubelet_options: options.kubelet.clone(),
+        api_port: None,
+        resolv_conf: options.kubelet.resolv_conf.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
         disable_network_policy: false,
         ingress: options.ingress.clone(),
-        api_port: None,
+        cluster,
+        client,
+        informers,
+        clock: clock.clone(),
+    };
+
+    let node_options = node::Options {
+        base,
+        docker_host: options.docker_host.clone(),
+        kubelet,
+        kubelet_options: options.kubelet.clone(),
         labels: options.labels()?,
         annotations: [(IDENTITY_KEY.to_owned(), identity.key_id())].into(),
         taints: options.taints()?,
-        cluster,
         ca_pem: identity.client_tls_options().ca_pem,
-        logs: NodeLogs::new(&name, &options.data_dir, &options.logging, clock.clone()),
-        informers,
-        client,
-        clock,
+        logs: NodeLogs::new(&name, &options.data_dir, &options.logging, clock),
         traffic: None,
     };
-    let (started, served) = start_node(node_options, options, tasks).await?;
+    let (started, served) = start_node(node_options, options, http, tasks).await?;
 
     let credentials: tunnel::node::Credentials =
         Arc::new(move || Ok(identity.client_tls_options()));
@@ -157,19 +160,21 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
 async fn start_node(
     options: node::Options,
     flags: &AgentOptions,
+    masters: Http,
     tasks: &Tasks,
 ) -> anyhow::Result<(node::Started, SharedNodeStreams)> {
+    let base = &options.base;
     let monitoring = monitoring::NodeContext {
-        node_name: options.name.clone(),
-        data_dir: options.data_dir.clone(),
+        node_name: base.name.clone(),
+        data_dir: base.data_dir.clone(),
         options: flags.monitoring.clone(),
-        informers: options.informers.clone(),
-        clock: options.clock.clone(),
+        informers: base.informers.clone(),
+        clock: base.clock.clone(),
     };
 
-    let client = options.client.clone();
-    let recorder = Recorder::new(client, options.clock.clone(), tasks, "clusterd", &options.name);
-    job_events::spawn(Registry::of_process(), &options.name, recorder, tasks);
+    let client = base.client.clone();
+    let recorder = Recorder::new(client, base.clock.clone(), tasks, "clusterd", &base.name);
+    job_events::spawn(Registry::of_process(), &base.name, recorder, tasks);
 
     let logs = options.logs.clone();
     let started = node::start(options, tasks).await?;
@@ -177,6 +182,8 @@ async fn start_node(
     let kubelet = started.streams.clone();
     let pods = started.pods.clone();
     let served = telemetry::Telemetry { monitoring, logs, kubelet, pods }.spawn(tasks);
+    started.serve_volumes(&served);
+    started.images.connect(&served, Arc::new(masters));
     super::upgrade::serve(&served, &flags.upgrade, &flags.data_dir, None, tasks)?;
     Ok((started, served))
 }

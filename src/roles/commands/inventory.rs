@@ -15,6 +15,7 @@ use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
+use crate::volume_data::restic::CACHE_DIRECTORY;
 use crate::{backup, net};
 
 /// What clusterd has created on this host, one line per item.
@@ -92,6 +93,10 @@ impl HostInventory {
 
         if kubelet_dir::is_mounted(&node_dir(options)) {
             found.lines.push(format!("mount {}", kubelet_dir::PATH));
+        }
+
+        if Path::new(CACHE_DIRECTORY).exists() {
+            found.lines.push(format!("cache {CACHE_DIRECTORY}"));
         }
 
         let mut files = vec![options.write_kubeconfig.clone(), LOGIND_DROP_IN.into()];

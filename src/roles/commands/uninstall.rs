@@ -24,6 +24,8 @@ use crate::runtime::node::cleanup::{self, CreatedContainersAndImages};
 use crate::runtime::node::log_links::LogLinks;
 use crate::runtime::shutdown::LOGIND_DROP_IN;
 use crate::runtime::volumes::STORAGE;
+use crate::runtime::volumes::copies::store::COPIES;
+use crate::volume_data::restic::CACHE_DIRECTORY;
 use crate::{backup, net};
 
 /// Runs `clusterd uninstall` and returns the exit code.
@@ -54,6 +56,9 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
 
     install::stop_service(&host.data_dir)?;
     ensure_stopped(&host.data_dir)?;
+
+    // With cgroup v1, not even SIGKILL ends a frozen process.
+    cgroups::thaw_pods(&node_dir(host));
 
     report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
     let has_images_left = remove_containers_and_images(host).await.unwrap_or_else(|error| {
@@ -113,6 +118,7 @@ async fn remove_host_resources(host: &HostOptions, preserved: &[PathBuf]) -> any
     }
     report_error("kubeconfig", std::fs::remove_file(&host.write_kubeconfig));
     report_error(LOGIND_DROP_IN, std::fs::remove_file(LOGIND_DROP_IN));
+    report_error(CACHE_DIRECTORY, remove_cache(Path::new(CACHE_DIRECTORY)));
 
     if let Err(error) = install::remove_service(&host.data_dir) {
         eprintln!("systemd service: {error:#}");
@@ -137,6 +143,16 @@ fn remove_data(dir: &Path, preserved: &[PathBuf]) -> std::io::Result<()> {
     match dir.is_symlink() {
         true => std::fs::remove_file(dir),
         false => Ok(()),
+    }
+}
+
+/// Removes a cache, and its parent directory if that holds nothing else.
+fn remove_cache(dir: &Path) -> std::io::Result<()> {
+    remove_entry(dir)?;
+
+    match dir.parent().map_or(Ok(()), std::fs::remove_dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        removed => removed,
     }
 }
 
@@ -174,7 +190,8 @@ fn check_is_data_dir(data: &Path) -> anyhow::Result<()> {
 
     // Recognize volumes left by an earlier `uninstall`. A directory named "storage" alone proves nothing.
     let mut entries = std::fs::read_dir(real.join(STORAGE)).into_iter().flatten().flatten();
-    let has_volumes = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"));
+    let has_volumes = entries.any(|entry| entry.file_name().to_string_lossy().starts_with("pvc-"))
+        || real.join(STORAGE).join(COPIES).is_dir();
     let empty = entries_except(&real, &preserved_dirs(&real, false, !has_volumes))?.is_empty();
 
     anyhow::ensure!(

@@ -15,9 +15,10 @@ use rustix::process::WaitOptions;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::channel::{self, Channel, Message};
-use super::launch::{RUNNING_EXECUTABLE, restore_process_name};
+use super::launch::restore_process_name;
 use crate::roles::exit_code::EXIT_FAILURE;
 use crate::roles::process::ShutdownSignals;
+use crate::stdx::files::RUNNING_EXECUTABLE;
 use crate::stdx::systemd;
 
 pub(super) const COMMAND: &str = "reload-wait";

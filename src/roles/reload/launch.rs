@@ -4,17 +4,14 @@ use std::ffi::{CString, OsStr, OsString};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::channel::{self, Message, Received};
 use crate::config::merge::SavedSettings;
 use crate::roles::configuration::{self, LoadError, ParsedCommand};
+use crate::stdx::files::{RUNNING_EXECUTABLE, is_same_file};
 use crate::stdx::sockets::{self, Inherited};
 use crate::stdx::{descriptors, systemd};
-
-/// This process's executable, even after its file has been replaced.
-pub(super) const RUNNING_EXECUTABLE: &str = "/proc/self/exe";
 
 /// What a new process is started from.
 pub(super) struct CommandLine {
@@ -109,17 +106,9 @@ pub(in crate::roles) fn started_executable(program: &OsStr) -> PathBuf {
         std::env::split_paths(&directories).map(|directory| directory.join(program)).collect()
     };
 
-    let found = candidates.iter().find(|path| is_running_executable(path));
+    let found = candidates.iter().find(|path| is_same_file(path, Path::new(RUNNING_EXECUTABLE)));
     let found = found.map_or_else(std::env::current_exe, std::path::absolute);
     found.unwrap_or_else(|_| program.into())
-}
-
-fn is_running_executable(path: &Path) -> bool {
-    let (Ok(file), Ok(running)) = (path.metadata(), Path::new(RUNNING_EXECUTABLE).metadata())
-    else {
-        return false;
-    };
-    file.dev() == running.dev() && file.ino() == running.ino()
 }
 
 /// Without this, `ps` would show a process that was started from [`RUNNING_EXECUTABLE`] as `exe`.

@@ -11,7 +11,8 @@ use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal};
 
 use super::channel::{self, Channel, Message};
-use super::launch::{CommandLine, RUNNING_EXECUTABLE};
+use super::launch::CommandLine;
+use crate::stdx::files::RUNNING_EXECUTABLE;
 use crate::stdx::{sockets, systemd};
 
 /// How long a process gets to exit after each signal.

@@ -19,7 +19,7 @@ use crate::api::pki::Pki;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{
-    self, ClientFor, ControllerContext, OptionalControllers, floating, manifests,
+    self, ClientFor, ControllerContext, OptionalControllers, floating, helm, manifests, volume_data,
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
@@ -27,8 +27,9 @@ use crate::membership::discovery::MasterUrls;
 use crate::membership::tunnel::directory::ClusterDirectory;
 use crate::membership::tunnel::registry::NodeRegistry;
 use crate::membership::{alarms, control_plane_label, hosts, token, tunnel, upgrade};
+use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
-use crate::roles::traffic::Traffic;
+use crate::roles::traffic::{Traffic, TrafficOptions};
 use crate::roles::{node, settings};
 use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SharedClock;
@@ -47,17 +48,21 @@ pub struct Dependencies {
     pub settings: settings::ClusterSettings,
     /// The ACME settings, if automatic certificates are on.
     pub acme: Option<Arc<AcmeConfig>>,
+
     pub clients: Clients,
     /// The Raft term that fences the writes of leader components.
     pub term: Option<u64>,
+
     /// Informers shared by the whole process; they use the API server's identity.
     pub informers: Informers,
     pub telemetry: super::telemetry::Telemetry,
     /// Direct read access to stored objects, as used inside the API server.
     pub objects: SharedObjects,
+
     pub store: Store,
     pub pki: Arc<Pki>,
     pub clock: SharedClock,
+
     /// The registry through which the API server reaches kubelets for logs and exec.
     pub nodes: Arc<NodeRegistry>,
     /// The masters to which the local node maintains tunnels.
@@ -70,16 +75,19 @@ pub struct Dependencies {
     pub traffic: Option<Arc<Traffic>>,
     /// The addresses of the reachable masters.
     pub masters: watch::Receiver<Vec<IpAddr>>,
+
     /// The options for creating the cluster's default API objects at bootstrap.
     pub defaults: bootstrap::Options,
     /// Set once this process has created the cluster's default API objects.
     pub bootstrapped: Arc<watch::Sender<bool>>,
     /// The hash of the cluster CA, which is part of every join token.
     pub pin: String,
+
     /// Signs certificates with the cluster CA.
     pub sign: controllers::Sign,
     /// Signs the tokens of service account Secrets.
     pub sign_token: controllers::token_secrets::SignToken,
+
     /// The kinds that the API serves.
     pub kinds: controllers::Kinds,
     /// Looks up one of those kinds in a given version.
@@ -102,7 +110,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 20] = [
+const ALL: [(&str, Placement, Start); 22] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -118,6 +126,8 @@ const ALL: [(&str, Placement, Start); 20] = [
     ("scheduler", Placement::Leader, |deps, tasks| Box::pin(start_scheduler(deps, tasks))),
     ("federation", Placement::Leader, |deps, tasks| Box::pin(start_federation(deps, tasks))),
     ("snapshots", Placement::Leader, |deps, tasks| Box::pin(start_snapshot_schedule(deps, tasks))),
+    ("volume data", Placement::Leader, |deps, tasks| Box::pin(start_volume_data(deps, tasks))),
+    ("Helm charts", Placement::Leader, |deps, tasks| Box::pin(start_helm(deps, tasks))),
     ("upgrades", Placement::Leader, |deps, tasks| Box::pin(start_upgrade_driver(deps, tasks))),
     ("monitoring and logging", Placement::Leader, |deps, tasks| {
         Box::pin(start_telemetry(deps, tasks))
@@ -325,6 +335,39 @@ async fn start_snapshot_schedule(deps: &Dependencies, tasks: &Tasks) -> anyhow::
     Ok(())
 }
 
+async fn start_volume_data(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let directory = ClusterDirectory { store: deps.store.clone(), registry: deps.nodes.clone() };
+    let context = volume_data::Context {
+        client: deps.client(DATA_CONTROLLER),
+        informers: deps.informers.clone(),
+        clock: deps.clock.clone(),
+        directory: Arc::new(directory),
+        backups: deps.options.volume_backups.settings()?,
+    };
+    volume_data::start(context, tasks);
+    Ok(())
+}
+
+async fn start_helm(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let options = &deps.options;
+    if options.disable.contains(disable::HELM_CONTROLLER) {
+        return Ok(());
+    }
+
+    let host = super::admin_kubeconfig_host(options);
+    let context = helm::Context {
+        client: deps.client(helm::USER),
+        informers: deps.informers.clone(),
+        clock: deps.clock.clone(),
+        sign: deps.sign.clone(),
+        server_url: format!("https://{host}:{}", options.https_port),
+        ca_pem: deps.defaults.ca_pem.clone(),
+        data_dir: options.data_dir.clone(),
+    };
+    helm::start(context, tasks);
+    Ok(())
+}
+
 async fn start_upgrade_driver(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
     let hosts = upgrade::remote::Hosts {
         store: deps.store.clone(),
@@ -407,28 +450,24 @@ async fn start_local_node(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<
         return Ok(());
     }
 
-    let name = options.node_name()?;
+    let base = TrafficOptions::of_master(
+        options,
+        &deps.settings,
+        |user| deps.client(user),
+        deps.informers.clone(),
+        deps.clock.clone(),
+    )?;
+    let name = base.name.clone();
     let plan = node::Options {
-        name: name.clone(),
-        ip: options.node_ip(),
-        data_dir: options.data_dir.clone(),
+        base,
         docker_host: options.docker_host.clone(),
-        kubelet_port: options.kubelet_port,
-        api_port: Some(options.https_port),
         labels: options.machine.labels()?,
         annotations: BTreeMap::new(),
         taints: options.machine.taints()?,
-        ingress: options.ingress.clone(),
         kubelet: deps.kubelet.clone(),
         kubelet_options: options.kubelet.clone(),
-        ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
-        disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
         logs: deps.telemetry.logs.clone(),
-        cluster: deps.settings.clone(),
         ca_pem: deps.defaults.ca_pem.clone(),
-        client: deps.client(&format!("system:node:{name}")),
-        informers: deps.informers.clone(),
-        clock: deps.clock.clone(),
         traffic: deps.traffic.clone(),
     };
 

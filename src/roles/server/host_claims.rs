@@ -12,8 +12,8 @@ use crate::api::admission::{Plugin, Request};
 use crate::api::objects::SharedObjects;
 use crate::api::storage;
 use crate::ingress::claims::{self, Claims};
-use crate::ingress::gateway;
 use crate::ingress::node::{Classes, try_translation};
+use crate::ingress::{gateway, traefik};
 use crate::object::status::Result;
 use crate::object::{Status, Value, meta};
 use crate::stdx::budget::{Tenant, Turns};
@@ -21,6 +21,7 @@ use crate::stdx::clock::SharedClock;
 use crate::store::{KeyRange, Keyspace, Store};
 
 const INGRESS_GROUP: &str = "networking.k8s.io";
+const INGRESS_ROUTES: &str = "ingressroutes";
 const ANNOTATION: [&str; 3] = ["metadata", "annotations", claims::STAMPS_ANNOTATION];
 /// The maximum number of hosts that [`RecentClaims`] holds.
 const RECENT_HOSTS_MAX: usize = 50_000;
@@ -69,6 +70,9 @@ impl HostClaims {
     }
 
     async fn claims_of(&self, resource: &str, object: &Value) -> Claims {
+        if resource == INGRESS_ROUTES {
+            return traefik::claims_of(object);
+        }
         if resource != "ingresses" {
             return gateway::claims_of(resource, object);
         }
@@ -127,6 +131,12 @@ impl HostClaims {
     }
 }
 
+/// Returns the resources whose objects claim hosts, each with its group.
+fn claiming_resources() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let of_gateways = gateway::CLAIMING_RESOURCES.map(|resource| (resource, gateway::GROUP));
+    of_gateways.into_iter().chain([("ingresses", INGRESS_GROUP), (INGRESS_ROUTES, traefik::GROUP)])
+}
+
 fn has_same_routes(old: &Value, new: &Value) -> bool {
     old["spec"] == new["spec"] && meta::annotations(old) == meta::annotations(new)
 }
@@ -139,10 +149,9 @@ fn named_elsewhere(
     mut hosts: BTreeSet<String>,
 ) -> BTreeSet<String> {
     let view = store.view(Keyspace::Kubernetes);
-    let of_gateways = gateway::CLAIMING_RESOURCES.map(|resource| (resource, gateway::GROUP));
 
     let mut named = BTreeSet::new();
-    for (resource, group) in of_gateways.into_iter().chain([("ingresses", INGRESS_GROUP)]) {
+    for (resource, group) in claiming_resources() {
         let own = storage::namespace_prefix(resource, group, namespace);
         let range = KeyRange::prefix(storage::prefix(resource, group));
         for entry in view.range(&range, None).filter(|entry| !entry.key.starts_with(own.as_bytes()))
@@ -183,13 +192,10 @@ impl Plugin for HostClaims {
     }
 
     async fn admit(&self, request: &mut Request) -> Result<()> {
-        let resource = match request.is(INGRESS_GROUP, "ingresses") {
-            true => Some("ingresses"),
-            false => {
-                gateway::CLAIMING_RESOURCES.into_iter().find(|it| request.is(gateway::GROUP, it))
-            }
+        let found = claiming_resources().find(|(resource, group)| request.is(group, resource));
+        let (Some((resource, _)), Some(object)) = (found, &mut request.object) else {
+            return Ok(());
         };
-        let (Some(resource), Some(object)) = (resource, &mut request.object) else { return Ok(()) };
 
         let namespace = &request.attributes.namespace;
         match self.next_annotation(resource, namespace, object, request.old.as_deref()).await? {

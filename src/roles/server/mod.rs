@@ -51,8 +51,6 @@ use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Store};
 use crate::{backup, runtime};
 
-/// How long in a reload open connections get to send one more request, whose response announces their end.
-const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// How long in a reload running API requests keep the store open.
 const RUNNING_REQUESTS_WAIT: Duration = Duration::from_secs(2);
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -152,8 +150,7 @@ impl Role for Server {
 
     async fn stop_for_reload(&self) {
         let TaskGroups { components, storage, peers } = &self.groups;
-        accept::begin_handover();
-        tokio::time::sleep(LAST_REQUEST_WAIT).await;
+        accept::begin_handover().await;
 
         components.shutdown().await;
         let _ =

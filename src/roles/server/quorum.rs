@@ -9,7 +9,6 @@ use super::api::component_client_factory;
 use crate::api::bootstrap::apiserver_user;
 use crate::api::local::LocalClient;
 use crate::api::server::Api;
-use crate::config::disable;
 use crate::membership::lifecycle;
 use crate::membership::member_state::MemberState;
 use crate::reconcile::Informers;
@@ -58,22 +57,12 @@ async fn start_traffic(master: &Master, api: &Arc<Api>, tasks: &Tasks) -> anyhow
     let reader = LocalClient::new(api.clone(), apiserver_user(), "clusterd").with_stale_watches();
     let informers = Informers::new(Arc::new(reader), tasks);
 
-    let options = &master.options;
-    let name = options.node_name()?;
-    let traffic = TrafficOptions {
-        client: component_client_factory(api)(&format!("system:node:{name}"), None),
-        name,
-        ip: options.node_ip(),
-        data_dir: options.data_dir.clone(),
-        kubelet_port: options.kubelet_port,
-        api_port: Some(options.https_port),
-        resolv_conf: options.kubelet.resolv_conf.clone(),
-        ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
-        disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
-        ingress: options.ingress.clone(),
-        cluster: master.settings.clone(),
+    let traffic = TrafficOptions::of_master(
+        &master.options,
+        &master.settings,
+        |user| component_client_factory(api)(user, None),
         informers,
-        clock: master.clock.clone(),
-    };
+        master.clock.clone(),
+    )?;
     Traffic::start(&traffic, tasks).await
 }

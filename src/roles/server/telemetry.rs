@@ -1,4 +1,4 @@
-//! Wires monitoring, log search and the dashboard into a master.
+//! Wires monitoring, log search, pushed images and the dashboard into a master.
 
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ use crate::reconcile::Informers;
 use crate::roles::node::Started;
 use crate::roles::scrape_targets;
 use crate::roles::settings::TelemetrySettings;
+use crate::runtime::images::shared::{self as shared_images, ImageService};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The monitoring and the log store of a master.
@@ -43,6 +44,7 @@ pub struct Telemetry {
     monitoring: Option<Monitoring>,
     querier: ClusterQuerier,
     fan_out: FanOut,
+    images: Arc<ImageService>,
     pki: Arc<pki::Pki>,
 }
 
@@ -118,8 +120,10 @@ impl Telemetry {
             monitoring.add_targets(scrape_targets::master_targets(&name, api), tasks);
         }
 
-        let directory = ClusterDirectory { store: store.clone(), registry: nodes.clone() };
-        let fan_out = FanOut::new(Arc::new(directory));
+        let directory =
+            Arc::new(ClusterDirectory { store: store.clone(), registry: nodes.clone() });
+        let images = ImageService::new(informers.client(), directory.clone(), clock.clone());
+        let fan_out = FanOut::new(directory);
         let querier = ClusterQuerier::new(
             fan_out.clone(),
             informers.clone(),
@@ -127,8 +131,17 @@ impl Telemetry {
         );
 
         let pki = pki.clone();
-        let this =
-            Self { settings, logs, node_services, informers, monitoring, querier, fan_out, pki };
+        let this = Self {
+            settings,
+            logs,
+            node_services,
+            informers,
+            monitoring,
+            querier,
+            fan_out,
+            images: Arc::new(images),
+            pki,
+        };
         api.mount_services(this.http_services(master, access));
         Ok(this)
     }
@@ -152,9 +165,10 @@ impl Telemetry {
             }
         };
 
+        let images = MountedService::new(self.images.clone());
         let sessions: Arc<dyn Sessions> = dashboard;
         Services {
-            mounted: features.into_iter().map(mount).collect(),
+            mounted: features.into_iter().map(mount).chain([images]).collect(),
             access,
             sessions: (!options.disable.contains(DASHBOARD)).then_some(sessions),
             computed_apis: match self.settings.has_monitoring {
@@ -171,6 +185,8 @@ impl Telemetry {
     /// Adds the kubelet and the pods of this master's node.
     pub(super) fn add_node(&self, name: &str, node: &Started, tasks: &Tasks) {
         self.node_services.set_kubelet(node.streams.clone());
+        node.serve_volumes(&self.node_services);
+        node.images.connect(&self.node_services, self.images.clone());
         if let Some(monitoring) = &self.monitoring {
             monitoring.add_targets(scrape_targets::node_targets(name, &node.streams), tasks);
             monitoring.discover_pods(node.pods.clone(), tasks);
@@ -197,8 +213,10 @@ impl Telemetry {
         tunnel::node::start(&name, self.node_services.clone(), credentials, masters, tasks);
     }
 
-    /// Starts the rules, the series about API objects and the collection of events.
+    /// Starts the rules, the series about API objects, the collection of events and the cleanup of images.
     pub(super) fn start_leader(&self, deps: &Dependencies, tasks: &Tasks) {
+        shared_images::start_cleanup(&self.informers, tasks);
+
         if let Some(monitoring) = &self.monitoring {
             let context = monitoring::LeaderContext {
                 options: &deps.options.cluster_monitoring,

@@ -84,7 +84,7 @@ impl Hierarchy {
         }
     }
 
-    fn controller_dir(&self, controller: &str, path: &[&str]) -> PathBuf {
+    pub(super) fn controller_dir(&self, controller: &str, path: &[&str]) -> PathBuf {
         let controller = if self.version == Version::V1 { controller } else { "" };
         Path::new(MOUNT_POINT).join(controller).join(self.relative_dir(path))
     }

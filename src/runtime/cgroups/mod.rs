@@ -10,11 +10,13 @@ mod manager;
 mod options;
 mod systemd;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use self::hierarchy::Hierarchy;
 use self::manager::Root;
 use super::SharedKubelet;
+use crate::volume_data::freezer;
 
 pub(super) use container::{needs_memory_options, set_container_memory_options};
 pub(super) use limits::{CgroupLimits, PIDS_MAX};
@@ -43,6 +45,31 @@ pub(super) fn start(kubelet: &SharedKubelet) {
 pub(crate) fn list_hierarchy(node_dir: &Path) -> Vec<PathBuf> {
     let existing = Hierarchy::existing(&hierarchy::root_name(node_dir));
     existing.iter().flat_map(|hierarchy| hierarchy.directories(&[])).collect()
+}
+
+/// Returns the freezer cgroups of the node's pods, by their containers' cgroup parent. Does blocking I/O.
+pub(super) fn pod_freezers(node_dir: &Path) -> BTreeMap<String, PathBuf> {
+    let mut freezers = BTreeMap::new();
+    for hierarchy in Hierarchy::existing(&hierarchy::root_name(node_dir)) {
+        for (qos, uid) in hierarchy.pods() {
+            let name = format!("pod{uid}");
+            let path = [qos, &[name.as_str()]].concat();
+            freezers
+                .insert(hierarchy.engine_parent(&path), hierarchy.controller_dir("freezer", &path));
+        }
+    }
+
+    freezers.retain(|_, dir| dir.is_dir());
+    freezers
+}
+
+/// Thaws the pods that a killed copy of a volume has left frozen. Does blocking I/O.
+pub(crate) fn thaw_pods(node_dir: &Path) {
+    for cgroup in pod_freezers(node_dir).values() {
+        if let Err(error) = freezer::thaw(cgroup) {
+            tracing::warn!(cgroup = %cgroup.display(), %error, "failed to thaw a pod");
+        }
+    }
 }
 
 /// Removes all cgroups of the node in `node_dir`, after its containers have been removed.

@@ -1,16 +1,19 @@
-//! Plugin registration: a driver is registered while its socket is in `plugins_registry`.
+//! Plugin registration: a CSI driver or a device plugin is registered while its socket is in
+//! `plugins_registry`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::storage::v1 as storage;
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::net::unix::pipe;
+use tokio_util::sync::DropGuard;
 
 use super::drivers::{Driver, RegistrationSocket};
 use super::kubelet_dir;
@@ -19,7 +22,7 @@ use crate::model::local_path;
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{Informer, Object};
 use crate::runtime::volumes::state::RETRY;
-use crate::runtime::{Host, Kubelet, SharedKubelet, grpc};
+use crate::runtime::{Host, Kubelet, SharedKubelet, devices, grpc};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::RESTART;
 
@@ -29,6 +32,15 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 const SOCKETS_MAX: usize = 256;
 /// The number of failed scans after which one warning is logged.
 const WARNING_FAILURES: u32 = 7;
+
+/// The device plugins of the registry. Each stays registered until its entry is removed.
+type DevicePlugins = Mutex<BTreeMap<RegistrationSocket, DropGuard>>;
+
+/// A plugin that has been accepted.
+enum Registered {
+    Driver(Driver),
+    DevicePlugin(DropGuard),
+}
 
 /// Returns the CSIDriver informer, which is started on first use.
 fn csi_driver_informer(kubelet: &Kubelet) -> &Informer<storage::CSIDriver> {
@@ -68,7 +80,7 @@ pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
     });
 }
 
-async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
+async fn watch_sockets(kubelet: &SharedKubelet) -> Result<()> {
     let dir = kubelet.config.data_dir.join(kubelet_dir::REGISTRY);
     let drivers = &kubelet.volumes.drivers;
 
@@ -83,9 +95,12 @@ async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
     let mut buffer = [0; 1024];
     let mut changed = drivers.subscribe();
     let mut retry = Retry::new(RETRY);
+    let device_plugins = DevicePlugins::default();
 
     loop {
         let found = list_registration_sockets(&dir)?;
+        device_plugins.lock().retain(|socket, _| found.contains(socket));
+
         let before = drivers.registered.lock().len();
         drivers.registered.lock().retain(|socket, _| found.contains(socket));
         if drivers.registered.lock().len() != before {
@@ -93,7 +108,7 @@ async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
         }
 
         let results = futures::future::join_all(
-            found.iter().map(|one| register_or_refresh_driver(kubelet, one)),
+            found.iter().map(|one| register_or_refresh(kubelet, one, &device_plugins)),
         )
         .await;
         drivers.scanned.send_replace(true);
@@ -105,7 +120,7 @@ async fn watch_sockets(kubelet: &Kubelet) -> Result<()> {
             if let Err(error) = result
                 && retry.failures() == WARNING_FAILURES
             {
-                tracing::warn!(socket = %socket.path.display(), "failed to register CSI plugin: {error:#}");
+                tracing::warn!(socket = %socket.path.display(), "failed to register plugin: {error:#}");
             }
         }
 
@@ -132,12 +147,17 @@ fn list_registration_sockets(dir: &Path) -> Result<BTreeSet<RegistrationSocket>>
     Ok(fs::read_dir(dir)?.flatten().filter_map(socket).take(SOCKETS_MAX).collect())
 }
 
-/// Registers the CSI driver behind a socket, or refreshes its maximum number of volumes per node. Returns
-/// the delay until the next refresh.
-async fn register_or_refresh_driver(
-    kubelet: &Kubelet,
+/// Registers the plugin behind a socket, or refreshes a CSI driver's maximum number of volumes per node.
+/// Returns the delay until the next refresh.
+async fn register_or_refresh(
+    kubelet: &SharedKubelet,
     socket: &RegistrationSocket,
+    device_plugins: &DevicePlugins,
 ) -> Result<Option<Duration>> {
+    if device_plugins.lock().contains_key(socket) {
+        return Ok(None);
+    }
+
     let period = |driver: &Driver| {
         let object = csi_driver_informer(kubelet).get("", &driver.name)?;
         let seconds = object.spec.node_allocatable_update_period_seconds?;
@@ -147,7 +167,13 @@ async fn register_or_refresh_driver(
     let drivers = &kubelet.volumes.drivers;
     let known = drivers.registered.lock().get(socket).cloned();
     let driver = Arc::new(match &known {
-        None => register(kubelet, &socket.path).await?,
+        None => match register(kubelet, &socket.path).await? {
+            Registered::Driver(driver) => driver,
+            Registered::DevicePlugin(guard) => {
+                device_plugins.lock().insert(socket.clone(), guard);
+                return Ok(None);
+            }
+        },
         Some(known) if period(known).is_none() => return Ok(None),
         Some(known) => Driver { info: known.call("NodeGetInfo", &()).await?, ..(**known).clone() },
     });
@@ -161,26 +187,41 @@ async fn register_or_refresh_driver(
     Ok(period(&driver))
 }
 
-async fn register(host: &Host, socket: &Path) -> Result<Driver> {
+async fn register(kubelet: &SharedKubelet, socket: &Path) -> Result<Registered> {
     let method = "pluginregistration.Registration/GetInfo";
     let plugin: PluginInfo = grpc::call(socket, method, &(), SHORT_TIMEOUT).await?;
-    let driver = validate_and_query_driver(host, socket, plugin).await;
+    let accepted = accept(kubelet, socket, plugin).await;
 
-    let error = driver.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
-    let status = RegistrationStatus { plugin_registered: driver.is_ok(), error };
+    let error = accepted.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+    let status = RegistrationStatus { plugin_registered: accepted.is_ok(), error };
     let method = "pluginregistration.Registration/NotifyRegistrationStatus";
     let notified: Result<()> = grpc::call(socket, method, &status, SHORT_TIMEOUT).await;
-    driver.and_then(|driver| notified.map(|()| driver))
+    accepted.and_then(|registered| notified.map(|()| registered))
+}
+
+async fn accept(kubelet: &SharedKubelet, socket: &Path, plugin: PluginInfo) -> Result<Registered> {
+    let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
+    let endpoint = match endpoint.trim_start_matches("unix://") {
+        "" => socket.to_owned(),
+        path => PathBuf::from(path),
+    };
+
+    match kind.as_str() {
+        "CSIPlugin" => validate_and_query_driver(kubelet, name, &versions, endpoint)
+            .await
+            .map(Registered::Driver),
+        "DevicePlugin" => devices::register_discovered(kubelet, name, &versions, endpoint)
+            .map(Registered::DevicePlugin),
+        _ => bail!("plugin type {kind:?} is not supported"),
+    }
 }
 
 async fn validate_and_query_driver(
     host: &Host,
-    socket: &Path,
-    plugin: PluginInfo,
+    name: String,
+    versions: &[String],
+    endpoint: PathBuf,
 ) -> Result<Driver> {
-    let PluginInfo { kind, name, endpoint, supported_versions: versions } = plugin;
-    ensure!(kind == "CSIPlugin", "plugin type {kind:?} is not supported");
-
     // Validate the driver name, because it is used in file paths.
     let valid = name.len() <= 63
         && name.to_ascii_lowercase().split('.').all(local_path::is_valid_volume_handle);
@@ -190,10 +231,6 @@ async fn validate_and_query_driver(
         "driver {name} supports CSI {versions:?}, but version 1 is required"
     );
 
-    let endpoint = match endpoint.trim_start_matches("unix://") {
-        "" => socket.to_owned(),
-        path => PathBuf::from(path),
-    };
     let mut driver = Driver { name, endpoint, ..Driver::default() };
     driver.info = driver.call("NodeGetInfo", &()).await?;
     ensure!(!driver.info.node_id.is_empty(), "NodeGetInfo returned no node ID");

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use k8s_openapi::api::core::v1 as core;
 
 use super::client::Plugin;
+use super::container::ContainerDevices;
 use super::manager::{Allocation, DeviceState};
 use super::messages::{
     AllocateResponse, DeviceAccess, DeviceCandidates, DeviceIds, DeviceIdsByContainer,
@@ -14,47 +15,9 @@ use super::messages::{
 use crate::model::predicates::{amounts, is_terminal, pod_requests};
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
-use crate::runtime::engine::{Device, Mount};
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 use crate::runtime::{Host, Kubelet};
 use crate::stdx::sort::StableSort;
-
-/// The environment variables, mounts and device nodes that device plugins add to a container.
-#[derive(Debug, Default)]
-pub(crate) struct ContainerDevices {
-    /// Environment variables as "NAME=value". The pod's own variables override them.
-    pub env: Vec<String>,
-    pub mounts: Vec<Mount>,
-    pub devices: Vec<Device>,
-}
-
-impl ContainerDevices {
-    fn add(&mut self, access: DeviceAccess) {
-        self.env.extend(access.env.iter().map(|(name, value)| format!("{name}={value}")));
-
-        // Two device plugins may request the same mount path, and Docker rejects duplicate mounts.
-        for mount in access.mounts {
-            if self.mounts.iter().all(|known| known.target != mount.container_path) {
-                self.mounts.push(Mount {
-                    source: mount.host_path,
-                    target: mount.container_path,
-                    read_only: mount.read_only,
-                    ..Mount::default()
-                });
-            }
-        }
-
-        for node in access.devices {
-            let source = node.host_path;
-            let target =
-                if node.container_path.is_empty() { source.clone() } else { node.container_path };
-            if self.devices.iter().all(|known| known.target != target) {
-                let read_only = !node.permissions.is_empty() && !node.permissions.contains('w');
-                self.devices.push(Device { source, target, read_only });
-            }
-        }
-    }
-}
 
 /// A container did not get its devices of one resource.
 #[derive(Debug, thiserror::Error)]
@@ -84,8 +47,13 @@ pub(in crate::runtime) async fn prepare_container(
         // Extended resources without a plugin are only counted by the scheduler.
         if count > 0 && kubelet.devices.state.lock().resources.contains_key(&resource) {
             let count = usize::try_from(count).unwrap_or(usize::MAX);
-            let access = prepare_devices(kubelet, model, unit, &resource, count).await;
-            all.add(access.map_err(|cause| AllocationError { resource, cause })?);
+            // Boxed, because few pods have devices and every start would carry this state.
+            let added = Box::pin(async {
+                let access = prepare_devices(kubelet, model, unit, &resource, count).await?;
+                all.add(kubelet, model, unit, access).await
+            })
+            .await;
+            added.map_err(|cause| AllocationError { resource, cause })?;
         }
     }
     Ok(all)
@@ -167,14 +135,6 @@ async fn allocate(
     let request = DeviceIdsByContainer { containers: vec![DeviceIds { ids: ids.clone() }] };
     let response: AllocateResponse = plugin.call("Allocate", &request).await?;
     let access = response.containers.into_iter().next().context("Allocate returned nothing")?;
-
-    let uses_cdi = !access.cdi_devices.is_empty()
-        || access.annotations.keys().any(|key| key.starts_with("cdi.k8s.io/"));
-    ensure!(
-        !uses_cdi || !access.devices.is_empty(),
-        "the plugin returned CDI devices, which this node does not support; configure it to return \
-         device nodes or environment variables"
-    );
 
     Ok(Allocation {
         pod: model.pod.uid().to_owned(),

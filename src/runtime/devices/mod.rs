@@ -1,13 +1,18 @@
 //! The device manager: advertises the devices of device plugins, and assigns them to containers.
 //!
 //! [`plugin`] registers plugins and follows their device lists, and [`allocation`] assigns devices. A
-//! checkpoint file keeps the assignments across restarts of the kubelet.
+//! checkpoint file keeps the assignments across restarts of the kubelet. [`container`] gives a container its
+//! devices, with [`cdi`] for those that a spec file describes. [`pod_resources`] reports who has which.
 
 mod allocation;
+mod cdi;
 mod client;
+mod container;
+mod http2;
 mod manager;
 pub(crate) mod messages;
 mod plugin;
+pub(crate) mod pod_resources;
 mod registration;
 
 use self::manager::{CHECKPOINT_FILE, DeviceState};
@@ -16,7 +21,9 @@ use crate::stdx::tasks::RESTART;
 
 pub(super) use allocation::check_admission;
 pub(super) use allocation::prepare_container;
+pub(super) use container::take_host_devices;
 pub(crate) use manager::DeviceManager;
+pub(super) use plugin::register_discovered;
 
 fn read_checkpoint(host: &Host) -> DeviceState {
     let path = host.config.data_dir.join(CHECKPOINT_FILE);
@@ -40,11 +47,16 @@ fn read_checkpoint(host: &Host) -> DeviceState {
     state
 }
 
-/// Reads the checkpoint and opens the registration socket.
+/// Reads the checkpoint and opens the sockets for registration and for the pod resources API.
 pub(super) fn start(kubelet: &SharedKubelet) {
     *kubelet.devices.state.lock() = read_checkpoint(kubelet);
     let shared = kubelet.clone();
     kubelet.tasks.spawn_loop("device plugin registration", RESTART, move || {
         plugin::accept_registrations(shared.clone())
     });
+
+    let shared = kubelet.clone();
+    kubelet
+        .tasks
+        .spawn_loop("pod resources API", RESTART, move || pod_resources::serve(shared.clone()));
 }

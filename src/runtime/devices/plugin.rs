@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::net::UnixListener;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::client::{Plugin, VERSION};
 use super::messages::{DeviceList, PluginOptions, RegisterRequest};
@@ -49,9 +49,9 @@ pub(super) async fn accept_registrations(kubelet: SharedKubelet) -> Result<()> {
     }
 }
 
-/// Creates the registration socket. As upstream, all old sockets are removed, which tells their plugins
-/// to register again.
-fn listen(dir: &Path) -> std::io::Result<UnixListener> {
+/// Creates the kubelet's socket in a directory. As upstream, all old sockets are removed, which tells their
+/// plugins to register again.
+pub(super) fn listen(dir: &Path) -> std::io::Result<UnixListener> {
     fs::create_dir_all(dir)?;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o750))?;
 
@@ -75,11 +75,7 @@ fn validate_registration(request: &RegisterRequest) -> Result<()> {
          {VERSION:?}"
     );
 
-    let is_extended = name.contains('/')
-        && !name.contains("kubernetes.io/")
-        && !name.starts_with("requests.")
-        && validate_qualified_name(name).is_empty();
-    ensure!(is_extended, "the ResourceName {name:?} is invalid");
+    validate_resource_name(name)?;
 
     let is_file_name =
         Path::new(endpoint).file_name().is_some_and(|file| file == endpoint.as_str());
@@ -87,23 +83,59 @@ fn validate_registration(request: &RegisterRequest) -> Result<()> {
     Ok(())
 }
 
-fn register(kubelet: &SharedKubelet, request: RegisterRequest) -> Result<()> {
-    let resource = request.resource_name.clone();
-    let replaced = validate_registration(&request)
-        .and_then(|()| kubelet.devices.begin_registration(&resource, &kubelet.tasks.stop_token()))
-        .inspect_err(|error| tracing::warn!("rejected device plugin registration: {error:#}"))?;
-
-    let socket = kubelet.config.data_dir.join(DIRECTORY).join(&request.endpoint);
-    let shared = kubelet.clone();
-    kubelet.tasks.spawn_once(format!("device plugin {resource}"), async move {
-        let follow = follow_plugin(&shared, &resource, socket, &replaced);
-        replaced.run_until_cancelled(follow).await;
-    });
+fn validate_resource_name(name: &str) -> Result<()> {
+    let is_extended = name.contains('/')
+        && !name.contains("kubernetes.io/")
+        && !name.starts_with("requests.")
+        && validate_qualified_name(name).is_empty();
+    ensure!(is_extended, "the ResourceName {name:?} is invalid");
     Ok(())
 }
 
-/// Watches a plugin's device list until it disconnects, or until a new registration of the resource
-/// cancels `replaced`.
+fn register(kubelet: &SharedKubelet, request: RegisterRequest) -> Result<()> {
+    let socket = kubelet.config.data_dir.join(DIRECTORY).join(&request.endpoint);
+    validate_registration(&request)
+        .and_then(|()| start_following(kubelet, request.resource_name, socket))
+        .map(drop)
+        .inspect_err(|error| tracing::warn!("rejected device plugin registration: {error:#}"))
+}
+
+/// Registers a plugin that was found in `plugins_registry`, until the returned guard is dropped.
+pub(in crate::runtime) fn register_discovered(
+    kubelet: &SharedKubelet,
+    resource: String,
+    versions: &[String],
+    socket: PathBuf,
+) -> Result<DropGuard> {
+    ensure!(
+        versions.iter().any(|version| version == VERSION),
+        "the device plugin for {resource} supports {versions:?}, but {VERSION} is required"
+    );
+    validate_resource_name(&resource)?;
+
+    Ok(start_following(kubelet, resource, socket)?.drop_guard())
+}
+
+/// Follows a plugin until it disconnects, the resource is registered again or the returned token is
+/// cancelled.
+fn start_following(
+    kubelet: &SharedKubelet,
+    resource: String,
+    socket: PathBuf,
+) -> Result<CancellationToken> {
+    let replaced = kubelet.devices.begin_registration(&resource, &kubelet.tasks.stop_token())?;
+    let ended = replaced.child_token();
+
+    let shared = kubelet.clone();
+    let handle = ended.clone();
+    kubelet.tasks.spawn_once(format!("device plugin {resource}"), async move {
+        ended.run_until_cancelled(follow_plugin(&shared, &resource, socket, &replaced)).await;
+        shared.devices.disconnect(&shared, &resource, &replaced);
+    });
+    Ok(handle)
+}
+
+/// Watches a plugin's device list until it disconnects.
 async fn follow_plugin(
     kubelet: &Kubelet,
     resource: &str,
@@ -119,8 +151,6 @@ async fn follow_plugin(
         }
         Err(error) => tracing::warn!(resource, "cannot reach the device plugin: {error:#}"),
     }
-
-    kubelet.devices.disconnect(kubelet, resource, replaced);
 }
 
 async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {

@@ -10,26 +10,17 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::http2::{
+    ACK, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, HEADERS, PADDED, PING, PREFACE, SETTINGS,
+    encode_headers, encode_http2_frame,
+};
 use super::messages::RegisterRequest;
 use crate::runtime::grpc::{CONTENT_TYPE, PREFIX_BYTES, encode_frame};
 
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Maximum bytes read from a connection: HTTP/2's initial window, which is never extended.
 const CONNECTION_BYTES_MAX: u64 = 65_535;
-/// HTTP/2's default maximum frame payload size.
-const FRAME_BYTES_MAX: usize = 16_384;
 /// Maximum characters of an error message, so that it fits into one frame when encoded.
 const ERROR_CHARACTERS_MAX: usize = 1000;
-
-// Frame types and flags (RFC 9113).
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const END_STREAM: u8 = 1;
-const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
-const PADDED: u8 = 8;
 
 /// Answers the requests on a connection with the result of `register`, until the client closes it.
 pub(super) async fn serve_connection(
@@ -77,11 +68,6 @@ pub(super) async fn serve_connection(
     Ok(())
 }
 
-fn encode_http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = (payload.len() as u32).to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
 /// Encodes the headers, the empty message and the trailers of a gRPC response.
 fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
     let head = encode_headers(&[(":status", "200"), ("content-type", CONTENT_TYPE)]);
@@ -102,23 +88,6 @@ fn encode_response(stream: u32, result: Result<()>) -> Vec<u8> {
 
     response.extend(encode_http2_frame(HEADERS, END_HEADERS | END_STREAM, stream, &trailers));
     response
-}
-
-/// Encodes headers as HPACK literals without indexing (RFC 7541, sections 5.1 and 6.2.2).
-fn encode_headers(headers: &[(&str, &str)]) -> Vec<u8> {
-    let mut block = Vec::new();
-    for (name, value) in headers {
-        block.push(0);
-        for text in [name, value] {
-            block.push(text.len().min(0x7f) as u8);
-            if let Some(rest) = text.len().checked_sub(0x7f) {
-                // HPACK encodes the remainder of a long string length like a protobuf varint.
-                prost::encoding::encode_varint(rest as u64, &mut block);
-            }
-            block.extend(text.as_bytes());
-        }
-    }
-    block
 }
 
 #[cfg(test)]

@@ -212,6 +212,8 @@ pub struct ContainerOptions {
     pub pids_limit: Option<i64>,
     /// The targets of the read-only mounts whose submounts are read-only too.
     pub(crate) recursive_read_only: Vec<String>,
+    /// The CDI devices that the engine resolves, such as `vendor.com/gpu=0`.
+    pub(crate) cdi_devices: Vec<String>,
 }
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.
@@ -230,6 +232,8 @@ pub struct EngineFeatures {
     pub(crate) image_directory: Option<PathBuf>,
     /// The properties of this installation that keep some pods from working.
     pub(crate) limitations: Vec<Limitation>,
+    /// Where the engine looks for CDI specs; empty if it does not support CDI.
+    pub(crate) cdi_directories: Vec<PathBuf>,
 }
 
 /// A property of a Docker installation that the node cannot make up for.

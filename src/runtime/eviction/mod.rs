@@ -19,6 +19,7 @@ use self::manager::REASON;
 use self::plan::{Assessment, PressureTracker, Shortage};
 use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
+use super::volumes::copies::space;
 use super::worker::Termination;
 use super::{Host, Kubelet, SharedKubelet, images, labels};
 use crate::model::predicates::is_terminal;
@@ -72,6 +73,8 @@ impl PressureMonitor {
 
     async fn run(mut self) -> anyhow::Result<()> {
         loop {
+            self.give_up_kept_copies().await;
+
             let Assessment { shortage, mut interval, .. } = self.assess();
             if let Some(shortage) = shortage
                 && self.relieve(shortage).await
@@ -79,6 +82,15 @@ impl PressureMonitor {
                 interval = RELEASE_DELAY;
             }
             tokio::time::sleep(interval).await;
+        }
+    }
+
+    /// Gives the removal of kept volume copies a head start, because disk pressure keeps new pods away for
+    /// minutes. The wait is short, because memory may run out meanwhile.
+    async fn give_up_kept_copies(&self) {
+        if space::is_short(&self.kubelet) {
+            self.kubelet.volumes.changed.send_replace(());
+            tokio::time::sleep(RELEASE_DELAY).await;
         }
     }
 
@@ -127,6 +139,9 @@ impl PressureMonitor {
         if !is_disk || !is_idle {
             let message = format!("Attempting to reclaim {}", signal.resource());
             kubelet.record_node_event(EventType::Warning, "EvictionThresholdMet", &message);
+        }
+        if is_disk {
+            space::relieve_shortage(&kubelet).await;
         }
         if is_disk && !is_idle {
             reclaim_disk_space(&kubelet, signal).await;

@@ -24,40 +24,42 @@ pub(super) struct Login {
     pub secret_uid: Option<String>,
 }
 
-impl Login {
-    /// Splits a registry key of a Docker configuration, such as "https://*.example.com/v2/team", into
-    /// host and repository prefix.
-    fn host_and_path(&self) -> (&str, &str) {
-        let key = self.credentials.server.as_str();
-        let key = key.split_once("://").map_or(key, |(_, rest)| rest);
-        let (host, path) = key.split_once('/').unwrap_or((key, ""));
-        let path = match path.split_once('/').unwrap_or((path, "")) {
-            ("v1" | "v2", rest) => rest,
-            _ => path,
-        };
-        (normalize_registry(host), path.trim_end_matches('/'))
-    }
+/// Splits a registry key of a Docker configuration, such as "https://*.example.com/v2/team", into host and
+/// repository prefix.
+fn host_and_path(key: &str) -> (&str, &str) {
+    let key = key.split_once("://").map_or(key, |(_, rest)| rest);
+    let (host, path) = key.split_once('/').unwrap_or((key, ""));
+    let path = match path.split_once('/').unwrap_or((path, "")) {
+        ("v1" | "v2", rest) => rest,
+        _ => path,
+    };
+    (normalize_registry(host), path.trim_end_matches('/'))
+}
 
-    fn matches(&self, image: &Reference) -> bool {
-        let (host, path) = self.host_and_path();
-        let patterns = host.split(['.', ':']);
-        let labels = image.registry.split(['.', ':']);
-        let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
-            Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
-            None => pattern.eq_ignore_ascii_case(label),
-        };
+pub(super) fn key_matches(key: &str, image: &Reference) -> bool {
+    let (host, path) = host_and_path(key);
+    let patterns = host.split(['.', ':']);
+    let labels = image.registry.split(['.', ':']);
+    let label_matches = |(pattern, label): (&str, &str)| match pattern.split_once('*') {
+        Some((start, end)) => label.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => pattern.eq_ignore_ascii_case(label),
+    };
 
-        patterns.clone().count() == labels.clone().count()
-            && patterns.zip(labels).all(label_matches)
-            && image.path.starts_with(path)
-    }
+    patterns.clone().count() == labels.clone().count()
+        && patterns.zip(labels).all(label_matches)
+        && image.path.starts_with(path)
 }
 
 /// Returns the registry credentials that match an image, the most specific first.
 pub(super) fn matching_logins(logins: &[Login], image: &Reference) -> Vec<Login> {
-    let mut found: Vec<Login> =
-        logins.iter().filter(|login| login.matches(image)).cloned().collect();
-    found.sort_stable_by_key(|login| std::cmp::Reverse(login.host_and_path().1.len()));
+    let mut found: Vec<Login> = logins
+        .iter()
+        .filter(|login| key_matches(&login.credentials.server, image))
+        .cloned()
+        .collect();
+    found.sort_stable_by_key(|login| {
+        std::cmp::Reverse(host_and_path(&login.credentials.server).1.len())
+    });
     found
 }
 

@@ -3,7 +3,7 @@
 //! Docker is shared with the host's users. An image that they pulled, built, loaded or tagged, or that any
 //! container on the host uses, is never removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::records::{ImageRecord, PullRecords};
 use super::reference::canonical_name;
+use super::registry_tls::Links;
 use super::volumes;
 use crate::model::predicates::is_terminal;
 use crate::reconcile::EventType;
@@ -269,17 +270,23 @@ async fn find_pulled_images(engine: &dyn Engine, node_dir: &Path) -> Result<Vec<
     Ok(images)
 }
 
-/// Describes each image that [`remove_pulled_images`] would remove.
+/// Describes each image and link that [`remove_pulled_images`] would remove.
 pub(crate) async fn list_pulled_images(
     engine: &dyn Engine,
     node_dir: &Path,
 ) -> Result<Vec<String>> {
     let images = find_pulled_images(engine, node_dir).await?;
-    Ok(images.iter().map(|image| format!("image {}", display_name(image))).collect())
+    let images = images.iter().map(|image| format!("image {}", display_name(image)));
+
+    let links = Links::of_node(node_dir)?.list()?;
+    Ok(images.chain(links.iter().map(|link| format!("link {}", link.display()))).collect())
 }
 
-/// Removes the images that a stopped kubelet pulled, except those that containers still use.
+/// Removes the images that a stopped kubelet pulled, except those that containers still use, and its links to
+/// the certificates of registries.
 pub(crate) async fn remove_pulled_images(engine: &dyn Engine, node_dir: &Path) -> Result<()> {
+    Links::of_node(node_dir)?.set(&BTreeMap::new())?;
+
     for image in find_pulled_images(engine, node_dir).await? {
         if !engine.container_image_ids().await?.contains(&image.id) {
             remove_image(engine, &image).await?;

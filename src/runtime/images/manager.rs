@@ -1,16 +1,18 @@
 //! The image manager's state, which all pulls, imports and collections share.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard, RwLock};
+use tokio::sync::{Notify, OnceCell, OwnedMutexGuard, RwLock};
 
 use super::account_cache::AccountCache;
 use super::options::ImageOptions;
+use super::providers::Providers;
 use super::records::PullRecords;
+use super::shared::SharedImages;
 use crate::stdx::clock::SharedClock;
 
 /// Initial backoff after a failed pull (as upstream).
@@ -28,13 +30,31 @@ struct PullFailure {
     pub(super) error: String,
 }
 
+/// One lock for each name that is locked or waited for.
+#[derive(Default)]
+pub(super) struct NamedLocks(Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+
+impl NamedLocks {
+    pub(super) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock();
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.entry(name.to_owned()).or_default().clone()
+        };
+        lock.lock_owned().await
+    }
+}
+
 /// The image manager's state: pull backoff by pod and image, pulls in progress, and pulled images.
 pub struct Images {
     pub(super) options: ImageOptions,
     pub(super) clock: SharedClock,
     failures: Mutex<BTreeMap<(String, String), PullFailure>>,
-    /// One lock for each image that is being pulled or waited for.
-    pulls: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    pulls: NamedLocks,
+    /// Loaded for the first pull.
+    pub(super) providers: OnceCell<Providers>,
+    /// Set if this node takes part in sharing pushed images.
+    pub(super) shared: OnceLock<Arc<SharedImages>>,
     pub(super) records: PullRecords,
     /// Write-locked while image archives are being imported from `images/`.
     pub(super) importing: RwLock<()>,
@@ -57,7 +77,9 @@ impl Images {
             options,
             clock,
             failures: Mutex::default(),
-            pulls: Mutex::default(),
+            pulls: NamedLocks::default(),
+            providers: OnceCell::new(),
+            shared: OnceLock::new(),
             records: PullRecords::default(),
             importing: RwLock::default(),
             volume_store: Arc::default(),
@@ -68,12 +90,7 @@ impl Images {
 
     /// Locks an image for pulling, so that pods that start together pull it only once.
     pub(super) async fn lock_pull(&self, image: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut pulls = self.pulls.lock();
-            pulls.retain(|_, lock| Arc::strong_count(lock) > 1);
-            pulls.entry(image.to_owned()).or_default().clone()
-        };
-        lock.lock_owned().await
+        self.pulls.lock(image).await
     }
 
     pub(super) fn current_backoff(&self, key: &(String, String)) -> Option<(Timestamp, String)> {

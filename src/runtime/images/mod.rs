@@ -6,6 +6,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `pull`, `registries`, `credentials` | pulls, mirrors, pull secrets and the node's logins |
+//! | `registry_tls`, `providers` | the certificates of registries; credential providers |
+//! | `shared` | images that are pushed to the cluster |
 //! | `records` | which images this node pulled, and which pods may use them |
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |
@@ -23,10 +25,13 @@ mod import;
 mod manager;
 pub(crate) mod options;
 pub(crate) mod populate;
+mod providers;
 mod pull;
 mod records;
 mod reference;
 mod registries;
+mod registry_tls;
+pub(crate) mod shared;
 mod temporary;
 pub(crate) mod volumes;
 
@@ -42,6 +47,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use self::credentials::Login;
 use self::manager::PULL_DELAY;
+use self::shared::PushedImage;
 use super::engine::Image;
 use super::pod::model::{PodContainer, PodModel};
 use super::worker::status::Waiting;
@@ -83,6 +89,13 @@ pub async fn ensure(
     let reference = unit.spec.image.as_deref().unwrap_or("");
     let request = ImageRequest::new(host, model, Some(unit), reference, secrets);
     request.ensure(unit.spec.image_pull_policy.as_deref()).await
+}
+
+/// Where a pull may get its image.
+enum Origin<'a> {
+    Registry,
+    NodeOrRegistry,
+    Pushed(PushedImage<'a>),
 }
 
 /// A pod's request for the image of a container or a volume.
@@ -128,12 +141,17 @@ impl<'a> ImageRequest<'a> {
 
         let default = if name.ends_with(":latest") { "Always" } else { "IfNotPresent" };
         let policy = policy.filter(|policy| !policy.is_empty()).unwrap_or(default);
-        if policy == "Always" {
-            return self.pull(&name, true).await;
-        }
 
-        let retry = || Some(self.host.clock.now() + PULL_DELAY);
-        match self.find_usable_image(&name).await {
+        // A pushed image has no registry, so no pull policy applies to it.
+        let pushed = shared::resolve(self.host, &self.model.pod, &name).await;
+        let pushed = pushed.map_err(|error| self.inspection_error(&name, &error))?;
+        let found = match &pushed {
+            Some(PushedImage { images, id }) => images.find(self.host, id).await,
+            None if policy == "Always" => return self.pull(&name, Origin::Registry).await,
+            None => self.find_usable_image(&name).await,
+        };
+
+        match found {
             Ok(Some(image)) => {
                 let message = format!(
                     "Container image {reference:?} already present on machine and can be accessed \
@@ -143,25 +161,29 @@ impl<'a> ImageRequest<'a> {
                 Ok(image)
             }
             // As upstream, an image that the pod lacks credentials for is reported as not present.
-            Ok(None) if policy == "Never" => {
+            Ok(None) if policy == "Never" && pushed.is_none() => {
                 let reason = "ErrImageNeverPull";
                 let message = format!(
                     "Container image {reference:?} is not present with pull policy of Never"
                 );
                 self.record_event(EventType::Warning, reason, message.clone());
                 self.record_event(EventType::Warning, "Failed", format!("Error: {reason}"));
-                Err(ImageError { waiting: waiting_state(reason, message), retry: retry() })
+                let retry = Some(self.host.clock.now() + PULL_DELAY);
+                Err(ImageError { waiting: waiting_state(reason, message), retry })
             }
-            Ok(None) => self.pull(&name, false).await,
-            Err(error) => {
-                let message = format!("Failed to inspect image {name:?}: {error:#}");
-                self.record_event(EventType::Warning, "InspectFailed", message.clone());
-                Err(ImageError {
-                    waiting: waiting_state("ImageInspectError", message),
-                    retry: retry(),
-                })
+            Ok(None) => {
+                self.pull(&name, pushed.map_or(Origin::NodeOrRegistry, Origin::Pushed)).await
             }
+            Err(error) => Err(self.inspection_error(&name, &error)),
         }
+    }
+
+    fn inspection_error(&self, name: &str, error: &anyhow::Error) -> ImageError {
+        let message = format!("Failed to inspect image {name:?}: {error:#}");
+        self.record_event(EventType::Warning, "InspectFailed", message.clone());
+
+        let retry = Some(self.host.clock.now() + PULL_DELAY);
+        ImageError { waiting: waiting_state("ImageInspectError", message), retry }
     }
 
     /// Returns the image if it is on the node and the pod may use it without a pull.
@@ -180,7 +202,7 @@ impl<'a> ImageRequest<'a> {
         Ok(is_allowed.then_some(image))
     }
 
-    async fn pull(&self, name: &str, always: bool) -> Result<Image, ImageError> {
+    async fn pull(&self, name: &str, origin: Origin<'_>) -> Result<Image, ImageError> {
         let Self { host, reference, .. } = *self;
         let key = (self.model.pod.uid().to_owned(), name.to_owned());
         if let Some((until, error)) = host.images.current_backoff(&key) {
@@ -197,7 +219,7 @@ impl<'a> ImageRequest<'a> {
         let requested = host.clock.monotonic();
         let lock = host.images.lock_pull(name).await;
         let started = host.clock.monotonic();
-        let result = self.pull_under_lock(name, always).await;
+        let result = self.pull_under_lock(name, origin).await;
         drop(lock);
 
         match result {
@@ -228,8 +250,13 @@ impl<'a> ImageRequest<'a> {
     }
 
     /// Pulls the image, unless another pod pulled it while this pod waited for the image's pull lock.
-    async fn pull_under_lock(&self, name: &str, always: bool) -> anyhow::Result<Image> {
-        if !always && let Some(image) = self.find_usable_image(name).await? {
+    async fn pull_under_lock(&self, name: &str, origin: Origin<'_>) -> anyhow::Result<Image> {
+        if let Origin::Pushed(PushedImage { images, id }) = &origin {
+            return Box::pin(images.load(self.host, id)).await;
+        }
+        if matches!(origin, Origin::NodeOrRegistry)
+            && let Some(image) = self.find_usable_image(name).await?
+        {
             return Ok(image);
         }
         // The sample images are embedded and need no registry.

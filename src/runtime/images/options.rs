@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::providers::Providers;
 use super::registries::Registries;
 use crate::stdx::duration;
 
@@ -21,6 +22,12 @@ pub(crate) struct ImageOptions {
     /// Do not fall back to an image's own registry when its mirrors fail.
     #[arg(long)]
     pub disable_default_registry_endpoint: bool,
+    /// File or directory with the CredentialProviderConfig of programs that supply registry logins.
+    #[arg(long, value_name = "PATH")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Directory with the programs of the credential providers.
+    #[arg(long, value_name = "DIR")]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
     /// Disk usage in percent at which image garbage collection starts; 100 disables this threshold.
     #[arg(long, value_name = "PERCENT", default_value_t = HIGH_THRESHOLD, value_parser = parse_percent)]
     pub image_gc_high_threshold: u8,
@@ -41,6 +48,8 @@ impl Default for ImageOptions {
         Self {
             private_registry: None,
             disable_default_registry_endpoint: false,
+            image_credential_provider_config: None,
+            image_credential_provider_bin_dir: None,
             image_gc_high_threshold: HIGH_THRESHOLD,
             image_gc_low_threshold: LOW_THRESHOLD,
             image_minimum_gc_age: Duration::from_secs(120),
@@ -70,6 +79,7 @@ impl ImageOptions {
             ));
         }
 
+        Providers::load(self).map_err(|error| format!("{error:#}"))?;
         Registries::load(self.private_registry.as_deref())
             .map(drop)
             .map_err(|error| error.to_string())

@@ -4,9 +4,11 @@
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::credentials::{self, Login};
+use super::providers::Providers;
 use super::records::CompletedPull;
 use super::reference::Reference;
 use super::registries::Registries;
+use super::registry_tls::Links;
 use crate::runtime::Host;
 use crate::runtime::engine::{Credentials, EngineError, Image};
 use crate::runtime::volumes::system::run_on_blocking_thread;
@@ -16,6 +18,8 @@ struct PullSource {
     name: String,
     /// The registry credentials to try, in order; `None` pulls anonymously.
     logins: Vec<Option<Login>>,
+    /// Whether the registries file has `insecure_skip_verify` for it.
+    skips_verification: bool,
 }
 
 /// An image, with the source and the credentials that gave it.
@@ -93,8 +97,13 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
 
     let registries = read_registries(host).await?;
     let node_dir = host.config.data_dir.clone();
-    let node_logins =
-        run_on_blocking_thread(move || Ok(credentials::read_node_logins(&node_dir))).await?;
+    let tls = registries.tls.clone();
+    let node_logins = run_on_blocking_thread(move || {
+        Links::of_node(&node_dir)?.set(&tls)?;
+        Ok(credentials::read_node_logins(&node_dir))
+    });
+    let node_logins = node_logins.await?;
+    let providers = load_providers(host).await?;
 
     let image = Reference::parse(name);
     let mut references = registries.mirrored_names(&image);
@@ -103,19 +112,32 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
         references.push(image.clone());
     }
 
-    let to_source = |reference: Reference| {
+    let mut sources = Vec::new();
+    for reference in references {
         let mut logins = credentials::matching_logins(pod_logins, &reference);
         // Fall back to an anonymous pull, so that expired node credentials do not break pulls of public
         // images.
         let anonymous = logins.is_empty().then_some(None);
         logins.extend(registries.login(&reference.registry));
         logins.extend(credentials::matching_logins(&node_logins, &reference));
-        PullSource {
+        logins.extend(providers.logins(&reference, &host.clock).await);
+
+        let tls = registries.tls_of(&reference.registry);
+        sources.push(PullSource {
+            skips_verification: tls.is_some_and(|tls| tls.insecure_skip_verify),
             name: if reference == image { name.to_owned() } else { reference.to_string() },
             logins: logins.into_iter().map(Some).chain(anonymous).collect(),
-        }
-    };
-    Ok(references.into_iter().map(to_source).collect())
+        });
+    }
+    Ok(sources)
+}
+
+async fn load_providers(host: &Host) -> Result<&Providers> {
+    let providers = host.images.providers.get_or_try_init(|| {
+        let options = host.images.options.clone();
+        run_on_blocking_thread(move || Providers::load(&options))
+    });
+    providers.await
 }
 
 /// Tries each mirror or registry in turn.
@@ -170,8 +192,13 @@ fn describe_failure(name: &str, source: &PullSource, error: &EngineError) -> Str
     let registry = Reference::parse(&source.name).registry;
     let advice = if text.contains("HTTP response to HTTPS client") {
         format!(" (add {registry:?} to \"insecure-registries\" in /etc/docker/daemon.json)")
+    } else if text.contains("x509:") && source.skips_verification {
+        format!(
+            " (insecure_skip_verify also needs {registry:?} in \"insecure-registries\" of \
+             /etc/docker/daemon.json)"
+        )
     } else if text.contains("unknown authority") {
-        format!(" (copy the registry's CA to /etc/docker/certs.d/{registry}/ca.crt)")
+        format!(" (set configs.{registry:?}.tls.ca_file in registries.yaml)")
     } else {
         String::new()
     };

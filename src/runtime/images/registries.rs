@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::credentials::{Login, parse_credentials};
 use super::reference::{Reference, is_registry_host, normalize_registry};
+use super::registry_tls::RegistryTls;
 use crate::object::schema::decode;
 use crate::runtime::engine::Credentials;
 use crate::stdx::text;
@@ -47,13 +48,16 @@ enum Problem {
     Replacement { place: String },
     #[error("{place}: {cause}")]
     Pattern { place: String, cause: regex::Error },
-    #[error(
-        "{place}.tls: Docker takes no TLS settings per pull. Copy ca_file, cert_file and \
-         key_file to ca.crt, client.cert and client.key in /etc/docker/certs.d/{host}/. For \
-         insecure_skip_verify, add {host:?} to \"insecure-registries\" in \
-         /etc/docker/daemon.json and reload Docker. Then remove `tls` from this file"
-    )]
-    Tls { place: String, host: String },
+    #[error("{place}: use paths for the files, and true or false for insecure_skip_verify")]
+    TlsValue { place: String },
+    #[error("{place}: Docker needs the files for each registry, so name the host instead of \"*\"")]
+    TlsForAll { place: String },
+    #[error("{place} needs both cert_file and key_file")]
+    IncompleteKeyPair { place: String },
+    #[error("{place}: use an absolute path")]
+    RelativePath { place: String },
+    #[error("{place}: {cause}")]
+    TlsFile { place: String, cause: io::Error },
     #[error("{place} is not a string: put it in quotes")]
     NotAString { place: String },
     #[error(
@@ -81,6 +85,7 @@ enum EndpointError {
 pub(super) struct Registries {
     mirrors: BTreeMap<String, Mirror>,
     credentials: BTreeMap<String, Credentials>,
+    pub tls: BTreeMap<String, RegistryTls>,
 }
 
 struct Mirror {
@@ -118,7 +123,11 @@ impl Registries {
             }
             for (key, config) in entries(&document["configs"], "configs")? {
                 let host = parse_host(key)?;
-                let credentials = parse_config(config, &host, &format!("configs.{key:?}"))?;
+                let place = format!("configs.{key:?}");
+                let credentials = parse_config(config, &host, &place)?;
+                let tls = parse_tls(&config["tls"], &host, format!("{place}.tls"))?;
+
+                registries.tls.insert(host.clone(), tls);
                 registries.credentials.extend(credentials.map(|found| (host, found)));
             }
         }
@@ -142,6 +151,10 @@ impl Registries {
             version: image.version.clone(),
         };
         mirror.endpoints.iter().map(name_on).collect()
+    }
+
+    pub(super) fn tls_of(&self, registry: &str) -> Option<&RegistryTls> {
+        self.tls.get(registry).or_else(|| self.tls.get(ANY_REGISTRY))
     }
 
     pub(super) fn login(&self, registry: &str) -> Option<Login> {
@@ -238,16 +251,38 @@ fn parse_mirror(mirror: &Value, place: &str) -> Result<Mirror, Problem> {
     })
 }
 
-/// Parses one registry's `auth` and `tls`.
+fn is_set(value: &Value) -> bool {
+    !(value.is_null() || *value == false || *value == "")
+}
+
+fn parse_tls(section: &Value, host: &str, place: String) -> Result<RegistryTls, Problem> {
+    check_keys(section, &place, &["ca_file", "cert_file", "key_file", "insecure_skip_verify"])?;
+
+    let fields = entries(section, &place)?.into_iter().filter(|(_, value)| is_set(value));
+    let fields = fields.map(|(key, value)| (key.clone(), value.clone())).collect();
+    let Ok(tls) = serde_json::from_value::<RegistryTls>(Value::Object(fields)) else {
+        return Err(Problem::TlsValue { place });
+    };
+
+    if tls.cert_file.as_os_str().is_empty() != tls.key_file.as_os_str().is_empty() {
+        return Err(Problem::IncompleteKeyPair { place });
+    }
+    for file in tls.files() {
+        let place = format!("{place}.{}", file.key);
+        if host == ANY_REGISTRY {
+            return Err(Problem::TlsForAll { place });
+        }
+        if file.path.is_relative() {
+            return Err(Problem::RelativePath { place });
+        }
+        std::fs::File::open(file.path).map_err(|cause| Problem::TlsFile { place, cause })?;
+    }
+    Ok(tls)
+}
+
+/// Parses one registry's `auth`.
 fn parse_config(config: &Value, host: &str, place: &str) -> Result<Option<Credentials>, Problem> {
     check_keys(config, place, &["auth", "tls"])?;
-
-    let is_set = |value: &Value| !(value.is_null() || *value == false || *value == "");
-    let tls = entries(&config["tls"], &format!("{place}.tls"))?;
-    if tls.iter().any(|(_, value)| is_set(value)) {
-        let host = if host == ANY_REGISTRY { "HOST" } else { host };
-        return Err(Problem::Tls { place: place.to_owned(), host: host.to_owned() });
-    }
 
     let auth = &config["auth"];
     let place = format!("{place}.auth");
@@ -303,7 +338,11 @@ mod tests {
             ("mirrors: {a.org: {endpoint: ['https://u:4711@m.org']}}", "endpoint[0]: put the user"),
             ("mirrors: {a.org: {endpoint: ['https://m.org/hub']}}", "write /v2/hub"),
             ("mirrors: {a.org: {rewrite: {'(': b}}}", "rewrite.\"(\""),
-            ("configs: {a.org: {tls: {ca_file: /ca}}}", "/etc/docker/certs.d/a.org/"),
+            ("configs: {a.org: {tls: {ca_file: /ca}}}", "tls.ca_file: No such file"),
+            ("configs: {a.org: {tls: {ca_file: ca}}}", "use an absolute path"),
+            ("configs: {a.org: {tls: {cert_file: /c}}}", "both cert_file and key_file"),
+            ("configs: {a.org: {tls: {key_file: 4711}}}", "use paths"),
+            ("configs: {'*': {tls: {ca_file: /ca}}}", "name the host"),
             ("configs: {a.org: {auth: {username: u, password: 4711}}}", "put it in quotes"),
             ("configs: {a.org: {auth: {password: '4711'}}}", "needs username and password"),
         ] {

@@ -20,16 +20,19 @@ use self::state::JobMetrics;
 use self::sync_loop::{SyncLoop, Workers};
 use super::engine::SharedEngine;
 use super::images::Images;
+use super::images::shared::{self, ImageSharing};
 use super::node::log_links::LogLinks;
 use super::options::KubeletOptions;
 use super::pod::config_cache::{ConfigCache, OnChange};
 use super::server;
 use super::server::listener::{self, Listener};
 use super::static_pods::{self, ManifestSource};
+use super::volumes::copies::service::VolumeService;
 use super::worker::Event;
 use super::worker::start_limiter::StartLimiter;
 use super::{Host, NodeConfig, node, volumes};
 use crate::client::SharedClient;
+use crate::client::fan_out::StreamingNodeService;
 use crate::client::node::{SharedNodeStreams, SharedPodNetwork};
 use crate::model::container_logs::ContainerLogs;
 use crate::reconcile::{Informer, Informers, Recorder};
@@ -154,6 +157,17 @@ impl Node {
     /// Returns an in-process handle to the kubelet API: logs, exec, attach, port-forward and metrics.
     pub fn streams(&self) -> SharedNodeStreams {
         Arc::new(server::LocalNode::for_kubelet(self.kubelet.clone()))
+    }
+
+    /// Returns the service through which the leader copies local-path volumes. It must get no request before
+    /// [`Node::start`].
+    pub(crate) fn volume_service(&self) -> Arc<dyn StreamingNodeService> {
+        Arc::new(VolumeService(self.kubelet.clone()))
+    }
+
+    /// Lets pods use the images that are pushed to the cluster, once the result has been connected.
+    pub(crate) fn share_images(&self) -> ImageSharing {
+        shared::enable(&self.kubelet)
     }
 
     /// Serves the kubelet API on a TLS port, in addition to in-process access.

@@ -5,6 +5,7 @@
 
 pub(super) mod cached;
 pub mod cleanup;
+mod comeback;
 mod conditions;
 pub(in crate::runtime) mod cri_logs;
 pub(crate) mod log_links;
@@ -23,6 +24,7 @@ use super::engine::{EngineFeatures, Image};
 use super::optional_io::or_log;
 use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
 use crate::client::{PatchKind, Target, WriteOptions};
+use crate::model::host_reachability::HOST_UNREACHABLE;
 use crate::object::quantity::Quantity;
 use crate::object::status::Result;
 use crate::object::well_known::label;
@@ -201,9 +203,9 @@ impl LastPodCidr {
     }
 }
 
-fn is_ready(node: &Value) -> bool {
+fn has_condition(node: &Value, kind: &str) -> bool {
     let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
 #[derive(Clone)]
@@ -218,11 +220,17 @@ struct StatusUpdater {
 impl StatusUpdater {
     async fn run(mut self) -> Result<()> {
         let mut node = self.register().await?;
+
+        // The first Lease waits for the uid.
+        let is_first = self.uid.borrow().is_empty();
+        if is_first && has_condition(&node, HOST_UNREACHABLE) {
+            comeback::mark_lost_pods_not_ready(&self.kubelet, &write_options()).await?;
+        }
         self.uid.send_replace(meta::uid(&node).to_owned());
 
         // A restart must not make a ready node flap, so the engine's first check gets time to finish.
         let is_unchecked = self.health.borrow().is_err();
-        if is_unchecked && is_ready(&node) {
+        if is_unchecked && has_condition(&node, "Ready") {
             let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, self.health.changed()).await;
         }
 
@@ -486,7 +494,7 @@ async fn renew_lease(host: Arc<Host>, mut uid: watch::Receiver<String>) -> Resul
             other => drop(other?),
         }
 
-        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, comeback::renewal_is_wanted(&host)).await;
     }
 }
 

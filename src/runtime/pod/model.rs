@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
 use crate::client::node::{PodRef, PortMapping};
-use crate::object::annotations::IMAGE_HEALTHCHECK;
+use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK};
 use crate::reconcile::Object;
 
 /// The type of a container, which determines its start order and restart behaviour.
@@ -150,6 +150,12 @@ impl PodModel {
     /// Whether the pod uses the host's network.
     pub fn host_network(&self) -> bool {
         self.spec().host_network == Some(true)
+    }
+
+    /// Whether the pod's annotation names a volume as a device of the host.
+    pub(crate) fn is_device_volume(&self, volume: &str) -> bool {
+        let names = self.pod.annotation(DEVICES).unwrap_or("");
+        names.split(',').any(|name| name.trim() == volume)
     }
 
     /// Returns `spec.restartPolicy`, which defaults to Always.

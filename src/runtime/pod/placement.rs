@@ -84,6 +84,10 @@ impl Placement {
         Self { cgroup_parent: label(CGROUP_PARENT_LABEL), runtime: label(RUNTIME_LABEL) }
     }
 
+    pub(in crate::runtime) fn cgroup_parent(&self) -> &str {
+        &self.cgroup_parent
+    }
+
     pub(in crate::runtime) fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
         let labels = [(CGROUP_PARENT_LABEL, &self.cgroup_parent), (RUNTIME_LABEL, &self.runtime)];
         let set = labels.into_iter().filter(|(_, value)| !value.is_empty());

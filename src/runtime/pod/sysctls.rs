@@ -3,22 +3,7 @@
 use k8s_openapi::api::core::v1 as core;
 
 use super::admission::Rejection;
-
-/// Upstream's safe sysctls: they cannot affect other pods or the node.
-const SAFE: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.tcp_wmem",
-];
+use crate::object::pod_security::SAFE_SYSCTLS;
 
 /// Prefixes of the sysctls that belong to a network or IPC namespace.
 const NAMESPACED: [&str; 5] = ["net.", "kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
@@ -55,12 +40,19 @@ pub(in crate::runtime) fn check(pod: &core::Pod, allowed: &[String]) -> Result<(
             Some(prefix) => name.starts_with(prefix),
             None => name == *pattern,
         };
-        if !SAFE.contains(&name.as_str()) && !allowed.iter().any(matches) {
-            let message = format!("forbidden sysctl: {name:?} not allowlisted");
+        if !SAFE_SYSCTLS.contains(&name.as_str()) && !allowed.iter().any(matches) {
+            let message = format!("forbidden sysctl: {name:?} not allowlisted; {}", advice(&name));
             return Err(Rejection::new("SysctlForbidden", message));
         }
     }
     Ok(())
+}
+
+fn advice(name: &str) -> String {
+    match NAMESPACED.iter().any(|known| name.starts_with(known)) {
+        true => format!("start the node with --allowed-unsafe-sysctls={name}"),
+        false => "it applies to the whole host, so set it there, in /etc/sysctl.d".to_owned(),
+    }
 }
 
 #[cfg(test)]

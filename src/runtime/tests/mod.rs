@@ -1,5 +1,6 @@
 //! Pod lifecycle tests of the whole kubelet, against the fake engine, network and API server.
 
+mod comeback;
 mod crash_recovery;
 mod pod_resources;
 mod steady_state;

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::json;
 
@@ -18,6 +18,7 @@ use super::state::write_options;
 use super::system::run_on_blocking_thread;
 use crate::client::PatchKind;
 use crate::model::storage::ClaimOrVolume;
+use crate::model::volume_operations::{HELD_MESSAGE, is_held};
 use crate::object::Status;
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
 use crate::reconcile::informer::CacheSync;
@@ -69,7 +70,8 @@ impl Clearance {
     }
 }
 
-/// Fails if the volume's data is missing. Returns `None` for a volume that is not node-local.
+/// Fails if the volume's data is missing or about to be replaced. Returns `None` for a volume that is not
+/// node-local.
 pub(super) async fn check(
     kubelet: &Kubelet,
     model: &PodModel,
@@ -94,6 +96,9 @@ pub(super) async fn check(
         }
         Err(error) => return Err(error),
     };
+
+    // The caller has the volume's lock, so a promotion or a final copy either sees this mount or prevents it.
+    ensure!(was_mounted || !is_held(&volume), HELD_MESSAGE);
 
     let first_revision = first_revision(kubelet).await;
     let usage = usage_on_node(&volume, &model.pod, &kubelet.config.name, first_revision);

@@ -4,6 +4,7 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
+use super::copies::space;
 use super::local_path::Volume;
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::{get_api_object, storage_bytes};
@@ -76,7 +77,9 @@ async fn expand_volume(kubelet: &Kubelet, record: &MountRecord, bytes: i64) -> R
             csi::Volume::new(kubelet, record, source).await?.expand(bytes).await
         }
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            Volume::new(kubelet, handle).grow_filesystem(bytes).await
+            let volume = Volume::new(kubelet, handle);
+            space::make_room_for_image(kubelet, &volume.image, bytes).await;
+            volume.grow_filesystem(bytes).await
         }
         VolumeBackend::Local(_) if !record.block => {
             anyhow::bail!("local volumes are not expanded: grow the file system on the node")

@@ -10,18 +10,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::FallocateFlags;
-use serde_json::json;
 
-use super::record::{MountRecord, csi_unique_volume_name};
-use super::state::write_options;
+use super::record::MountRecord;
 use super::system::{self, host_command, run, run_on_blocking_thread};
-use crate::client::PatchKind;
-use crate::model::local_path::{
-    DELETE_DONE, DELETE_FAILED, DELETE_PREFIX, DRIVER, is_valid_volume_handle,
-};
-use crate::reconcile::Object;
 use crate::runtime::Kubelet;
 
+/// The directory on whose entries images are mounted, in the node's directory.
+pub(super) const MOUNT_POINTS: &str = "local-path";
 /// The minimum size of a volume's image file: the smallest ext4 file system with a journal.
 const IMAGE_BYTES_MIN: u64 = 8 << 20;
 
@@ -45,10 +40,15 @@ impl Volume {
             image: directory.with_extension("img"),
             partial: directory.with_extension("partial"),
             resizing: directory.with_extension("resizing"),
-            mount_point: kubelet.config.data_dir.join("local-path").join(handle),
+            mount_point: kubelet.config.data_dir.join(MOUNT_POINTS).join(handle),
             directory,
             storage,
         }
+    }
+
+    /// Returns the image or the directory that holds the volume's data.
+    pub fn data(&self, enforce_size: bool) -> &Path {
+        if enforce_size { &self.image } else { &self.directory }
     }
 
     async fn create_storage_dir(&self) -> Result<()> {
@@ -87,16 +87,36 @@ impl Volume {
         ensure_world_writable_dir(self.mount_point.join("data")).await
     }
 
+    /// Mounts an existing image for a job that reads it, unless a pod has. Returns the pods' directory.
+    pub async fn mount_for_job(&self) -> Result<PathBuf> {
+        system::mount("ext4", &self.image, &self.mount_point, &["loop".to_owned()]).await?;
+        ensure_world_writable_dir(self.mount_point.join("data")).await
+    }
+
+    /// Applies mount options to an image that a job has mounted without them.
+    pub async fn remount(&self, options: &[String]) -> Result<()> {
+        if options.is_empty() || !system::is_mounted(&self.mount_point).await? {
+            return Ok(());
+        }
+
+        let options = format!("remount,{}", options.join(","));
+        run(host_command("mount").args(["-o", &options]).arg(&self.mount_point), &[0])
+            .await
+            .map(drop)
+    }
+
     pub async fn unmount(&self) -> Result<()> {
         system::unmount(&self.mount_point).await
     }
 
     async fn format(&self, bytes: i64) -> Result<()> {
-        preallocate_file(&self.partial, bytes).await?;
-        let arguments = ["-qF", "-m0", "-b4096", "-i16384", "-Enodiscard"];
-        run(host_command("mkfs.ext4").args(arguments).arg(&self.partial), &[0]).await?;
+        format_image(&self.partial, bytes).await?;
         tokio::fs::rename(&self.partial, &self.image).await?;
         Ok(tokio::fs::File::open(&self.storage).await?.sync_all().await?)
+    }
+
+    pub async fn resize_at_next_mount(&self) -> Result<()> {
+        Ok(tokio::fs::File::create(&self.resizing).await?.sync_all().await?)
     }
 
     /// Grows the file system to at least `bytes`, mounted or not.
@@ -106,7 +126,7 @@ impl Volume {
             return Ok(());
         }
 
-        tokio::fs::File::create(&self.resizing).await?.sync_all().await?;
+        self.resize_at_next_mount().await?;
         preallocate_file(&self.image, bytes).await?;
 
         // Check for a loop device to tell whether the image is mounted. This also detects mounts in other
@@ -128,7 +148,7 @@ impl Volume {
         Ok(tokio::fs::remove_file(&self.resizing).await?)
     }
 
-    async fn delete(self) -> Result<()> {
+    pub async fn delete(self) -> Result<()> {
         self.unmount().await?;
         run_on_blocking_thread(move || {
             let dir = &self.directory;
@@ -164,7 +184,15 @@ async fn ensure_world_writable_dir(path: PathBuf) -> Result<PathBuf> {
     .await
 }
 
-fn disk_image_size(capacity: i64) -> u64 {
+/// Creates a file with an empty ext4 file system.
+pub(super) async fn format_image(path: &Path, capacity: i64) -> Result<()> {
+    preallocate_file(path, capacity).await?;
+
+    let arguments = ["-qF", "-m0", "-b4096", "-i16384", "-Enodiscard"];
+    run(host_command("mkfs.ext4").args(arguments).arg(path), &[0]).await.map(drop)
+}
+
+pub(super) fn disk_image_size(capacity: i64) -> u64 {
     u64::try_from(capacity).unwrap_or(0).max(IMAGE_BYTES_MIN).next_multiple_of(1 << 20)
 }
 
@@ -195,43 +223,4 @@ async fn preallocate_file(path: &Path, capacity: i64) -> Result<()> {
         Ok(file.sync_all()?)
     })
     .await
-}
-
-/// Deletes the `local-path` volumes whose deletion is requested by a Node annotation, and writes each
-/// result back to that annotation.
-pub(super) async fn delete_requested_volumes(kubelet: &Kubelet) -> Result<()> {
-    let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
-
-    let mut result = Ok(());
-    for (key, old) in node.metadata.annotations.iter().flatten() {
-        let Some(handle) = key.strip_prefix(DELETE_PREFIX).filter(|_| old != DELETE_DONE) else {
-            continue;
-        };
-
-        let deleted = delete_volume(kubelet, handle).await;
-        let new = match &deleted {
-            Ok(()) => DELETE_DONE.to_owned(),
-            Err(error) => format!("{DELETE_FAILED}{error:#}"),
-        };
-        result = result.and(deleted);
-
-        if new != *old {
-            // The JSON patch `test` operation prevents a stale cached Node from re-adding a removed
-            // annotation.
-            let path = format!("/metadata/annotations/{}", key.replace('/', "~1"));
-            let patch = json!([{"op": "test", "path": path, "value": old},
-                {"op": "replace", "path": path, "value": new}]);
-            kubelet.client.patch(&node.target(), PatchKind::Json, patch, &write_options()).await?;
-        }
-    }
-    result
-}
-
-async fn delete_volume(kubelet: &Kubelet, handle: &str) -> Result<()> {
-    ensure!(is_valid_volume_handle(handle), "{handle:?} is not a volume handle");
-    let id = csi_unique_volume_name(DRIVER, handle);
-    let _lock = kubelet.volumes.acquire_named_lock(&id).await;
-    let users = kubelet.volumes.records.filter(|record| record.id() == id);
-    ensure!(users.is_empty(), "a pod on the node still uses the volume");
-    Volume::new(kubelet, handle).delete().await
 }

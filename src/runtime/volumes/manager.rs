@@ -11,8 +11,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::copies::upkeep;
+use super::record::VolumeBackend;
 use super::state::{PodMountTask, RETRY};
-use super::{Volumes, data_guard, is_managed, local_path, mounter};
+use super::{Volumes, data_guard, deletion, is_managed, mounter};
 use crate::reconcile::Object;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::{Kubelet, SharedKubelet, csi, orphan_span};
@@ -45,6 +47,7 @@ pub(crate) enum UnmountError {
 /// pod worker runs.
 pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
     kubelet.volumes.records.load(&kubelet.config);
+    upkeep::start(kubelet);
     csi::registry::start(kubelet);
 
     // A volume that is created from now on must count as newer than the node, so this cannot wait for the
@@ -56,8 +59,9 @@ pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
     });
 
     start_sync_loop(kubelet, "local-path deletion", |kubelet| {
-        local_path::delete_requested_volumes(kubelet).boxed()
+        deletion::delete_requested_volumes(kubelet).boxed()
     });
+    start_sync_loop(kubelet, "volume inventory", |kubelet| upkeep::publish_digest(kubelet).boxed());
     start_sync_loop(kubelet, "orphaned volumes", |kubelet| {
         unmount_orphaned_volumes(kubelet).boxed()
     });
@@ -148,6 +152,15 @@ pub(in crate::runtime) async fn check_container_volumes(
     }
 
     Ok(())
+}
+
+/// Waits until the jobs that copy the pod's volumes allow one of its containers to start.
+pub(in crate::runtime) async fn wait_for_copies(kubelet: &Kubelet, uid: &str) {
+    for record in kubelet.volumes.records.records_for_pod(uid) {
+        if let VolumeBackend::LocalPath { handle, .. } = &record.source {
+            kubelet.volumes.readers.admit_container(uid, handle).await;
+        }
+    }
 }
 
 fn spawn_mount_task(kubelet: &SharedKubelet, model: &PodModel) -> PodMountTask {

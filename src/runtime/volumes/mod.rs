@@ -3,14 +3,16 @@
 //! [`content`] computes the files of configMap, secret, projected and downwardAPI volumes, and [`atomic`]
 //! writes them. [`host`] handles hostPath, emptyDir and subPath. Claims, NFS and CSI volumes may wait for
 //! other systems, so the async `manager` handles them. `data_guard` keeps containers off a node-local
-//! volume whose data is missing.
+//! volume whose data is missing. `copies` backs up, restores and moves local-path volumes.
 
 pub mod atomic;
 mod builtin;
 pub mod content;
+pub(crate) mod copies;
 pub(crate) mod credentials;
 mod data_checks;
 mod data_guard;
+mod deletion;
 mod expand;
 pub mod host;
 mod local_path;
@@ -130,6 +132,10 @@ fn prepare_volume(
     charge: &mut Charge,
 ) -> Result<PathBuf, SetUpError> {
     if let Some(source) = &volume.host_path {
+        // A directory must not take the place of a device that is unplugged.
+        if model.is_device_volume(&volume.name) {
+            return Ok(PathBuf::from(&source.path));
+        }
         return Ok(host::set_up_host_path(source)?);
     }
 

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::copies::{live, space};
 use super::local_path::Volume;
 use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
@@ -134,7 +135,8 @@ impl Mounter {
         delays.into_iter().chain(self.sync_retry.delay_if(failed)).min()
     }
 
-    /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume.
+    /// Watches the node-local PersistentVolumes, on which an administrator may accept an empty volume, and
+    /// the leader ends its hold.
     fn watch_local_volumes(&mut self, tasks: &Tasks, wake: &Arc<Notify>) {
         for record in self.kubelet.volumes.records.records_for_pod(self.model.pod.uid()) {
             let is_watched = self.local_volumes.contains_key(&record.name);
@@ -282,9 +284,13 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
     );
     records.put(&kubelet.config, &record).await?;
 
+    let missing = kubelet.volumes.data_guard.missing_claims(&record.pod);
+    let was_missing = record.claim.as_ref().is_some_and(|claim| missing.contains(claim));
+
     let clearance = data_guard::check(kubelet, model, &record).await?;
     let path = set_up_storage(kubelet, model, &mut record).await?;
-    let is_replaced = clearance.as_ref().is_some_and(|clearance| clearance.replaces_data);
+    let is_replaced =
+        was_missing || clearance.as_ref().is_some_and(|clearance| clearance.replaces_data);
     if let Some(clearance) = clearance {
         clearance.record_use(kubelet, &mut record).await?;
     }
@@ -325,7 +331,7 @@ async fn set_up_storage(
         }
         VolumeBackend::Nfs(source) => builtin::mount_nfs(record, &source, target).await?,
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            Volume::new(kubelet, &handle).mount(record).await?
+            mount_image(kubelet, &handle, record).await?
         }
         VolumeBackend::LocalPath { handle, enforce_size: false } => {
             let dir = Volume::new(kubelet, &handle).directory().await?;
@@ -344,6 +350,16 @@ async fn set_up_storage(
     Ok(path)
 }
 
+async fn mount_image(kubelet: &Kubelet, handle: &str, record: &MountRecord) -> Result<PathBuf> {
+    let volume = Volume::new(kubelet, handle);
+    if live::mounts(kubelet, handle).is_empty() {
+        volume.remount(&record.options).await?;
+    }
+
+    space::make_room_for_image(kubelet, &volume.image, record.capacity).await;
+    volume.mount(record).await
+}
+
 /// Undoes a complete or partial mount and removes its record. It deletes no data.
 pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<()> {
     let manager = &kubelet.volumes;
@@ -354,7 +370,9 @@ pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<(
             csi::Volume::new(kubelet, record, source).await?.unmount().await?
         }
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
-            if manager.records.others_sharing_volume(record).is_empty() {
+            if manager.records.others_sharing_volume(record).is_empty()
+                && !manager.readers.is_reading(handle)
+            {
                 Volume::new(kubelet, handle).unmount().await?;
             }
         }

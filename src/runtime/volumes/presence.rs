@@ -123,6 +123,18 @@ fn inspect_path(path: &Path) -> io::Result<Found> {
     Ok(Found::Directory(if is_intact { Contents::Intact } else { Contents::Empty }))
 }
 
+/// Whether a local-path volume's directory or image holds data.
+pub(super) fn is_intact(path: &Path) -> Result<bool> {
+    let found = inspect_path(path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(matches!(found, Found::Directory(Contents::Intact) | Found::File))
+}
+
+/// Marks a complete copy as if pods had just left it so.
+pub(super) fn mark_restored(path: &Path) -> Result<()> {
+    let marked = set_mark(path).and_then(|()| clear_mark_if_filled(path));
+    marked.with_context(|| format!("cannot mark {}", path.display()))
+}
+
 /// Whether a directory has more than a newly formatted disk.
 fn has_files(dir: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {

@@ -11,6 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::copies::interrupt::Interrupt;
+use super::copies::readers::Readers;
+use super::copies::store::Store;
 use super::data_checks::DataGuard;
 use super::record::MountRecords;
 use super::{Volumes, resolve};
@@ -41,6 +44,10 @@ pub(crate) struct Manager {
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Where `local-path` volumes are stored.
     pub(super) storage_dir: PathBuf,
+    pub(super) copies: Arc<Store>,
+    pub(in crate::runtime) readers: Arc<Readers>,
+    /// The requests that are filling slots, by the slot's directory.
+    pub(super) slot_fillers: Mutex<BTreeMap<PathBuf, Interrupt>>,
 }
 
 #[derive(Clone)]
@@ -62,7 +69,8 @@ pub(crate) fn write_options() -> WriteOptions {
 
 impl Manager {
     pub fn new(storage_dir: PathBuf) -> Self {
-        Self { storage_dir, ..Self::default() }
+        let copies = Arc::new(Store::new(storage_dir.clone()));
+        Self { storage_dir, copies, ..Self::default() }
     }
 
     /// Acquires the lock with this name, creating it on demand.

@@ -306,17 +306,15 @@ impl StartContainerOperation {
         mounted
             .map_err(|error| self.create_error(format!("cannot provide /var/log/pods: {error}")))?;
 
-        let plugins = devices::prepare_container(kubelet, model, unit).await;
-        let mut plugins = plugins.map_err(|error| self.create_error(error))?;
-        // The pod's own variables and mounts take precedence over those of device plugins.
-        plugins.env.append(&mut spec.env);
-        spec.env = plugins.env;
-        plugins.mounts.retain(|mount| spec.mounts.iter().all(|own| own.target != mount.target));
-        spec.mounts.append(&mut plugins.mounts);
-        let devices = kubelet.volumes.container_volume_devices(model, unit);
-        plugins.devices.extend(devices.map_err(|error| self.create_error(error))?);
+        let of_host = devices::take_host_devices(model, unit, &mut spec).await;
+        let mut own = of_host.map_err(|error| self.config_error(format!("{error:#}")))?;
+        let of_volumes = kubelet.volumes.container_volume_devices(model, unit);
+        own.extend(of_volumes.map_err(|error| self.create_error(error))?);
 
-        let mut options = self.placement.container_options(kubelet, model, plugins.devices);
+        let mut options = self.placement.container_options(kubelet, model, own);
+        let of_plugins = devices::prepare_container(kubelet, model, unit).await;
+        of_plugins.map_err(|error| self.create_error(error))?.apply(&mut spec, &mut options);
+
         let is_supported = self.placement.supports_recursive_read_only(kubelet);
         options.recursive_read_only =
             container_spec::recursive_read_only_targets(unit, is_supported)
@@ -325,6 +323,7 @@ impl StartContainerOperation {
             spec.labels.insert(labels::RECURSIVE_READ_ONLY.to_owned(), "true".to_owned());
         }
 
+        Box::pin(volumes::manager::wait_for_copies(kubelet, model.pod.uid())).await;
         Ok((spec, options))
     }
 
@@ -344,6 +343,8 @@ impl StartContainerOperation {
         let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");
 
+        // A start in a frozen cgroup fails, which would count as an exit.
+        let _thawed = self.kubelet.volumes.readers.thawed(self.model.pod.uid()).await;
         if let Err(error) = self.kubelet.engine.start(&id).await {
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());

@@ -3,6 +3,7 @@
 //! Each probe has its own task, because periods differ and a slow probe must not delay others. A task
 //! reports only changes of the result; the planner decides what follows.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
@@ -11,9 +12,11 @@ use super::{grpc_health, hooks, http_get};
 use crate::object::annotations::IMAGE_HEALTHCHECK;
 use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
+use crate::runtime::volumes::copies::readers::Readers;
 use crate::runtime::{Host, SharedHost};
 
 pub use super::probe_types::{Outcome, ProbeKind, ProbeTarget};
+pub use crate::runtime::compat::run_periodically;
 
 /// Maximum attempts per probe period if the probe cannot be run (as upstream).
 const ATTEMPTS: usize = 3;
@@ -48,8 +51,9 @@ impl ThresholdTracker {
 
 /// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
 /// whether to continue.
-pub async fn run_periodically(
+pub(in crate::runtime) async fn run_prober(
     host: SharedHost,
+    readers: Arc<Readers>,
     kind: ProbeKind,
     subject: ProbeTarget,
     on_change: impl Fn(bool) -> bool + Send + Sync,
@@ -67,13 +71,7 @@ pub async fn run_periodically(
 
     loop {
         period.tick().await;
-        let mut outcome = run_once(&host, &probe, &subject, timeout).await;
-        for _ in 1..ATTEMPTS {
-            if !matches!(outcome, Outcome::Error(_)) {
-                break;
-            }
-            outcome = run_once(&host, &probe, &subject, timeout).await;
-        }
+        let outcome = run_with_retries(&host, &readers, &probe, &subject, timeout).await;
 
         host.stats.probes.record(&subject, kind, &outcome);
         report_failure(&host, &subject, kind, &outcome);
@@ -87,6 +85,34 @@ pub async fn run_periodically(
             && !on_change(good)
         {
             return;
+        }
+    }
+}
+
+/// Repeats a probe that could not be run, or that a copy of the pod's volume may have frozen.
+async fn run_with_retries(
+    host: &Host,
+    readers: &Readers,
+    probe: &core::Probe,
+    subject: &ProbeTarget,
+    timeout: Duration,
+) -> Outcome {
+    let pod = subject.model.pod.uid();
+    let mut attempts = 0;
+
+    loop {
+        readers.thawed(pod).await;
+        let was_copied = readers.may_freeze(pod);
+        let outcome = run_once(host, probe, subject, timeout).await;
+        attempts += 1;
+
+        let is_in_doubt = match outcome {
+            Outcome::Success => false,
+            Outcome::Failure(_) => was_copied || readers.may_freeze(pod),
+            Outcome::Error(_) => true,
+        };
+        if !is_in_doubt || attempts == ATTEMPTS {
+            return outcome;
         }
     }
 }

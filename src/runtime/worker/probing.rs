@@ -71,11 +71,12 @@ impl Worker {
         let events = self.mailbox.sender.clone();
         let id = subject.id.clone();
         let (publish, mut results) = watch::channel(false);
-        let prober =
-            probes::run_periodically(self.kubelet.host.clone(), kind, subject, move |good| {
-                publish.send_replace(good);
-                kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
-            });
+        let host = self.kubelet.host.clone();
+        let readers = self.kubelet.volumes.readers.clone();
+        let prober = probes::run_prober(host, readers, kind, subject, move |good| {
+            publish.send_replace(good);
+            kind == ProbeKind::Readiness || (kind == ProbeKind::Liveness && good)
+        });
 
         // A probe result change is reported only once, so wait for space in the pod worker's event queue
         // instead of dropping it.

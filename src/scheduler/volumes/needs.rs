@@ -10,9 +10,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use super::VolumePluginState;
 use crate::model::predicates::term_matches;
 use crate::model::storage::{
-    ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, check_ephemeral_claim_owner,
+    ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, allows_topology, check_ephemeral_claim_owner,
     parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
 };
+use crate::model::volume_operations::{HELD_MESSAGE, is_held};
 use crate::object::selector::Selector;
 use crate::object::well_known::label;
 use crate::reconcile::Object;
@@ -51,6 +52,8 @@ pub(in crate::scheduler) enum ClaimError {
     VolumeLost { claim: String, volume: String },
     #[error("pod has unbound immediate PersistentVolumeClaims")]
     UnboundImmediate,
+    #[error("pod waits because {HELD_MESSAGE}")]
+    Held,
 }
 
 /// The claims of a pod.
@@ -109,6 +112,11 @@ impl VolumePluginState {
                         volume: name.to_owned(),
                     });
                 };
+                // A held volume may be on another node in a moment.
+                if is_held(&volume) {
+                    return Err(ClaimError::Held);
+                }
+
                 claims.bound.push(volume);
                 continue;
             }
@@ -222,14 +230,7 @@ pub(super) fn check_volume_reachable(
 
 impl BindingOptions {
     fn can_provision(&self, node: &Node) -> Result<(), &'static str> {
-        let terms =
-            self.class.as_ref().ok_or(NO_VOLUME)?.allowed_topologies.as_deref().unwrap_or_default();
-        let allowed = terms.is_empty()
-            || terms.iter().filter_map(|term| term.match_label_expressions.as_ref()).any(|all| {
-                all.iter().all(|it| {
-                    it.values.iter().any(|value| node.label(&it.key) == Some(value.as_str()))
-                })
-            });
+        let allowed = allows_topology(self.class.as_ref().ok_or(NO_VOLUME)?, node);
         if !allowed || self.selected.as_ref().is_some_and(|selected| selected != node.name()) {
             return Err(NO_VOLUME);
         }

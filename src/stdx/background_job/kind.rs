@@ -27,12 +27,18 @@ impl JobKind {
     pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
+    pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
+    pub(crate) const HELM: Self = Self::new("helm", "HelmChartFailed");
     pub(crate) const AUDIT_LOG: Self = Self::new("audit-log", "AuditLogFailed");
     pub(crate) const LOG_STORAGE: Self = Self::new("log-storage", "LogStorageFailed");
     pub(crate) const METRICS_STORAGE: Self = Self::new("metrics-storage", "MetricsStorageFailed");
     pub(crate) const OFFLINE_CACHE: Self = Self::new("offline-cache", "OfflineCacheFailed");
     pub(crate) const FLOATING_ADDRESS: Self =
         Self::new("floating-address", "FloatingAddressFailed");
+    pub(crate) const VOLUME_REPOSITORY: Self =
+        Self::new("volume-repository", "VolumeRepositoryFailed");
+    pub(crate) const VOLUME_VERIFICATION: Self =
+        Self::new("volume-verification", "VolumeVerificationFailed");
 
     const fn new(name: &'static str, reason: &'static str) -> Self {
         Self { name, reason }

@@ -9,6 +9,7 @@ mod failover;
 mod floating;
 mod outages;
 mod upgrades;
+mod volume_copies;
 mod volumes;
 
 use std::path::{Path, PathBuf};

@@ -37,8 +37,9 @@ impl Cluster {
 
     /// Requests a URL from inside the pod `near`, without the API.
     fn fetch_from_pod(&self, url: &str) -> Result<String, String> {
-        let script =
-            "docker exec $(docker ps -q -f label=io.kubernetes.container.name=web) /sample get $0";
+        // Without a quorum, a Service keeps a dead endpoint, and connecting to that takes two minutes.
+        let script = "container=$(docker ps -q -f label=io.kubernetes.container.name=web)
+            timeout 5 docker exec $container /sample get $0";
         output(self.command().args(["exec", "host1", "sh", "-c", script, url]))
     }
 }

@@ -56,7 +56,8 @@ fn wait_for_count(cluster: &Cluster, resource: &str, count: usize) {
 }
 
 fn volumes_on(cluster: &Cluster, host: &str) -> usize {
-    std::fs::read_dir(cluster.path(&format!("hosts/{host}/data/storage"))).unwrap().count()
+    let entries = std::fs::read_dir(cluster.path(&format!("hosts/{host}/data/storage"))).unwrap();
+    entries.flatten().filter(|entry| entry.file_name() != ".copies").count()
 }
 
 #[test]
@@ -88,6 +89,12 @@ fn local_path_data_outlives_pods_and_is_deleted_with_its_claim() {
     cluster.must(&["start", "host2"]);
     wait_for_count(&cluster, "persistentvolumes", 0);
     assert_eq!(volumes_on(&cluster, "host2"), 0);
+
+    // Its data is kept for a day, and counts as the user's.
+    cluster.must(&["kill", "host2"]);
+    let uninstall = "clusterd uninstall --yes >&2; cat $CLUSTERD_DATA_DIR/storage/.copies/kept/*/data/row; \
+                     clusterd uninstall --yes --volumes >&2; test ! -e $CLUSTERD_DATA_DIR";
+    assert!(cluster.must(&["exec", "host2", "sh", "-ec", uninstall]).starts_with("db-"));
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn an_agent_is_installed_and_installing_again_keeps_its_configuration() {
     let output = host.run(0, &format!("NO_PROXY=a,b {INSTALL} --node-label 'rack=4' {JOIN}"));
     assert!(output.contains("The agent is ready"), "{output}");
     assert!(host.read(UNIT).contains("\nExecStart=/usr/local/bin/clusterd agent\n"));
-    let calls = "daemon-reload\nenable --no-reload clusterd.service\nrestart clusterd.service\n";
+    let calls = "enable --no-reload clusterd.service\ndaemon-reload\nrestart clusterd.service\n";
     assert_eq!(host.read("run/calls"), calls);
     let config = host.read(CONFIG);
     assert!(config.contains("token-file: /etc/clusterd/join-token\n"), "{config}");

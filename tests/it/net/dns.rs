@@ -1,4 +1,4 @@
-//! Tests that a node's DNS server follows Node objects and the `kube-dns` ConfigMap.
+//! Tests that a node's DNS server follows Node objects and the ConfigMaps that customize it.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -71,6 +71,35 @@ fn pods_resolve_nodes_custom_hosts_and_stub_domains() {
     configure(json!({"hosts": "192.0.2.2 db.test", "stubDomains": "{"}));
     until(Some(Ipv4Addr::new(192, 0, 2, 2)), || resolve(&pod, "db.test"));
     assert_eq!(resolve(&pod, "web.service.consul"), None);
+}
+
+#[test]
+fn pods_follow_the_blocks_of_coredns_custom() {
+    let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
+    let host = lan.host(1);
+    let outside = lan.outsider();
+    serve_dns(&outside, "0.0.0.0:8600");
+    let (pod, _) = host.pod("client", &[]);
+
+    let service = json!({"metadata": {"name": "git", "namespace": "tools"},
+        "spec": {"clusterIP": "10.43.1.1", "ports": [{"port": 9}]}});
+    lan.server.put(&Gvr::new("", "v1", "services"), service);
+
+    let mut config_map = json!({"metadata": {"name": "coredns-custom", "namespace": "kube-system"},
+    "data": {
+        "corp.server": "corp.test:53 {\n hosts {\n 192.0.2.1 db.corp.test\n fallthrough\n }\n\
+            forward . 192.168.7.200:8600\n}",
+        "git.override": "rewrite name git.test git.tools.svc.cluster.local",
+    }});
+    lan.server.put(&Gvr::new("", "v1", "configmaps"), config_map.clone());
+    until(Some(Ipv4Addr::new(10, 43, 1, 1)), || resolve(&pod, "git.test"));
+    assert_eq!(resolve(&pod, "db.corp.test"), Some(Ipv4Addr::new(192, 0, 2, 1)));
+    assert_eq!(resolve(&pod, "www.corp.test"), Some(Ipv4Addr::new(192, 0, 2, 7)));
+
+    config_map["data"] = json!({});
+    lan.server.put(&Gvr::new("", "v1", "configmaps"), config_map);
+    until(None, || resolve(&pod, "git.test"));
+    assert_eq!(resolve(&pod, "www.corp.test"), None);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests of the service proxy on one node, with real TCP and UDP traffic.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +14,12 @@ use clusterd::net::proxy::{Proxy, kernel};
 use clusterd::reconcile::ObjectKey;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
 
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, GATEWAY, Host, fetch, ranges, serve};
 use super::uses_ipvs;
+use crate::support::wait::within;
 
 pub const SERVICE: &str = "10.43.1.1";
 
@@ -202,6 +204,37 @@ fn open_connections_continue_after_their_endpoint_is_removed() {
     node.set(spec, &[]);
     frontends.into_iter().for_each(|to| assert_refused(fetch(&client, to)));
     connections.iter_mut().for_each(assert_open);
+}
+
+#[test]
+fn only_unanswered_connections_leave_a_removed_endpoint() {
+    let Some(node) = Node::new().filter(|_| !uses_ipvs()) else { return };
+    let (first, one) = node.host.pod("one");
+    let (second, two) = node.host.pod("two");
+    let (client, _) = node.host.pod("client");
+    let listener = first.run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
+    serve(&second, "0.0.0.0:8080", "two");
+    node.set(json!({}), &[one]);
+    let mut open = connect(&client, "10.43.1.1:80", &listener);
+
+    first.run(|| {
+        command("nft add table ip dead");
+        command("nft add chain ip dead input { type filter hook input priority 0 ; }");
+        command("nft add rule ip dead input tcp flags syn drop");
+    });
+    let waiting = client.run(|| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        let service: SocketAddr = "10.43.1.1:80".parse().unwrap();
+        socket.connect_timeout(&service.into(), Duration::from_millis(100)).unwrap_err();
+        socket
+    });
+
+    node.set(json!({}), &[two]);
+    within(Duration::from_secs(30), "a repeated SYN reaches the other endpoint", || {
+        node.sync(Vec::new()).unwrap();
+        waiting.peer_addr().ok()
+    });
+    assert_open(&mut open);
 }
 
 /// Opens a connection that `listener` accepts. Returns the client's end and the server's.

@@ -134,7 +134,7 @@ async fn broken_files_are_reported_and_prune_nothing() {
     wait_for_log(&master, "a.yaml: line 4: ConfigMap default/Two").await;
 
     // Pruning from another file shows that the delay before pruning has passed.
-    let others = "{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: h}}\n---\n\
+    let others = "{apiVersion: example.test/v1, kind: Gadget, metadata: {name: h}}\n---\n\
         {apiVersion: v1, kind: Secret, metadata: {name: s}, data: {a: 'hunter2!'}}";
     write_manifest(&master, "others.yaml", others);
     write_manifest(&master, "marker.yaml", &config_maps(&["marker"], "a"));
@@ -144,9 +144,9 @@ async fn broken_files_are_reported_and_prune_nothing() {
     assert_eq!(get_map(&master, "two").await["metadata"]["uid"], uid);
     wait_for_log(&master, "others.yaml: line 3: Secret default/s: rejected").await;
     let log = server_log(&master);
-    assert_eq!(log.matches("clusterd has no Helm controller").count(), 1, "{log}");
+    assert_eq!(log.matches("no matches for kind \"Gadget\"").count(), 1, "{log}");
     let events = master.get("/api/v1/events?fieldSelector=reason=ApplyManifestFailed").await.text;
-    assert!(events.contains("HelmChart") && !(events + &log).contains("hunter2"));
+    assert!(events.contains("Gadget") && !(events + &log).contains("hunter2"));
 
     fs::remove_dir_all(master.path("data/manifests")).unwrap();
     master.restart().await;

@@ -24,6 +24,7 @@ make_host() {
   stand_in host/uname 'if [ "$1" = -s ]; then echo Linux; else echo x86_64; fi'
   stand_in host/systemctl "[ \"\$1\" = show-environment ] || echo \"systemctl \$*\" >>$PWD/calls"
   stand_in host/apt-get
+  stand_in host/restic
   : >calls
 
   # The installer adds the system's sbin directories, which have this machine's dockerd.
@@ -75,6 +76,20 @@ installs_docker_only_where_it_is_needed() {
   make_host
   run_installer --from release --unsigned server
   [[ $(cat calls) = *'install docker.io'$'\n''systemctl enable --now docker'$'\n''<install><server>' ]]
+}
+
+installs_restic_if_it_can() {
+  make_release
+  make_host
+  rm host/restic
+  run_installer --from release --unsigned server --disable-agent
+  [[ $(cat calls) = 'apt-get '*' restic'$'\n''<install><server><--disable-agent>' ]]
+
+  : >calls
+  stand_in host/apt-get 'exit 100'
+  run_installer --from release --unsigned server --disable-agent 2>error
+  grep 'without restic' error
+  [ "$(cat calls)" = '<install><server><--disable-agent>' ]
 }
 
 refuses_forged_and_damaged_releases() {

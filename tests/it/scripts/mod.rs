@@ -115,7 +115,7 @@ cd "$0/.."
 folders() { slice_root "$1" | sed -n 's/^pub mod \(.*\);/\1/p' | xargs; }
 [ "$(folders stdx)" = stdx ]
 [ "$(folders etcd)" = 'etcd stdx store' ]
-[ "$(folders controllers)" = 'client controllers model object reconcile stdx' ]
+[ "$(folders controllers)" = 'client controllers model object reconcile stdx volume_data' ]
 "#;
 
 /// Runs a bash snippet in a temporary directory and asserts success.
@@ -176,6 +176,11 @@ fn the_installer_verifies_with_minisign_or_openssl() {
 #[test]
 fn the_installer_installs_docker_only_where_it_is_needed() {
     case_succeeds("install.sh", "installs_docker_only_where_it_is_needed", &["minisign"]);
+}
+
+#[test]
+fn the_installer_installs_restic_if_it_can() {
+    case_succeeds("install.sh", "installs_restic_if_it_can", &["minisign"]);
 }
 
 #[test]

@@ -12,8 +12,8 @@ use tempfile::NamedTempFile;
 
 use super::{Host, eventually};
 use crate::support::ports::free_port;
-use crate::support::skipped;
 use crate::support::wait::{print_log_on_failure, text};
+use crate::support::{installed, skipped};
 
 const CREDENTIALS: &str = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n";
 
@@ -90,6 +90,35 @@ fn check_round_trip(host: &mut Host, port: u16) {
     assert!(wrong.contains("NoSuchBucket"), "{wrong}");
 }
 
+/// A master creates its volume backup repository itself, and restic accepts it.
+fn check_volume_repository(port: u16) {
+    if !installed("restic") {
+        return;
+    }
+
+    let mut host = Host::new();
+    let endpoint = format!("http://127.0.0.1:{port}");
+    let parameters = format!("endpoint={endpoint}&credentials={}", host.text("credentials"));
+    let flag = format!("--volume-backup-repository s3://backups/volumes?{parameters}");
+    std::fs::write(host.path("credentials"), CREDENTIALS).unwrap();
+    host.start("data", "kubeconfig", &flag);
+
+    eventually("the repository is complete", || {
+        let record = host.run("ctl -n kube-system get configmap volume-backup-repository -o json");
+        (record.status.success() && !text(&record).contains("seed")).then_some(())
+    });
+
+    let mut restic = Command::new("restic");
+    restic.args(["check", "--no-cache", "--no-lock"]).env_clear();
+    restic.env("PATH", std::env::var_os("PATH").unwrap());
+    restic.env("AWS_ACCESS_KEY_ID", "id").env("AWS_SECRET_ACCESS_KEY", "secret");
+    restic.env("RESTIC_REPOSITORY", format!("s3:{endpoint}/backups/volumes"));
+    restic.env("RESTIC_PASSWORD", host.must("ctl volume password").trim());
+
+    let checked = restic.output().unwrap();
+    assert!(checked.status.success(), "{}", text(&checked));
+}
+
 #[test]
 fn snapshots_can_be_stored_in_moto() {
     let port = free_port();
@@ -99,6 +128,7 @@ fn snapshots_can_be_stored_in_moto() {
         return skipped("no moto_server here (pip install 'moto[server]')");
     };
     check_round_trip(&mut Host::new(), port);
+    check_volume_repository(port);
 }
 
 #[test]
@@ -124,6 +154,7 @@ fn snapshots_can_be_stored_in_seaweedfs() {
         return skipped("no weed here (conda-forge's seaweedfs)");
     };
     check_round_trip(&mut host, port);
+    check_volume_repository(port);
 
     let list = format!("snapshot ls --dir s3://backups?endpoint=http://127.0.0.1:{port}");
     for (secret, expected) in [("secret", "NAME"), ("wrong", "SignatureDoesNotMatch")] {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The layers, lowest first; a file may use its own folder and lower layers only.
 const LAYERS: &[&[&str]] = &[
     &["stdx"],
-    &["object"],
+    &["object", "volume_data"],
     &["store", "client"],
     &["api", "etcd"],
     &["reconcile"],

@@ -10,8 +10,9 @@ use async_trait::async_trait;
 use super::{Operation, Plugin, Request, list_at_path};
 use crate::api::audit;
 use crate::api::objects::SharedObjects;
+use crate::object::annotations::LOCALHOST;
 use crate::object::pod_security::policy::{
-    self, Policy, VersionedLevel, evaluate, format_violations, is_stricter,
+    self, Level, Policy, VersionedLevel, evaluate, format_violations, is_stricter,
 };
 use crate::object::pod_security::to_check_input;
 use crate::object::status::Result;
@@ -48,6 +49,26 @@ impl PodSecurity {
     fn namespace_policy(&self, namespace: &str) -> Policy {
         let object = self.objects.get("namespaces", "", "", namespace);
         policy::parse_namespace_labels(object.as_deref().and_then(meta::labels)).0
+    }
+
+    /// A port on the nodes' loopback address is a host port, which the baseline level forbids. The Service
+    /// works without it, so a stack can still be deployed.
+    fn remove_localhost_ports(&self, request: &mut Request) {
+        const PATH: [&str; 3] = ["metadata", "annotations", LOCALHOST];
+
+        let Some(service) = &mut request.object else { return };
+        if meta::at(service, &PATH).is_none() {
+            return;
+        }
+
+        let standard = self.namespace_policy(&request.attributes.namespace).enforce;
+        if standard.level > Level::Privileged {
+            meta::remove(service, &PATH);
+            request.warnings.push(format!(
+                "the annotation {LOCALHOST} is removed, because PodSecurity \"{standard}\" allows no \
+                 host ports"
+            ));
+        }
     }
 
     /// Returns warnings for existing pods that violate a namespace's new enforce level.
@@ -137,8 +158,15 @@ impl Plugin for PodSecurity {
         "PodSecurity"
     }
 
-    /// Only adds warnings, which upstream's PodSecurity plug-in returns in the validating phase.
+    /// Adds the warnings that upstream's PodSecurity plug-in returns in the validating phase.
     async fn admit(&self, request: &mut Request) -> Result<()> {
+        // A write of the status can change annotations too.
+        let gvr = request.attributes.gvr.as_ref();
+        if gvr.is_some_and(|gvr| gvr.group.is_empty() && gvr.resource == "services") {
+            self.remove_localhost_ports(request);
+            return Ok(());
+        }
+
         if request.is("", "namespaces") && request.operation == Operation::Update {
             let enforced =
                 |object: &Value| policy::parse_namespace_labels(meta::labels(object)).0.enforce;

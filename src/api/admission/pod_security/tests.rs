@@ -183,3 +183,19 @@ async fn labels_are_validated_and_a_stricter_level_warns_about_existing_pods() {
         ]
     );
 }
+
+#[tokio::test]
+async fn only_a_privileged_namespace_gets_ports_on_localhost() {
+    for (level, is_kept) in [("privileged", true), ("baseline", false), ("restricted", false)] {
+        for subresource in ["", "status"] {
+            let service = json!({"metadata": {"name": "web", "annotations": {LOCALHOST: "true"}}});
+            let mut request = request("services", "", "ns", service);
+            request.attributes.subresource = subresource.to_owned();
+            plugin_with_level(level).admit(&mut request).await.unwrap();
+
+            let annotations = &request.object.as_ref().unwrap()["metadata"]["annotations"];
+            assert_eq!(annotations.get(LOCALHOST).is_some(), is_kept, "{level}");
+            assert_eq!(request.warnings.is_empty(), is_kept, "{level}");
+        }
+    }
+}

@@ -8,6 +8,7 @@ use crate::api::kind::{Column, Strategy, Write, age};
 use crate::api::resources::columns::{AGE, length_at, string_column};
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate};
+use crate::object::dns_config::custom::{self, CustomConfig};
 use crate::object::dns_config::{self, DnsConfig};
 use crate::object::status::FieldError;
 use crate::object::{Value, meta};
@@ -49,7 +50,6 @@ impl Strategy for ConfigMap {
     }
 
     fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let name = dns_config::NAME;
         let known = dns_config::KEYS;
 
         match (meta::namespace(new), meta::name(new)) {
@@ -63,11 +63,7 @@ impl Strategy for ConfigMap {
                 };
                 unknown.chain(keys("binaryData")).map(warn).collect()
             }
-            (dns_config::NAMESPACE, "coredns-custom") => vec![format!(
-                "the built-in cluster DNS is not CoreDNS and ignores this ConfigMap: use {} in the \
-                 ConfigMap {name}",
-                known.join(", ")
-            )],
+            (dns_config::NAMESPACE, custom::NAME) => custom_dns_warnings(new),
             _ => Vec::new(),
         }
     }
@@ -81,6 +77,17 @@ impl Strategy for ConfigMap {
         let entries = length_at(object, &["data"]) + length_at(object, &["binaryData"]);
         vec![entries.into(), age(object, now).into()]
     }
+}
+
+fn custom_dns_warnings(config_map: &Value) -> Vec<String> {
+    let data = config_map["data"].as_object().into_iter().flatten();
+    let texts = data.filter_map(|(key, text)| Some((key.as_str(), text.as_str()?)));
+    let mut warnings = CustomConfig::parse(texts).warnings;
+
+    if length_at(config_map, &["binaryData"]) > 0 {
+        warnings.push("binaryData has no effect: cluster DNS reads only UTF-8 text".to_owned());
+    }
+    warnings
 }
 
 fn validate_config_map(root: &Field, out: &mut Errors) {
@@ -165,9 +172,10 @@ mod tests {
         assert!(update_errors(&ConfigMap, "", &invalid, &invalid).is_empty());
         let warnings = ConfigMap.warnings(&invalid, None);
         assert!(warnings.len() == 1 && warnings[0].starts_with("stubdomains has no effect"));
-        assert!(
-            ConfigMap.warnings(&named("coredns-custom", json!({})), None)[0].contains("kube-dns")
-        );
+
+        let custom = named("coredns-custom", json!({"a.override": "forward . 10.0.0.53\nlog"}));
+        let warnings = ConfigMap.warnings(&custom, None);
+        assert!(warnings.len() == 1 && warnings[0].starts_with("a.override: line 2: `log`"));
     }
 
     #[test]

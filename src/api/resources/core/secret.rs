@@ -125,7 +125,7 @@ fn validate_secret(object: &Value, out: &mut Errors) {
         "kubernetes.io/dockercfg" if require(".dockercfg", out) => {
             validate_json_object(&data.map_entry(".dockercfg"), out);
         }
-        "kubernetes.io/dockerconfigjson" if require(".dockerconfigjson", out) => {
+        secret_type::DOCKER_CONFIG_JSON if require(".dockerconfigjson", out) => {
             validate_json_object(&data.map_entry(".dockerconfigjson"), out);
         }
         "kubernetes.io/basic-auth"

@@ -11,8 +11,12 @@ use crate::api::resources::defaulting::set_default;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
-use crate::object::storage_class::{ENFORCE_SIZE, PROVISIONER, is_built_in, is_default};
+use crate::object::storage_class::{
+    AUTOMATIC, ENFORCE_SIZE, KEEP_DELETED, PROVISIONER, STANDBY_FAILOVER, STANDBY_INTERVAL,
+    STANDBY_INTERVAL_MIN, is_built_in, is_default,
+};
 use crate::object::{Value, meta};
+use crate::stdx::duration;
 
 pub(in crate::api::resources) const STORAGE_CLASS: StorageKindStrategy =
     StorageKindStrategy { update: validate_update, declared: DECLARED };
@@ -24,6 +28,7 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
             map.entry("volumeBindingMode").or_insert("Immediate".into());
         }
     },
+
     rules: &[
         ("provisioner", FieldValidationRule::Check(super::validate_provisioner)),
         ("parameters", FieldValidationRule::Check(super::validate_parameters)),
@@ -42,6 +47,7 @@ const DECLARED: DeclarativeStrategy = DeclarativeStrategy {
         ("allowedTopologies", FieldValidationRule::Check(validate_topologies)),
         ("", FieldValidationRule::Check(validate_local_path_options)),
     ],
+
     columns: &[
         name_column(0),
         string_column("Provisioner"),
@@ -118,7 +124,24 @@ fn validate_local_path_options(class: &Field, out: &mut Errors) {
     for (name, value) in parameters.entries() {
         match name {
             ENFORCE_SIZE => validate::optional_one_of(&value, &["false", "true"], out),
-            _ => out.push(value.forbidden(format!("{PROVISIONER} only takes {ENFORCE_SIZE}"))),
+            KEEP_DELETED => {
+                if duration::parse(value.str_or_empty()).is_none() {
+                    out.push(value.invalid("must be a duration such as 72h, or 0"));
+                }
+            }
+            STANDBY_INTERVAL => {
+                if duration::parse(value.str_or_empty()) < Some(STANDBY_INTERVAL_MIN) {
+                    out.push(value.invalid("must be a duration of at least 1m"));
+                }
+            }
+            STANDBY_FAILOVER if !parameters.map_entry(STANDBY_INTERVAL).is_set() => {
+                out.push(value.forbidden(format!("requires the parameter {STANDBY_INTERVAL}")));
+            }
+            STANDBY_FAILOVER => validate::optional_one_of(&value, &[AUTOMATIC, "manual"], out),
+            _ => out.push(value.forbidden(format!(
+                "{PROVISIONER} only takes {ENFORCE_SIZE}, {KEEP_DELETED}, {STANDBY_FAILOVER} and \
+                 {STANDBY_INTERVAL}"
+            ))),
         }
     }
 

@@ -48,7 +48,7 @@ pub struct Get {
     #[arg(long, short = 'A')]
     all_namespaces: bool,
     /// Select objects in every cluster of the federation
-    #[arg(long, conflicts_with_all = ["filename", "watch", "watch_only", "raw"])]
+    #[arg(long, conflicts_with_all = ["filename", "kustomize", "watch", "watch_only", "raw"])]
     all_clusters: bool,
     /// Watch for changes after listing
     #[arg(long, short = 'w')]
@@ -59,6 +59,9 @@ pub struct Get {
     /// Add a column with all labels
     #[arg(long)]
     show_labels: bool,
+    /// Add a column for each of these labels
+    #[arg(long, short = 'L', value_name = "LABEL", value_delimiter = ',')]
+    label_columns: Vec<String>,
     /// Do not print the header row
     #[arg(long)]
     no_headers: bool,
@@ -143,7 +146,10 @@ impl Get {
         &self,
         session: &'s Session,
     ) -> anyhow::Result<Vec<ResourceQuery<'s>>> {
-        let parts: Vec<(String, ResourceRef)> = if self.files.filename.is_empty() {
+        let parts: Vec<(String, ResourceRef)> = if self.files.is_given() {
+            let found = resource::from_files(session, &self.files).await?;
+            found.into_iter().map(|it| (it.namespace, ResourceRef::One(it.kind, it.name))).collect()
+        } else {
             anyhow::ensure!(
                 !self.selection.args.is_empty(),
                 "you must specify the type of resource to get; `clusterd ctl api-resources` lists \
@@ -151,9 +157,6 @@ impl Get {
             );
             let parts = resource::parse_args(session, &self.selection.args).await?;
             parts.into_iter().map(|part| (session.namespace.clone(), part)).collect()
-        } else {
-            let found = resource::from_files(session, &self.files).await?;
-            found.into_iter().map(|it| (it.namespace, ResourceRef::One(it.kind, it.name))).collect()
         };
 
         let mut query: Vec<ResourceQuery> = Vec::new();
@@ -162,7 +165,7 @@ impl Get {
                 ResourceRef::All(kind) => query.push(ResourceQuery { kind, names: None }),
                 ResourceRef::One(kind, name) => {
                     anyhow::ensure!(
-                        !self.all_namespaces || !self.files.filename.is_empty(),
+                        !self.all_namespaces || self.files.is_given(),
                         "a resource cannot be retrieved by name across all namespaces"
                     );
                     let name = (namespace, name);
@@ -242,10 +245,11 @@ impl Get {
         (responses, failures)
     }
 
-    fn table_options(&self, kind: &Kind, kinds: usize) -> TableOptions {
+    fn table_options(&self, kind: &Kind, kinds: usize) -> TableOptions<'_> {
         TableOptions {
             wide: matches!(self.output, Output::Standard(OutputFormat::Wide)),
             namespace: self.all_namespaces && kind.namespaced,
+            label_columns: &self.label_columns,
             labels: self.show_labels,
             kind: kinds > 1,
         }

@@ -200,6 +200,11 @@ impl<'a> Member<'a> {
         self.workload.object["spec"]["template"]["spec"]["topologySpreadConstraints"].is_array()
     }
 
+    /// Whether it uses files or devices of whichever node it runs on.
+    fn uses_host(&self) -> bool {
+        !self.paths.is_empty() || (self.workload.needs_hardware && !self.is_spread())
+    }
+
     fn shares_data_with(&self, other: &Self) -> bool {
         let overlaps = self.paths.iter().any(|own| {
             other.paths.iter().any(|path| path.starts_with(own) || own.starts_with(path))
@@ -311,7 +316,7 @@ impl Placer<'_> {
 
     /// Returns the nodes on which a member has used its host paths, unless its constraints now exclude them.
     fn used_nodes(&mut self, member: &Member<'_>) -> BTreeSet<String> {
-        if member.paths.is_empty() {
+        if !member.uses_host() {
             return BTreeSet::new();
         }
 
@@ -321,7 +326,7 @@ impl Placer<'_> {
         for node in cluster.nodes_of(&member.workload.object) {
             if cluster.allows(&node, constraints) {
                 nodes.insert(node);
-            } else {
+            } else if !member.paths.is_empty() {
                 let text =
                     format!("the service leaves {node}, where the files of its bind mounts stay");
                 self.warn(member, &text);
@@ -347,9 +352,9 @@ impl Placer<'_> {
             return self.place_apart(group, &nodes);
         }
 
-        let has_paths = group.iter().any(|member| !member.paths.is_empty());
+        let uses_host = group.iter().any(Member::uses_host);
         let has_local_member = group.iter().any(Member::is_local);
-        if has_paths || has_local_member {
+        if uses_host || has_local_member {
             if let Some(node) =
                 nodes.pop_first().or_else(|| cluster.choose_node(items(&constraints)))
             {

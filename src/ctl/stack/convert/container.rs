@@ -7,6 +7,7 @@ use crate::ctl::compose::model::Healthcheck;
 use crate::ctl::stack::build::image_name;
 use crate::object::Value;
 use crate::object::annotations::{IMAGE_HEALTHCHECK, USER_PREFIX};
+use crate::object::pod_security::SAFE_SYSCTLS;
 
 /// Docker's defaults for a health check. Times are in milliseconds.
 const INTERVAL: u64 = 30_000;
@@ -14,6 +15,9 @@ const TIMEOUT: u64 = 30_000;
 const START_INTERVAL: u64 = 5_000;
 const RETRIES: u32 = 3;
 const STOP_GRACE_PERIOD: u64 = 10_000;
+/// Prefixes of the sysctls that a container can have, in Docker as in a pod.
+const NAMESPACED_SYSCTLS: [&str; 5] =
+    ["net.", "kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
 /// The signals 1 to 15.
 const SIGNALS: [&str; 15] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
@@ -90,6 +94,7 @@ impl<'a> Converter<'a> {
         self.convert_resources();
         self.convert_user();
         self.convert_privileges();
+        self.convert_sysctls();
         self.convert_namespaces();
     }
 
@@ -125,11 +130,6 @@ impl<'a> Converter<'a> {
         let named = || image_name(&inputs.stack, self.name, service);
         self.container["image"] = json!(built.cloned().unwrap_or_else(named));
         self.container["imagePullPolicy"] = json!(policy);
-
-        if let Some(runtime) = service.runtime.as_deref().filter(|runtime| *runtime != "runc") {
-            self.template["spec"]["runtimeClassName"] = json!(runtime);
-            self.warn("runtime", &format!("the cluster needs a RuntimeClass named {runtime:?}"));
-        }
     }
 
     fn convert_command(&mut self) {
@@ -297,13 +297,30 @@ impl<'a> Converter<'a> {
             }
         }
         self.container["securityContext"] = context;
+    }
 
+    fn convert_sysctls(&mut self) {
+        let service = self.service;
+        let mut not_safe = Vec::new();
         for (name, value) in &service.sysctls {
             let sysctl = json!({"name": name, "value": value});
             push(&mut self.template["spec"]["securityContext"]["sysctls"], sysctl);
-            let text = "a node allows only the safe sysctls of Kubernetes and those in its \
-                        --allowed-unsafe-sysctls";
-            self.warn("sysctls", text);
+
+            if !NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix)) {
+                let text =
+                    format!("{name} applies to the whole host, so set it there, in /etc/sysctl.d");
+                self.refuse("sysctls", &text);
+            } else if !SAFE_SYSCTLS.contains(&name.as_str()) {
+                not_safe.push(name.as_str());
+            }
+        }
+
+        if !not_safe.is_empty() {
+            let names = not_safe.join(",");
+            let text = format!(
+                "the service runs only on a node that was started with --allowed-unsafe-sysctls={names}"
+            );
+            self.warn("sysctls", &text);
         }
     }
 

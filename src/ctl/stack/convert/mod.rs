@@ -2,6 +2,7 @@
 
 mod colocation;
 mod container;
+mod devices;
 mod network;
 mod placement;
 mod storage;
@@ -77,6 +78,8 @@ pub(crate) struct Workload {
     pub needs_local_files: bool,
     /// Whether its image was built and not pushed.
     pub needs_local_image: bool,
+    /// Whether it uses a device or a GPU that other nodes may lack.
+    pub needs_hardware: bool,
 }
 
 /// An object that the stack uses and does not create.
@@ -102,6 +105,7 @@ pub(crate) fn convert(project: &Project, inputs: &Inputs) -> anyhow::Result<Mani
             container: Value::Null,
             needs_local_image: false,
             needs_local_files: false,
+            needs_hardware: false,
             is_exclusive: false,
         };
         converter.convert()
@@ -147,6 +151,7 @@ struct Converter<'a> {
     /// Whether the pods need an image that only the local node has.
     needs_local_image: bool,
     needs_local_files: bool,
+    needs_hardware: bool,
     /// Whether a new pod cannot run beside the old one, because of a volume or a port of the host.
     is_exclusive: bool,
 }
@@ -160,6 +165,7 @@ impl Converter<'_> {
         });
         self.convert_container();
         self.convert_storage();
+        self.convert_devices();
         self.convert_network();
         self.convert_placement();
         self.convert_workload()
@@ -257,7 +263,7 @@ fn short_hash(bytes: &[u8]) -> String {
 }
 
 /// Turns a Compose name into a DNS label that starts with a letter.
-fn object_name(name: &str) -> String {
+pub(super) fn object_name(name: &str) -> String {
     let plain = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let plain = plain.trim_matches('-');
     let prefix = if plain.starts_with(|c: char| c.is_ascii_alphabetic()) { "" } else { "x" };
@@ -266,6 +272,11 @@ fn object_name(name: &str) -> String {
         true => format!("{}-{}", &plain[..NAME_LENGTH_MAX - 9], short_hash(name.as_bytes())),
         false => plain,
     }
+}
+
+/// Returns the name of the object that stands for an `external` volume, secret or config.
+pub(super) fn external_name(name: &str) -> String {
+    name.to_lowercase().replace('_', "-")
 }
 
 fn label_value(name: &str) -> String {

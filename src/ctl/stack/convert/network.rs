@@ -9,7 +9,7 @@ use super::{Converter, append, label_value, object_name, push};
 use crate::ctl::compose::model::{Port, Service};
 use crate::ctl::stack::STACK_LABEL;
 use crate::object::annotations::{
-    ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX,
+    ALL_PORTS, DNS_ALIASES, DNS_ALIASES_MAX, DNS_SERVERS, DNS_SERVERS_MAX, LOCALHOST,
 };
 use crate::object::well_known::label::NAMESPACE_NAME;
 use crate::object::{Value, names};
@@ -23,6 +23,8 @@ const PLACEHOLDER_PORT: u16 = 9;
 const LISTED_PORTS_MAX: usize = 100;
 /// A Service with twice as many ports is too large to be stored.
 const PUBLISHED_PORTS_MAX: usize = 5000;
+/// Ends the name of the Service that has the fixed published ports.
+const PUBLISHED_SUFFIX: &str = "-published";
 
 fn service_port(number: u16, target: u16, protocol: &str) -> Value {
     json!({"name": format!("{protocol}-{number}"), "port": number, "targetPort": target,
@@ -156,13 +158,17 @@ impl Converter<'_> {
 
         // Node ports would open more ports than the file names, and a large range would use them up.
         let balancer = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false});
-        for (suffix, mut spec, ports) in
-            [("-published", balancer, fixed), ("-node-ports", json!({"type": "NodePort"}), random)]
-        {
+        for (suffix, mut spec, ports) in [
+            (PUBLISHED_SUFFIX, balancer, fixed),
+            ("-node-ports", json!({"type": "NodePort"}), random),
+        ] {
             if !ports.is_null() {
                 spec["selector"] = self.selector();
                 spec["ports"] = ports;
                 let mut object = self.service_object("v1", "Service", suffix);
+                if suffix == PUBLISHED_SUFFIX {
+                    object["metadata"]["annotations"][LOCALHOST] = json!("true");
+                }
                 object["spec"] = spec;
                 self.add(&self.locate("ports"), object);
             }

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use super::{Converter, External, object_name, push, quantity, short_hash};
+use super::{Converter, External, external_name, object_name, push, quantity, short_hash};
 use crate::ctl::compose::model::{Data, FileMount, Mount, Volume};
 use crate::ctl::stack::files::File;
 use crate::object::annotations::{COPY_FROM_IMAGE, FILES_PREFIX, FileAccess, FileTable};
@@ -106,7 +106,7 @@ impl Converter<'_> {
     }
 
     /// Adds a volume and its mount with those `fields` that are set, and returns the volume's name.
-    fn mount(
+    pub(super) fn mount(
         &mut self,
         name: Option<String>,
         mut source: Value,
@@ -181,7 +181,7 @@ impl Converter<'_> {
         let name = volume.name.as_deref().unwrap_or(key);
         let kind = "PersistentVolumeClaim";
         if volume.external {
-            let name = name.to_lowercase().replace('_', "-");
+            let name = external_name(name);
             let source = json!({"persistentVolumeClaim": {"claimName": name}});
             self.output.external.push(External { kind, name, key: None, location });
             return source;
@@ -377,7 +377,7 @@ impl Converter<'_> {
         let mut access_of_file = None;
         let (name, key) = if data.external {
             let key = name.to_owned();
-            let name = name.to_lowercase().replace('_', "-");
+            let name = external_name(name);
             let location = location.to_owned();
             let external = External { kind, name: name.clone(), key: Some(key.clone()), location };
             self.output.external.push(external);

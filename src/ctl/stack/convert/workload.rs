@@ -70,6 +70,7 @@ impl Converter<'_> {
             data_node: None,
             needs_local_files: self.needs_local_files,
             needs_local_image: self.needs_local_image,
+            needs_hardware: self.needs_hardware,
         }
     }
 

@@ -7,6 +7,7 @@ use http::Method;
 
 use super::error::AnnotationError;
 use super::reader::{Reader, parse_choice, parse_number, split_list};
+use super::snippets::Snippets;
 use crate::ingress::filters::access::{AccessControl, AddressRanges};
 use crate::ingress::filters::basic_auth::{BasicAuth, SecretFormat};
 use crate::ingress::filters::external_auth::{AuthUrl, ExternalAuth};
@@ -103,6 +104,8 @@ fn read_external_auth(
         request_redirect: reader.parse("auth-request-redirect", Template::parse),
         identity_headers: identity_headers.unwrap_or_default(),
         always_sets_cookies: reader.flag("auth-always-set-cookie"),
+        request_headers: Snippets::for_authentication(reader).request_headers,
+        relay: None,
     })
 }
 

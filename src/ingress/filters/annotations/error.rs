@@ -4,12 +4,13 @@ use http::method::InvalidMethod;
 
 use crate::ingress::filters::error::FilterError;
 use crate::ingress::filters::external_auth::AuthUrlError;
+use crate::ingress::filters::snippet::SnippetError;
 use crate::ingress::filters::variables::TemplateError;
 use crate::stdx::regex::Error as RegexError;
 
 /// What is wrong with a value. The warning or denial around it names the annotation.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AnnotationError {
+pub(in crate::ingress::filters) enum AnnotationError {
     #[error("it is empty")]
     Empty,
     /// The value does not have the syntax or range that `expected` describes.
@@ -49,6 +50,8 @@ pub(super) enum AnnotationError {
     Template(#[from] TemplateError),
     #[error(transparent)]
     AuthUrl(#[from] AuthUrlError),
+    #[error(transparent)]
+    Snippet(#[from] SnippetError),
 }
 
 impl AnnotationError {

@@ -18,7 +18,7 @@ const CORS_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
 const CORS_HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 
-pub(super) fn is_absolute_url(text: &str) -> bool {
+pub(crate) fn is_absolute_url(text: &str) -> bool {
     ["http://", "https://", "$scheme://"].iter().any(|scheme| text.starts_with(scheme))
 }
 

@@ -8,25 +8,34 @@ mod backend;
 mod error;
 mod messages;
 mod reader;
+mod snippets;
+mod traefik;
 mod unsupported;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use http::{HeaderName, StatusCode};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use self::error::AnnotationError;
+pub(super) use self::messages::is_absolute_url;
 use self::reader::{PREFIX, Reader};
+pub(super) use self::reader::{parse_size, parse_timeout};
+use self::snippets::Snippets;
+pub(crate) use self::traefik::middleware_names;
 use super::access::AccessControl;
 use super::affinity::CookieAffinity;
 use super::basic_auth::BasicAuth;
 use super::redirect::{Redirect, TemplateRedirect};
 use super::rewrite::{Target, TemplateRewrite};
+use super::snippet::{self, Snippet};
 use super::variables::Template;
-use super::{Cors, FilterRule, Filters, HttpsRedirect, RouteSettings};
+use super::{Chain, Cors, FilterRule, Filters, HttpsRedirect, RouteSettings};
 use crate::ingress::table::budget::SECRET_BYTES;
 use crate::ingress::table::{
-    HostMatch, ObjectName, PathMatch, REGEX_OPERATORS, References, SecretData, literal_start,
+    HostMatch, Listener, ObjectName, PathMatch, REGEX_OPERATORS, References, SecretData,
+    literal_start,
 };
 use crate::stdx::budget::{Charge, Exceeded};
 use crate::stdx::regex::Error as RegexError;
@@ -48,9 +57,6 @@ static PLAIN_FILTERS: LazyLock<Arc<Filters>> = LazyLock::new(|| {
     Arc::new(Filters::new(RouteSettings { https_redirect, ..RouteSettings::default() }, Vec::new()))
 });
 
-static DENYING_FILTERS: LazyLock<Arc<Filters>> =
-    LazyLock::new(|| answering_filters(FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE)));
-
 /// The annotations of one Ingress.
 #[derive(Debug, Default)]
 pub(crate) struct ParsedAnnotations {
@@ -58,7 +64,14 @@ pub(crate) struct ParsedAnnotations {
     pub(crate) server_aliases: Vec<String>,
     /// [`Self::for_path`] may add to them.
     pub(crate) warnings: Vec<String>,
+    /// Whether the Ingress takes no requests with TLS.
+    pub(crate) is_http_only: bool,
+    /// Whether TLS connections go to the backend without being decrypted.
+    pub(crate) passes_tls: bool,
     is_denied: bool,
+    /// The rules of Traefik's Middlewares. They refuse all requests until [`Self::set_middlewares`].
+    middlewares: Vec<FilterRule>,
+    has_middlewares: bool,
     /// The filters of all paths, if this is a canary Ingress.
     canary: Option<Arc<Filters>>,
     settings: RouteSettings,
@@ -75,6 +88,7 @@ pub(crate) struct ParsedAnnotations {
     /// The annotation's text, and its parsed form.
     rewrite_target: Option<(String, Target)>,
     request_headers: Vec<(HeaderName, Template)>,
+    snippets: Vec<Arc<Snippet>>,
 }
 
 /// The Secret that an Ingress names for basic authentication.
@@ -101,6 +115,7 @@ pub(crate) fn annotation_cost(ingress: &Ingress) -> usize {
         cost += match name {
             "auth-secret" => SECRET_BYTES,
             backend::HEADER_PATTERN => backend::HEADER_PATTERN_BYTES,
+            "server-snippet" | "configuration-snippet" => snippet::expression_cost(value),
             _ => 0,
         };
     }
@@ -118,7 +133,8 @@ pub(crate) fn parse_annotations(ingress: &Ingress, references: &References) -> P
     let mut parsed = read_canary_ingress(&mut reader).unwrap_or_else(|| {
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
         let name = ObjectName::new(namespace, metadata.name.as_deref().unwrap_or_default());
-        let parsed = read_main_ingress(&mut reader, &name, references);
+        let mut parsed = read_main_ingress(&mut reader, &name, references);
+        parsed.read_for_traefik(annotations);
         unsupported::report_unread(&mut reader, annotations);
         parsed
     });
@@ -158,9 +174,21 @@ fn read_main_ingress(
     });
     let parse_rewrite = |text: &str| Target::parse_rewrite(text).map(|it| (text.to_owned(), it));
 
+    let mut settings = backend::read_settings(reader);
+    let passes_tls = read_passthrough(reader);
+    if passes_tls && settings.https_redirect == HttpsRedirect::IfCertificate {
+        // The backend has the certificate.
+        settings.https_redirect = HttpsRedirect::Always;
+    }
+
+    let snippets = Snippets::for_requests(reader, &mut settings);
+    let mut request_headers = messages::read_request_headers(reader);
+    request_headers.extend(snippets.request_headers);
+
     ParsedAnnotations {
         server_aliases: messages::read_server_aliases(reader),
-        settings: backend::read_settings(reader),
+        settings,
+        passes_tls,
         uses_regex: reader.flag("use-regex"),
         cors: messages::read_cors(reader),
         redirect: messages::read_redirect(reader),
@@ -173,9 +201,16 @@ fn read_main_ingress(
         response_rewrite: messages::read_response_rewrite(reader)
             .map(|rewrite| FilterRule::ResponseRewrite(Arc::new(rewrite))),
         rewrite_target: reader.parse("rewrite-target", parse_rewrite),
-        request_headers: messages::read_request_headers(reader),
+        request_headers,
+        snippets: snippets.filters,
         ..Default::default()
     }
+}
+
+/// A backend that ends TLS itself may check client certificates, so an invalid value refuses all requests.
+fn read_passthrough(reader: &mut Reader<'_>) -> bool {
+    reader.unread.retain(|name, value| *name != "ssl-passthrough" || !value.is_empty());
+    reader.parse_or_deny("ssl-passthrough", reader::parse_bool).unwrap_or(false)
 }
 
 fn answering_filters(rule: FilterRule) -> Arc<Filters> {
@@ -188,6 +223,35 @@ fn redirect_rule(path: &PathMatch, url: &Target, status: StatusCode) -> FilterRu
 }
 
 impl ParsedAnnotations {
+    fn read_for_traefik(&mut self, annotations: &BTreeMap<String, String>) {
+        self.has_middlewares = middleware_names(Some(annotations)).is_some();
+        if self.has_middlewares {
+            self.middlewares = vec![FilterRule::Respond(StatusCode::SERVICE_UNAVAILABLE)];
+        }
+
+        let Some(only) = traefik::only_listener(annotations) else { return };
+        self.is_http_only = only == Listener::HTTP;
+        self.settings.https_redirect =
+            if self.is_http_only { HttpsRedirect::Never } else { HttpsRedirect::Always };
+    }
+
+    pub(crate) fn set_middlewares(&mut self, chain: Chain) {
+        self.middlewares = chain.rules;
+        self.settings.body_bytes_max = chain.body_bytes_max.or(self.settings.body_bytes_max);
+    }
+
+    /// Returns the filters of connections that are passed through, on which no rule can run.
+    pub(crate) fn passthrough_filters(&self) -> Arc<Filters> {
+        Arc::new(Filters::new(self.settings, Vec::new()))
+    }
+
+    /// Redirects to HTTPS only if an annotation asks for it, as Traefik does.
+    pub(crate) fn keep_plain_http(&mut self) {
+        if self.settings.https_redirect == HttpsRedirect::IfCertificate {
+            self.settings.https_redirect = HttpsRedirect::Never;
+        }
+    }
+
     /// How to match one path of a rule, and its filters. `host` is empty if the rule has none, and `declared`
     /// is the match for the path's type. `None` if the path cannot be served.
     pub(crate) fn for_path(
@@ -226,7 +290,7 @@ impl ParsedAnnotations {
             declared
         };
         if self.is_denied || self.lets_client_select_auth_service(host) {
-            return Ok(Some((matcher, DENYING_FILTERS.clone())));
+            return Ok(Some((matcher, Filters::denying())));
         }
 
         let filters = self.build_filters(path, &matcher, rewrites);
@@ -238,7 +302,10 @@ impl ParsedAnnotations {
 
     /// Whether the Ingress restricts access to its paths.
     pub(crate) fn is_protected(&self) -> bool {
-        self.is_denied || self.access.is_some()
+        self.is_denied
+            || self.access.is_some()
+            || self.has_middlewares
+            || self.snippets.iter().any(|it| it.restricts_access())
     }
 
     pub(crate) fn is_canary(&self) -> bool {
@@ -264,7 +331,7 @@ impl ParsedAnnotations {
 
         let matcher = PathMatch::nginx_regex(&regex::escape(literal), charge);
         let matcher = matcher.unwrap_or_else(|_| PathMatch::string_prefix(literal));
-        Some((matcher, DENYING_FILTERS.clone()))
+        Some((matcher, Filters::denying()))
     }
 
     fn lets_client_select_auth_service(&mut self, host: &str) -> bool {
@@ -286,10 +353,12 @@ impl ParsedAnnotations {
     /// The rules are in the order of nginx's phases: answers, limits, access, and then the upstream request.
     fn build_filters(&self, path: &str, matcher: &PathMatch, rewrites: bool) -> Filters {
         let mut settings = self.settings;
-        let mut rules: Vec<FilterRule> = self.cors.iter().cloned().map(FilterRule::Cors).collect();
+        let mut rules = self.middlewares.clone();
+        rules.extend(self.cors.clone().map(FilterRule::Cors));
+        rules.extend(self.snippet_rules(matcher));
 
         let target = self.rewrite_target.as_ref().filter(|_| rewrites);
-        let rewrite_url = target.filter(|(text, _)| messages::is_absolute_url(text));
+        let rewrite_url = target.filter(|(text, _)| is_absolute_url(text));
         let redirect = self.redirect.as_ref().map(|(url, status)| (url, *status));
         if let Some((url, status)) =
             redirect.or(rewrite_url.map(|(_, url)| (url, StatusCode::FOUND)))
@@ -328,16 +397,33 @@ impl ParsedAnnotations {
             })));
         }
 
+        if !self.snippets.is_empty() {
+            rules.push(FilterRule::SnippetTarget);
+        }
         Filters::new(settings, rules)
     }
 
-    /// The routes that `app-root` and `from-to-www-redirect` add for a host. Their filters always answer.
+    fn snippet_rules(&self, path: &PathMatch) -> impl Iterator<Item = FilterRule> {
+        self.snippets.iter().map(|snippet| FilterRule::Snippet(snippet.clone(), path.clone()))
+    }
+
+    /// The routes that `app-root`, `from-to-www-redirect` and the locations of snippets add for a host.
+    /// Their filters always answer.
     pub(crate) fn redirect_routes(&self, host: &str) -> Vec<(HostMatch, PathMatch, Arc<Filters>)> {
         let mut routes = Vec::new();
         if let Some(url) = self.app_root.as_ref().filter(|_| !self.is_denied) {
             let root = PathMatch::exact("/");
             let filters = answering_filters(redirect_rule(&root, url, StatusCode::FOUND));
             routes.push((HostMatch::ingress(host), root, filters));
+        }
+
+        // A location also takes requests that are outside the paths of its Ingress.
+        let answered = self.snippets.iter().flat_map(|snippet| snippet.answered_paths());
+        for path in answered.filter(|_| !self.is_denied) {
+            let rules =
+                self.snippet_rules(path).chain([FilterRule::Respond(StatusCode::NOT_FOUND)]);
+            let filters = Filters::new(self.settings, rules.collect());
+            routes.push((HostMatch::ingress(host), path.clone(), Arc::new(filters)));
         }
 
         if self.redirects_www

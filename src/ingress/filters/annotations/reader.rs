@@ -107,7 +107,7 @@ pub(super) fn parse_number(text: &str) -> Result<u32, AnnotationError> {
 }
 
 /// Parses a number of seconds, or a duration with a unit.
-pub(super) fn parse_timeout(text: &str) -> Result<Duration, AnnotationError> {
+pub(in crate::ingress::filters) fn parse_timeout(text: &str) -> Result<Duration, AnnotationError> {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
     let timeout = duration::parse_flag(text).ok().filter(|timeout| !timeout.is_zero());
     let timeout =
@@ -116,7 +116,7 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, AnnotationError> {
 }
 
 /// Parses a number of bytes with an optional suffix `k`, `m` or `g`, for powers of 1024.
-pub(super) fn parse_size(text: &str) -> Result<u64, AnnotationError> {
+pub(in crate::ingress::filters) fn parse_size(text: &str) -> Result<u64, AnnotationError> {
     let (number, unit) = duration::split_while(text, |character| character.is_ascii_digit());
     let exponent = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known));
     let exponent = exponent.or(unit.eq_ignore_ascii_case("b").then_some(0));

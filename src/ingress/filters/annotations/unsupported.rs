@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::reader::{PREFIX, Reader, format_denial, format_warning, parse_bool};
+use super::traefik;
 
 /// Annotations with the value that describes what the proxy always does.
 const ALWAYS_IN_EFFECT: &[(&str, &str)] = &[
@@ -22,7 +23,6 @@ const ALWAYS_IN_EFFECT: &[(&str, &str)] = &[
     ("proxy-redirect-to", "off"),
     ("proxy-request-buffering", "off"),
     ("proxy-ssl-verify", "off"),
-    ("ssl-passthrough", "false"),
 ];
 
 /// The start of the names of supported annotations, and the annotation that they need.
@@ -36,6 +36,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("auth-response-headers", "auth-url"),
     ("auth-secret-type", "auth-type"),
     ("auth-signin", "auth-url"),
+    ("auth-snippet", "auth-url"),
     ("canary-by-header-", "canary and canary-by-header"),
     ("canary-", "canary"),
     ("cors-", "enable-cors"),
@@ -131,7 +132,11 @@ fn report_other_controllers(reader: &mut Reader<'_>, annotations: &BTreeMap<Stri
             domain.ends_with("ingress.kubernetes.io") || OTHER_CONTROLLERS.contains(&domain);
         // Charts often set the same annotation for several controllers.
         let is_repeated = annotations.get(&format!("{PREFIX}{name}")) == Some(value);
-        if !is_foreign || is_repeated || value.trim().is_empty() {
+        if !is_foreign
+            || is_repeated
+            || value.trim().is_empty()
+            || traefik::is_supported(key, value)
+        {
             continue;
         }
 

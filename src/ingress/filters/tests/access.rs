@@ -29,11 +29,11 @@ async fn sign_in(site: &Site, credentials: &str) -> u16 {
 #[tokio::test]
 async fn access_control_that_cannot_be_applied_refuses_all_requests() {
     let cases: &[Pairs<'_>] = &[
-        &[("configuration-snippet", "deny all;")],
-        &[("server-snippet", "deny all;")],
+        &[("configuration-snippet", "internal;")],
+        &[("stream-snippet", "deny all;")],
         &[("auth-tls-secret", "default/ca")],
         &[("enable-modsecurity", "true")],
-        &[("ssl-passthrough", "true")],
+        &[("ssl-passthrough", "yes")],
         &[("proxy-ssl-verify", "on")],
         &[("whitelist-source-range", "")],
         &[("whitelist-source-range", "192.0.2.0/24, 10.0.0.0/33")],
@@ -50,7 +50,7 @@ async fn access_control_that_cannot_be_applied_refuses_all_requests() {
         &[("auth-url", "http://auth.default.svc"), ("auth-snippet", "return 401;")],
         &[("auth-url", "http://auth.default.svc"), ("auth-response-headers", "a b")],
         &[("ingress.kubernetes.io/whitelist-source-range", "10.0.0.0/8")],
-        &[("traefik.ingress.kubernetes.io/router.middlewares", "default-auth@kubernetescrd")],
+        &[("traefik.ingress.kubernetes.io/router.tls.options", "default-mtls@kubernetescrd")],
     ];
     for annotations in cases {
         let site = Site::new("/", annotations);

@@ -4,6 +4,7 @@ mod access;
 mod backends;
 mod gateway;
 mod messages;
+mod snippets;
 
 use std::collections::BTreeMap;
 
@@ -164,7 +165,7 @@ async fn an_unsupported_or_invalid_annotation_is_ignored_with_one_warning() {
         ("cors-allow-origin", "https://example.org", "without enable-cors"),
         ("canary-weight", "10", "without canary"),
         ("auth-signin", "https://example.org", "without auth-url"),
-        ("traefik.ingress.kubernetes.io/router.entrypoints", "web", "another ingress controller"),
+        ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", "another ingress controller"),
     ] {
         let site = Site::new("/", &[(name, value)]);
         let [warning] = &site.warnings[..] else { panic!("{name}: {:?}", site.warnings) };

@@ -10,11 +10,13 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::guard::Probe;
 use super::pool::AVOID_AFTER_TIMEOUT;
 use super::silence::{SILENCE_LIMIT, SILENCE_MIN};
 use super::{Attempt, Target, has_endpoint, legacy_tls};
 use crate::ingress::proxy::failure::{Failure, TlsCause};
 use crate::ingress::proxy::transport::{ALPN_HTTP1, ALPN_HTTP2, Transport};
+use crate::ingress::table::BackendTls;
 use crate::stdx::connector::{self, dial_with_mark};
 use crate::stdx::tls::unverified_client_config;
 
@@ -31,7 +33,7 @@ pub(super) async fn connect(
 ) -> Result<Transport, Failure> {
     let address = attempt.target.address;
     let mark = match attempt.pool.guard.as_ref().filter(|_| attempt.target.chosen_by.is_some()) {
-        Some(guard) => guard.admit(attempt.namespace, address).await?,
+        Some(guard) => guard.admit(attempt.namespace, Probe::Tcp(address)).await?,
         None => None,
     };
 
@@ -42,7 +44,7 @@ pub(super) async fn connect(
     }
 
     let started = Instant::now();
-    let secured = handshake(&attempt.target, socket, mark, attempt.is_http2);
+    let secured = handshake(attempt, socket, mark);
     tokio::select! {
         biased;
         result = secured => result.map_err(|error| {
@@ -146,11 +148,18 @@ fn report_handshake_failure(attempt: &Attempt<'_>, error: &io::Error) -> Failure
 }
 
 async fn handshake(
-    target: &Target,
+    attempt: &Attempt<'_>,
     socket: TcpStream,
     mark: Option<u32>,
-    is_http2: bool,
 ) -> io::Result<Transport> {
+    if let Some(tls) = attempt.tls {
+        let config = verifying_config(attempt, tls);
+        let stream = connector::start_tls(config, tls.server_name.clone(), socket).await?;
+        return Ok(Transport::Tls(Box::new(stream.into())));
+    }
+
+    let target = &attempt.target;
+    let is_http2 = attempt.is_http2;
     match start_tls(target, socket, tls_config(is_http2)?).await {
         // Some servers close the connection without an alert if they like none of the algorithms.
         Err(error)
@@ -160,6 +169,16 @@ async fn handshake(
         }
         result => result,
     }
+}
+
+fn verifying_config(attempt: &Attempt<'_>, tls: &BackendTls) -> Arc<ClientConfig> {
+    let mut config = tls.config.clone();
+    if attempt.is_http {
+        let protocol = if attempt.is_http2 { ALPN_HTTP2 } else { ALPN_HTTP1 };
+        config.alpn_protocols = vec![protocol.to_vec()];
+    }
+
+    Arc::new(config)
 }
 
 async fn open_with_legacy_tls(
@@ -183,7 +202,8 @@ async fn start_tls(
     Ok(Transport::Tls(Box::new(stream.into())))
 }
 
-/// Returns the configuration for backends. Their certificates are not verified, as in ingress-nginx.
+/// Returns the configuration for backends without a policy. Their certificates are not verified, as in
+/// ingress-nginx.
 fn tls_config(is_http2: bool) -> io::Result<Arc<ClientConfig>> {
     type LazyConfig = LazyLock<Result<Arc<ClientConfig>, rustls::Error>>;
     fn with_protocol(protocol: &[u8]) -> Result<Arc<ClientConfig>, rustls::Error> {

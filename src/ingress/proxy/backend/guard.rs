@@ -25,9 +25,23 @@ pub(crate) type ServiceEndpoints = Box<dyn Fn(SocketAddr) -> Vec<SocketAddr> + S
 pub(crate) struct AddressGuard {
     pods: Arc<dyn PodView>,
     service_endpoints: ServiceEndpoints,
-    verdicts: Mutex<HashMap<SocketAddr, Verdict>>,
+    verdicts: Mutex<HashMap<Probe, Verdict>>,
     /// For the blocking thread that evaluates the firewall.
     turns: Turns,
+}
+
+/// What the firewall is asked about.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Probe {
+    Tcp(SocketAddr),
+    Udp(SocketAddr),
+}
+
+impl Probe {
+    fn address(self) -> SocketAddr {
+        let (Self::Tcp(address) | Self::Udp(address)) = self;
+        address
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -45,50 +59,55 @@ impl AddressGuard {
     pub(super) async fn admit(
         self: &Arc<Self>,
         namespace: &str,
-        address: SocketAddr,
+        probe: Probe,
     ) -> Result<Option<u32>, Failure> {
         // A Service with a selector reaches these pods too.
-        if matches!(address.ip(), IpAddr::V4(ip) if self.pods.is_pod_of(namespace, ip)) {
+        if matches!(probe.address().ip(), IpAddr::V4(ip) if self.pods.is_pod_of(namespace, ip)) {
             return Ok(None);
         }
 
-        let is_open = match self.recent_verdict(address) {
+        let is_open = match self.recent_verdict(probe) {
             Some(is_open) => is_open,
-            None => self.evaluate_in_turn(namespace, address).await,
+            None => self.evaluate_in_turn(namespace, probe).await,
         };
         if is_open { Ok(Some(TENANT_MARK)) } else { Err(Failure::ClosedToPods) }
     }
 
-    fn recent_verdict(&self, address: SocketAddr) -> Option<bool> {
-        let verdict = *self.verdicts.lock().get(&address)?;
+    fn recent_verdict(&self, probe: Probe) -> Option<bool> {
+        let verdict = *self.verdicts.lock().get(&probe)?;
         (Instant::now() < verdict.expiry).then_some(verdict.is_open)
     }
 
-    async fn evaluate_in_turn(self: &Arc<Self>, namespace: &str, address: SocketAddr) -> bool {
+    async fn evaluate_in_turn(self: &Arc<Self>, namespace: &str, probe: Probe) -> bool {
         let turn = self.turns.acquire(&Tenant::namespace(namespace)).await;
         // Many connections are opened at once, and the first has its verdict by now.
-        if let Some(is_open) = self.recent_verdict(address) {
+        if let Some(is_open) = self.recent_verdict(probe) {
             return is_open;
         }
 
         let guard = self.clone();
         let evaluation = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            guard.evaluate(address)
+            guard.evaluate(probe)
         });
         evaluation.await.unwrap_or(false)
     }
 
-    fn evaluate(&self, address: SocketAddr) -> bool {
+    fn evaluate(&self, probe: Probe) -> bool {
+        let address = probe.address();
+
         // A Service's endpoint can be a port of this node.
         let mut reached = (self.service_endpoints)(address).into_iter().chain([address]);
-        let is_open = reached.all(|reached| self.pods.is_open_to_pods(reached));
+        let is_open = reached.all(|reached| match probe {
+            Probe::Tcp(_) => self.pods.is_open_to_pods(reached),
+            Probe::Udp(_) => self.pods.is_udp_open_to_pods(reached),
+        });
 
         let mut verdicts = self.verdicts.lock();
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();
         }
-        verdicts.insert(address, Verdict { is_open, expiry: Instant::now() + VERDICT_TTL });
+        verdicts.insert(probe, Verdict { is_open, expiry: Instant::now() + VERDICT_TTL });
         is_open
     }
 }
@@ -99,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// Has one pod, of the namespace `a`, and closes the port 22.
+    /// Has one pod, of the namespace `a`, and closes the TCP port 22 and the UDP port 80.
     struct Host;
 
     impl PodView for Host {
@@ -109,6 +128,10 @@ mod tests {
 
         fn is_open_to_pods(&self, address: SocketAddr) -> bool {
             address.port() != 22
+        }
+
+        fn is_udp_open_to_pods(&self, address: SocketAddr) -> bool {
+            address.port() != 80
         }
     }
 
@@ -129,10 +152,14 @@ mod tests {
             ("a", "10.43.0.9:80", Err(Failure::ClosedToPods)),
         ] {
             assert_eq!(
-                guard.admit(namespace, address.parse().unwrap()).await,
+                guard.admit(namespace, Probe::Tcp(address.parse().unwrap())).await,
                 expected,
                 "{address}"
             );
         }
+
+        let udp = |address: &str| Probe::Udp(address.parse().unwrap());
+        assert_eq!(guard.admit("a", udp("192.0.2.1:80")).await, Err(Failure::ClosedToPods));
+        assert_eq!(guard.admit("a", udp("192.0.2.1:22")).await, Ok(Some(TENANT_MARK)));
     }
 }

@@ -8,6 +8,7 @@ mod http2;
 mod legacy_tls;
 mod pool;
 mod silence;
+mod stream;
 mod subrequest;
 
 use std::net::SocketAddr;
@@ -25,12 +26,13 @@ pub(crate) use self::guard::{AddressGuard, ServiceEndpoints};
 use self::http1::Http1Stream;
 use self::http2::Http2Stream;
 pub(super) use self::pool::Pool;
+pub(super) use self::stream::{connect_stream, connect_udp};
 pub(crate) use self::subrequest::{SubrequestClient, SubrequestError};
 use super::failure::{Failure, TlsCause};
 use super::forwarded::Forwarded;
 use super::request_body::RequestBody;
 use crate::ingress::filters::{BackendProtocol, RouteSettings};
-use crate::ingress::table::{Backend, Endpoints, NamespaceId};
+use crate::ingress::table::{Backend, BackendTls, Endpoints, NamespaceId};
 
 /// The defaults of ingress-nginx.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,9 +61,22 @@ pub(super) struct BackendRequest<'a> {
 #[derive(Clone, Copy)]
 pub(super) enum Destination<'a> {
     /// By round robin, unless session affinity prefers an endpoint.
-    Service { backend: &'a Arc<Backend>, preferred: Option<SocketAddr> },
+    Service {
+        backend: &'a Arc<Backend>,
+        preferred: Option<SocketAddr>,
+        tls: Option<&'a BackendTls>,
+    },
     /// In their order. `chosen_by` is a namespace, unless the addresses are those of its own pods.
     Addresses { addresses: &'a [SocketAddr], server_name: &'a str, chosen_by: Option<&'a str> },
+}
+
+impl<'a> Destination<'a> {
+    fn tls(self) -> Option<&'a BackendTls> {
+        match self {
+            Self::Service { tls, .. } => tls,
+            Self::Addresses { .. } => None,
+        }
+    }
 }
 
 pub(super) enum BackendBody {
@@ -102,6 +117,8 @@ struct Target {
     uses_tls: bool,
     /// For SNI.
     server_name: Option<String>,
+    /// The [`BackendTls::id`] of the policy by which the certificate is verified.
+    policy_id: Option<usize>,
     /// The namespace that chose the address. It must not get a connection that was opened for another.
     chosen_by: Option<NamespaceId>,
 }
@@ -147,6 +164,9 @@ struct Attempt<'a> {
     /// The name for [`Target::chosen_by`].
     namespace: &'a str,
     target: Target,
+    tls: Option<&'a BackendTls>,
+    /// Whether the connection is for HTTP, which a TLS handshake announces.
+    is_http: bool,
     is_http2: bool,
     timeouts: Timeouts,
     may_reuse_connection: bool,
@@ -221,6 +241,8 @@ pub(super) async fn forward(
             backend,
             namespace,
             target,
+            tls: destination.tls(),
+            is_http: true,
             is_http2: is_http2 && request.upgrade.is_none(),
             timeouts,
             may_reuse_connection,
@@ -282,7 +304,7 @@ fn choose_target(
             chosen_by = namespace.map(NamespaceId::of);
             (addresses, 0, BackendProtocol::Http, Some(server_name))
         }
-        Destination::Service { backend, preferred } => {
+        Destination::Service { backend, preferred, .. } => {
             endpoints = backend.endpoints();
             chosen_by = endpoints.is_chosen_by_tenant.then_some(backend.namespace_id);
 
@@ -305,10 +327,12 @@ fn choose_target(
     let address = *working.or_else(|| untried.next())?;
 
     let protocol = settings.protocol.unwrap_or(declared);
-    let uses_tls = matches!(protocol, BackendProtocol::Https | BackendProtocol::Grpcs);
+    let policy_id = destination.tls().map(|tls| tls.id);
+    let uses_tls =
+        policy_id.is_some() || matches!(protocol, BackendProtocol::Https | BackendProtocol::Grpcs);
     let server_name = server_name.filter(|_| uses_tls).map(str::to_owned);
     let is_http2 = matches!(protocol, BackendProtocol::Grpc | BackendProtocol::Grpcs);
-    Some((Target { address, uses_tls, server_name, chosen_by }, is_http2))
+    Some((Target { address, uses_tls, server_name, policy_id, chosen_by }, is_http2))
 }
 
 /// Returns the protocol that the Service port's `appProtocol` names.
@@ -321,7 +345,7 @@ fn declared_protocol(endpoints: &Endpoints) -> BackendProtocol {
     }
 }
 
-fn has_endpoint(backend: &Backend, address: SocketAddr) -> bool {
+pub(super) fn has_endpoint(backend: &Backend, address: SocketAddr) -> bool {
     let endpoints = backend.endpoints();
     endpoints.addresses.binary_search(&address).is_ok()
         || endpoints.cluster_address == Some(address)

@@ -39,16 +39,16 @@ impl SubrequestClient {
         Self { pool: Pool::new(guard) }
     }
 
-    /// Sends a request with an absolute URI to the first of `addresses` that works, and returns the head of
-    /// the response. The server's certificate is not verified. `chosen_by` is the namespace that chose
-    /// the addresses, unless they are those of its own pods.
+    /// Sends a request with an absolute URI to the first of `addresses` that works, and returns the response
+    /// with the start of its body. The server's certificate is not verified. `chosen_by` is the namespace
+    /// that chose the addresses, unless they are those of its own pods.
     pub(crate) async fn send(
         &self,
         request: Request<()>,
         addresses: &[SocketAddr],
         chosen_by: Option<&str>,
         timeout: Duration,
-    ) -> Result<Response<()>, SubrequestError> {
+    ) -> Result<Response<Bytes>, SubrequestError> {
         let (mut head, ()) = request.into_parts();
         let authority = head.uri.authority().cloned().ok_or(SubrequestError::NoHost)?;
         let host = HeaderValue::from_str(authority.as_str())?;
@@ -70,12 +70,12 @@ impl SubrequestClient {
         let (head, mut body) = response?.into_parts();
 
         // The connection can be reused only after the body has been read.
-        let mut received = 0;
-        while received <= BODY_BYTES_MAX
+        let mut received = Vec::new();
+        while received.len() <= BODY_BYTES_MAX
             && let Some(Ok(frame)) = poll_fn(|context| body.poll_frame(&self.pool, context)).await
         {
-            received += frame.data_ref().map_or(0, Bytes::len);
+            received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
         }
-        Ok(Response::from_parts(head, ()))
+        Ok(Response::from_parts(head, received.into()))
     }
 }

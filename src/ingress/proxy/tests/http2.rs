@@ -24,7 +24,7 @@ async fn connect_tls(fixture: &Fixture, protocol: &str) -> impl Stream + use<> {
 async fn accept_tls(fixture: &Fixture, server: &Server) -> impl Stream + use<> {
     let configs = &fixture.proxy.state.tls;
     let config = configs.for_connection(&fixture.router, Listener::HTTPS, server.address.ip());
-    TlsAcceptor::from(config.unwrap()).accept(server.accept_socket().await).await.unwrap()
+    TlsAcceptor::from(Arc::new(config.unwrap())).accept(server.accept_socket().await).await.unwrap()
 }
 
 async fn start_client(fixture: &Fixture, stream: impl Stream + 'static) -> SendRequest<Bytes> {

@@ -5,6 +5,7 @@ mod http1;
 mod http2;
 mod listeners;
 mod silence;
+mod streams;
 mod targets;
 
 use std::net::{Ipv4Addr, SocketAddr};

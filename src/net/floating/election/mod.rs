@@ -85,7 +85,9 @@ impl Hello {
     }
 
     fn precedence(&self, mac: Mac) -> impl Ord + use<> {
-        (self.health(), !self.was_alone, Reverse(self.standing.rank), Reverse(mac))
+        // Of two hosts that were both alone, the one with the later epoch has had contact with the masters.
+        let Standing { epoch, rank, .. } = self.standing;
+        (self.health(), !self.was_alone, epoch, Reverse(rank), Reverse(mac))
     }
 }
 

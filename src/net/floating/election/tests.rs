@@ -371,3 +371,18 @@ fn any_faults_end_with_one_owner() {
         link.run_checking(15.0, |link| link.holders() == [owner]);
     }
 }
+
+#[test]
+fn of_two_lone_owners_the_one_with_the_later_epoch_stays() {
+    for_seeds(|link, owner| {
+        let successor = (owner + 1) % 3;
+        link.power_off((owner + 2) % 3);
+        link.hosts[owner].side = 1;
+        link.hosts[successor].standing.epoch = 2;
+        link.run(10.0);
+
+        link.hosts[owner].side = 0;
+        link.run_checking(10.0, |link| link.holders().contains(&successor));
+        assert_eq!(link.owner(), successor);
+    });
+}

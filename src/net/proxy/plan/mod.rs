@@ -78,7 +78,7 @@ impl ReservedPorts {
     }
 
     fn contains(&self, frontend: &Frontend) -> bool {
-        self.addresses.contains(&frontend.address)
+        (frontend.address.is_loopback() || self.addresses.contains(&frontend.address))
             && self.ports.contains(&(frontend.protocol, frontend.port))
     }
 }
@@ -181,15 +181,17 @@ pub type Elements = BTreeMap<ElementKey, Value>;
 
 /// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
 pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
-    plan_in_zone(state, node, None, reserved)
+    plan_in_zone(state, node, None, reserved, &[])
 }
 
-/// Like [`plan`], for a node that may be in a zone.
+/// Like [`plan`], for a node that may be in a zone. `localhost` has the Service's frontends on
+/// 127.0.0.1, sorted.
 pub(super) fn plan_in_zone(
     state: &ServiceState,
     node: &NodeInfo,
     zone: Option<&str>,
     reserved: &ReservedPorts,
+    localhost: &[Frontend],
 ) -> Elements {
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
@@ -233,6 +235,9 @@ pub(super) fn plan_in_zone(
         load_balancer
             .iter()
             .for_each(|address| add(*address, port.port, &external_targets, &ranges));
+        if is_on_localhost(localhost, protocol, port.port) {
+            add(Ipv4Addr::LOCALHOST, port.port, &external_targets, &ranges);
+        }
         if matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer")) {
             add(Ipv4Addr::UNSPECIFIED, port.node_port.unwrap_or(0), &external_targets, &[]);
         }
@@ -246,6 +251,12 @@ pub(super) fn plan_in_zone(
     }
 
     elements
+}
+
+fn is_on_localhost(frontends: &[Frontend], protocol: Protocol, port: i32) -> bool {
+    u16::try_from(port).is_ok_and(|port| {
+        frontends.binary_search(&Frontend { address: Ipv4Addr::LOCALHOST, protocol, port }).is_ok()
+    })
 }
 
 /// Adds the frontends with the port 0, which forward every port of the cluster IPs to the `targets`.
@@ -270,7 +281,7 @@ pub fn addresses(spec: &ServiceSpec) -> BTreeSet<Ipv4Addr> {
 }
 
 /// Returns the load balancer ingress IPs, except those with `ipMode: Proxy`.
-fn load_balancer_ips(service: &Service) -> BTreeSet<Ipv4Addr> {
+pub(super) fn load_balancer_ips(service: &Service) -> BTreeSet<Ipv4Addr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
     let vips = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));

@@ -4,7 +4,7 @@
 //! and warnings.
 
 mod messages;
-mod sysctls;
+pub(super) mod sysctls;
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const SAFE_SYSCTLS: [&str; 12] = [
+/// Upstream's safe sysctls: they cannot affect other pods or the node.
+pub(crate) const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.tcp_syncookies",

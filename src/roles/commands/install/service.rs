@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use super::unit::{self, Installation};
 use crate::membership::token::JoinToken;
 use crate::membership::upgrade::executable::Executable;
+use crate::stdx::files::RUNNING_EXECUTABLE;
 use crate::stdx::{files, text};
 
 /// The first line of the text files that `install` creates. `uninstall` keeps files without it.
@@ -51,7 +52,7 @@ pub(super) fn install_executable(path: &Path) -> anyhow::Result<()> {
 
 fn copy_executable(temporary: &Path, path: &Path) -> std::io::Result<()> {
     create_parent(path)?;
-    fs::copy("/proc/self/exe", temporary)?;
+    fs::copy(RUNNING_EXECUTABLE, temporary)?;
     fs::set_permissions(temporary, Permissions::from_mode(0o755))?;
     File::open(temporary)?.sync_all()?;
     fs::rename(temporary, path)
@@ -116,8 +117,10 @@ fn set_variables(text: &str, variables: &[(String, String)]) -> String {
 pub(super) fn install_unit(text: &str) -> anyhow::Result<()> {
     write_private_file(Path::new(unit::PATH), text.as_bytes())?;
     fs::set_permissions(unit::PATH, Permissions::from_mode(0o644))?;
-    systemctl(&["daemon-reload"])?;
-    systemctl(&["enable", "--no-reload", unit::NAME]).map(drop)
+
+    // In the other order, systemd would report the unit as changed on disk.
+    systemctl(&["enable", "--no-reload", unit::NAME])?;
+    systemctl(&["daemon-reload"]).map(drop)
 }
 
 /// Returns whether the service has a main process.

@@ -280,6 +280,15 @@ fn to_device_mapping(device: &Device) -> models::DeviceMapping {
     }
 }
 
+fn cdi_requests(names: &[String]) -> Option<Vec<models::DeviceRequest>> {
+    let request = models::DeviceRequest {
+        driver: Some("cdi".to_owned()),
+        device_ids: Some(non_empty_list(names)?),
+        ..Default::default()
+    };
+    Some(vec![request])
+}
+
 fn security_options(security: &Security) -> Vec<String> {
     let mut options = Vec::new();
     if security.no_new_privileges {
@@ -317,6 +326,7 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
 
     models::HostConfig {
         devices: Some(options.devices.iter().map(to_device_mapping).collect()),
+        device_requests: cdi_requests(&options.cdi_devices),
         cgroup_parent: non_empty_string(&options.cgroup_parent),
         runtime: non_empty_string(&options.runtime),
         pids_limit: options.pids_limit,
@@ -474,6 +484,7 @@ mod tests {
     fn create_body_includes_every_option() {
         let options = ContainerOptions {
             devices: vec![Device { source: "/dev/a".into(), target: "/b".into(), read_only: true }],
+            cdi_devices: vec!["a.io/b=c".into()],
             cgroup_parent: "/kubepods/pod1".into(),
             stop_timeout: Some(std::time::Duration::from_secs(120)),
             runtime: "runsc".into(),
@@ -486,6 +497,10 @@ mod tests {
         let host = &body["HostConfig"];
         assert_eq!(body["StopTimeout"], 120);
         assert_eq!(host["Devices"][0]["CgroupPermissions"], "r");
+        assert_eq!(
+            host["DeviceRequests"],
+            serde_json::json!([{"Driver": "cdi", "DeviceIDs": ["a.io/b=c"]}])
+        );
         assert_eq!(host["CgroupParent"], "/kubepods/pod1");
         assert_eq!(host["PidsLimit"], 100);
         assert_eq!(host["Runtime"], "runsc");

@@ -30,6 +30,7 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         recursive_read_only_runtimes: recursive_read_only_runtimes(&info),
         image_directory: image_directory(&info).await,
         limitations: limitations(&info),
+        cdi_directories: info.cdi_spec_dirs.iter().flatten().map(PathBuf::from).collect(),
     }
 }
 

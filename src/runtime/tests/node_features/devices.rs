@@ -15,7 +15,10 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
 use super::*;
+use crate::runtime::csi::messages::PluginInfo;
 use crate::runtime::devices::messages::*;
+use crate::runtime::devices::pod_resources::messages as resources;
+use crate::runtime::engine::EngineFeatures;
 use crate::runtime::grpc::{self, encode_frame};
 
 const RESOURCE: &str = "example.com/widget";
@@ -25,6 +28,8 @@ struct MockPlugin {
     tasks: Tasks,
     unhealthy: watch::Sender<&'static str>,
     calls: Mutex<Vec<String>>,
+    /// Replaces the usual response to `Allocate`.
+    access: Mutex<Option<DeviceAccess>>,
 }
 
 impl MockPlugin {
@@ -33,11 +38,22 @@ impl MockPlugin {
         while register(node_dir, "v0").await.is_err_and(|error| !error.contains("not supported")) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        let socket = node_dir.join("device-plugins/mock.sock");
-        std::fs::remove_file(&socket).ok();
+        let plugin = Self::listen(&node_dir.join("device-plugins/mock.sock"));
+        register(node_dir, "v1beta1").await.unwrap();
+        plugin
+    }
+
+    fn listen(socket: &Path) -> Arc<Self> {
+        std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
+        std::fs::remove_file(socket).ok();
         let listener = tokio::net::UnixListener::bind(socket).unwrap();
         let (tasks, unhealthy) = (Tasks::new(), watch::Sender::new(""));
-        let plugin = Arc::new(Self { tasks: tasks.clone(), unhealthy, calls: Mutex::default() });
+        let plugin = Arc::new(Self {
+            tasks: tasks.clone(),
+            unhealthy,
+            calls: Mutex::default(),
+            access: Mutex::default(),
+        });
         let (shared, stop) = (plugin.clone(), tasks.stop_token());
         tasks.spawn_once("mock plugin", async move {
             while let Some(Ok((stream, _))) = stop.run_until_cancelled(listener.accept()).await {
@@ -49,7 +65,6 @@ impl MockPlugin {
                 shared.tasks.spawn_once("mock call", serve);
             }
         });
-        register(node_dir, "v1beta1").await.unwrap();
         plugin
     }
 
@@ -66,6 +81,10 @@ impl MockPlugin {
         self.calls.lock().push(method.clone());
         let messages = match method.as_str() {
             "ListAndWatch" => WatchStream::new(self.unhealthy.subscribe()).map(device_list).boxed(),
+            "Allocate" if self.access.lock().is_some() => {
+                let containers = self.access.lock().iter().cloned().collect();
+                futures::stream::iter([encode_frame(&AllocateResponse { containers })]).boxed()
+            }
             _ => futures::stream::iter([unary_response(&method, bytes)]).boxed(),
         };
         let mut trailers = http::HeaderMap::new();
@@ -89,6 +108,12 @@ fn unary_response(method: &str, request: Bytes) -> Bytes {
         "GetDevicePluginOptions" => encode_frame(&PluginOptions {
             pre_start_required: true,
             get_preferred_allocation_available: true,
+        }),
+        "GetInfo" => encode_frame(&PluginInfo {
+            kind: "DevicePlugin".into(),
+            name: RESOURCE.into(),
+            endpoint: String::new(),
+            supported_versions: vec!["v1beta1".into()],
         }),
         "GetPreferredAllocation" => {
             let containers = vec![DeviceIds { ids: vec!["c".into()] }];
@@ -186,5 +211,120 @@ async fn a_container_reuses_the_device_of_its_init_container() {
     fixture.engine.exit(&fixture.container_of("init").unwrap(), 0);
     fixture.wait_until(|it| it.container_of("main").is_some()).await;
     assert_eq!([fixture.widgets_of("init"), fixture.widgets_of("main")], ["c", "c"]);
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_plugin_in_the_registry_is_used_while_its_socket_exists() {
+    let fixture = Fixture::new();
+    let socket = fixture.dir.path().join("plugins_registry/mock.sock");
+    let plugin = MockPlugin::listen(&socket);
+    let host = fixture.start_node_with_flags("");
+
+    fixture.wait_for_widgets(&host, "3", "3").await;
+    fixture.start_pod("web", request_widget).await;
+    assert_eq!(fixture.widgets_of("web"), "c");
+    fixture.wait_until(|_| plugin.count_calls("NotifyRegistrationStatus") == 1).await;
+
+    std::fs::remove_file(socket).unwrap();
+    fixture.wait_for_widgets(&host, "3", "0").await;
+    host.tasks.shutdown().await;
+}
+
+async fn call_pod_resources<R: Message + Default>(
+    fixture: &Fixture,
+    method: &str,
+    request: &impl Message,
+) -> anyhow::Result<R> {
+    let socket = fixture.dir.path().join("pod-resources/kubelet.sock");
+    let method = format!("v1.PodResourcesLister/{method}");
+    grpc::call(&socket, &method, request, Duration::from_secs(20)).await
+}
+
+#[tokio::test]
+async fn the_pod_resources_api_tells_which_container_has_which_device() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    plugin.unhealthy.send_replace("a");
+    fixture.wait_for_widgets(&host, "3", "2").await;
+    fixture.start_pod("web", request_widget).await;
+
+    let all: resources::Allocatable =
+        call_pod_resources(&fixture, "GetAllocatableResources", &()).await.unwrap();
+    let ids: Vec<_> = all.devices.iter().flat_map(|device| &device.ids).collect();
+    assert_eq!(ids, ["b", "c"]);
+
+    let list: resources::PodList = call_pod_resources(&fixture, "List", &()).await.unwrap();
+    let widget = resources::ResourceDevices { resource: RESOURCE.into(), ids: vec!["c".into()] };
+    assert_eq!(list.pods[0].containers[0].devices, [widget]);
+
+    let mut request = resources::GetRequest { name: "web".into(), namespace: "default".into() };
+    let one: resources::GetResponse = call_pod_resources(&fixture, "Get", &request).await.unwrap();
+    assert_eq!(one.pod.as_ref(), list.pods.first());
+
+    request.namespace = "other".into();
+    let error = call_pod_resources::<()>(&fixture, "Get", &request).await.unwrap_err();
+    assert!(error.to_string().ends_with("pod web in namespace other not found"), "{error}");
+    let error = call_pod_resources::<()>(&fixture, "Watch", &()).await.unwrap_err();
+    assert!(error.to_string().contains("Unimplemented"), "{error}");
+    host.tasks.shutdown().await;
+}
+
+fn cdi_access(name: &str) -> DeviceAccess {
+    let cdi_devices = vec![CdiDevice { name: format!("{RESOURCE}={name}") }];
+    DeviceAccess { cdi_devices, ..Default::default() }
+}
+
+#[tokio::test]
+async fn cdi_devices_are_applied_here_or_left_to_an_engine_that_can() {
+    let fixture = Fixture::new();
+    let specs = tempfile::tempdir().unwrap();
+    let spec = json!({"kind": RESOURCE, "devices": [
+        {"name": "plain", "containerEdits":
+            {"env": ["WIDGETS=cdi"], "deviceNodes": [{"path": "/dev/zero"}]}},
+        {"name": "hooked", "containerEdits": {"hooks": [{"path": "/bin/true"}]}},
+    ]});
+    std::fs::write(specs.path().join("widgets.json"), spec.to_string()).unwrap();
+    let cdi_directories = vec![specs.path().to_owned()];
+    fixture.engine.set_features(EngineFeatures { cdi_directories, ..Default::default() });
+
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    fixture.wait_for_widgets(&host, "3", "3").await;
+
+    *plugin.access.lock() = Some(cdi_access("plain"));
+    fixture.start_pod("plain", request_widget).await;
+    let options = fixture.engine.container_options(&fixture.container_of("plain").unwrap());
+    assert_eq!(fixture.widgets_of("plain"), "cdi");
+    assert_eq!(options.unwrap().devices[0].source, "/dev/zero");
+
+    let annotations = [("cdi.k8s.io/mock".to_owned(), format!("{RESOURCE}=hooked"))].into();
+    *plugin.access.lock() = Some(DeviceAccess { annotations, ..Default::default() });
+    fixture.start_pod("hooked", request_widget).await;
+    let options = fixture.engine.container_options(&fixture.container_of("hooked").unwrap());
+    assert_eq!(options.unwrap().cdi_devices, [format!("{RESOURCE}=hooked")]);
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_undefined_cdi_device_stops_a_container_unless_the_plugin_gives_more() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    fixture.wait_for_widgets(&host, "3", "3").await;
+
+    let env = [("WIDGETS".to_owned(), "variable".to_owned())].into();
+    *plugin.access.lock() = Some(DeviceAccess { env, ..cdi_access("missing") });
+    fixture.start_pod("both", request_widget).await;
+    assert_eq!(fixture.widgets_of("both"), "variable");
+    fixture.wait_until(|it| super::docker_support::count_events(it, "CDISkipped") == 1).await;
+
+    *plugin.access.lock() = Some(cdi_access("missing"));
+    let mut spec = pod_spec("only");
+    request_widget(&mut spec);
+    fixture.create_pod("only", spec).await;
+    fixture.wait_for_pod("only", |pod| pod.to_string().contains("no CDI spec in /etc/cdi")).await;
+    assert_eq!(fixture.container_of("only"), None);
     host.tasks.shutdown().await;
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::runtime::engine::{EngineFeatures, Limitation};
 
-fn count_events(fixture: &Fixture, reason: &str) -> usize {
+pub(super) fn count_events(fixture: &Fixture, reason: &str) -> usize {
     fixture.event_messages().iter().filter(|event| event.starts_with(reason)).count()
 }
 

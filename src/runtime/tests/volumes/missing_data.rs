@@ -15,12 +15,12 @@ impl Fixture {
         self.first_object(VOLUMES)["metadata"]["annotations"][key].clone()
     }
 
-    fn annotate_volume(&self, key: &str, value: &str) {
+    pub(super) fn annotate_volume(&self, key: &str, value: &str) {
         self.set_first_object_field(VOLUMES, &["metadata", "annotations", key], json!(value));
     }
 
     /// Runs a pod that writes to the claim, removes the pod, and returns the volume's directory.
-    async fn fill_volume(&self, pod: &str) -> PathBuf {
+    pub(super) async fn fill_volume(&self, pod: &str) -> PathBuf {
         self.create_pod(pod, pod_with_claim()).await;
         let dir = PathBuf::from(self.wait_for_data_mount(pod).await.source);
         assert_eq!(self.volume_annotation(HAS_HELD_DATA), "true");
@@ -30,7 +30,7 @@ impl Fixture {
         dir
     }
 
-    async fn assert_pod_waits(&self, host: &SharedKubelet, pod: &str) {
+    pub(super) async fn assert_pod_waits(&self, host: &SharedKubelet, pod: &str) {
         self.create_pod(pod, pod_with_claim()).await;
         wait_for_gauge(self, host, 1).await;
         self.wait_for_event("is missing: restore it").await;

@@ -7,6 +7,7 @@ use crate::runtime::csi::{messages, sha256_hex};
 use crate::runtime::engine::Mount;
 use crate::runtime::stats;
 
+mod copies;
 mod missing_data;
 
 const CLAIMS: &str = "persistentvolumeclaims";

@@ -19,6 +19,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::warnings;
 use crate::api::resources::validate;
 use crate::object::status::FieldError;
+use crate::object::storage_class::{DATA_CONTROLLER, PROVISIONER};
 use crate::object::well_known::label;
 use crate::object::{Value, meta, time};
 use spec::SOURCES;
@@ -88,7 +89,16 @@ impl Strategy for PersistentVolume {
             return Errors::new();
         }
         let mut out = self.validate_create(write, new);
-        check_immutable(&new["spec"], &old["spec"], &mut out);
+        let new = &new["spec"];
+        let mut old = old["spec"].clone();
+
+        // A local-path volume follows its data to another node.
+        if write.user.name == DATA_CONTROLLER && old["csi"]["driver"] == PROVISIONER {
+            old["nodeAffinity"] = new["nodeAffinity"].clone();
+            old["csi"]["volumeAttributes"] = new["csi"]["volumeAttributes"].clone();
+        }
+
+        check_immutable(new, &old, &mut out);
         out
     }
 

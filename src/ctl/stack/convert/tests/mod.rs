@@ -6,6 +6,7 @@ use crate::ctl::stack::files::{CopyError, File};
 use crate::object::annotations::{DNS_SERVERS, FILES_PREFIX, FileAccess, FileTable, RESTART};
 
 mod colocation;
+mod devices;
 
 fn inputs() -> Inputs {
     let access = FileAccess { uid: 70, gid: 71, mode: 0o600 };

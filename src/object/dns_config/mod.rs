@@ -1,12 +1,17 @@
 //! The ConfigMap that customizes cluster DNS. The API server validates it, and the nodes apply it.
 //!
-//! Its name and the keys `stubDomains` and `upstreamNameservers` are those of upstream's kube-dns.
+//! Its name and the keys `stubDomains` and `upstreamNameservers` are those of upstream's kube-dns. [`custom`]
+//! reads the ConfigMap with which k3s customizes CoreDNS.
+
+mod corefile;
+pub(crate) mod custom;
+pub(crate) mod rewrite;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use super::Value;
-use super::schema::decode::yaml_documents;
+use crate::object::Value;
+use crate::object::schema::decode::yaml_documents;
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "kube-dns";

@@ -1,0 +1,171 @@
+//! Starts the background work of each local-path claim when it is due, and keeps the claim's conditions.
+
+mod backups;
+mod clean_up;
+mod plan;
+mod standby;
+mod stranded;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::FutureExt;
+use k8s_openapi::api::core::v1::Node;
+
+use self::plan::{OPERATION_RETRY, Plan};
+use super::error::Result;
+use super::lanes::Lane;
+use super::repository;
+use super::state::{State, is_out_of_service, is_up};
+use crate::controllers::common::failover::Failover;
+use crate::model::host_reachability;
+use crate::model::storage::claim_key;
+use crate::model::volume_operations::{CREATED_BY, OperationKind, OperationSpec, RESTORE_FROM};
+use crate::object::status;
+use crate::reconcile::change::Pass;
+use crate::reconcile::informer::{CacheSync, Subscription};
+use crate::reconcile::{Action, Controller, InformerEvent, Object, ObjectKey, Queue};
+
+/// For how long a host must be unreachable before its volumes fail over automatically.
+const FAILOVER_DELAY: Duration = Duration::from_secs(20);
+
+pub(super) struct ClaimController {
+    state: Arc<State>,
+    outages: Failover,
+}
+
+impl ClaimController {
+    pub fn new(state: Arc<State>) -> Self {
+        Self { state, outages: Failover::new(Some(FAILOVER_DELAY)) }
+    }
+}
+
+#[async_trait]
+impl Controller for ClaimController {
+    fn name(&self) -> &'static str {
+        "volume-data"
+    }
+
+    fn reads(&self) -> Vec<Arc<dyn CacheSync>> {
+        self.state.caches_to_sync()
+    }
+
+    fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        *self.state.lanes.observer.lock() = Some(queue.clone());
+        let caches = &self.state.caches;
+
+        let claims = caches.claims.subscribe_to_changes({
+            let queue = queue.clone();
+            move |event| event.old_and_new().for_each(|claim| queue.add(claim.key()))
+        });
+        let volumes = caches.volumes.subscribe_to_changes({
+            let queue = queue.clone();
+            move |event| {
+                event.old_and_new().filter_map(|it| claim_key(it)).for_each(|it| queue.add(it));
+            }
+        });
+
+        let bound_pods = caches.pods.subscribe_to_changes({
+            let queue = queue.clone();
+            move |event| {
+                if let Some(pod) = stranded::newly_bound(event) {
+                    pod.claim_keys().for_each(|claim| queue.add(claim));
+                }
+            }
+        });
+        let ended_operations = self.state.operations.subscribe_to_changes({
+            let queue = queue.clone();
+            let claims = caches.claims.clone();
+            move |event| {
+                clean_up::left_behind(&claims, event).into_iter().for_each(|it| queue.add(it));
+            }
+        });
+
+        // Any claim may use a class, or have its standby on a node.
+        let classes = caches.classes.subscribe_to_changes({
+            let queue = queue.clone();
+            let claims = caches.claims.clone();
+            move |_| claims.keys().into_iter().for_each(|claim| queue.add(claim))
+        });
+        let nodes = caches.nodes.subscribe_to_changes({
+            let queue = queue.clone();
+            let claims = caches.claims.clone();
+            move |event| {
+                if changes_health(event) {
+                    claims.keys().into_iter().for_each(|claim| queue.add(claim));
+                }
+            }
+        });
+
+        vec![claims, volumes, bound_pods, ended_operations, classes, nodes]
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        self.outages.retain(|node| self.state.caches.nodes.get("", node).is_some());
+        self.state.caches.claims.keys()
+    }
+
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> status::Result<Action> {
+        let state = &self.state;
+        let Some(volume) = state.cached_volume(key) else {
+            state.lanes.forget(key);
+            return Ok(Action::Await);
+        };
+
+        let mut plan = Plan::new(state, &volume);
+        standby::plan(&mut plan, &self.outages);
+        backups::plan(&mut plan);
+        clean_up::plan(&mut plan);
+        stranded::plan(&mut plan);
+        plan_first_restore(&mut plan);
+
+        for lane in plan.jobs {
+            let job = run_job(state.clone(), key.clone(), lane).boxed();
+            state.lanes.start(&state.tasks, key, lane, plan.now, job);
+        }
+
+        // A status that cannot be written must not delay the next backup.
+        if let Some(delay) = plan.requeue_after {
+            state.lanes.wake(key, delay);
+        }
+        match pass.apply_all(plan.changes).await {
+            Err(status) if !status.is_already_exists() => Err(status),
+            _ => Ok(Action::Await),
+        }
+    }
+}
+
+/// Has a new volume filled from its data source, unless the restore that created it still does that.
+fn plan_first_restore(plan: &mut Plan) {
+    let volume = plan.volume;
+    let Some(backup) = volume.object.annotation(RESTORE_FROM) else { return };
+
+    let creator = volume.claim.annotation(CREATED_BY);
+    if creator.is_some_and(|uid| plan.state.is_operation_active(&volume.origin.namespace, uid)) {
+        return plan.requeue_within(OPERATION_RETRY);
+    }
+
+    plan.request(OperationSpec {
+        kind: OperationKind::Restore,
+        backup: Some(backup.to_owned()),
+        only_if_missing: true,
+        ..OperationSpec::default()
+    });
+}
+
+async fn run_job(state: Arc<State>, claim: ObjectKey, lane: Lane) -> Result<()> {
+    match lane {
+        Lane::Backup => repository::back_up(&state, &claim, false, &|_| ()).await.map(drop),
+        Lane::Standby => standby::update(&state, &claim).await,
+        Lane::CleanUp => clean_up::run(&state, &claim).await,
+    }
+}
+
+fn changes_health(event: InformerEvent<'_, Node>) -> bool {
+    let Some((old, new)) = event.old.zip(event.new) else { return true };
+
+    is_up(old) != is_up(new)
+        || is_out_of_service(old) != is_out_of_service(new)
+        || host_reachability::has_changed(event)
+}

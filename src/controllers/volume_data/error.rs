@@ -1,0 +1,105 @@
+//! Why work on a volume's data fails. The messages are for the owner of the claim.
+
+use std::io;
+
+use crate::object::Status;
+
+pub(super) type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error(transparent)]
+    Api(#[from] Status),
+    #[error("invalid message: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("no answer from {peer}: {cause}")]
+    Disconnected { peer: String, cause: String },
+    #[error("on {peer}: {message}")]
+    Job { peer: String, message: String },
+
+    #[error("volume backups are off: start every master with --volume-backup-repository")]
+    NoRepository,
+    #[error("cannot read the repository's settings: {0:#}")]
+    Settings(anyhow::Error),
+    #[error("the repository is unavailable: {0}")]
+    RepositoryUnavailable(String),
+    #[error("the list of backups is not complete yet: try again in a minute")]
+    CatalogIncomplete,
+    #[error("this namespace has no backup {0:?}: see `clusterd ctl volume ls`")]
+    UnknownBackup(String),
+    #[error("claim {0:?} has no backup in the repository: see `clusterd ctl volume ls`")]
+    NoBackup(String),
+    #[error("no node has data of a deleted claim {0:?}: see `clusterd ctl volume ls` for backups")]
+    NothingToUndelete(String),
+    #[error(
+        "the data is in the retained PersistentVolume {0}: an administrator can bind that again"
+    )]
+    Retained(String),
+
+    #[error("claim {0:?} has no volume yet")]
+    Unbound(String),
+    #[error("claim {0:?} is not a local-path claim")]
+    NotLocalPath(String),
+    #[error("claim {0:?} is being deleted: wait until it is gone")]
+    Deleting(String),
+    #[error("claim {0:?} already exists: choose another name, or restore that claim in place")]
+    ClaimExists(String),
+    #[error("claim {0:?} got no volume: see its events")]
+    NotProvisioned(String),
+    #[error("claim {0:?} is deleted with its pod, so its data cannot be replaced or moved")]
+    Ephemeral(String),
+    #[error("claim {0:?} is still being restored or moved")]
+    Held(String),
+    #[error("the volume of claim {0:?} has changed meanwhile: try again")]
+    Changed(String),
+    #[error("pod {0:?} uses the claim, and has no controller to start it again: delete it first")]
+    UnmanagedPod(String),
+    #[error("pod {0:?} has not stopped: see its events")]
+    PodNotStopped(String),
+
+    #[error("node {node:?} cannot take the volume: {reason}")]
+    UnfitNode { node: String, reason: Unfit },
+    #[error("no other node is ready, schedulable and allowed for the claim and its pods")]
+    NoNode,
+    #[error(
+        "the volume's node {0:?} is down: wait for it, fail over to a standby copy, or restore a backup \
+         with --node"
+    )]
+    NodeDown(String),
+    #[error("claim {0:?} has no complete standby copy: restore a backup instead")]
+    NoStandby(String),
+    #[error("node {0:?} works and has the data: `clusterd ctl volume move` loses no write")]
+    NodeWorks(String),
+}
+
+/// Why a volume cannot go to a node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unfit {
+    #[error("it does not exist")]
+    Absent,
+    #[error("it is not ready")]
+    Down,
+    #[error("it is cordoned")]
+    Cordoned,
+    #[error("the StorageClass's allowedTopologies exclude it")]
+    Topology,
+    #[error("the claim's pods do not tolerate its taint {0}")]
+    Taint(String),
+    #[error("the node selector or affinity of pod {0:?} excludes it")]
+    Affinity(String),
+    #[error("it has too little free {0} for the claim's pods")]
+    Resource(String),
+}
+
+impl Error {
+    /// Whether a restart of a node or a change of the leader can cause it.
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            Self::Api(status) => status.is_conflict() || status.code == 429 || status.code >= 500,
+            Self::Disconnected { .. } | Self::CatalogIncomplete | Self::Held(_) => true,
+            _ => false,
+        }
+    }
+}

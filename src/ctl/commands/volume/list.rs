@@ -1,0 +1,102 @@
+//! `ctl volume ls`: the VolumeBackups, oldest first.
+
+use clap::Args;
+use indicatif::HumanBytes;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Namespace;
+
+use super::request::{format_list, parse_claim};
+use crate::client::Client;
+use crate::ctl::output::{self, ColumnWidths, OutputFormat, notice};
+use crate::ctl::volumes::objects;
+use crate::model::volume_operations::VolumeBackup;
+use crate::object::time;
+use crate::reconcile::Object;
+use crate::stdx::sort::StableSort;
+
+const HEADER: [&str; 10] =
+    ["NAMESPACE", "ID", "CLAIM", "TYPE", "TIME", "AGE", "SIZE", "NODE", "EXPIRES", "VOLUME"];
+
+#[derive(Args, Debug)]
+pub(super) struct List {
+    /// List only the backups of this claim, which may have been deleted
+    #[arg(value_parser = parse_claim)]
+    claim: Option<String>,
+    /// List the backups of all namespaces
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
+    /// Output format: wide, json, yaml or name
+    #[arg(long, short = 'o', value_name = "FORMAT", default_value = "", hide_default_value = true)]
+    output: OutputFormat,
+}
+
+impl List {
+    pub(super) async fn run(&self, client: &dyn Client, namespace: &str) -> anyhow::Result<i32> {
+        let backups = self.find(client, namespace).await?;
+
+        if let Some(text) = format_list(&backups, self.output)? {
+            output::print_data(&text)?;
+        } else if !backups.is_empty() {
+            output::print(&self.table(&backups, Timestamp::now()))?;
+        } else if self.all_namespaces {
+            notice!("No backups found.");
+        } else if let Ok(None) = objects::get::<Namespace>(client, "", namespace).await {
+            notice!(
+                "Namespace {namespace} does not exist. If it was deleted, create it again to list \
+                 its backups."
+            );
+        } else {
+            notice!("No backups found in {namespace} namespace.");
+        }
+        Ok(0)
+    }
+
+    pub(super) async fn find(
+        &self,
+        client: &dyn Client,
+        namespace: &str,
+    ) -> anyhow::Result<Vec<VolumeBackup>> {
+        let namespace = if self.all_namespaces { "" } else { namespace };
+        let listed = objects::list::<VolumeBackup>(client, namespace, "").await;
+        let mut backups = listed.map_err(objects::explain_missing_kind)?;
+
+        if let Some(claim) = &self.claim {
+            backups.retain(|backup| backup.spec.claim == *claim);
+        }
+        backups.sort_stable_by_key(|backup| backup.spec.time);
+        Ok(backups)
+    }
+
+    pub(super) fn table(&self, backups: &[VolumeBackup], now: Timestamp) -> String {
+        let mut rows = vec![HEADER.map(str::to_owned).to_vec()];
+        rows.extend(backups.iter().map(|backup| cells(backup, now)));
+
+        for row in &mut rows {
+            if !self.all_namespaces {
+                row.remove(0);
+            }
+            if self.output != OutputFormat::Wide {
+                row.pop();
+            }
+        }
+        ColumnWidths::default().lines(&rows)
+    }
+}
+
+fn cells(backup: &VolumeBackup, now: Timestamp) -> Vec<String> {
+    let spec = &backup.spec;
+    let size = spec.bytes.map(|bytes| HumanBytes(bytes).to_string().replace(' ', ""));
+
+    vec![
+        backup.namespace().to_owned(),
+        spec.id.clone(),
+        spec.claim.clone(),
+        format!("{:?}", spec.kind),
+        time::seconds(spec.time),
+        time::human_duration((now.as_second() - spec.time.as_second()).max(0)),
+        size.unwrap_or_else(|| "<unknown>".to_owned()),
+        spec.node.clone(),
+        spec.expires.map_or_else(|| "<none>".to_owned(), time::seconds),
+        spec.volume.clone(),
+    ]
+}

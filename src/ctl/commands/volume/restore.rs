@@ -1,0 +1,205 @@
+//! `ctl volume restore` and `undelete`. They ask no question, because the node keeps the data that they
+//! replace.
+
+use clap::Args;
+use k8s_openapi::api::core::v1::Namespace;
+
+use super::request::{RequestFlags, format_list, parse_claim};
+use crate::client::{Client, Target, WriteOptions};
+use crate::ctl::errors::EXIT_FAILURE;
+use crate::ctl::output::{self, notice};
+use crate::ctl::volumes::operations::{self, Operations};
+use crate::ctl::volumes::{claims, objects};
+use crate::model::volume_operations::{OperationKind, OperationSpec, Phase, VolumeOperation};
+use crate::reconcile::Object;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "namespace {0} is still terminating; wait until it is gone (clusterd ctl wait --for=delete \
+     namespace/{0}), and run this command again"
+)]
+struct NamespaceTerminating(String);
+
+#[derive(Args, Debug)]
+pub(super) struct Restore {
+    /// Name of the PersistentVolumeClaim; it and its namespace are created if they are gone
+    #[arg(value_parser = parse_claim, required_unless_present = "missing")]
+    claim: Option<String>,
+    /// ID from `volume ls` [default: the claim's newest backup in the repository]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    #[command(flatten)]
+    destination: Destination,
+    /// Restore every bound local-path claim whose data is missing, as on new hosts
+    #[arg(long, conflicts_with_all = ["claim", "backup", "to"])]
+    missing: bool,
+    /// With --missing, look in all namespaces
+    #[arg(long, short = 'A', conflicts_with = "claim")]
+    all_namespaces: bool,
+    #[command(flatten)]
+    flags: RequestFlags,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Undelete {
+    /// Name of the deleted PersistentVolumeClaim; its namespace is created if it is gone
+    #[arg(value_parser = parse_claim)]
+    claim: String,
+    #[command(flatten)]
+    destination: Destination,
+    #[command(flatten)]
+    flags: RequestFlags,
+}
+
+#[derive(Args, Debug)]
+struct Destination {
+    /// Put the data into a new claim with this name
+    #[arg(long, value_name = "NEW-CLAIM", value_parser = parse_claim)]
+    to: Option<String>,
+    /// Node that gets the data [default: the cluster chooses]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+impl Destination {
+    fn spec(&self, kind: OperationKind, claim: &str) -> OperationSpec {
+        OperationSpec {
+            kind,
+            claim: claim.to_owned(),
+            to: self.to.clone(),
+            node: self.node.clone(),
+            ..Default::default()
+        }
+    }
+}
+
+impl Undelete {
+    pub(super) async fn run(
+        &self,
+        operations: &Operations<'_>,
+        namespace: &str,
+    ) -> anyhow::Result<i32> {
+        ensure_namespace(operations.client, namespace).await?;
+
+        let spec = self.destination.spec(OperationKind::Undelete, &self.claim);
+        self.flags.submit(operations, namespace, &spec).await
+    }
+}
+
+impl Restore {
+    pub(super) async fn run(
+        &self,
+        operations: &Operations<'_>,
+        namespace: &str,
+    ) -> anyhow::Result<i32> {
+        let Some(claim) = &self.claim else {
+            let namespace = if self.all_namespaces { "" } else { namespace };
+            return self.restore_missing(operations, namespace).await;
+        };
+
+        ensure_namespace(operations.client, namespace).await?;
+        self.flags.submit(operations, namespace, &self.spec(claim)).await
+    }
+
+    fn spec(&self, claim: &str) -> OperationSpec {
+        OperationSpec {
+            backup: self.backup.clone(),
+            only_if_missing: self.missing,
+            ..self.destination.spec(OperationKind::Restore, claim)
+        }
+    }
+
+    async fn restore_missing(
+        &self,
+        operations: &Operations<'_>,
+        namespace: &str,
+    ) -> anyhow::Result<i32> {
+        objects::check_supported(operations.client, namespace).await?;
+
+        // All are created first, so that the recovery goes on if this command ends.
+        let mut summary = Summary::default();
+        let mut started = Vec::new();
+        for claim in claims::bound_claims(operations.client, namespace).await? {
+            let spec = self.spec(&claim.name);
+            match operations.create(&claim.namespace, &spec, &WriteOptions::default()).await {
+                Ok(operation) => started.push(operation),
+                Err(error) => {
+                    notice!("error: cannot start the restore of claim {claim}: {error}");
+                    summary.failed += 1;
+                }
+            }
+        }
+
+        if self.flags.wait {
+            operations.wait(&mut started).await?;
+        }
+
+        let mut report = String::new();
+        for operation in &started {
+            summary.count(operation);
+            match operations::outcome(operation) {
+                Ok(line) => report.push_str(&line),
+                Err(error) => notice!("error: {error}"),
+            }
+        }
+        if self.flags.wait {
+            report.push_str(&summary.line());
+        }
+
+        match format_list(&started, self.flags.output)? {
+            Some(text) => output::print_data(&text)?,
+            None => output::print(&report)?,
+        }
+        Ok(if summary.failed == 0 { 0 } else { EXIT_FAILURE })
+    }
+}
+
+/// The numbers of claims by the result of `restore --missing`.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    restored: usize,
+    left_alone: usize,
+    failed: usize,
+}
+
+impl Summary {
+    pub(super) fn count(&mut self, operation: &VolumeOperation) {
+        match operation.status.phase {
+            Phase::Succeeded if operation.status.backup.is_some() => self.restored += 1,
+            Phase::Succeeded => self.left_alone += 1,
+            Phase::Failed => self.failed += 1,
+            Phase::Pending | Phase::Running => {}
+        }
+    }
+
+    pub(super) fn line(&self) -> String {
+        let Self { restored, left_alone, failed } = self;
+        format!("Claims: {restored} restored, {left_alone} not missing, {failed} failed\n")
+    }
+}
+
+/// Creates the namespace if it is gone, since an operation has to be in the namespace of its claim.
+async fn ensure_namespace(client: &dyn Client, name: &str) -> anyhow::Result<()> {
+    match objects::get::<Namespace>(client, "", name).await {
+        Ok(None) => {}
+        Ok(Some(found)) if found.is_deleting() => {
+            return Err(NamespaceTerminating(name.to_owned()).into());
+        }
+        Ok(Some(_)) => return Ok(()),
+        // A restore needs no permission to read namespaces.
+        Err(status) if status.code == 403 => return Ok(()),
+        Err(status) => return Err(status.into()),
+    }
+
+    objects::check_supported(client, name).await?;
+
+    let mut namespace = Namespace::default();
+    namespace.metadata.name = Some(name.to_owned());
+    let target = Target::all(&Namespace::gvr(), "");
+    match client.create(&target, namespace.to_value(), &WriteOptions::default()).await {
+        Ok(_) => notice!("namespace/{name} created"),
+        Err(status) if status.is_already_exists() => {}
+        Err(status) => anyhow::bail!("namespace {name} is gone, and creating it failed: {status}"),
+    }
+    Ok(())
+}

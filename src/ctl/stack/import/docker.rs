@@ -1,0 +1,108 @@
+//! Asks the local Docker about volumes and mounts, and copies their files.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
+use tokio::process::Command;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Volume {
+    pub name: String,
+    pub driver: String,
+    pub mountpoint: PathBuf,
+    pub labels: Option<ComposeLabels>,
+    pub options: Option<DriverOptions>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ComposeLabels {
+    #[serde(rename = "com.docker.compose.project")]
+    pub project: Option<String>,
+    /// The volume's key in the Compose file.
+    #[serde(rename = "com.docker.compose.volume")]
+    pub key: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct DriverOptions {
+    /// What Docker mounts while a container uses the volume, such as an NFS export.
+    device: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Mount {
+    source: PathBuf,
+    destination: String,
+}
+
+/// Runs a program, and returns its output.
+async fn run(command: &mut Command) -> Result<String> {
+    let program = command.as_std().get_program().to_string_lossy().into_owned();
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} failed: {}", errors.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+async fn docker(arguments: &[&str]) -> Result<String> {
+    run(Command::new("docker").args(arguments)).await
+}
+
+impl Volume {
+    /// Returns a volume whose files are a plain directory that this process can read.
+    pub(super) async fn inspect(name: &str) -> Result<Self> {
+        let text = docker(&["volume", "inspect", "--format={{json .}}", "--", name]).await;
+        let text = text.context("cannot find the volume; see `docker volume ls`")?;
+        let volume: Self = serde_json::from_str(&text).context("cannot read Docker's answer")?;
+
+        let is_mounted = volume.options.as_ref().is_some_and(|options| options.device.is_some());
+        ensure!(
+            volume.driver == "local" && !is_mounted,
+            "Docker does not keep the files of {name} itself; a stack mounts an NFS export or a \
+             bind from the same driver_opts, without a copy"
+        );
+
+        std::fs::read_dir(&volume.mountpoint).with_context(|| {
+            let path = volume.mountpoint.display();
+            format!("cannot read {path}; run this command as root on the volume's host")
+        })?;
+        Ok(volume)
+    }
+
+    /// A copy of files that change, such as those of a database, would be inconsistent.
+    pub(super) async fn ensure_unused(&self) -> Result<()> {
+        let filter = format!("--filter=volume={}", self.name);
+        let users = docker(&["ps", &filter, "--format={{.Names}}"]).await?;
+        let users = users.split_whitespace().collect::<Vec<_>>().join(" ");
+
+        ensure!(users.is_empty(), "{} is in use; first run `docker stop {users}`", self.name);
+        Ok(())
+    }
+
+    /// Copies the files with their owners, modes, times, links and extended attributes.
+    pub(super) async fn copy_to(&self, directory: &Path) -> Result<()> {
+        run(Command::new("cp").args(["-a", "--"]).arg(self.mountpoint.join(".")).arg(directory))
+            .await?;
+
+        // The user may remove the original next.
+        let copy = std::fs::File::open(directory)?;
+        rustix::fs::syncfs(copy).context("cannot write the copy to disk")
+    }
+}
+
+/// Returns the directory of this host that a container has at `path`.
+pub(super) async fn mount_source(container: &str, path: &str) -> Result<PathBuf> {
+    let text =
+        docker(&["container", "inspect", "--format={{json .Mounts}}", "--", container]).await;
+    let text = text.context("the node does not use this machine's Docker")?;
+    let mounts: Vec<Mount> = serde_json::from_str(&text).context("cannot read Docker's answer")?;
+
+    let found = mounts.into_iter().find(|mount| mount.destination == path);
+    Ok(found.context("the claim is not mounted")?.source)
+}

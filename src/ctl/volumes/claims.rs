@@ -1,0 +1,52 @@
+//! Finds the claims that are bound to local-path volumes.
+
+use std::collections::HashSet;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+
+use super::objects;
+use crate::client::Client;
+use crate::model::volume_operations::VolumeOperation;
+use crate::model::{local_path, storage};
+use crate::object::status::Result;
+use crate::object::well_known::annotation;
+use crate::reconcile::{Object, ObjectKey};
+
+pub(super) fn claim_of(operation: &VolumeOperation) -> ObjectKey {
+    ObjectKey::new(operation.namespace(), &operation.spec.claim)
+}
+
+/// Returns the node that has the data, if this is a bound local-path volume.
+pub(super) fn data_node(volume: &PersistentVolume) -> Option<&str> {
+    let source = storage::csi_source(volume)?;
+    let is_bound = volume.status.as_ref()?.phase.as_deref() == Some("Bound");
+    if !is_bound || source.driver != local_path::DRIVER {
+        return None;
+    }
+
+    source.volume_attributes.as_ref()?.get(local_path::NODE_ATTRIBUTE).map(String::as_str)
+}
+
+/// Returns the bound local-path claims of a namespace, or of all if it is empty.
+pub(crate) async fn bound_claims(client: &dyn Client, namespace: &str) -> Result<Vec<ObjectKey>> {
+    let mut claims: Vec<PersistentVolumeClaim> = objects::list(client, namespace, "").await?;
+    claims.retain(|claim| !claim.is_deleting() && !storage::volume_name(claim).is_empty());
+
+    match objects::list::<PersistentVolume>(client, "", "").await {
+        Ok(volumes) => {
+            let local = volumes.iter().filter(|volume| data_node(volume).is_some());
+            let names: HashSet<&str> = local.map(Object::name).collect();
+            claims.retain(|claim| names.contains(storage::volume_name(claim)));
+        }
+        // A namespace's users may not read volumes. The annotation misses only claims that were bound to an
+        // existing volume.
+        Err(status) if status.code == 403 => {
+            claims.retain(|claim| {
+                claim.annotation(annotation::BETA_STORAGE_PROVISIONER) == Some(local_path::DRIVER)
+            });
+        }
+        Err(status) => return Err(status),
+    }
+
+    Ok(claims.iter().map(Object::key).collect())
+}

@@ -1,0 +1,13 @@
+//! Work on the data of local-path volumes, for `ctl volume` and `ctl drain`.
+//!
+//! The cluster does the work. `ctl` only creates VolumeOperations and follows them, so it may end at any
+//! time.
+
+pub(super) mod claims;
+pub(super) mod drain;
+mod follow;
+pub(super) mod objects;
+pub(super) mod operations;
+mod progress;
+#[cfg(test)]
+pub(super) mod testing;

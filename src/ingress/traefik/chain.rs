@@ -1,0 +1,185 @@
+//! Finds the Middlewares that a route names, and joins their filters.
+//!
+//! A Middleware that is missing or cannot be applied may be the one that guards the route, so the route then
+//! refuses all requests.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::resources::{Middleware, MiddlewareRef};
+use crate::ingress::filters::{Chain, MiddlewareError, MiddlewareUse};
+use crate::ingress::table::budget::ENTRY_BYTES;
+use crate::ingress::table::{ObjectName, References, creation_seconds};
+use crate::object::Value;
+use crate::reconcile::{Informer, Object};
+use crate::stdx::budget::{Charge, Exceeded};
+
+/// The annotation of a Middleware with the other namespaces that may use its credentials, or `*`.
+const SHARED_WITH: &str = "clusterd.io/shared-with";
+const PROVIDER_SUFFIX: &str = "@kubernetescrd";
+/// The limit for one route. It also ends a chain that contains itself.
+const MIDDLEWARES_MAX: usize = 32;
+
+/// The Middlewares of the cluster. By default there are none.
+#[derive(Clone, Default)]
+pub(crate) struct Middlewares(Option<Informer<Middleware>>);
+
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error("does not exist")]
+    NotFound,
+    #[error("is not served while Traefik is installed")]
+    NotServed,
+    #[error("belongs to a provider other than {PROVIDER_SUFFIX}")]
+    OtherProvider,
+    #[error("is part of a loop, or of more than {MIDDLEWARES_MAX} middlewares")]
+    TooMany,
+    #[error("must have exactly one type")]
+    NotOneType,
+    #[error("may hold credentials, and its annotation {SHARED_WITH} does not list this namespace")]
+    NotShared,
+    #[error("cannot be applied: {0}")]
+    Invalid(#[from] MiddlewareError),
+}
+
+#[derive(Deserialize)]
+struct ChainSpec {
+    middlewares: Vec<MiddlewareRef>,
+}
+
+impl Middlewares {
+    pub(super) fn new(informer: Informer<Middleware>) -> Self {
+        Self(Some(informer))
+    }
+
+    /// Returns the filters for the annotation `router.middlewares` of an Ingress.
+    pub(crate) fn for_annotation(
+        &self,
+        text: &str,
+        user: &ObjectName,
+        references: &References,
+        charge: &mut Charge,
+    ) -> Result<Chain, Exceeded> {
+        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
+        let list: Vec<MiddlewareRef> = names
+            .take(MIDDLEWARES_MAX + 1)
+            .map(|name| MiddlewareRef { name: name.to_owned(), namespace: None })
+            .collect();
+
+        self.for_route(&list, user, references, charge)
+    }
+
+    pub(super) fn for_route(
+        &self,
+        list: &[MiddlewareRef],
+        user: &ObjectName,
+        references: &References,
+        charge: &mut Charge,
+    ) -> Result<Chain, Exceeded> {
+        let chain = Chain::default();
+        let mut builder = Builder { middlewares: self, user, references, charge, chain, count: 0 };
+        builder.add_all(list, &user.namespace)?;
+        Ok(builder.chain)
+    }
+
+    fn find(&self, wanted: &MiddlewareRef, namespace: &str) -> Result<Arc<Middleware>, Problem> {
+        let cache = self.0.as_ref().ok_or(Problem::NotServed)?;
+        let found = match wanted.name.strip_suffix(PROVIDER_SUFFIX) {
+            Some(joined) => find_by_joined_name(cache, joined, namespace),
+            None if wanted.name.contains('@') => return Err(Problem::OtherProvider),
+            None => {
+                let named = wanted.namespace.as_deref().filter(|name| !name.is_empty());
+                cache.get(named.unwrap_or(namespace), &wanted.name)
+            }
+        };
+
+        found.ok_or(Problem::NotFound)
+    }
+}
+
+/// `NAMESPACE-NAME` can be split at any dash. So that another namespace cannot step in for a Middleware, the
+/// user's own namespace is preferred and hides shorter ones. Among the rest, the oldest object is meant.
+fn find_by_joined_name(
+    cache: &Informer<Middleware>,
+    joined: &str,
+    own: &str,
+) -> Option<Arc<Middleware>> {
+    let in_own = joined.strip_prefix(own).and_then(|rest| rest.strip_prefix('-'));
+    let shortest = in_own.map_or(1, |_| own.len());
+
+    let dashes = joined.match_indices('-').map(|(index, _)| index);
+    let found = dashes
+        .filter(|dash| *dash >= shortest)
+        .filter_map(|dash| cache.get(&joined[..dash], &joined[dash + 1..]));
+    found.min_by_key(|it| (it.namespace() != own, creation_seconds(&it.metadata)))
+}
+
+struct Builder<'a> {
+    middlewares: &'a Middlewares,
+    /// The Ingress or IngressRoute.
+    user: &'a ObjectName,
+    references: &'a References,
+    charge: &'a mut Charge,
+    chain: Chain,
+    count: usize,
+}
+
+impl Builder<'_> {
+    fn add_all(&mut self, list: &[MiddlewareRef], namespace: &str) -> Result<(), Exceeded> {
+        for wanted in list {
+            if self.chain.is_refusing() {
+                break;
+            }
+
+            self.charge.add(ENTRY_BYTES)?;
+            match self.add(wanted, namespace) {
+                Ok(()) => {}
+                Err(Problem::Invalid(MiddlewareError::TooLarge(exceeded))) => return Err(exceeded),
+                Err(problem) => {
+                    let name = &wanted.name;
+                    self.chain.refuse(&format!("the Middleware {name:.200} {problem}"));
+                }
+            }
+        }
+
+        Ok(())
+    }
+
+    fn add(&mut self, wanted: &MiddlewareRef, namespace: &str) -> Result<(), Problem> {
+        self.count += 1;
+        if self.count > MIDDLEWARES_MAX {
+            return Err(Problem::TooMany);
+        }
+
+        let middleware = self.middlewares.find(wanted, namespace)?;
+        let entry = middleware.spec.first_key_value().filter(|_| middleware.spec.len() == 1);
+        let (kind, settings) = entry.ok_or(Problem::NotOneType)?;
+        if holds_credentials(kind, settings) && !is_shared_with(&middleware, &self.user.namespace) {
+            return Err(Problem::NotShared);
+        }
+
+        if kind == "chain" {
+            let chain = ChainSpec::deserialize(settings).map_err(MiddlewareError::from)?;
+            let added = self.add_all(&chain.middlewares, middleware.namespace());
+            return Ok(added.map_err(MiddlewareError::from)?);
+        }
+
+        let name = ObjectName::new(middleware.namespace(), middleware.name());
+        let usage = MiddlewareUse { name, user: self.user, references: self.references };
+        Ok(self.chain.add(kind, settings, &usage, self.charge)?)
+    }
+}
+
+/// Whether a route with this middleware could learn a password or a token.
+fn holds_credentials(kind: &str, settings: &Value) -> bool {
+    let headers = settings.get("customRequestHeaders").and_then(Value::as_object);
+    let mut names = headers.into_iter().flat_map(|headers| headers.keys());
+
+    kind == "basicAuth" || names.any(|name| !name.eq_ignore_ascii_case("x-forwarded-proto"))
+}
+
+fn is_shared_with(middleware: &Middleware, namespace: &str) -> bool {
+    let mut listed = middleware.annotation(SHARED_WITH).unwrap_or_default().split(',');
+    middleware.namespace() == namespace || listed.any(|it| ["*", namespace].contains(&it.trim()))
+}

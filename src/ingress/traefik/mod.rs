@@ -1,0 +1,27 @@
+//! Traefik's IngressRoute and Middleware, which the built-in ingress serves unless Traefik is installed.
+//!
+//! `rule` parses the expression of a route, `translate` builds routes from it, and the filters of
+//! Middlewares are in `filters::middlewares`. Nodes translate the objects along with Ingresses, and report
+//! their warnings. The leader grants the Secrets that the objects name.
+
+mod caches;
+mod chain;
+mod matchers;
+mod resources;
+mod rule;
+#[cfg(test)]
+mod tests;
+mod translate;
+
+pub(crate) use self::caches::Caches;
+pub(crate) use self::chain::Middlewares;
+pub(crate) use self::resources::IngressRoute;
+pub(crate) use self::translate::{claims_of, refusing_routes, translate_ingress_route};
+
+pub(crate) const GROUP: &str = "traefik.io";
+/// The `Source::kind` of an IngressRoute's routes.
+pub(crate) const ROUTE_KIND: &str = "IngressRoute";
+/// The class name in the manifests of k3s users.
+pub(crate) const CLASS_NAME: &str = "traefik";
+/// The controller in the IngressClass of Traefik itself.
+pub(crate) const CONTROLLER_NAME: &str = "traefik.io/ingress-controller";

@@ -1,0 +1,111 @@
+//! The objects of Traefik. A spec is decoded when it is used, so that a malformed one gets an event.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::CLASS_NAME;
+use crate::object::well_known::annotation::INGRESS_CLASS;
+use crate::object::{Value, ingress};
+use crate::reconcile::{Object, custom_kind};
+
+/// The fields of an object that have no meaning here.
+pub(super) type OtherFields = BTreeMap<String, IgnoredAny>;
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct IngressRoute {
+    pub(crate) metadata: ObjectMeta,
+    pub(crate) spec: Value,
+}
+
+custom_kind!(IngressRoute, "traefik.io", "v1alpha1", "ingressroutes", NamespaceResourceScope);
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Middleware {
+    pub(super) metadata: ObjectMeta,
+    /// The settings, by the type of middleware. Traefik allows one.
+    pub(super) spec: BTreeMap<String, Value>,
+}
+
+custom_kind!(Middleware, "traefik.io", "v1alpha1", "middlewares", NamespaceResourceScope);
+
+impl IngressRoute {
+    /// Whether the object is not meant for another instance of Traefik.
+    pub(crate) fn has_our_class(&self) -> bool {
+        let field = self.spec.get("ingressClassName").and_then(Value::as_str);
+        let name = field.or_else(|| self.annotation(INGRESS_CLASS)).unwrap_or_default();
+        ["", CLASS_NAME, ingress::CLASS_NAME].contains(&name)
+    }
+
+    pub(crate) fn has_middlewares(&self) -> bool {
+        let mut rules = self.spec.get("routes").and_then(Value::as_array).into_iter().flatten();
+        rules.any(|rule| rule.get("middlewares").is_some())
+    }
+
+    pub(super) fn tls_secret(&self) -> Option<&str> {
+        self.spec.pointer("/tls/secretName")?.as_str().filter(|name| !name.is_empty())
+    }
+}
+
+impl Middleware {
+    pub(super) fn auth_secret(&self) -> Option<&str> {
+        self.spec.get("basicAuth")?.get("secret")?.as_str().filter(|name| !name.is_empty())
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct RouteSpec {
+    pub(super) entry_points: Option<Vec<String>>,
+    pub(super) routes: Vec<RouteRule>,
+    pub(super) tls: Option<Tls>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RouteRule {
+    #[serde(rename = "match")]
+    pub(super) expression: String,
+    pub(super) priority: i64,
+    pub(super) services: Option<Vec<ServiceRef>>,
+    pub(super) middlewares: Option<Vec<MiddlewareRef>>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ServiceRef {
+    pub(super) name: String,
+    pub(super) kind: Option<String>,
+    pub(super) namespace: Option<String>,
+    pub(super) port: Option<IntOrString>,
+    pub(super) scheme: Option<String>,
+    pub(super) weight: Option<u32>,
+    pub(super) pass_host_header: Option<bool>,
+    #[serde(rename = "nativeLB")]
+    pub(super) native_lb: bool,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct MiddlewareRef {
+    pub(super) name: String,
+    pub(super) namespace: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Tls {
+    pub(super) secret_name: Option<String>,
+    #[serde(flatten)]
+    pub(super) other: OtherFields,
+}

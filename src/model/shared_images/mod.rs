@@ -1,0 +1,144 @@
+//! Images that are pushed to the cluster instead of a registry: the masters' API, and the archive format.
+//!
+//! An archive is a gzipped tar file of [`CONFIG_ENTRY`] followed by the uncompressed layers, in order. It
+//! holds no name. The image's ID is the SHA-256 of the configuration, which has that of each layer, so the ID
+//! verifies all of it.
+
+use std::fmt;
+use std::io::{self, Read, Write};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::stdx::ids;
+
+/// The prefix of the masters' API. Its parameter `namespace` is empty for all namespaces.
+///
+/// | request | parameters | response |
+/// |---|---|---|
+/// | GET | | a list of [`SharedImage`] |
+/// | DELETE | `name` | |
+/// | POST [`UPLOADS`] | `name`, `id` | an [`Upload`], or null if the cluster has the data |
+/// | PUT [`UPLOADS`] | `node`, `key`, `offset` | |
+/// | POST [`COMMIT`] | `name`, `id`, and the upload's `node` and `key` | `Result<Pushed, Status>` |
+/// | GET [`ARCHIVE`] | `id` | the archive, only for nodes |
+pub(crate) const API_PATH: &str = "/clusterd/v1/images";
+pub(crate) const UPLOADS: &str = "/uploads";
+pub(crate) const COMMIT: &str = "/commit";
+pub(crate) const ARCHIVE: &str = "/archive";
+
+/// The size of the parts of an upload, which is the most that a master's service accepts.
+pub(crate) const PART_BYTES: usize = 1 << 20;
+pub(crate) const CONFIG_ENTRY: &str = "config.json";
+
+const ID_PREFIX: &str = "sha256:";
+
+/// The SHA-256 of an image's configuration, as `sha256:HEX`. It is safe in a path.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct ImageId(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error("an image ID is sha256: and 64 hexadecimal digits")]
+pub(crate) struct InvalidId;
+
+impl ImageId {
+    pub(crate) fn of_config(config: &[u8]) -> Self {
+        Self(format!("{ID_PREFIX}{}", ids::hex(&Sha256::digest(config))))
+    }
+
+    pub(crate) fn parse(text: &str) -> Result<Self, InvalidId> {
+        let hex = text.strip_prefix(ID_PREFIX).ok_or(InvalidId)?;
+        let is_hex = hex.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        (is_hex && hex.len() == 64).then(|| Self(text.to_owned())).ok_or(InvalidId)
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn hex(&self) -> &str {
+        &self.0[ID_PREFIX.len()..]
+    }
+
+    /// Returns the digits that `docker images` shows.
+    pub(crate) fn short(&self) -> &str {
+        &self.hex()[..12]
+    }
+}
+
+impl TryFrom<String> for ImageId {
+    type Error = InvalidId;
+
+    fn try_from(text: String) -> Result<Self, InvalidId> {
+        Self::parse(&text)
+    }
+}
+
+impl fmt::Display for ImageId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.0)
+    }
+}
+
+/// A name under which pods get a pushed image.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SharedImage {
+    /// Empty for all namespaces.
+    pub namespace: String,
+    /// Tells the namespace from a later one of the same name.
+    pub namespace_uid: String,
+    /// Fully qualified, such as `docker.io/library/web:1`.
+    pub name: String,
+    pub id: ImageId,
+    pub archive_bytes: u64,
+    pub pushed_at: Timestamp,
+}
+
+/// Where the parts of an archive go. It is all the state of an upload, so any master can take any part.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Upload {
+    pub node: String,
+    pub key: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Pushed {
+    /// The nodes that have confirmed a copy.
+    pub nodes: Vec<String>,
+}
+
+pub(crate) fn layer_entry(index: usize) -> String {
+    format!("layer-{index}.tar")
+}
+
+/// Appends a regular file of `size` bytes.
+pub(crate) fn append_file(
+    archive: &mut tar::Builder<impl Write>,
+    name: &str,
+    size: u64,
+    content: impl Read,
+) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::Regular);
+    header.set_size(size);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    archive.append_data(&mut header, name, content)
+}
+
+/// An image in the `manifest.json` of `docker save`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct DockerManifest {
+    pub config: String,
+    pub repo_tags: Option<Vec<String>>,
+    pub layers: Vec<String>,
+}
+
+impl DockerManifest {
+    pub(crate) const ENTRY: &str = "manifest.json";
+}

@@ -1,0 +1,185 @@
+//! The kinds, annotations and conditions through which users back up, restore and move local-path volumes.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
+
+use crate::reconcile::{Object, custom_kind};
+
+/// The claim annotation with its own schedule, or `off`.
+pub(crate) const BACKUP_SCHEDULE: &str = "backup.clusterd.io/schedule";
+/// The claim's condition about its backups. `lastProbeTime` is the time of the newest.
+pub(crate) const BACKED_UP: &str = "BackedUp";
+/// The claim's condition about its standby copy. `lastProbeTime` is the time of the copy's data.
+pub(crate) const STANDBY_READY: &str = "StandbyReady";
+
+/// The Secret in `kube-system` with a generated repository password, and its key.
+pub(crate) const PASSWORD_SECRET: &str = "volume-backup-password";
+pub(crate) const PASSWORD_KEY: &str = "password";
+
+/// The PersistentVolume annotation with the uid of the operation that is replacing or moving its data.
+pub(crate) const HELD_BY: &str = "volume.clusterd.io/held-by";
+/// The PersistentVolume annotation that names the [`VolumeBackup`] from which it is still to be filled. The
+/// provisioner takes it from the claim's `dataSourceRef`, or from the same annotation on the claim.
+pub(crate) const RESTORE_FROM: &str = "volume.clusterd.io/restore-from";
+/// The claim annotation with the uid of the operation that created the claim or its volume.
+pub(crate) const CREATED_BY: &str = "volume.clusterd.io/created-by";
+/// What a pod is told while [`is_held`].
+pub(crate) const HELD_MESSAGE: &str = "its volume is being restored or moved";
+
+/// Whether no further pod may mount the volume for now.
+pub(crate) fn is_held(volume: &PersistentVolume) -> bool {
+    volume.annotation(HELD_BY).is_some() || volume.annotation(RESTORE_FROM).is_some()
+}
+
+pub(crate) fn claim_condition<'a>(
+    claim: &'a PersistentVolumeClaim,
+    kind: &str,
+) -> Option<&'a PersistentVolumeClaimCondition> {
+    claim.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
+}
+
+/// Data from which a claim can be restored. The leader mirrors these objects from the repository and the
+/// nodes, and trusts nothing that it reads from them.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct VolumeBackup {
+    pub metadata: ObjectMeta,
+    pub spec: BackupSpec,
+}
+
+custom_kind!(
+    VolumeBackup,
+    "storage.clusterd.io",
+    "v1alpha1",
+    "volumebackups",
+    NamespaceResourceScope
+);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct BackupSpec {
+    /// Eight hexadecimal digits. For a backup in the repository, they are restic's short ID.
+    pub id: String,
+    pub claim: String,
+    /// The volume handle, which tells claims of the same name apart.
+    pub volume: String,
+    #[serde(rename = "type")]
+    pub kind: BackupKind,
+    pub time: Timestamp,
+    /// The node that made the backup, or that has the kept copy.
+    pub node: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
+}
+
+/// The first two are in the repository. The others are kept on a node; see
+/// [`super::volume_copies::KeepReason`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum BackupKind {
+    #[default]
+    Scheduled,
+    Manual,
+    Deleted,
+    Replaced,
+    Moved,
+    Standby,
+    SetAside,
+}
+
+/// A request to do something with a claim's data, once. Deleting it cancels the work.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct VolumeOperation {
+    pub metadata: ObjectMeta,
+    pub spec: OperationSpec,
+    pub status: OperationStatus,
+}
+
+custom_kind!(
+    VolumeOperation,
+    "storage.clusterd.io",
+    "v1alpha1",
+    "volumeoperations",
+    NamespaceResourceScope
+);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct OperationSpec {
+    #[serde(rename = "type")]
+    pub kind: OperationKind,
+    pub claim: String,
+    /// For a restore: the ID or the name of a [`VolumeBackup`]. The default is the claim's newest in the
+    /// repository.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    /// For a restore or an undelete: a new claim that gets the data, instead of `claim`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// For a move, a restore or an undelete: the node that gets the data. By default, the leader chooses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// For a restore: leave a claim alone that still has its data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub only_if_missing: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum OperationKind {
+    #[default]
+    Backup,
+    /// Replaces the claim's data, and creates the claim if it does not exist.
+    Restore,
+    /// A restore from the data that the claim had when it was last deleted.
+    Undelete,
+    /// Moves the claim, and the other local-path claims of its pods.
+    Move,
+    /// Goes on with the standby copy, because the claim's node is lost.
+    Failover,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct OperationStatus {
+    pub phase: Phase,
+    /// The current step, the result or the error, for people.
+    pub message: String,
+    pub done_bytes: u64,
+    /// 0 if the current step has no known size.
+    pub total_bytes: u64,
+    /// The ID of the backup that was made, or that is restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    /// The node that gets the data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The claims that move together.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<String>,
+    /// For how long the pods were frozen.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused_millis: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub completion_time: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) enum Phase {
+    #[default]
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+}
+
+impl Phase {
+    pub(crate) fn is_finished(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed)
+    }
+}

@@ -1,0 +1,246 @@
+//! The names of all pushed images. They are in one ConfigMap, which masters write and nodes watch.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
+use serde::Deserialize;
+
+use crate::client::{Client, SharedClient, Target, WriteOptions};
+use crate::model::shared_images::{ImageId, SharedImage};
+use crate::object::status::{Result, Status};
+use crate::reconcile::{Informer, Informers, Object};
+use crate::stdx::format::newer_release_message;
+use crate::stdx::tasks::{RESTART, Tasks};
+
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "clusterd-images";
+/// The ConfigMap's only key. Another format needs another key.
+const KEY: &str = "images.v1.json";
+
+const IMAGES_PER_NAMESPACE_MAX: usize = 200;
+/// With the longest names, this still fits into a ConfigMap.
+const IMAGES_MAX: usize = 1500;
+const WRITE_ATTEMPTS_MAX: usize = 20;
+
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Catalog {
+    pub images: Vec<SharedImage>,
+}
+
+/// The cached catalog.
+#[derive(Clone)]
+pub(super) struct Watched(pub Informer<ConfigMap>);
+
+impl Watched {
+    pub(super) fn start(client: SharedClient, tasks: &Tasks) -> Self {
+        let by_name = format!("metadata.name={NAME}");
+        // Masters of earlier releases refuse this watch.
+        Self(Informer::start_optional(tasks, client, NAMESPACE, "", &by_name))
+    }
+
+    /// Returns `None` until an image has been pushed.
+    pub(super) fn get(&self) -> Result<Option<Catalog>> {
+        self.0.get(NAMESPACE, NAME).map(|stored| Catalog::parse(&stored)).transpose()
+    }
+}
+
+impl Catalog {
+    fn parse(stored: &ConfigMap) -> Result<Self> {
+        let what = format!("the ConfigMap {NAMESPACE}/{NAME}");
+        let text = stored.data.as_ref().and_then(|data| data.get(KEY));
+        let text = text.ok_or_else(|| Status::internal(newer_release_message(&what)))?;
+
+        let images = serde_json::from_str(text);
+        let images = images.map_err(|error| Status::internal(format!("{what}: {error}")))?;
+        Ok(Self { images })
+    }
+
+    /// Reads the catalog past the cache. Returns `None` until an image has been pushed.
+    pub(super) async fn read(client: &dyn Client) -> Result<Option<Self>> {
+        get::<ConfigMap>(client, NAMESPACE, NAME).await?.as_ref().map(Self::parse).transpose()
+    }
+
+    /// Changes the stored catalog. `change` runs again after a conflict.
+    pub(super) async fn update(
+        client: &dyn Client,
+        change: impl Fn(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        for _ in 0..WRITE_ATTEMPTS_MAX {
+            let stored = get::<ConfigMap>(client, NAMESPACE, NAME).await?;
+            let before = stored.as_ref().map(Self::parse).transpose()?.unwrap_or_default();
+
+            let mut after = before.clone();
+            change(&mut after)?;
+            if after == before {
+                return Ok(());
+            }
+
+            match after.write(client, stored).await {
+                Err(status) if status.is_conflict() || status.is_already_exists() => {}
+                result => return result,
+            }
+        }
+        Err(Status::too_many_requests("too many images are being pushed: try again", 1))
+    }
+
+    async fn write(&self, client: &dyn Client, stored: Option<ConfigMap>) -> Result<()> {
+        let exists = stored.is_some();
+        let text = serde_json::to_string(&self.images).map_err(Status::internal)?;
+
+        let mut object = stored.unwrap_or_default();
+        object.metadata.name = Some(NAME.to_owned());
+        object.data = Some([(KEY.to_owned(), text)].into());
+
+        let target = Target::object(&ConfigMap::gvr(), NAMESPACE, if exists { NAME } else { "" });
+        let options = WriteOptions::default();
+        match exists {
+            true => client.update(&target, object.to_value(), &options).await.map(drop),
+            false => client.create(&target, object.to_value(), &options).await.map(drop),
+        }
+    }
+
+    /// Returns the images that the pods of `namespace` may use.
+    pub(super) fn usable_in(&self, namespace: &str) -> impl Iterator<Item = &SharedImage> {
+        let images = self.images.iter();
+        images.filter(move |image| image.namespace.is_empty() || image.namespace == namespace)
+    }
+
+    /// A namespace's own image comes before one for all namespaces.
+    pub(super) fn resolve(&self, namespace: &str, name: &str) -> Option<&SharedImage> {
+        let named = self.usable_in(namespace).filter(|image| image.name == name);
+        named.min_by_key(|image| image.namespace.is_empty())
+    }
+
+    pub(super) fn ids(&self) -> BTreeSet<ImageId> {
+        self.images.iter().map(|image| image.id.clone()).collect()
+    }
+
+    /// Returns whether there was such an image.
+    pub(super) fn remove(&mut self, namespace: &str, name: &str) -> bool {
+        let before = self.images.len();
+        self.images.retain(|image| image.namespace != namespace || image.name != name);
+        self.images.len() < before
+    }
+
+    pub(super) fn check_room(&self, namespace: &str, name: &str) -> Result<()> {
+        let own = || self.images.iter().filter(|image| image.namespace == namespace);
+        if own().any(|image| image.name == name) {
+            return Ok(());
+        }
+
+        let limit = if own().count() >= IMAGES_PER_NAMESPACE_MAX {
+            format!("a namespace has at most {IMAGES_PER_NAMESPACE_MAX}")
+        } else if self.images.len() >= IMAGES_MAX {
+            format!("a cluster has at most {IMAGES_MAX}")
+        } else {
+            return Ok(());
+        };
+        Err(Status::bad_request(format!("{limit} pushed images: remove some with `ctl image rm`")))
+    }
+
+    pub(super) fn insert(&mut self, image: SharedImage) -> Result<()> {
+        self.check_room(&image.namespace, &image.name)?;
+        self.remove(&image.namespace, &image.name);
+        self.images.push(image);
+        Ok(())
+    }
+}
+
+pub(super) async fn get<T: Object>(
+    client: &dyn Client,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<T>> {
+    match client.get(&Target::object(&T::gvr(), namespace, name)).await {
+        Ok(value) => <T as Deserialize>::deserialize(value).map(Some).map_err(Status::internal),
+        Err(status) if status.is_not_found() => Ok(None),
+        Err(status) => Err(status),
+    }
+}
+
+/// Starts the leader's task that removes the images of deleted namespaces.
+pub(crate) fn start_cleanup(informers: &Informers, tasks: &Tasks) {
+    let watched = Watched::start(informers.client(), tasks);
+    let informers = informers.clone();
+    tasks.spawn_loop("pushed images of deleted namespaces", RESTART, move || {
+        clean_up_forever(watched.clone(), informers.clone())
+    });
+}
+
+async fn clean_up_forever(watched: Watched, informers: Informers) -> anyhow::Result<()> {
+    let mut catalog_changes = watched.0.changes();
+    while watched.get()?.is_none() {
+        catalog_changes.changed().await?;
+    }
+
+    let client = informers.client();
+    let namespaces = informers.of::<Namespace>();
+    let mut namespace_changes = namespaces.changes();
+    loop {
+        for image in watched.get()?.unwrap_or_default().images {
+            let cached = namespaces.get("", &image.namespace);
+            let is_current = cached.is_some_and(|it| it.uid() == image.namespace_uid);
+            if !is_current && !image.namespace.is_empty() {
+                remove_if_orphaned(&*client, &image).await?;
+            }
+        }
+
+        tokio::select! {
+            changed = catalog_changes.changed() => changed?,
+            changed = namespace_changes.changed() => changed?,
+        }
+    }
+}
+
+async fn remove_if_orphaned(client: &dyn Client, image: &SharedImage) -> Result<()> {
+    // The cache may not have a new namespace yet.
+    let namespace = get::<Namespace>(client, "", &image.namespace).await?;
+    if namespace.is_some_and(|it| it.uid() == image.namespace_uid) {
+        return Ok(());
+    }
+
+    Catalog::update(client, |catalog| {
+        catalog.images.retain(|other| other.namespace_uid != image.namespace_uid);
+        Ok(())
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn image(namespace: &str, name: &str) -> SharedImage {
+        SharedImage {
+            namespace: namespace.to_owned(),
+            namespace_uid: String::new(),
+            name: name.to_owned(),
+            id: ImageId::of_config(namespace.as_bytes()),
+            archive_bytes: 1,
+            pushed_at: jiff::Timestamp::UNIX_EPOCH,
+        }
+    }
+
+    #[test]
+    fn a_name_has_effect_only_in_its_namespace() {
+        let images = vec![image("", "web"), image("a", "web"), image("a", "db")];
+        let catalog = Catalog { images };
+
+        assert_eq!(catalog.resolve("a", "web").unwrap().namespace, "a");
+        assert_eq!(catalog.resolve("b", "web").unwrap().namespace, "");
+        assert!(catalog.resolve("b", "db").is_none());
+    }
+
+    #[test]
+    fn a_full_namespace_can_only_replace_images() {
+        let mut catalog = Catalog::default();
+        for index in 0..IMAGES_PER_NAMESPACE_MAX {
+            catalog.insert(image("a", &index.to_string())).unwrap();
+        }
+
+        assert!(catalog.insert(image("a", "new")).unwrap_err().message.contains("at most 200"));
+        catalog.insert(image("a", "0")).unwrap();
+        catalog.insert(image("b", "new")).unwrap();
+        assert_eq!(catalog.images.len(), IMAGES_PER_NAMESPACE_MAX + 1);
+    }
+}

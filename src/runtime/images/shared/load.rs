@@ -1,0 +1,106 @@
+//! Loads a pushed image into the node's Docker.
+
+use std::fs::File;
+use std::io::{BufReader, BufWriter};
+
+use anyhow::Result;
+use futures::StreamExt;
+use tokio_util::io::{ReaderStream, SyncIoBridge};
+
+use super::archive::{self, local_name};
+use super::node::{BUFFER_BYTES, SharedImages};
+use crate::model::shared_images::ImageId;
+use crate::runtime::Host;
+use crate::runtime::engine::{Credentials, Image};
+use crate::runtime::images::credentials::Login;
+use crate::runtime::images::pull::inspect_pulled_image;
+use crate::runtime::images::records::CompletedPull;
+use crate::runtime::volumes::system::run_on_blocking_thread;
+use crate::stdx::ids;
+
+impl SharedImages {
+    /// Returns the image if Docker has it.
+    pub(in crate::runtime::images) async fn find(
+        &self,
+        host: &Host,
+        id: &ImageId,
+    ) -> Result<Option<Image>> {
+        match host.engine.image(id.as_str()).await? {
+            Some(image) => Ok(Some(image)),
+            // Docker's containerd image store has IDs of its own.
+            None => Ok(host.engine.image(&local_name(id)).await?),
+        }
+    }
+
+    /// Gets the image into Docker, and records it so that no pod can use it by Docker's name or ID.
+    pub(in crate::runtime::images) async fn load(
+        &self,
+        host: &Host,
+        id: &ImageId,
+    ) -> Result<Image> {
+        let name = local_name(id);
+        let _lock = host.images.lock_pull(&name).await;
+        if let Some(image) = self.find(host, id).await? {
+            return Ok(image);
+        }
+        self.keep(id).await?;
+
+        let records = host.images.records.load(&host.config.data_dir).await?;
+        let images_before = &host.engine.images().await?;
+        let intent = records.lock().add_intent([name.as_str()].into_iter(), images_before);
+        records.save().await?;
+
+        if let Err(error) = self.send_to_docker(host, id).await {
+            if !self.remove_if_damaged(id).await? {
+                return Err(error);
+            }
+            self.keep(id).await?;
+            self.send_to_docker(host, id).await?;
+        }
+        let image = inspect_pulled_image(host, &name).await?;
+
+        let login = Some(&login_of_nobody());
+        let pull = CompletedPull { image: &image, names: [&name, &name], login, images_before };
+        records.lock().record_pull(&pull, Some(&intent), host.clock.now());
+        records.save().await?;
+
+        host.images.collect.notify_one();
+        Ok(image)
+    }
+
+    async fn send_to_docker(&self, host: &Host, id: &ImageId) -> Result<()> {
+        let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
+        let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
+        let path = self.store.path(id);
+        let id = id.clone();
+
+        let writing = run_on_blocking_thread(move || {
+            Ok(archive::write_for_docker(BufReader::new(File::open(path)?), &id, output)?)
+        });
+        let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
+        let mut loading = host.engine.load_stream(input);
+
+        // Docker's error says more than the broken pipe that it causes.
+        tokio::select! {
+            loaded = &mut loading => loaded?,
+            written = writing => {
+                let loaded = loading.await?;
+                written?;
+                loaded
+            }
+        };
+        Ok(())
+    }
+
+    async fn remove_if_damaged(&self, id: &ImageId) -> Result<bool> {
+        let store = self.store.clone();
+        let id = id.clone();
+        run_on_blocking_thread(move || store.remove_if_damaged(&id)).await
+    }
+}
+
+/// Returns a pull secret that no pod has. Only the catalog gives access to a pushed image.
+fn login_of_nobody() -> Login {
+    let credentials = Credentials { password: ids::uid(), ..Credentials::default() };
+    Login { credentials, secret_uid: Some(String::new()) }
+}

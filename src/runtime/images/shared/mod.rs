@@ -1,0 +1,76 @@
+//! Images that are pushed to the cluster instead of a registry.
+//!
+//! Nodes store the data, and masters only relay it over their tunnels, so no node needs a port. Pushed names
+//! never become names in Docker: a pod's node looks its image up in the catalog, for the pod's namespace.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `catalog` | the ID of each name, by namespace |
+//! | `master`, `peers` | the masters' API, and their calls to nodes |
+//! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
+//! | `archive`, `store` | verification, and the files on a node |
+//! | `placement`, `upkeep` | which nodes keep a copy, and the task that sees to it |
+
+mod archive;
+mod catalog;
+mod load;
+mod master;
+mod node;
+mod peers;
+mod placement;
+mod source;
+mod store;
+mod upkeep;
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::Pod;
+
+use self::catalog::Watched;
+use super::reference::canonical_name;
+use crate::model::shared_images::ImageId;
+use crate::reconcile::Object;
+use crate::runtime::static_pods::is_static;
+use crate::runtime::{Host, SharedKubelet};
+
+pub(crate) use catalog::start_cleanup;
+pub(crate) use master::ImageService;
+pub(crate) use node::ImageSharing;
+pub(super) use node::SharedImages;
+
+/// A pod's image, which has been pushed.
+pub(super) struct PushedImage<'a> {
+    pub images: &'a SharedImages,
+    pub id: ImageId,
+}
+
+/// Lets a kubelet that has not started yet use pushed images.
+pub(in crate::runtime) fn enable(kubelet: &SharedKubelet) -> ImageSharing {
+    let images = kubelet.images.shared.get_or_init(|| {
+        let catalog = Watched::start(kubelet.client.clone(), &kubelet.tasks);
+        Arc::new(SharedImages::new(catalog, &kubelet.config.data_dir))
+    });
+
+    upkeep::start(kubelet, images);
+    ImageSharing(images.clone())
+}
+
+/// Returns the pushed image that `name` stands for in the pod's namespace.
+pub(super) async fn resolve<'a>(
+    host: &'a Host,
+    pod: &Pod,
+    name: &str,
+) -> Result<Option<PushedImage<'a>>> {
+    let Some(images) = host.images.shared.get() else { return Ok(None) };
+
+    // A static pod must start without a master.
+    if !is_static(pod) {
+        images.wait_for_catalog().await;
+    }
+
+    let catalog = images.catalog.get().context("cannot read the pushed images")?;
+    let catalog = catalog.unwrap_or_default();
+    let found = catalog.resolve(pod.namespace(), &canonical_name(name));
+    Ok(found.map(|image| PushedImage { images, id: image.id.clone() }))
+}

@@ -1,0 +1,174 @@
+//! A node's part in sharing images: it takes uploads, and serves and fetches copies.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use http_body_util::BodyExt;
+use serde::Serialize;
+use tokio::sync::{Notify, SetOnce};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::io::ReaderStream;
+
+use super::catalog::Watched;
+use super::placement::COPIES;
+use super::source::ArchiveSource;
+use super::store::Store;
+use crate::client::fan_out::{NodeService, NodeServices};
+use crate::client::node::{NodeBody, full_body};
+use crate::client::service::stream_body;
+use crate::model::shared_images::{ImageId, PART_BYTES};
+use crate::object::Status;
+use crate::reconcile::informer::CacheSync;
+use crate::runtime::images::manager::NamedLocks;
+use crate::runtime::volumes::system::run_on_blocking_thread;
+
+pub(super) const NODE_SERVICE: &str = "images";
+
+/// For this long after its start, a node starts no pod without knowing the catalog.
+const CATALOG_WAIT: Duration = Duration::from_secs(30);
+/// A transfer that delivers nothing for this long has failed.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(super) const BUFFER_BYTES: usize = 64 << 10;
+
+pub(in crate::runtime) struct SharedImages {
+    pub(super) catalog: Watched,
+    pub(super) store: Store,
+    /// Tells the upkeep about a file that it may have to remove.
+    pub(super) file_added: Notify,
+    catalog_deadline: Instant,
+    source: SetOnce<Arc<dyn ArchiveSource>>,
+    fetches: NamedLocks,
+}
+
+/// A node's pushed images, until they are connected to the masters.
+pub(crate) struct ImageSharing(pub(super) Arc<SharedImages>);
+
+impl ImageSharing {
+    /// Serves the masters through `services`, and fetches from `source`.
+    pub(crate) fn connect(&self, services: &NodeServices, source: Arc<dyn ArchiveSource>) {
+        // A second source would reach the same masters.
+        self.0.source.set(source).ok();
+        services.insert(NODE_SERVICE, self.0.clone());
+    }
+}
+
+impl SharedImages {
+    pub(super) fn new(catalog: Watched, node_dir: &Path) -> Self {
+        Self {
+            catalog,
+            store: Store::new(node_dir),
+            file_added: Notify::new(),
+            catalog_deadline: Instant::now() + CATALOG_WAIT,
+            source: SetOnce::new(),
+            fetches: NamedLocks::default(),
+        }
+    }
+
+    /// The wait is limited, because masters of earlier releases never send the catalog.
+    pub(super) async fn wait_for_catalog(&self) {
+        timeout_at(self.catalog_deadline, self.catalog.0.synced()).await.ok();
+    }
+
+    async fn has(&self, id: &ImageId) -> Result<bool> {
+        Ok(tokio::fs::try_exists(self.store.path(id)).await?)
+    }
+
+    /// Fetches the archive unless this node has it.
+    pub(super) async fn keep(&self, id: &ImageId) -> Result<()> {
+        let _lock = self.fetches.lock(id.as_str()).await;
+        if self.has(id).await? {
+            return Ok(());
+        }
+
+        let source = timeout(SILENCE_MAX, self.source.wait()).await;
+        let source = source.context("this node has not reached a master yet")?;
+
+        // One node's copy may be damaged, or that node may fail meanwhile.
+        let mut failure = None;
+        for skip in 0..COPIES {
+            let body = match source.open(id, skip).await {
+                Ok(body) => body,
+                Err(status) => return Err(failure.unwrap_or_else(|| status.into())),
+            };
+            match self.receive(id, body).await {
+                Ok(()) => return Ok(()),
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    async fn receive(&self, id: &ImageId, body: NodeBody) -> Result<()> {
+        let key = &format!("fetch{}", id.hex());
+        let mut chunks = body.into_data_stream();
+        let mut part = Vec::new();
+        let mut offset = 0;
+
+        loop {
+            let chunk = timeout(SILENCE_MAX, chunks.next()).await;
+            let chunk = chunk.context("the other node has stopped sending")?.transpose()?;
+            part.extend_from_slice(chunk.as_deref().unwrap_or_default());
+
+            if chunk.is_none() || part.len() >= PART_BYTES {
+                let length = part.len() as u64;
+                self.write_part(key, offset, std::mem::take(&mut part).into()).await?;
+                offset += length;
+            }
+            if chunk.is_none() {
+                return self.commit(key, id).await.map(drop);
+            }
+        }
+    }
+
+    async fn write_part(&self, key: &str, offset: u64, bytes: Bytes) -> Result<()> {
+        let store = self.store.clone();
+        let key = key.to_owned();
+        run_on_blocking_thread(move || store.write_part(&key, offset, &bytes)).await?;
+
+        if offset == 0 {
+            self.file_added.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn commit(&self, key: &str, id: &ImageId) -> Result<u64> {
+        let store = self.store.clone();
+        let key = key.to_owned();
+        let id = id.clone();
+        run_on_blocking_thread(move || store.commit(&key, &id)).await
+    }
+
+    async fn serve(&self, path: &str, body: Bytes) -> Result<NodeBody> {
+        match path.split('/').skip(1).collect::<Vec<_>>()[..] {
+            ["has", id] => to_json(self.has(&ImageId::parse(id)?).await?),
+            ["keep", id] => to_json(self.keep(&ImageId::parse(id)?).await.map(|()| true)?),
+            ["write", key, offset] => {
+                self.write_part(key, offset.parse()?, body).await?;
+                to_json(true)
+            }
+            ["commit", key, id] => to_json(self.commit(key, &ImageId::parse(id)?).await?),
+            ["read", id] => {
+                let file = tokio::fs::File::open(self.store.path(&ImageId::parse(id)?)).await?;
+                Ok(stream_body(ReaderStream::with_capacity(file, BUFFER_BYTES)))
+            }
+            _ => bail!("the node does not understand the request: upgrade it"),
+        }
+    }
+}
+
+#[async_trait]
+impl NodeService for SharedImages {
+    async fn handle(&self, path: &str, body: Bytes) -> Result<NodeBody, Status> {
+        let result = self.serve(path, body).await;
+        result.map_err(|error| Status::bad_request(format!("{error:#}")))
+    }
+}
+
+fn to_json(value: impl Serialize) -> Result<NodeBody> {
+    Ok(full_body(serde_json::to_vec(&value)?))
+}

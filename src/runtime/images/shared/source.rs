@@ -1,0 +1,48 @@
+//! How a node asks a master for another node's copy of an image.
+
+use std::io;
+
+use async_trait::async_trait;
+use http::Request;
+use http_body_util::{BodyExt, Full, Limited};
+
+use crate::client::http::{Http, status_from_response, with_query};
+use crate::client::node::NodeBody;
+use crate::model::shared_images::{API_PATH, ARCHIVE, ImageId};
+use crate::object::status::{Result, Status};
+
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+#[async_trait]
+pub(crate) trait ArchiveSource: Send + Sync + 'static {
+    /// Streams the archive of the first node that has one, after `skip` of them. It is not verified.
+    async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody>;
+}
+
+#[async_trait]
+impl ArchiveSource for Http {
+    async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody> {
+        let skip = skip.to_string();
+        let path = format!("{API_PATH}{ARCHIVE}");
+        let path = with_query(path, &[("id", id.as_str()), ("skip", &skip)]);
+        let request = Request::get(path).body(Full::default()).map_err(Status::internal)?;
+
+        let response = self.send(request).await?;
+        successful_body(response.map(|body| body.map_err(io::Error::other).boxed_unsync())).await
+    }
+}
+
+pub(super) async fn successful_body(response: http::Response<NodeBody>) -> Result<NodeBody> {
+    let code = response.status();
+    if code.is_success() {
+        return Ok(response.into_body());
+    }
+
+    let message = read_message(response.into_body()).await?;
+    Err(status_from_response(code.as_u16(), &message))
+}
+
+pub(super) async fn read_message(body: NodeBody) -> Result<bytes::Bytes> {
+    let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await;
+    Ok(body.map_err(Status::internal)?.to_bytes())
+}

@@ -1,0 +1,317 @@
+//! The directories of a node's copies. They are in the storage directory, so that a rename moves a volume.
+//!
+//! | in `.copies/` | content |
+//! |---|---|
+//! | `kept/ID/`, `incoming/HANDLE/` | `copy.json`, and the directory `data` or the image `data.img` |
+//! | `replica/HANDLE/` | `copy.json`, and the directory `work` of the `Receive` job |
+//! | `promoted/HANDLE` | the token of the volume's last promotion |
+//! | `scratch/NAME/` | the temporary files of a request, or discarded data that is still to be erased |
+//!
+//! A record is written before its data arrives, and data is discarded by a rename. So a kill can leave a
+//! record without data, but never a part of the data that looks complete.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::model::volume_copies::{Inventory, Keep, KeptCopy, Slot};
+use crate::runtime::optional_io::or_log;
+use crate::runtime::volumes::host;
+use crate::runtime::volumes::system::{remove_file, run_on_blocking_thread};
+use crate::stdx::{files, ids};
+use crate::volume_data::job::Origin;
+
+/// The directory of all copies, in the storage directory.
+pub(crate) const COPIES: &str = ".copies";
+pub(super) const KEPT: &str = "kept";
+pub(super) const INCOMING: &str = "incoming";
+pub(super) const REPLICA: &str = "replica";
+pub(super) const PROMOTED: &str = "promoted";
+const SCRATCH: &str = "scratch";
+
+pub(super) const RECORD: &str = "copy.json";
+pub(super) const DATA: &str = "data";
+pub(super) const IMAGE: &str = "data.img";
+const FORMAT_VERSION: u32 = 1;
+
+#[derive(Deserialize, Serialize)]
+struct Versioned<T> {
+    version: u32,
+    content: T,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) struct SlotRecord {
+    pub origin: Origin,
+    pub time: Timestamp,
+}
+
+/// Its methods do blocking I/O, and belong in [`Store::with_lock`] unless they only compute a path.
+#[derive(Default)]
+pub(in crate::runtime) struct Store {
+    pub(super) storage: PathBuf,
+    lock: Mutex<()>,
+    pins: Mutex<Vec<Weak<Path>>>,
+    /// Held while data is erased, which takes too long for the other lock.
+    erasing: tokio::sync::Mutex<()>,
+    /// Whether the last upkeep saw anything that could give way on a full disk.
+    pub(super) has_expendable: AtomicBool,
+}
+
+/// A directory that the upkeep leaves alone while this value exists.
+pub(super) type Pinned = Arc<Path>;
+
+impl Store {
+    pub(in crate::runtime) fn new(storage: PathBuf) -> Self {
+        Self { storage, ..Self::default() }
+    }
+
+    /// Runs steps that nobody may see half done. Once begun, they finish even if the future is dropped.
+    pub(super) async fn with_lock<T: Send + 'static>(
+        self: &Arc<Self>,
+        steps: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let store = self.clone();
+        run_on_blocking_thread(move || {
+            let _lock = store.lock.lock();
+            steps(&store)
+        })
+        .await
+    }
+
+    pub(super) fn area(&self, name: &str) -> PathBuf {
+        self.storage.join(COPIES).join(name)
+    }
+
+    pub(super) fn kept_dir(&self, id: &str) -> PathBuf {
+        self.area(KEPT).join(id)
+    }
+
+    pub(super) fn slot_dir(&self, slot: Slot, handle: &str) -> PathBuf {
+        match slot {
+            Slot::Replica => self.area(REPLICA).join(handle),
+            Slot::Incoming => self.area(INCOMING).join(handle),
+        }
+    }
+
+    pub(super) fn pin(&self, dir: &Path) -> Pinned {
+        let pinned = Pinned::from(dir);
+        let mut pins = self.pins.lock();
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pinned));
+        pinned
+    }
+
+    pub(super) fn is_pinned(&self, dir: &Path) -> bool {
+        self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| *pin == *dir)
+    }
+
+    pub(super) fn is_expendable(&self, copy: &KeptCopy) -> bool {
+        copy.expires.is_some() && !self.is_pinned(&self.kept_dir(&copy.id))
+    }
+
+    /// Creates an empty directory, which the upkeep erases once it is no longer pinned. Its name is new, so
+    /// the process of a cancelled job cannot write to it.
+    pub(super) fn new_scratch(&self) -> Result<Pinned> {
+        let dir = self.pin(&self.area(SCRATCH).join(ids::uid()));
+        create_dir(&dir)?;
+        Ok(dir)
+    }
+
+    pub(super) fn scratch_dirs(&self) -> Result<Vec<PathBuf>> {
+        entries(&self.area(SCRATCH))
+    }
+
+    /// Returns the kept copies that have their data, oldest first.
+    pub(super) fn kept(&self) -> Result<Vec<KeptCopy>> {
+        let mut copies = Vec::new();
+        for dir in entries(&self.area(KEPT))? {
+            // A record that cannot be read, perhaps of a later release, is no reason to touch the data.
+            if let Some(copy) = or_log(read_record::<KeptCopy>(&dir.join(RECORD)), &dir)
+                && dir == self.kept_dir(&copy.id)
+                && data_in(&dir)?.is_some()
+            {
+                copies.push(copy);
+            }
+        }
+
+        copies.sort_unstable_by(|a, b| (a.time, &a.id).cmp(&(b.time, &b.id)));
+        Ok(copies)
+    }
+
+    pub(super) fn inventory(&self) -> Result<Inventory> {
+        let dirs = entries(&self.area(REPLICA))?;
+        let records = dirs.iter().filter_map(|dir| or_log(read_record(&dir.join(RECORD)), dir));
+        let replicas = records.map(|record: SlotRecord| record.origin).collect();
+
+        Ok(Inventory { kept: self.kept()?, replicas })
+    }
+
+    /// Records a new kept copy, and returns the path to which `data` is to be renamed.
+    pub(super) fn prepare_kept(&self, data: &Path, keep: &Keep, now: Timestamp) -> Result<PathBuf> {
+        let id = loop {
+            let id = ids::hex(&rand::random::<[u8; 4]>());
+            if !self.kept_dir(&id).try_exists()? {
+                break id;
+            }
+        };
+        let dir = self.kept_dir(&id);
+
+        let lifetime = keep.seconds.map(Duration::from_secs);
+        let expires = lifetime.map(|lifetime| now.checked_add(lifetime).unwrap_or(Timestamp::MAX));
+        let copy =
+            KeptCopy { id, origin: keep.origin.clone(), reason: keep.reason, time: now, expires };
+        write_record(&dir.join(RECORD), &copy)?;
+
+        Ok(dir.join(if data.is_dir() { DATA } else { IMAGE }))
+    }
+
+    /// Turns a directory or an image into a kept copy. On a full disk, data with a time limit would be the
+    /// next to go, so it stays in its place for the caller to erase.
+    pub(super) fn keep_if_room(&self, data: &Path, keep: &Keep, now: Timestamp) -> Result<()> {
+        match self.prepare_kept(data, keep, now).and_then(|kept| rename(data, &kept)) {
+            Err(error) if is_disk_full(&error) && keep.seconds.is_some() => {
+                tracing::warn!(path = %data.display(), "the disk is too full to keep unused data");
+                Ok(())
+            }
+            kept => kept,
+        }
+    }
+
+    /// Takes a copy's directory away, if it exists. [`Self::erase_discarded`] frees its space.
+    pub(super) fn discard(&self, dir: &Path) -> Result<()> {
+        if !dir.try_exists()? {
+            return Ok(());
+        }
+
+        let scratch = self.area(SCRATCH);
+        match create_dir(&scratch).and_then(|()| rename(dir, &scratch.join(ids::uid()))) {
+            // Without its record, half-erased data is no copy either.
+            Err(error) if is_disk_full(&error) => {
+                remove_file(&dir.join(RECORD))?;
+                erase(dir)
+            }
+            moved => moved,
+        }
+    }
+
+    pub(super) async fn erase_discarded(self: &Arc<Self>) -> Result<()> {
+        let _erasing = self.erasing.lock().await;
+        let mut dirs = self.with_lock(Self::scratch_dirs).await?;
+        dirs.retain(|dir| !self.is_pinned(dir));
+
+        let mut result = Ok(());
+        for dir in dirs {
+            result = result.and(run_on_blocking_thread(move || erase(&dir)).await);
+        }
+        result
+    }
+
+    /// Removes the directories that hold nothing, so that `uninstall` does not take them for user data.
+    pub(super) fn remove_empty_areas(&self) -> Result<()> {
+        for area in [KEPT, INCOMING, REPLICA, PROMOTED, SCRATCH, ""] {
+            let dir = self.area(area);
+            if let Err(error) = fs::remove_dir(&dir)
+                && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
+            {
+                return Err(error).with_context(|| format!("cannot remove {}", dir.display()));
+            }
+        }
+
+        Ok(())
+    }
+}
+
+/// Returns the directory or the image in a copy's directory.
+pub(super) fn data_in(dir: &Path) -> Result<Option<PathBuf>> {
+    for data in [dir.join(DATA), dir.join(IMAGE)] {
+        if data.try_exists().with_context(|| format!("cannot read {}", dir.display()))? {
+            return Ok(Some(data));
+        }
+    }
+
+    Ok(None)
+}
+
+/// Lists a directory in order. One that does not exist is empty.
+pub(super) fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+    let listing = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        listing => listing.with_context(|| format!("cannot read {}", dir.display()))?,
+    };
+
+    let mut paths = listing.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+pub(super) fn read_record<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    let Versioned { version, content } = serde_json::from_slice(&fs::read(path)?)?;
+    if version != FORMAT_VERSION {
+        return Err(io::Error::other(format!("format {version} needs a later release")));
+    }
+
+    Ok(content)
+}
+
+/// Writes a record durably, and creates its directory if need be.
+pub(super) fn write_record(path: &Path, content: &impl Serialize) -> Result<()> {
+    create_dir(parent(path))?;
+
+    let json = serde_json::to_vec_pretty(&Versioned { version: FORMAT_VERSION, content })?;
+    files::replace(path, &json).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Creates a directory and its parents durably, since they may get the only copy of a volume.
+pub(super) fn create_dir(dir: &Path) -> Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+
+    create_dir(parent(dir))?;
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.with_context(|| format!("cannot create {}", dir.display()))?;
+    sync_parent(dir)
+}
+
+pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
+    ensure!(!host::is_mount_point(from)?, "{} is a mount point: unmount it", from.display());
+    fs::rename(from, to)
+        .with_context(|| format!("cannot rename {} to {}", from.display(), to.display()))?;
+
+    sync_parent(to)?;
+    sync_parent(from)
+}
+
+pub(super) fn sync_parent(path: &Path) -> Result<()> {
+    let dir = parent(path);
+    let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
+    synced.with_context(|| format!("cannot sync {}", dir.display()))
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn erase(dir: &Path) -> Result<()> {
+    if dir.is_symlink() || dir.is_file() {
+        return remove_file(dir);
+    }
+
+    host::remove(dir).with_context(|| format!("cannot erase {}", dir.display()))
+}
+
+fn is_disk_full(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
+}

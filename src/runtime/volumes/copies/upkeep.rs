@@ -1,0 +1,167 @@
+//! Cleans up after a crash, removes the copies whose time is over, and tells the leader of changes.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Result;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use super::store::{self, INCOMING, KEPT, RECORD, SlotRecord, Store};
+use super::{hooks, live, promotion, space};
+use crate::client::PatchKind;
+use crate::model::volume_copies::{INVENTORY_DIGEST, Inventory, KeptCopy};
+use crate::reconcile::Object;
+use crate::runtime::optional_io::or_log;
+use crate::runtime::volumes::local_path::MOUNT_POINTS;
+use crate::runtime::volumes::state::write_options;
+use crate::runtime::{Kubelet, SharedKubelet, cgroups, csi};
+use crate::stdx::tasks::RESTART;
+
+/// How often a node with copies looks at them and at its disk. Neither announces a change.
+const INTERVAL: Duration = Duration::from_secs(10);
+const INCOMING_LIFETIME: SignedDuration = SignedDuration::from_hours(24);
+/// The limits of kept copies that expire. The leader has an API object for each.
+pub(super) const NAMESPACE_COPIES_MAX: usize = 200;
+pub(super) const NODE_COPIES_MAX: usize = 1000;
+
+/// Call it after the mount records are loaded, and before any pod worker or request runs.
+pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
+    if let Err(error) = recover(kubelet) {
+        tracing::warn!("failed to clean up after interrupted volume copies: {error:#}");
+    }
+
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_loop("volume copies", RESTART, move || run(shared.clone()));
+}
+
+fn recover(kubelet: &SharedKubelet) -> Result<()> {
+    let store = &kubelet.volumes.copies;
+    if !store.scratch_dirs().is_ok_and(|dirs| dirs.is_empty()) {
+        cgroups::thaw_pods(&kubelet.config.data_dir);
+    }
+
+    let mount_points = store::entries(&kubelet.config.data_dir.join(MOUNT_POINTS))?;
+    let records = kubelet.volumes.records.filter(|record| record.claim.is_some());
+    let shared = kubelet.clone();
+    kubelet.tasks.spawn_once("interrupted volume copies", async move {
+        let hooks = records.iter().map(|record| hooks::recover(&shared, &record.pod));
+        shared.tasks.stop_token().run_until_cancelled(futures::future::join_all(hooks)).await;
+
+        for name in mount_points.iter().filter_map(|path| path.file_name()?.to_str()) {
+            live::unmount_if_unused(&shared, name).await;
+        }
+    });
+
+    promotion::recover(store)
+}
+
+async fn run(kubelet: SharedKubelet) -> Result<()> {
+    let store = &kubelet.volumes.copies;
+    let mut changes = kubelet.volumes.changed.subscribe();
+    let mut last_digest = None;
+
+    loop {
+        let now = kubelet.clock.now();
+        let swept = store.with_lock(move |store| sweep(store, now)).await?;
+        for copy in &swept.surplus {
+            space::report_removal(&kubelet, copy, "its namespace has too many on this node");
+        }
+        if swept.digest != last_digest {
+            last_digest = swept.digest;
+            kubelet.volumes.changed.send_replace(());
+        }
+
+        store.erase_discarded().await?;
+        space::relieve_shortage(&kubelet).await;
+        store.with_lock(Store::remove_empty_areas).await?;
+
+        tokio::select! {
+            changed = changes.changed() => changed?,
+            () = tokio::time::sleep(INTERVAL), if swept.has_copies => {}
+        }
+    }
+}
+
+pub(super) struct Swept {
+    surplus: Vec<KeptCopy>,
+    digest: Option<String>,
+    pub has_copies: bool,
+}
+
+/// Discards what has expired, has lost its data, or exceeds the limits.
+pub(super) fn sweep(store: &Store, now: Timestamp) -> Result<Swept> {
+    promotion::recover(store)?;
+
+    let incoming = store::entries(&store.area(INCOMING))?;
+    for dir in incoming.iter().filter(|dir| !store.is_pinned(dir)) {
+        let record = or_log(store::read_record::<SlotRecord>(&dir.join(RECORD)), dir);
+        if record.is_none_or(|record| now.duration_since(record.time) >= INCOMING_LIFETIME) {
+            store.discard(dir)?;
+        }
+    }
+
+    // Anything but a record could be data that an operator has renamed.
+    for dir in store::entries(&store.area(KEPT))?.iter().filter(|dir| dir.is_dir()) {
+        if store::entries(dir)?.iter().all(|entry| entry.ends_with(RECORD)) {
+            store.discard(dir)?;
+        }
+    }
+
+    let mut inventory = store.inventory()?;
+    let limited = inventory.kept.iter().filter(|copy| store.is_expendable(copy)).cloned();
+    let (expired, current): (Vec<_>, Vec<_>) = limited.partition(|copy| copy.expires <= Some(now));
+    store.has_expendable.store(!current.is_empty(), Ordering::Relaxed);
+
+    let surplus = surplus(current);
+    for copy in expired.iter().chain(&surplus) {
+        store.discard(&store.kept_dir(&copy.id))?;
+        inventory.kept.retain(|other| other.id != copy.id);
+    }
+
+    let digest = digest(&inventory)?;
+    Ok(Swept { has_copies: digest.is_some() || !incoming.is_empty(), digest, surplus })
+}
+
+/// Returns those of `copies`, which are sorted by age, that exceed the limits. It is always the namespace
+/// with the most copies that loses its oldest.
+pub(super) fn surplus(copies: Vec<KeptCopy>) -> Vec<KeptCopy> {
+    let total = copies.len();
+    let mut by_namespace = BTreeMap::<String, Vec<KeptCopy>>::new();
+    for copy in copies.into_iter().rev() {
+        by_namespace.entry(copy.origin.namespace.clone()).or_default().push(copy);
+    }
+
+    let mut surplus = Vec::new();
+    while let Some(most) = by_namespace.values_mut().max_by_key(|copies| copies.len())
+        && (most.len() > NAMESPACE_COPIES_MAX || total - surplus.len() > NODE_COPIES_MAX)
+    {
+        surplus.extend(most.pop());
+    }
+    surplus
+}
+
+fn digest(inventory: &Inventory) -> Result<Option<String>> {
+    if *inventory == Inventory::default() {
+        return Ok(None);
+    }
+
+    let mut digest = csi::sha256_hex(&[&serde_json::to_string(inventory)?]);
+    digest.truncate(16);
+    Ok(Some(digest))
+}
+
+/// Updates the Node's annotation. It is apart from the removal of copies, which needs no master.
+pub(in crate::runtime) async fn publish_digest(kubelet: &Kubelet) -> Result<()> {
+    let _turn = kubelet.volumes.acquire_named_lock("copies/digest").await;
+    let Some(node) = kubelet.nodes.get("", &kubelet.config.name) else { return Ok(()) };
+    let digest = kubelet.volumes.copies.with_lock(|store| digest(&store.inventory()?)).await?;
+    if node.annotation(INVENTORY_DIGEST) == digest.as_deref() {
+        return Ok(());
+    }
+
+    let patch = json!({"metadata": {"annotations": {INVENTORY_DIGEST: digest}}});
+    kubelet.client.patch(&node.target(), PatchKind::Merge, patch, &write_options()).await?;
+    Ok(())
+}

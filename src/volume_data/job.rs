@@ -1,0 +1,137 @@
+//! What a worker process can be asked to do, and its results.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The work of one child process.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Job {
+    /// Stores one point in time of a directory. Results in a [`Backup`].
+    Backup { repository: Repository, source: Source, origin: Origin, is_manual: bool },
+    /// Creates the directory `target` from a backup, and syncs it. After a failure, `target` is incomplete.
+    Restore { repository: Repository, id: String, target: PathBuf },
+    /// Sends one point in time of a directory to a `Receive` job, with which it exchanges data frames.
+    /// Results in a [`Copied`].
+    Send { source: Source },
+    /// Updates `replica/data`, and keeps its own state beside it. Whenever it is interrupted, `Settle` yields
+    /// either the earlier complete copy or the new one. Results in a [`Copied`].
+    Receive { replica: PathBuf },
+    /// Finishes or discards an interrupted `Receive`. Results in a [`Copied`], and fails if the replica has
+    /// never been complete.
+    Settle { replica: PathBuf },
+    /// Results in the [`Seed`] of a new repository with this one's password, and stores nothing.
+    Seed { repository: Repository },
+    /// Results in all complete [`Backup`]s.
+    List { repository: Repository },
+    /// Removes these backups, and the remains of interrupted ones. With `prune`, it also frees their space.
+    /// No other job may use the repository meanwhile.
+    Forget { repository: Repository, ids: Vec<String>, prune: bool },
+    /// Checks the repository's structure, and reads one of `parts` parts of its data, counted from 1. Backups
+    /// may run meanwhile.
+    Check { repository: Repository, part: u32, parts: u32 },
+}
+
+/// A directory to read, which pods may be changing.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Source {
+    pub directory: PathBuf,
+    /// An empty directory for this job, on the node's storage disk. The caller removes it.
+    pub scratch: PathBuf,
+    /// The freezer cgroups, of version 1 or 2, of the pods that had the directory when the job began.
+    pub cgroups: Vec<PathBuf>,
+}
+
+/// A restic repository and its credentials.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Repository {
+    pub location: Location,
+    pub password: String,
+}
+
+impl fmt::Debug for Repository {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The credentials must not reach a log.
+        out.debug_struct("Repository").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Location {
+    Directory(PathBuf),
+    S3(Bucket),
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Bucket {
+    /// `SCHEME://HOST/BUCKET/PREFIX`.
+    pub url: String,
+    pub region: String,
+    pub key_id: String,
+    pub secret_key: String,
+    pub session_token: Option<String>,
+    /// The CA certificates to trust instead of the system's.
+    pub ca_pem: Option<String>,
+}
+
+/// The files of an empty repository. They are of no use without its password.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Seed {
+    pub config: Vec<u8>,
+    pub key: String,
+}
+
+/// The claim that data came from, with all that is needed to create the claim again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Origin {
+    pub namespace: String,
+    pub claim: String,
+    /// The volume handle, which tells claims of the same name apart.
+    pub handle: String,
+    pub node: String,
+    pub storage_class: String,
+    pub access_mode: String,
+    pub capacity_bytes: i64,
+    pub enforce_size: bool,
+}
+
+/// A complete backup: a restic snapshot of one point in time.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Backup {
+    /// The snapshot's full ID.
+    pub id: String,
+    pub time: Timestamp,
+    pub origin: Origin,
+    pub is_manual: bool,
+    /// The sum of the files' sizes.
+    pub bytes: u64,
+}
+
+/// A complete copy on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Copied {
+    /// The point in time of the data, by the sender's clock.
+    pub time: Timestamp,
+    pub transferred_bytes: u64,
+}
+
+/// How far a job is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Progress {
+    pub done_bytes: u64,
+    /// 0 while it is unknown.
+    pub total_bytes: u64,
+    /// For how long the pods were frozen. It is set from the moment that the point in time is fixed.
+    pub paused_millis: Option<u64>,
+}

@@ -1,0 +1,290 @@
+//! Pushed images, registry certificates and credential providers, on hosts with a Docker Engine each.
+//!
+//! It is one test because starting the hosts dominates the cost.
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+
+use clusterd::object::{Value, meta};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
+use serde_json::json;
+
+use crate::net::namespace::{Namespace, command};
+use crate::support::installed;
+use crate::support::lan::eventually;
+use crate::support::wait::{print_log_on_failure, text};
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/dev-cluster");
+const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
+const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
+const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+const REGISTRY: &str = "10.97.0.1:5000";
+const DOCKERFILE: &str = "FROM scratch\nCOPY pause /\nCOPY data /\nCMD [\"/pause\"]\n";
+
+struct Cluster {
+    name: String,
+    dir: tempfile::TempDir,
+    machine: Namespace,
+}
+
+impl Cluster {
+    /// Starts a master and an agent.
+    fn start() -> Option<Self> {
+        if !["dockerd", "socat", "nft", "docker-registry", "htpasswd"].into_iter().all(installed) {
+            return None;
+        }
+
+        let machine = Namespace::new()?;
+        machine.run(|| command("ip link set lo up"));
+        let name = format!("images-{}", std::process::id());
+        let cluster = Self { name, dir: tempfile::tempdir().unwrap(), machine };
+
+        let response = json!({"apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+            "kind": "CredentialProviderResponse", "cacheKeyType": "Registry",
+            "auth": {REGISTRY: {"username": "user", "password": "provided"}}});
+        cluster.write_program("provider", format!("#!/bin/sh\necho '{response}'\n").as_bytes());
+        let providers = json!({"apiVersion": "kubelet.config.k8s.io/v1",
+            "kind": "CredentialProviderConfig",
+            "providers": [{"name": "provider", "matchImages": [REGISTRY],
+                "apiVersion": "credentialprovider.kubelet.k8s.io/v1", "defaultCacheDuration": "1h"}]});
+
+        let config = json!({"private-registry": cluster.write("registries.yaml", ""),
+            "image-credential-provider-config": cluster.write("providers.yaml", providers),
+            "image-credential-provider-bin-dir": cluster.dir.path()});
+        cluster.write("config.yaml", config);
+        cluster.must("2");
+        Some(cluster)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn host_path(&self, host: &str, name: &str) -> PathBuf {
+        self.path("state").join(&self.name).join("hosts").join(host).join(name)
+    }
+
+    fn write(&self, name: &str, text: impl ToString) -> String {
+        fs::write(self.path(name), text.to_string()).unwrap();
+        self.path(name).display().to_string()
+    }
+
+    fn write_program(&self, name: &str, bytes: &[u8]) {
+        fs::write(self.path(name), bytes).unwrap();
+        fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    fn script(&self, line: &str) -> Output {
+        let mut script = Command::new("timeout");
+        script.args(["300", SCRIPT, "--name", &self.name]).args(line.split_whitespace());
+        script.env("CLUSTERD_BIN", CLUSTERD).env("DEV_CLUSTER_DIR", self.path("state"));
+        script.env("DEV_CLUSTER_CONFIG", self.path("config.yaml")).env_remove("CLUSTERD_CONFIG");
+        self.machine.run(move || script.stdin(Stdio::null()).output().unwrap())
+    }
+
+    fn must(&self, line: &str) -> String {
+        let output = self.script(line);
+        assert!(output.status.success(), "{line}: {}", text(&output));
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    }
+
+    fn ctl(&self, line: &str) -> String {
+        self.must(&format!("exec host1 {CLUSTERD} ctl {line}"))
+    }
+
+    fn assert_refused(&self, line: &str, expected: &str) {
+        let output = self.script(&format!("exec host1 {CLUSTERD} ctl {line}"));
+        let printed = text(&output);
+        assert!(!output.status.success() && printed.contains(expected), "{line}: {printed}");
+    }
+
+    fn create(&self, object: Value) {
+        self.ctl(&format!("create -f {}", self.write("object.json", object)));
+    }
+
+    /// Writes a build context that is larger than one part of an upload.
+    fn write_context(&self, seed: u64) -> String {
+        let mut data = vec![0; 1_500_000];
+        StdRng::seed_from_u64(seed).fill_bytes(&mut data);
+
+        fs::create_dir_all(self.path("app")).unwrap();
+        fs::write(self.path("app/data"), data).unwrap();
+        self.write_program("app/pause", PAUSE_PROGRAM);
+        self.write("app/Dockerfile", DOCKERFILE);
+        self.path("app").display().to_string()
+    }
+
+    /// Builds an image on the master, and returns its ID.
+    fn build(&self, name: &str, seed: u64) -> String {
+        self.must(&format!("exec host1 docker build -q -t {name} {}", self.write_context(seed)))
+    }
+
+    /// Runs a pod, and returns the ID of its image or the reason why it gets none.
+    fn run_pod(&self, namespace: &str, host: &str, image: &str, policy: &str) -> String {
+        let name = format!("pod-{}", uuid::Uuid::new_v4());
+        self.create(json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": name, "namespace": namespace},
+            "spec": {"nodeName": host, "hostNetwork": true, "automountServiceAccountToken": false,
+                "containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]}}));
+
+        eventually(&format!("{image} runs on {host} or is refused"), || {
+            let pod = self.ctl(&format!("get pod -n {namespace} {name} -o json"));
+            let pod: Value = serde_json::from_str(&pod).unwrap();
+            let status = &pod["status"]["containerStatuses"][0];
+
+            if status["state"].get("running").is_some() {
+                return Some(meta::text(status, &["imageID"]).to_owned());
+            }
+            let message = meta::text(status, &["state", "waiting", "message"]);
+            message.contains("mage").then(|| message.to_owned())
+        })
+    }
+
+    fn copies_on(&self, host: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.host_path(host, "data/node/pushed-images-v1"));
+        let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.file_name().unwrap().len() == 64).collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for host in HOSTS {
+            print_log_on_failure(host, &self.host_path(host, "clusterd.log"));
+        }
+        self.script("down");
+    }
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+fn a_pushed_image_runs_on_every_host(cluster: &Cluster) -> String {
+    let id = cluster.build("app", 1);
+    assert_contains(&cluster.ctl("image push app"), "with copies on host1, host2");
+    cluster.must("exec host1 docker rmi app");
+
+    cluster.must("add");
+    eventually("the new host has a copy", || cluster.copies_on("host3").pop());
+
+    // This host must notice the damage, and fetch from another.
+    let damaged = File::options().write(true).open(&cluster.copies_on("host2")[0]).unwrap();
+    damaged.set_len(1_000_000).unwrap();
+
+    for host in HOSTS {
+        assert_contains(&cluster.run_pod("default", host, "app", "Always"), &id);
+    }
+    id
+}
+
+fn a_name_belongs_to_its_namespace(cluster: &Cluster, id: &str) {
+    let in_docker = format!("clusterd.invalid/pushed:{}", id.trim_start_matches("sha256:"));
+    for name in ["app", id, &in_docker] {
+        assert_contains(&cluster.run_pod("tenant", "host2", name, "Never"), "is not present");
+    }
+
+    let other = cluster.build("app", 2);
+    cluster.assert_refused("--as dev -n tenant image push app", "cannot create resource");
+    let rbac = "rbac.authorization.k8s.io/v1";
+    let metadata = json!({"name": "push", "namespace": "tenant"});
+    cluster.create(json!({"apiVersion": rbac, "kind": "Role", "metadata": metadata,
+        "rules": [{"apiGroups": ["clusterd.io"], "resources": ["images"], "verbs": ["*"]}]}));
+    cluster.create(json!({"apiVersion": rbac, "kind": "RoleBinding", "metadata": metadata,
+        "roleRef": {"kind": "Role", "name": "push"}, "subjects": [{"kind": "User", "name": "dev"}]}));
+
+    cluster.assert_refused("--as dev image push -A app", "in all namespaces");
+    cluster.assert_refused("--as dev -n default image rm app", "cannot delete");
+    let download = format!("--as dev get --raw /clusterd/v1/images/archive?skip=0&id={id}");
+    cluster.assert_refused(&download, "only nodes");
+    cluster.ctl("--as dev -n tenant image push app");
+
+    assert_contains(&cluster.run_pod("tenant", "host2", "app", "Never"), &other);
+    assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), id);
+
+    cluster.ctl("image rm app");
+    assert_contains(&cluster.run_pod("default", "host2", "app", "Never"), "is not present");
+}
+
+fn a_stack_runs_its_build_everywhere(cluster: &Cluster) {
+    let context = cluster.write_context(3);
+    let stack = json!({"services": {"web": {"build": context, "deploy": {"mode": "global"}}}});
+    let file = cluster.write("compose.yaml", stack);
+
+    cluster.ctl("create namespace shop");
+    cluster.must("exec host1 docker tag app shop-web:build-earlier");
+    cluster.ctl("-n shop image push shop-web:build-earlier");
+    cluster.ctl(&format!("stack deploy -c {file} --detach shop"));
+
+    let images = cluster.ctl("-n shop image ls");
+    assert!(images.contains("shop-web:build-") && !images.contains("earlier"), "{images}");
+    eventually("the service runs on all hosts", || {
+        (cluster.ctl("stack ls").contains("1/1")
+            && cluster.ctl("-n shop get pods").matches("Running").count() == HOSTS.len())
+        .then_some(())
+    });
+}
+
+fn a_deleted_namespace_loses_its_images(cluster: &Cluster) {
+    cluster.ctl("create namespace brief");
+    cluster.ctl("-n brief image push app");
+    assert_contains(&cluster.ctl("image ls -A"), "brief");
+
+    cluster.ctl("delete namespace brief --wait=false");
+    eventually("its images are gone", || {
+        (!cluster.ctl("image ls -A").contains("brief")).then_some(())
+    });
+}
+
+/// The registry needs a client certificate and the provider's password. Docker ignores certificates for
+/// loopback addresses, so a single host would not do.
+fn a_pull_uses_certificates_and_a_provider(cluster: &Cluster) {
+    let pair = rcgen::generate_simple_self_signed(["10.97.0.1".to_owned()]).unwrap();
+    let cert = cluster.write("cert.pem", pair.cert.pem());
+    let key = cluster.write("key.pem", pair.signing_key.serialize_pem());
+    let users = Command::new("htpasswd").args(["-Bbn", "user", "provided"]).output().unwrap();
+    let users = cluster.write("users", text(&users));
+
+    let storage = json!({"filesystem": {"rootdirectory": cluster.path("registry")}});
+    let open = json!({"version": "0.1", "storage": storage, "http": {"addr": "127.0.0.1:5001"}});
+    let private = json!({"version": "0.1", "storage": storage,
+        "http": {"addr": REGISTRY, "tls": {"certificate": cert, "key": key, "clientcas": [cert]}},
+        "auth": {"htpasswd": {"realm": "test", "path": users}}});
+    let script = format!(
+        "set -e
+        mkdir -p /etc/docker
+        mount -t tmpfs tmpfs /etc/docker
+        setsid docker-registry serve {} >/dev/null 2>&1 &
+        setsid docker-registry serve {} >/dev/null 2>&1 &
+        docker tag app 127.0.0.1:5001/app:1
+        until docker push 127.0.0.1:5001/app:1 && ss -ltn | grep {REGISTRY}; do sleep 0.1; done",
+        cluster.write("open.yaml", open),
+        cluster.write("private.yaml", private)
+    );
+    cluster.must(&format!("exec host1 sh {}", cluster.write("registry.sh", script)));
+
+    let image = format!("{REGISTRY}/app:1");
+    let tls = json!({"ca_file": cert});
+    cluster.write("registries.yaml", json!({"configs": {REGISTRY: {"tls": tls}}}));
+    assert_contains(&cluster.run_pod("default", "host1", &image, "Always"), "certificate");
+
+    let tls = json!({"ca_file": cert, "cert_file": cert, "key_file": key});
+    cluster.write("registries.yaml", json!({"configs": {REGISTRY: {"tls": tls}}}));
+    assert_contains(&cluster.run_pod("default", "host1", &image, "Always"), "sha256:");
+}
+
+#[test]
+fn images_reach_all_hosts_and_only_their_namespace() {
+    let Some(cluster) = Cluster::start() else { return };
+    cluster.ctl("create namespace tenant");
+
+    let id = a_pushed_image_runs_on_every_host(&cluster);
+    a_name_belongs_to_its_namespace(&cluster, &id);
+    a_stack_runs_its_build_everywhere(&cluster);
+    a_deleted_namespace_loses_its_images(&cluster);
+    a_pull_uses_certificates_and_a_provider(&cluster);
+}

@@ -1,0 +1,175 @@
+//! Traefik's IngressRoute and Middleware on a real server, with curl as the client.
+//!
+//! One server runs all scenarios, each on hosts of its own.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::support::ingress::{
+    Cluster, Reply, curl, in_namespace, ingress, tls_secret, wait_for_backend, wait_for_reply,
+};
+
+fn object(kind: &str, name: &str, spec: Value) -> Value {
+    json!({"apiVersion": "traefik.io/v1alpha1", "kind": kind,
+        "metadata": {"namespace": "default", "name": name}, "spec": spec})
+}
+
+/// An IngressRoute from the host `NAME.test` to the Service `web`.
+fn route(name: &str, middlewares: &[&str]) -> Value {
+    let middlewares: Vec<Value> = middlewares.iter().map(|name| json!({"name": name})).collect();
+    let rule = json!({"kind": "Rule", "match": format!("Host(`{name}.test`)"),
+        "middlewares": middlewares, "services": [{"name": "web", "port": 80}]});
+    object("IngressRoute", name, json!({"routes": [rule]}))
+}
+
+fn wait_for_status(url: &str, arguments: &[&str], status: u16) -> Reply {
+    wait_for_reply(url, arguments, |reply| reply.status == status)
+}
+
+fn install_definition(cluster: &Cluster, kind: &str, plural: &str) {
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let version = json!({"name": "v1alpha1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": schema}});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition", "metadata": {"name": format!("{plural}.traefik.io")},
+        "spec": {"group": "traefik.io", "scope": "Namespaced",
+            "names": {"kind": kind, "plural": plural}, "versions": [version]}});
+
+    cluster.apply(&[definition]);
+    cluster.ctl(&format!("wait --for=condition=Established crd/{plural}.traefik.io"));
+}
+
+#[test]
+fn the_objects_of_traefik_are_served_until_traefik_is_installed() {
+    in_namespace(|| {
+        let cluster = Cluster::start("traefik", &[]);
+        let _web = cluster.backend("web");
+        install_definition(&cluster, "Middleware", "middlewares");
+        install_definition(&cluster, "IngressRoute", "ingressroutes");
+
+        serves_a_certificate(&cluster);
+        checks_passwords(&cluster);
+        asks_an_authentication_service(&cluster);
+        applies_middlewares_to_an_ingress(&cluster);
+        keeps_a_host_with_its_first_namespace(&cluster);
+        gives_way_to_traefik(&cluster);
+    });
+}
+
+fn serves_a_certificate(cluster: &Cluster) {
+    let (secret, certificate) = tls_secret("tls", &["secure.test"]);
+    let trusted = cluster.path("secure.pem");
+    fs::write(&trusted, certificate).unwrap();
+
+    let mut secure = route("secure", &[]);
+    secure["spec"]["tls"] = json!({"secretName": "tls"});
+    let mut plain = route("secure", &["to-https"]);
+    plain["metadata"]["name"] = json!("plain");
+    plain["spec"]["entryPoints"] = json!(["web"]);
+    let redirect = json!({"redirectScheme": {"scheme": "https", "permanent": true}});
+    cluster.apply(&[secret, secure, plain, object("Middleware", "to-https", redirect)]);
+
+    let verifying = ["--cacert", trusted.to_str().unwrap()];
+    assert_eq!(wait_for_status("https://secure.test/", &verifying, 200).backend(), "web");
+    let moved = wait_for_status("http://secure.test/a?b", &[], 301);
+    assert_eq!(moved.header("location"), Some("https://secure.test/a?b"));
+
+    let role = cluster.get("role clusterd:ingress-secrets");
+    assert_eq!(role["rules"][0]["resourceNames"], json!(["tls"]));
+}
+
+fn checks_passwords(cluster: &Cluster) {
+    let url = "http://basic.test/";
+    cluster.apply(&[route("basic", &["staff"])]);
+    wait_for_status(url, &[], 503);
+    let event = cluster.wait_for_event("basic", "the Middleware staff does not exist");
+    assert_eq!(
+        event["involvedObject"]["uid"],
+        cluster.get("ingressroute basic")["metadata"]["uid"]
+    );
+
+    let secret = |data: Value| {
+        json!({"apiVersion": "v1", "kind": "Secret",
+            "metadata": {"name": "users", "namespace": "default"}, "stringData": data})
+    };
+    let auth = json!({"basicAuth": {"secret": "users", "headerField": "X-User"}});
+    let file = json!({"users": "ann:$apr1$saltsalt$LrttParrLPdxvgutaSXWJ0\n"});
+    cluster.apply(&[secret(file), object("Middleware", "staff", auth)]);
+
+    wait_for_status(url, &[], 401);
+    assert_eq!(curl(url, &["-u", "ann:wrong"]).status, 401);
+    let echo = curl(url, &["-u", "ann:secret", "-H", "X-User: root"]).json();
+    assert_eq!(echo["headers"]["x-user"], "ann");
+
+    cluster.ctl("delete secret users");
+    cluster.apply(&[secret(json!({"username": "bob", "password": "a:b"}))]);
+    wait_for_status(url, &["-u", "bob:a:b"], 200);
+}
+
+/// The `echo-` headers of a request also steer the authentication service.
+fn asks_an_authentication_service(cluster: &Cluster) {
+    let _auth = cluster.backend("auth");
+    let auth = json!({"forwardAuth": {"address": "http://auth.default.svc.cluster.local/check",
+        "trustForwardHeader": true, "authResponseHeaders": ["X-User"]}});
+    cluster.apply(&[object("Middleware", "sso", auth), route("sso", &["sso"])]);
+
+    let url = "http://sso.test/a?b";
+    wait_for_backend(url, "web");
+    assert_eq!(curl(url, &["-H", "echo-header: X-User: ann"]).json()["headers"]["x-user"], "ann");
+    assert_eq!(curl(url, &["-H", "X-User: root"]).json()["headers"]["x-user"], Value::Null);
+
+    let steering = ["-H", "echo-status: 302", "-H", "echo-header: Location: https://login.test/"];
+    let refusal = curl(url, &[&steering[..], &["-X", "PUT"]].concat());
+    assert_eq!((refusal.status, refusal.header("location")), (302, Some("https://login.test/")));
+
+    let asked = refusal.json();
+    let told = ["method", "proto", "host", "uri"];
+    let told = told.map(|name| asked["headers"][format!("x-forwarded-{name}")].clone());
+    assert_eq!(told, ["PUT", "http", "sso.test", "/a?b"]);
+    assert_eq!(asked["uri"], "/check");
+}
+
+fn applies_middlewares_to_an_ingress(cluster: &Cluster) {
+    let mut annotated = ingress("annotated", "annotated.test", "/app", "web");
+    annotated["spec"]["ingressClassName"] = json!("traefik");
+    annotated["metadata"]["annotations"] = json!({
+        "traefik.ingress.kubernetes.io/router.entrypoints": "web,websecure",
+        "traefik.ingress.kubernetes.io/router.middlewares": "default-app@kubernetescrd",
+    });
+    let strip = object("Middleware", "app", json!({"stripPrefix": {"prefixes": ["/app"]}}));
+    let output = cluster.apply(&[strip, annotated]);
+    assert!(!output.contains("Warning"), "{output}");
+
+    let url = "http://annotated.test/app/a";
+    assert_eq!(wait_for_backend(url, "web").json()["uri"], "/a");
+
+    cluster.apply(&[object("Middleware", "app", json!({"digestAuth": {"secret": "users"}}))]);
+    wait_for_status(url, &[], 503);
+    cluster.wait_for_event("annotated", "digestAuth is not supported");
+}
+
+fn keeps_a_host_with_its_first_namespace(cluster: &Cluster) {
+    let in_other = |host: &str| {
+        let mut object = route(host, &[]);
+        object["metadata"] = json!({"namespace": "kube-public", "name": "older"});
+        object["spec"]["routes"][0]["priority"] = json!(9000);
+        object
+    };
+    cluster.apply(&[in_other("older")]);
+    cluster.apply(&[ingress("claimed", "claimed.test", "/", "web")]);
+    wait_for_backend("http://claimed.test/", "web");
+
+    cluster.apply(&[in_other("claimed")]);
+    cluster.wait_for_event("older", "default/claimed was first");
+    assert_eq!(curl("http://claimed.test/", &[]).backend(), "web");
+}
+
+fn gives_way_to_traefik(cluster: &Cluster) {
+    cluster.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
+        "metadata": {"name": "edge"}, "spec": {"controller": "traefik.io/ingress-controller"}})]);
+
+    wait_for_status("http://secure.test/", &[], 404);
+    wait_for_status("http://annotated.test/app", &[], 404);
+    assert_eq!(curl("http://claimed.test/", &[]).backend(), "web");
+}
