@@ -1,5 +1,5 @@
 // Starts Chromium, and runs `clusterd ctl` against the cluster under test.
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { type Browser, type Page, chromium } from "playwright-core";
@@ -21,6 +21,13 @@ export function ctlOnHost(line: string): void {
   const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "", CLUSTERD_BIN = "clusterd" } = process.env;
   const command = ["--name", DEV_CLUSTER_NAME, "exec", "host1", CLUSTERD_BIN, "ctl"];
   execFileSync(DEV_CLUSTER, [...command, ...line.split(" ")], { stdio: "pipe" });
+}
+
+/** Runs a command on the link of the cluster's hosts, and returns its output even if it fails. */
+export function onClient(...command: string[]): string {
+  const { DEV_CLUSTER = "", DEV_CLUSTER_NAME = "" } = process.env;
+  const line = ["--name", DEV_CLUSTER_NAME, "client", ...command];
+  return spawnSync(DEV_CLUSTER, line, { encoding: "utf8" }).stdout;
 }
 
 /** The browser can resolve no name, so it can reach only the cluster's port on loopback. */

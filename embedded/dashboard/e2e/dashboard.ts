@@ -3,7 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
 import { ctl, launch, newPage, screenshot } from "./browser";
+import { CLAIM_STEPS } from "./claims";
 import { CLUSTER_STEPS } from "./clusters";
+import { DAILY_STEPS } from "./daily";
 import { OBJECT_STEPS } from "./objects";
 
 /** If the dashboard rendered this as markup, the page would have an element with this ID. */
@@ -178,7 +180,9 @@ const STEPS: Record<string, (page: Page) => Promise<void>> = {
   },
 
   ...OBJECT_STEPS,
+  ...DAILY_STEPS,
   ...CLUSTER_STEPS,
+  ...CLAIM_STEPS,
 
   "switch to Chinese and the dark theme": async (page) => {
     await page.evaluate(() => {
@@ -249,7 +253,12 @@ void test("the dashboard", async (suite) => {
   };
   const page = await newPage(browser, origin, faults);
   await page.goto(link);
-  for (const [name, run] of Object.entries(STEPS)) await step(name, page, run);
+  const only = process.env.STEPS ?? "";
+  for (const [name, run] of Object.entries(STEPS)) {
+    if (new RegExp(only).test(name)) await step(name, page, run);
+  }
+  if (only) return;
+
   const viewer = await newPage(browser, origin, faults);
   await step("a user with a token sees one namespace", viewer, async () =>
     browseAsViewer(viewer, link, await createViewerToken(page)),

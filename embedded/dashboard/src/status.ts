@@ -3,6 +3,12 @@ import type { ContainerStatus, LabelSelector, Pod } from "./api/types";
 
 export type Tone = "ok" | "warn" | "error" | "info" | "muted";
 
+/** The state of an object in a word or two. */
+export interface Verdict {
+  text: string;
+  tone: Tone;
+}
+
 const TONES: [RegExp, Tone][] = [
   [/Err|BackOff|Fail|Invalid|OOMKilled|Evicted|NotReady|Lost|Unknown|Exceeded|Denied/, "error"],
   [/Unhealthy|ExitCode|Signal|CannotRun|OutOf|Unschedulable/, "error"],
@@ -39,7 +45,7 @@ function hasCondition(pod: Pod, type: string): boolean {
 }
 
 /** Returns the STATUS column of `kubectl get pods`. A running pod that is not ready is a warning. */
-export function podStatus(pod: Pod): { text: string; tone: Tone } {
+export function podStatus(pod: Pod): Verdict {
   const { phase = "Pending", reason, containerStatuses = [], conditions = [] } = pod.status ?? {};
   const isGated = conditions.some((condition) => condition.reason === "SchedulingGated");
   const reasons = containerStatuses.map(stopReason).filter(Boolean);

@@ -1,5 +1,5 @@
 // The resources that the server offers, and their URLs.
-import { Store } from "@/store";
+import { Store, useStore } from "@/store";
 import { requestJson } from "./client";
 import type * as types from "./types";
 
@@ -28,17 +28,49 @@ export const NODES = builtIn<types.Node>("", "nodes", "Node", false);
 export const NAMESPACES = builtIn<types.Namespace>("", "namespaces", "Namespace", false);
 export const EVENTS = builtIn<types.Event>("", "events", "Event");
 export const SERVICES = builtIn<types.Service>("", "services", "Service");
+export const SECRETS = builtIn<types.KubeObject>("", "secrets", "Secret");
+export const CONFIG_MAPS = builtIn<types.ConfigMap>("", "configmaps", "ConfigMap");
 export const PVCS = builtIn<types.PersistentVolumeClaim>(
   "",
   "persistentvolumeclaims",
   "PersistentVolumeClaim",
 );
+export const PVS = builtIn<types.PersistentVolume>(
+  "",
+  "persistentvolumes",
+  "PersistentVolume",
+  false,
+);
+export const STORAGE_CLASSES = builtIn<types.StorageClass>(
+  "storage.k8s.io",
+  "storageclasses",
+  "StorageClass",
+  false,
+);
+export const VOLUME_BACKUPS: Resource<types.VolumeBackup> = {
+  ...builtIn("storage.clusterd.io", "volumebackups", "VolumeBackup"),
+  version: "v1alpha1",
+};
+export const VOLUME_OPERATIONS: Resource<types.VolumeOperation> = {
+  ...builtIn("storage.clusterd.io", "volumeoperations", "VolumeOperation"),
+  version: "v1alpha1",
+};
 export const ENDPOINT_SLICES = builtIn<types.EndpointSlice>(
   "discovery.k8s.io",
   "endpointslices",
   "EndpointSlice",
 );
 export const INGRESSES = builtIn<types.Ingress>("networking.k8s.io", "ingresses", "Ingress");
+export const INGRESS_CLASSES = builtIn<types.KubeObject>(
+  "networking.k8s.io",
+  "ingressclasses",
+  "IngressClass",
+  false,
+);
+export const POD_METRICS: Resource = {
+  ...builtIn("metrics.k8s.io", "pods", "PodMetrics"),
+  version: "v1beta1",
+};
 export const DEPLOYMENTS = builtIn<types.Deployment>("apps", "deployments", "Deployment");
 export const REPLICA_SETS = builtIn<types.ReplicaSet>("apps", "replicasets", "ReplicaSet");
 export const STATEFUL_SETS = builtIn<types.StatefulSet>("apps", "statefulsets", "StatefulSet");
@@ -124,6 +156,10 @@ export function findKind(apiVersion: string | undefined, kind: string): ServedRe
 
 export function isOneOf(resource: Resource<unknown>, ...others: Resource<unknown>[]): boolean {
   return others.some((other) => resourceId(other) === resourceId(resource));
+}
+
+export function useIsServed(resource: Resource<unknown>): boolean {
+  return isOneOf(resource, ...useStore(servedResources));
 }
 
 export function resourceUrl(

@@ -6,6 +6,7 @@ import type * as core from "kubernetes-types/core/v1";
 import type * as discovery from "kubernetes-types/discovery/v1";
 import type { ObjectMeta } from "kubernetes-types/meta/v1";
 import type * as networking from "kubernetes-types/networking/v1";
+import type * as storage from "kubernetes-types/storage/v1";
 
 export type { Container, ContainerStatus, PodSpec } from "kubernetes-types/core/v1";
 export type { PodTemplateSpec } from "kubernetes-types/core/v1";
@@ -26,6 +27,8 @@ export type Event = Stored<core.Event>;
 export type Service = Stored<core.Service>;
 export type ConfigMap = Stored<core.ConfigMap>;
 export type PersistentVolumeClaim = Stored<core.PersistentVolumeClaim>;
+export type PersistentVolume = Stored<core.PersistentVolume>;
+export type StorageClass = Stored<storage.StorageClass>;
 export type EndpointSlice = Stored<discovery.EndpointSlice>;
 export type Ingress = Stored<networking.Ingress>;
 export type Deployment = Stored<apps.Deployment>;
@@ -39,6 +42,35 @@ export type HorizontalPodAutoscaler = Stored<autoscaling.HorizontalPodAutoscaler
 export interface ControllerRevision extends KubeObject {
   revision: number;
   data?: { spec?: { template?: core.PodTemplateSpec } };
+}
+
+export interface VolumeBackup extends KubeObject {
+  spec: {
+    id: string;
+    claim: string;
+    volume: string;
+    type: "Scheduled" | "Manual" | "Deleted" | "Replaced" | "Moved" | "Standby" | "SetAside";
+    time: string;
+    node: string;
+    bytes?: number;
+    expires?: string;
+  };
+}
+
+export interface VolumeOperation extends KubeObject {
+  spec: {
+    type: "Backup" | "Restore" | "Undelete" | "Move" | "Failover";
+    claim: string;
+    backup?: string;
+    to?: string;
+  };
+  status?: {
+    phase?: "Pending" | "Running" | "Succeeded" | "Failed";
+    message?: string;
+    doneBytes?: number;
+    totalBytes?: number;
+    claims?: string[];
+  };
 }
 
 export interface Condition {

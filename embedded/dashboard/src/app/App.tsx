@@ -9,6 +9,7 @@ import { NAMESPACES, PODS, discover, findResource, servedResources } from "@/api
 import { fetchUserName, signInWithCode, takeLoginCode } from "@/api/session";
 import { closeCollections } from "@/api/watch";
 import { defineMessages, language, locale } from "@/i18n";
+import { DeployPage } from "@/objects/deploy/DeployPage";
 import { CreatePage } from "@/objects/editor/CreatePage";
 import { KindsPage } from "@/objects/KindsPage";
 import { ListPage } from "@/objects/ListPage";
@@ -178,6 +179,7 @@ function Route({ path }: { path: string }) {
   const Fixed = PAGES.find((page) => page.path === path)?.component;
   if (Fixed) return <Fixed />;
   if (path === "/create") return <CreatePage />;
+  if (path === "/deploy") return <DeployPage />;
   if (path === "/resources") return <KindsPage />;
   const [root, id = "", ...rest] = path.slice(1).split("/").map(decodeURIComponent);
   const resource = root === "resources" ? findResource(id) : undefined;

@@ -2,16 +2,27 @@
 import "./objects.css";
 import { Plus } from "lucide-react";
 import { useMemo } from "react";
-import { useCan, useTable } from "@/api/hooks";
-import { EVENTS, type ServedResource, apiVersionOf, isOneOf, resourceId } from "@/api/resources";
+import { useCan, useList, useTable } from "@/api/hooks";
+import {
+  DEPLOYMENTS,
+  EVENTS,
+  INGRESSES,
+  type ServedResource,
+  apiVersionOf,
+  isOneOf,
+  resourceId,
+} from "@/api/resources";
 import type { TableRow } from "@/api/watch";
 import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
+import { useIngressHealth } from "@/pages";
 import { Link, useNamespace, useParam } from "@/router";
-import { Async, Badge, Checkbox, Empty, Page, SearchInput, Table, Toolbar } from "@/ui";
-import { cellText, isUnhealthy, rowStatus, tableColumns } from "./cells";
+import { Async, Badge, Checkbox, Empty, Page, SearchInput, Toolbar } from "@/ui";
+import { type JudgedRow, cellText, isUnhealthy, rowStatus, tableColumns } from "./cells";
+import { DeployLink } from "./deploy/DeployLink";
 import { EventsPage } from "./Events";
 import { common, kindTitle } from "./names";
+import { ObjectTable } from "./ObjectTable";
 
 const m = defineMessages({
   filter: ["Filter", "筛选"],
@@ -27,18 +38,44 @@ const m = defineMessages({
 });
 
 /** Every word must occur in the row's text. `key=value` and `key!=value` test a label instead. */
-function matchesFilter(row: TableRow, words: string[]): boolean {
+function matchesFilter(row: JudgedRow, words: string[]): boolean {
   const { name, namespace, labels } = row.metadata;
   return words.every((word) => {
     const [, key, negation, value] = /^([^!=]+)(!?)=(.*)$/.exec(word) ?? [];
     if (key) return (labels?.[key] === value) !== Boolean(negation);
-    const texts = [name, namespace ?? "", ...row.cells.map((_, index) => cellText(row, index))];
+    const texts = [
+      name,
+      namespace ?? "",
+      row.verdict?.text ?? "",
+      ...row.cells.map((_, index) => cellText(row, index)),
+    ];
     return texts.some((text) => text.toLowerCase().includes(word.toLowerCase()));
   });
 }
 
 export function ListPage({ resource }: { resource: ServedResource }) {
   return isOneOf(resource, EVENTS) ? <EventsPage /> : <ObjectList resource={resource} />;
+}
+
+/** Adds the health of Ingresses to their rows. */
+function useJudgedRows(
+  resource: ServedResource,
+  namespace: string,
+  rows: TableRow[] | undefined,
+): JudgedRow[] {
+  const ingresses = useList(isOneOf(resource, INGRESSES) ? INGRESSES : undefined, {
+    namespace,
+  }).data;
+  const health = useIngressHealth(ingresses, namespace);
+  const verdicts = ingresses && health?.verdicts;
+
+  return useMemo(
+    () =>
+      (rows ?? []).map((row) =>
+        verdicts ? { ...row, verdict: verdicts.get(row.metadata.uid) } : row,
+      ),
+    [rows, verdicts],
+  );
 }
 
 function ObjectList({ resource }: { resource: ServedResource }) {
@@ -50,7 +87,7 @@ function ObjectList({ resource }: { resource: ServedResource }) {
   const [order, setOrder] = useParam("sort", "0");
   const state = useTable(resource, { namespace });
   const mayCreate = useCan("create", resource, { namespace }) && resource.verbs.includes("create");
-  const all = useMemo(() => state.data ?? [], [state.data]);
+  const all = useJudgedRows(resource, namespace, state.data);
   const rows = useMemo(() => {
     const words = filter.split(/[\s,]+/).filter(Boolean);
     return all.filter((row) => matchesFilter(row, words) && (!unhealthy || isUnhealthy(row)));
@@ -82,12 +119,15 @@ function ObjectList({ resource }: { resource: ServedResource }) {
         </>
       }
       actions={
-        mayCreate && (
-          <Link className="button" to={`/create?kind=${resourceId(resource)}`}>
-            <Plus size={15} />
-            {m.create(resource.kind)}
-          </Link>
-        )
+        <>
+          {isOneOf(resource, DEPLOYMENTS) && <DeployLink />}
+          {mayCreate && (
+            <Link className="button" to={`/create?kind=${resourceId(resource)}`}>
+              <Plus size={15} />
+              {m.create(resource.kind)}
+            </Link>
+          )}
+        </>
       }
     >
       <Toolbar>
@@ -114,11 +154,11 @@ function ObjectList({ resource }: { resource: ServedResource }) {
       </Toolbar>
       <Async state={state}>
         {() => (
-          <Table
+          <ObjectTable
             fill
-            label={title}
+            resource={resource}
+            selection={{ namespace }}
             rows={rows}
-            rowKey={({ metadata }) => `${metadata.namespace}/${metadata.name}`}
             columns={columns}
             order={[Number(order) || 0, (value) => setOrder(String(value))]}
             empty={empty}

@@ -2,10 +2,18 @@
 import { SearchX } from "lucide-react";
 import { type ReactElement, useMemo } from "react";
 import { useList, useObject, useTable } from "@/api/hooks";
-import { NAMESPACES, NODES, PODS, SERVICES, type ServedResource, isOneOf } from "@/api/resources";
+import {
+  NAMESPACES,
+  NODES,
+  PODS,
+  PVCS,
+  SERVICES,
+  type ServedResource,
+  isOneOf,
+} from "@/api/resources";
 import type { KubeObject, Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
-import { PodLogs, Problems, UsageCharts } from "@/pages";
+import { PodLogs, Problems, UsageCharts, useHealthIfIngress } from "@/pages";
 import { Link, listPath, navigate, objectPath, useParam } from "@/router";
 import { Async, Badge, Empty, Page, Tabs } from "@/ui";
 import { Actions } from "./actions/Actions";
@@ -43,10 +51,11 @@ export function ObjectPage({ resource, namespace, name }: Props) {
   const [tab] = useParam("tab");
   const row = useTable(resource, { namespace, name }).data?.[0];
   const object = state.data;
+  const verdict = useHealthIfIngress(object)?.verdicts.get(object?.metadata.uid ?? "");
   const isDeleting = object?.metadata.deletionTimestamp;
   const status = isDeleting
     ? ({ text: m.terminating, tone: "warn" } as const)
-    : row && rowStatus(row);
+    : (verdict ?? (row && rowStatus(row)));
   const logQuery = new URLSearchParams({ namespace: namespace ?? "", q: `pod:${name}` });
   return (
     <Page
@@ -108,7 +117,7 @@ function Details({
     summary,
     logs: runsPods && withPods(<PodLogs pods={pods} />),
     terminal: runsPods && !isOneOf(resource, SERVICES) && withPods(<TerminalTab pods={pods} />),
-    usage: isOneOf(resource, PODS, NODES, NAMESPACES, ...WORKLOADS) && (
+    usage: isOneOf(resource, PODS, NODES, NAMESPACES, PVCS, ...WORKLOADS) && (
       <UsageCharts object={object} />
     ),
     revisions: isOneOf(resource, ...ROLLING) && (

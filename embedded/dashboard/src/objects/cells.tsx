@@ -4,12 +4,20 @@ import { PODS, isOneOf, type Resource } from "@/api/resources";
 import type { KubeObject } from "@/api/types";
 import type { TableColumn, TableRow } from "@/api/watch";
 import { parseAge } from "@/format";
+import { defineMessages } from "@/i18n";
 import type { ObjectRef } from "@/router";
-import { type Tone, statusTone } from "@/status";
+import { type Verdict, statusTone } from "@/status";
 import { Age, type Column, ObjectLink, Status } from "@/ui";
 import { columnTitle, common } from "./names";
 
+const m = defineMessages({ suspended: ["Suspended", "已挂起"] });
+
 const WIDTH_MAX = 48;
+
+/** A row of a kind whose health does not show in the server's columns. */
+export interface JudgedRow extends TableRow {
+  verdict?: Verdict;
+}
 
 export function refTo({ apiVersion, kind, metadata: { namespace, name } }: KubeObject): ObjectRef {
   return { apiVersion, kind, namespace, name };
@@ -35,8 +43,11 @@ function isIncomplete(text: string): boolean {
   return Number(have) < Number(want);
 }
 
-/** Summarizes a row by its Status or Phase column, or else by its counts of pods. */
-export function rowStatus(row: TableRow): { text: string; tone: Tone } | undefined {
+/** Summarizes a row by its verdict, by its Status or Phase column, or else by its counts of pods. */
+export function rowStatus(row: JudgedRow): Verdict | undefined {
+  if (row.verdict) return row.verdict;
+  if (textOf(row, "Suspend") === "True") return { text: m.suspended, tone: "muted" };
+
   const text = textOf(row, "Status") || textOf(row, "Phase");
   const ready = textOf(row, "Ready");
   if (text)
@@ -88,9 +99,25 @@ export function ownColumns(
   return columns.flatMap((column, index) => (!isMetadata(column) && keep(column) ? [index] : []));
 }
 
+function RowStatus({ row }: { row: TableRow }) {
+  const status = rowStatus(row);
+  return status && <Status tone={status.tone}>{status.text}</Status>;
+}
+
+function NameCell({ row }: { row: TableRow }) {
+  return (
+    <div className="name-cell">
+      <ObjectLink to={refTo(row)} />
+      <span className="only-on-phone">
+        <RowStatus row={row} />
+      </span>
+    </div>
+  );
+}
+
 export function tableColumns(
   resource: Resource,
-  rows: TableRow[],
+  rows: JudgedRow[],
   { wide = false, withNamespace = false },
 ): Column<TableRow>[] {
   const textColumn = (title: string, text: (row: TableRow) => string) => {
@@ -101,15 +128,22 @@ export function tableColumns(
   const isShown = ({ name, priority }: TableColumn) =>
     wide || !priority || (isOneOf(resource, PODS) && ["IP", "Node"].includes(name));
   const created = (row: TableRow) => row.metadata.creationTimestamp ?? "";
+  const verdictColumn = {
+    ...textColumn(common.status, (row) => rowStatus(row)?.text ?? ""),
+    cell: (row: TableRow) => <RowStatus row={row} />,
+    className: "not-on-phone",
+  };
   return [
     {
       ...textColumn(common.name, (row) => row.metadata.name),
-      cell: (row) => <ObjectLink to={refTo(row)} />,
+      cell: (row) => <NameCell row={row} />,
     },
     ...(withNamespace ? [textColumn(common.namespace, (row) => row.metadata.namespace ?? "")] : []),
+    ...(rows.some(({ verdict }) => verdict) ? [verdictColumn] : []),
     ...ownColumns(definitions, isShown).map((index) => ({
       ...textColumn(columnTitle(definitions[index]?.name ?? ""), (row) => cellText(row, index)),
       cell: (row: TableRow) => renderCell(row, index),
+      className: definitions[index]?.name === "Status" ? "not-on-phone" : undefined,
       sort: (row: TableRow) => {
         const time = cellTime(row, index);
         return time === undefined ? cellText(row, index) : -time;

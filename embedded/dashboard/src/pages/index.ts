@@ -10,6 +10,8 @@ export { MastersPage } from "./masters/MastersPage";
 export { MetricsPage } from "./metrics/MetricsPage";
 export { OverviewPage } from "./overview/OverviewPage";
 export { Problems } from "./problems/Problems";
+export { useHealthIfIngress, useIngressHealth } from "./problems/useIngressHealth";
 export { QueuesPage } from "./queues/QueuesPage";
 export { useQueues } from "./queues/useQueues";
 export { UsageCharts } from "./usage/UsageCharts";
+export { ClaimUsage } from "./usage/ClaimUsage";

@@ -12,6 +12,8 @@ const PAGE_ROWS = 50;
 const COLLATOR = new Intl.Collator("en", { numeric: true });
 const m = defineMessages({
   empty: ["Nothing to show", "暂无内容"],
+  select: [(name: string) => `Select ${name}`, (name: string) => `选择 ${name}`],
+  selectAll: ["Select all", "全选"],
   more: [(n: number) => `Show more (${n} hidden)`, (n: number) => `显示更多（还有 ${n} 项）`],
 });
 
@@ -24,12 +26,22 @@ export interface Column<T> {
   wrap?: boolean;
   /** The width in characters, which keeps a column steady while other rows scroll into view. */
   width?: number;
+  /** For the heading and the cells. */
+  className?: string;
 }
 
 /** The index of the sort column plus one. It is negative for descending order, and 0 for none. */
 type Order = number;
 
-interface TableProps<T> {
+/** A checkbox in front of each row. */
+interface Checkboxes<T> {
+  /** The `rowKey` of each checked row. */
+  keys: ReadonlySet<string>;
+  onChange: (keys: ReadonlySet<string>) => void;
+  nameOf: (row: T) => string;
+}
+
+export interface TableProps<T> {
   label: string;
   rows: readonly T[];
   rowKey: (row: T) => string;
@@ -39,6 +51,7 @@ interface TableProps<T> {
   empty?: ReactNode;
   /** For a caller that keeps the order itself. */
   order?: [Order, (order: Order) => void];
+  checkboxes?: Checkboxes<T>;
 }
 
 function sortRows<T>(rows: readonly T[], columns: Column<T>[], order: Order): readonly T[] {
@@ -64,16 +77,42 @@ function focusAdjacentRow(event: KeyboardEvent): void {
   link.scrollIntoView({ block: "nearest" });
 }
 
+/** Checks or unchecks the rows with the keys `own`. */
+function RowCheckbox({
+  label,
+  own,
+  keys,
+  onChange,
+}: { label: string; own: string[] } & Pick<Checkboxes<never>, "keys" | "onChange">) {
+  const isChecked = own.every((key) => keys.has(key));
+  const toggle = () => {
+    const changed = new Set(keys);
+    for (const key of own) {
+      if (isChecked) changed.delete(key);
+      else changed.add(key);
+    }
+    onChange(changed);
+  };
+
+  return (
+    <label className="checkbox">
+      <input type="checkbox" aria-label={label} checked={isChecked} onChange={toggle} />
+    </label>
+  );
+}
+
 function Header<T>({
   columns,
   order: [order, setOrder],
-}: Required<Pick<TableProps<T>, "columns" | "order">>) {
-  const cells = columns.map(({ title, sort, align, width }, index) => {
+  checkbox,
+}: Required<Pick<TableProps<T>, "columns" | "order">> & { checkbox: ReactNode }) {
+  const cells = columns.map(({ title, sort, align, width, className }, index) => {
     const isSorted = Math.abs(order) === index + 1;
     const Arrow = order > 0 ? ArrowUp : ArrowDown;
     return (
       <th
         key={index}
+        className={className}
         style={{ textAlign: align, width: width && `${width + 4}ch` }}
         aria-sort={isSorted ? (order > 0 ? "ascending" : "descending") : undefined}
       >
@@ -90,12 +129,24 @@ function Header<T>({
   });
   return (
     <thead>
-      <tr>{cells}</tr>
+      <tr>
+        {checkbox && <th className="table-checkbox">{checkbox}</th>}
+        {cells}
+      </tr>
     </thead>
   );
 }
 
-export function Table<T>({ label, rows, rowKey, columns, fill, empty, order }: TableProps<T>) {
+export function Table<T>({
+  label,
+  rows,
+  rowKey,
+  columns,
+  fill,
+  empty,
+  order,
+  checkboxes,
+}: TableProps<T>) {
   const ownOrder = useState(0);
   const [sortOrder] = order ?? ownOrder;
   const sorted = useMemo(() => sortRows(rows, columns, sortOrder), [rows, columns, sortOrder]);
@@ -121,15 +172,32 @@ export function Table<T>({ label, rows, rowKey, columns, fill, empty, order }: T
         )
       ) : (
         <table aria-label={label} aria-rowcount={rows.length + 1}>
-          <Header columns={columns} order={order ?? ownOrder} />
+          <Header
+            columns={columns}
+            order={order ?? ownOrder}
+            checkbox={
+              checkboxes && (
+                <RowCheckbox {...checkboxes} label={m.selectAll} own={rows.map(rowKey)} />
+              )
+            }
+          />
           <tbody onKeyDown={focusAdjacentRow}>
             {spacer(start)}
             {sorted.slice(start, start + count).map((row, offset) => (
               <tr key={rowKey(row)} aria-rowindex={start + offset + 2}>
-                {columns.map(({ cell, align, wrap }, index) => (
+                {checkboxes && (
+                  <td className="table-checkbox">
+                    <RowCheckbox
+                      {...checkboxes}
+                      label={m.select(checkboxes.nameOf(row))}
+                      own={[rowKey(row)]}
+                    />
+                  </td>
+                )}
+                {columns.map(({ cell, align, wrap, className }, index) => (
                   <td
                     key={index}
-                    className={wrap ? "wrap" : undefined}
+                    className={wrap ? "wrap" : className}
                     style={{ textAlign: align }}
                   >
                     {cell(row)}

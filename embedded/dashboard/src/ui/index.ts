@@ -2,6 +2,7 @@
 export * from "./controls";
 export * from "./Dialog";
 export * from "./feedback";
+export * from "./fields";
 export * from "./layout";
 export * from "./Table";
 export * from "./toast";

@@ -1,9 +1,11 @@
 // The actions on an object. Only those that the user may perform are offered.
 import {
   Ban,
+  CirclePause,
   CirclePlay,
   DoorOpen,
   type LucideIcon,
+  Play,
   RotateCw,
   Scaling,
   Trash2,
@@ -13,10 +15,13 @@ import { type ComponentType, useState } from "react";
 import { request, requestJson } from "@/api/client";
 import { useAsync, useCan, useList } from "@/api/hooks";
 import {
+  CRON_JOBS,
   HPAS,
+  JOBS,
   NAMESPACES,
   NODES,
   PODS,
+  PVCS,
   type ServedResource,
   isOneOf,
   objectUrl,
@@ -25,8 +30,10 @@ import { type KubeObject, fieldAt } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { listPath, navigate, setUnsavedChanges } from "@/router";
 import { Async, Button, Checkbox, Notice } from "@/ui";
+import { DeletionWarning, useClaimsAtRisk } from "../claims/DeletionWarning";
 import { ROLLING } from "../workloads";
 import { type ActionProps, Confirm, patchObject } from "./Confirm";
+import { ResumeDialog, RunNowDialog, SuspendDialog, cronJobText } from "./cronJobs";
 import { DrainDialog } from "./Drain";
 import { PausedNotice, RollBackDialog, isPaused } from "./revisions";
 
@@ -62,6 +69,10 @@ const m = defineMessages({
   deleteHint: [
     "The object and those that it owns are deleted. This cannot be undone.",
     "将删除此对象及其拥有的对象。此操作无法撤销。",
+  ],
+  deleteClaimHint: [
+    "The claim is deleted as soon as no pod uses it.",
+    "没有 Pod 使用此存储声明后，它将被删除。",
   ],
   deleteContents: [
     "Everything in it is deleted too. Type its name to confirm:",
@@ -152,6 +163,7 @@ function DeleteDialog(props: ActionProps) {
   const [uid] = useState(object.metadata.uid);
   const [force, setForce] = useState(false);
   const [typed, setTyped] = useState("");
+  const atRisk = useClaimsAtRisk(resource, object);
   const hasContents =
     isOneOf(resource, NAMESPACES) || resource.plural === "customresourcedefinitions";
   const run = async () => {
@@ -170,10 +182,11 @@ function DeleteDialog(props: ActionProps) {
       danger
       label={m.delete}
       done={m.deleted}
-      disabled={hasContents && typed !== object.metadata.name}
+      disabled={atRisk.loading || (hasContents && typed !== object.metadata.name)}
       run={run}
     >
-      <p>{m.deleteHint}</p>
+      <p>{isOneOf(resource, PVCS) ? m.deleteClaimHint : m.deleteHint}</p>
+      <DeletionWarning {...atRisk} />
       {isOneOf(resource, PODS) && <Checkbox label={m.force} checked={force} onChange={setForce} />}
       {hasContents && (
         <label className="field">
@@ -195,6 +208,9 @@ export function Actions({ resource, object }: { resource: ServedResource; object
   const mayPatch = useCan("patch", resource, { namespace, name });
   const mayScale = useCan("patch", resource, { namespace, name, subresource: "scale" });
   const mayDelete = useCan("delete", resource, { namespace, name });
+  const isCronJob = isOneOf(resource, CRON_JOBS);
+  const mayRun = useCan("create", JOBS, { namespace });
+  const isSuspended = fieldAt(object, "spec", "suspend") === true;
   const isRolling = mayPatch && isOneOf(resource, ...ROLLING);
   const isNode = mayPatch && isOneOf(resource, NODES);
   const isCordoned = fieldAt(object, "spec", "unschedulable") === true;
@@ -213,6 +229,12 @@ export function Actions({ resource, object }: { resource: ServedResource; object
           ? button(m.uncordon, CirclePlay, UncordonDialog)
           : button(m.cordon, Ban, CordonDialog))}
       {isNode && button(m.drain, DoorOpen, DrainDialog)}
+      {isCronJob && mayRun && button(cronJobText.run, Play, RunNowDialog)}
+      {isCronJob &&
+        mayPatch &&
+        (isSuspended
+          ? button(cronJobText.resume, CirclePlay, ResumeDialog)
+          : button(cronJobText.suspend, CirclePause, SuspendDialog))}
       {mayDelete && resource.verbs.includes("delete") && button(m.delete, Trash2, DeleteDialog)}
       {Dialog && <Dialog resource={resource} object={object} onClose={() => setOpen({})} />}
     </>

@@ -1,12 +1,13 @@
 // Drains a node as kubectl does: cordons it, then evicts its pods within their disruption budgets.
 import { useEffect, useRef, useState } from "react";
-import { request, requestJson, sleep, toApiError } from "@/api/client";
+import { requestJson, sleep, toApiError } from "@/api/client";
 import { useList, useOperation } from "@/api/hooks";
-import { PODS, objectUrl, resourceUrl } from "@/api/resources";
+import { PODS, resourceUrl } from "@/api/resources";
 import type { Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { Async, Button, Checkbox, Dialog, ErrorNotice, Notice, Table } from "@/ui";
 import { common } from "../names";
+import { evictPod } from "../pods/removal";
 import { type ActionProps, actionTitle, patchObject } from "./Confirm";
 
 const RETRY_MS = 5000;
@@ -50,15 +51,8 @@ function mustLeave(pod: Pod): boolean {
 
 /** Evicts a pod. Returns the reason if it must be tried again. */
 async function evict(pod: Pod, signal: AbortSignal): Promise<string | undefined> {
-  const { name, namespace, uid } = pod.metadata;
-  const body = {
-    apiVersion: "policy/v1",
-    kind: "Eviction",
-    metadata: { name, namespace },
-    deleteOptions: { preconditions: { uid } },
-  };
   try {
-    await request(objectUrl(PODS, pod, "eviction"), { method: "POST", body, signal });
+    await evictPod(pod, signal);
   } catch (thrown) {
     const error = toApiError(thrown);
     if (error.code === 429 || /being terminated/.test(error.message)) return error.message;

@@ -14,6 +14,7 @@ import {
 } from "@/router";
 import { Button, Page, Select, toast } from "@/ui";
 import { refTo } from "../cells";
+import { DeployLink } from "../deploy/DeployLink";
 import { Editor } from "./Editor";
 import { type Change, Review, reviewText } from "./Review";
 import { TEMPLATES, template } from "./templates";
@@ -151,6 +152,7 @@ export function CreatePage() {
   };
   const actions = (
     <>
+      <DeployLink />
       <Select label={m.template} value={kind} onChange={chooseTemplate} options={options} />
       <Button variant="primary" disabled={!text.trim()} onClick={() => setReviewing(true)}>
         {reviewText.title}

@@ -7,6 +7,7 @@ import {
   JOBS,
   NODES,
   PODS,
+  PVCS,
   type Resource,
   SERVICES,
   isOneOf,
@@ -16,10 +17,13 @@ import { type Condition, type KubeObject, type Pod, fieldAt, isRecord } from "@/
 import type { Selection, TableRow } from "@/api/watch";
 import { formatTime } from "@/format";
 import { defineMessages } from "@/i18n";
+import { UsageCharts } from "@/pages";
 import type { Tone } from "@/status";
 import { Age, Async, Badge, Card, Facts, Labels, ObjectLink, Status, Table } from "@/ui";
 import { cellText, isUnhealthy, ownColumns, renderCell, tableColumns } from "../cells";
+import { ClaimSections } from "../claims/ClaimSections";
 import { columnTitle, common, kindTitle } from "../names";
+import { ObjectTable } from "../ObjectTable";
 import { isOwnedBy, podSelection, podSpecOf } from "../workloads";
 import { Containers } from "./Containers";
 import { Fields } from "./Fields";
@@ -65,7 +69,9 @@ export function Summary({ resource, object, row }: Props) {
         )}
         <Metadata object={object} />
       </div>
+      {isOneOf(resource, PVCS) && <ClaimSections claim={object} />}
       {!spec && <KindSection resource={resource} object={object} />}
+      {isOneOf(resource, INGRESSES) && <UsageCharts object={object} />}
       {selection && <Related resource={PODS} selection={selection} />}
       {isOneOf(resource, CRON_JOBS) && (
         <Related resource={JOBS} selection={{ namespace }} owner={object} />
@@ -204,10 +210,10 @@ function Related({
     <Card flush title={title} actions={state.data && <Badge>{rows.length}</Badge>}>
       <Async state={state}>
         {() => (
-          <Table
-            label={title}
+          <ObjectTable
+            resource={resource}
+            selection={selection}
             rows={rows}
-            rowKey={({ metadata }) => metadata.uid}
             columns={tableColumns(resource, rows, { withNamespace: !selection.namespace })}
             empty={m.none}
           />
@@ -231,6 +237,7 @@ function conditionsOf(object: KubeObject): Condition[] {
 
 function conditionTone({ type, status, reason }: Condition): Tone {
   if (reason === "PodCompleted") return "muted";
+  if (status === "Unknown" && ["BackedUp", "StandbyReady"].includes(type)) return "muted";
   const isProblem =
     /Pressure$|Unavailable|Unreachable|Fail|Error|Degraded|Stalled|Denied|Limited|DisruptionTarget/.test(
       type,

@@ -18,6 +18,7 @@ import {
   Status,
   Toolbar,
 } from "@/ui";
+import { useIngressHealth } from "../problems/useIngressHealth";
 import { refOf } from "../shared/pods";
 import {
   Column,
@@ -230,6 +231,7 @@ function useGraph(namespace: string) {
   const ingresses = useList(INGRESSES, { namespace }).data;
   const httpRoutes = useList(findKind(GATEWAY_API, "HTTPRoute"), { namespace }).data;
   const grpcRoutes = useList(findKind(GATEWAY_API, "GRPCRoute"), { namespace }).data;
+  const verdicts = useIngressHealth(ingresses, namespace)?.verdicts;
   const data = useMemo(() => {
     if (!pods.data || services.loading) return undefined;
     const routes = [ingresses, httpRoutes, grpcRoutes].flatMap((list) => list ?? []);
@@ -239,8 +241,9 @@ function useGraph(namespace: string) {
       services: services.data,
       pods: pods.data,
       nodes: nodes ?? [],
+      verdicts,
     });
-  }, [namespace, pods.data, services, nodes, ingresses, httpRoutes, grpcRoutes]);
+  }, [namespace, pods.data, services, nodes, ingresses, httpRoutes, grpcRoutes, verdicts]);
   return { data, error: pods.error, loading: !data && !pods.error };
 }
 

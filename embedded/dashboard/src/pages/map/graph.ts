@@ -2,7 +2,7 @@
 import type { KubeObject, Node, Pod, Service } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import type { ObjectRef } from "@/router";
-import { type Tone, podStatus } from "@/status";
+import { type Tone, type Verdict, podStatus } from "@/status";
 import {
   groupBy,
   hasCondition,
@@ -51,6 +51,8 @@ export interface Objects {
   services: Service[] | undefined;
   pods: Pod[];
   nodes: Node[];
+  /** By the UID of each Ingress. */
+  verdicts?: ReadonlyMap<string, Verdict>;
 }
 
 export const TONE_ORDER: Tone[] = ["error", "warn", "ok", "info", "muted"];
@@ -129,12 +131,11 @@ export function buildGraph(objects: Objects): Vertex[] {
         : (["muted", m.elsewhere] as const);
       return vertices.get(refKey(service)) ?? add(service, Column.Services, tone, note);
     });
-    const vertex = add(
-      refOf(route),
-      Column.Routes,
-      worstTone(targets.map(({ tone }) => tone)),
-      hosts.join(", ") || m.anyHost,
-    );
+    const verdict = objects.verdicts?.get(route.metadata.uid);
+    const tone = verdict?.tone ?? worstTone(targets.map((target) => target.tone));
+    const failure = tone === "error" || tone === "warn" ? verdict?.text : undefined;
+    const note = [failure, hosts.join(", ") || m.anyHost].filter(Boolean).join(" · ");
+    const vertex = add(refOf(route), Column.Routes, tone, note);
     for (const target of targets) connect(vertex, target);
   }
   return [...vertices.values()];

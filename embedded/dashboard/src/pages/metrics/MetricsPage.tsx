@@ -13,20 +13,13 @@ import {
   type Reply,
   explorerPath,
   queryInstant,
-  queryRange,
   seriesName,
-  stepsOf,
-  timesOf,
-  valuesOf,
 } from "../shared/prometheus";
-import {
-  type TimeRange,
-  TimeRangePicker,
-  intervalOf,
-  isLive,
-  useTimeRange,
-} from "../shared/timeRange";
+import { TimeRangePicker, isLive, useTimeRange } from "../shared/timeRange";
 import { ExpressionInput } from "./ExpressionInput";
+import { SaveChart } from "./SaveChart";
+import { SavedChartList } from "./SavedChartList";
+import { type GraphQuery, REFRESH_MS, SERIES_DRAWN, useGraph } from "./graph";
 import "./metrics.css";
 
 const m = defineMessages({
@@ -58,15 +51,6 @@ const m = defineMessages({
   down: ["Targets that are down", "无法采集的目标"],
 });
 
-const SERIES_DRAWN = 50;
-const REFRESH_MS = 30_000;
-
-interface ResultProps {
-  query: string;
-  range: TimeRange;
-  namespace: string;
-}
-
 function Annotations({ reply }: { reply: Reply<unknown> }) {
   return (
     <>
@@ -84,19 +68,8 @@ function NoSeries() {
   );
 }
 
-function GraphResult({ query, range, namespace }: ResultProps) {
-  const load = async (signal: AbortSignal) => {
-    const steps = stepsOf(intervalOf(range));
-    const {
-      data: { result },
-      ...annotations
-    } = await queryRange(query, steps, namespace, signal);
-    const lines = result
-      .slice(0, SERIES_DRAWN)
-      .map((series) => ({ label: seriesName(series.metric), values: valuesOf(series, steps) }));
-    return { ...annotations, data: { times: timesOf(steps), lines }, total: result.length };
-  };
-  const state = useAsync(load, [query, range, namespace], isLive(range) ? REFRESH_MS : undefined);
+function GraphResult({ query, range, namespace }: GraphQuery) {
+  const state = useGraph({ query, range, namespace });
   const title = (total: number) =>
     total > SERIES_DRAWN
       ? m.drawn(SERIES_DRAWN, formatNumber(total))
@@ -142,7 +115,7 @@ function rowsOf(data: QueryResult): Row[] {
   }
 }
 
-function TableResult({ query, range, namespace }: ResultProps) {
+function TableResult({ query, range, namespace }: GraphQuery) {
   const time = isLive(range) ? undefined : range.end / 1000;
   const state = useAsync(
     (signal) => queryInstant(query, time, namespace, signal),
@@ -229,6 +202,7 @@ export function MetricsPage() {
   ];
   const actions = (
     <>
+      {query && <SaveChart query={query} namespace={scope.namespace} />}
       <Segmented label={m.view} value={view} onChange={setView} options={views} />
       <TimeRangePicker />
     </>
@@ -241,7 +215,14 @@ export function MetricsPage() {
           {m.run}
         </Button>
       </div>
-      {query ? <Result key={runs} {...scope} /> : <Examples />}
+      {query ? (
+        <Result key={runs} {...scope} />
+      ) : (
+        <>
+          <SavedChartList />
+          <Examples />
+        </>
+      )}
     </Page>
   );
 }

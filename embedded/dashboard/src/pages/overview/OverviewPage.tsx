@@ -6,6 +6,7 @@ import { DEPLOYMENTS, EVENTS, NODES, PODS } from "@/api/resources";
 import type { Event } from "@/api/types";
 import { formatNumber } from "@/format";
 import { defineMessages } from "@/i18n";
+import { DeployLink } from "@/objects/deploy/DeployLink";
 import { Link, listPath, useNamespace } from "@/router";
 import { Age, Async, Badge, Button, Card, Empty, ObjectLink, Page } from "@/ui";
 import { CauseList } from "../problems/CauseList";
@@ -274,7 +275,15 @@ function Content({ overview, namespace }: { overview: Overview; namespace: strin
 export function OverviewPage() {
   const namespace = useNamespace();
   return (
-    <Page title={m.title} actions={<TimeRangePicker />}>
+    <Page
+      title={m.title}
+      actions={
+        <>
+          <DeployLink />
+          <TimeRangePicker />
+        </>
+      }
+    >
       <Async state={useInventory(namespace)}>
         {(overview) => <Content overview={overview} namespace={namespace} />}
       </Async>

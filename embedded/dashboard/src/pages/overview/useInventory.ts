@@ -17,6 +17,7 @@ import {
 import type { KubeObject } from "@/api/types";
 import { findProblems } from "../problems/clusterProblems";
 import { gatherEvidence } from "../problems/model";
+import { useIngressHealth } from "../problems/useIngressHealth";
 
 const concat = (...lists: (KubeObject[] | undefined)[]) => lists.flatMap((list) => list ?? []);
 
@@ -33,6 +34,7 @@ export function useInventory(namespace: string) {
   const ingresses = useList(INGRESSES, scope);
   const claims = useList(PVCS, scope);
   const autoscalers = useList(HPAS, scope);
+  const ingressHealth = useIngressHealth(ingresses.data, namespace);
   const now = useNow(5000);
 
   const data = useMemo(() => {
@@ -49,13 +51,14 @@ export function useInventory(namespace: string) {
       horizontalpodautoscalers: autoscalers,
     };
     // A verdict from only some of the lists would be wrong for a moment.
-    if (!pods.data || Object.values(lists).some(({ loading }) => loading)) return undefined;
+    if (!pods.data || !ingressHealth || Object.values(lists).some(({ loading }) => loading))
+      return undefined;
     const inventory = {
       pods: pods.data,
       workloads: concat(deployments.data, statefulSets.data, daemonSets.data),
       jobs: jobs.data ?? [],
       services: services.data,
-      ingresses: ingresses.data ?? [],
+      ingressProblems: ingressHealth.problems,
       others: concat(nodes.data, claims.data, autoscalers.data),
     };
     const problems = findProblems(
@@ -76,6 +79,7 @@ export function useInventory(namespace: string) {
     ingresses,
     claims,
     autoscalers,
+    ingressHealth,
     now,
   ]);
 

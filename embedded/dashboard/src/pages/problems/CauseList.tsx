@@ -92,7 +92,7 @@ export function CauseList({ causes, ...options }: CauseListProps) {
   return (
     <ul className="causes">
       {causes.slice(0, CAUSES_MAX).map((cause) => (
-        <CauseItem key={cause.text} cause={cause} {...options} />
+        <CauseItem key={`${cause.text} ${cause.detail}`} cause={cause} {...options} />
       ))}
       {causes.length > CAUSES_MAX && (
         <li className="muted">{m.otherCauses(causes.length - CAUSES_MAX)}</li>

@@ -1,14 +1,15 @@
 // The panel at the top of an object's page that says what is wrong with it and why.
 import { useMemo } from "react";
 import { useList, useNow } from "@/api/hooks";
-import { EVENTS, NODES, SERVICES } from "@/api/resources";
+import { EVENTS, NODES } from "@/api/resources";
 import type { KubeObject, Pod } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { QueueNotice } from "../queues/QueueNotice";
-import { hasCondition, isFinished, refKey, refOf } from "../shared/pods";
+import { hasCondition, isFinished } from "../shared/pods";
 import { CauseList } from "./CauseList";
 import { gatherEvidence } from "./model";
-import { ingressProblem, problemOf } from "./objectProblems";
+import { problemOf } from "./objectProblems";
+import { useHealthIfIngress } from "./useIngressHealth";
 
 const m = defineMessages({ label: ["Problems", "问题"] });
 
@@ -29,14 +30,14 @@ export function Problems({ object, pods }: { object: KubeObject; pods: Pod[] }) 
   const events = KINDS_WITH_WARNINGS.includes(object.kind) ? EVENTS : undefined;
   const warnings = useList(events, { namespace, fieldSelector: "type=Warning" }).data;
   const nodes = useList(hasUnreadyPod ? NODES : undefined).data;
-  const services = useList(object.kind === "Ingress" ? SERVICES : undefined, { namespace }).data;
+  const ingressHealth = useHealthIfIngress(object);
   const now = useNow(5000);
   const problem = useMemo(
     () =>
-      services
-        ? ingressProblem(object, new Set(services.map((service) => refKey(refOf(service)))))
+      ingressHealth
+        ? ingressHealth.problems[0]
         : problemOf(object, pods, gatherEvidence(warnings ?? [], nodes ?? [], now)),
-    [object, pods, warnings, nodes, services, now],
+    [object, pods, warnings, nodes, ingressHealth, now],
   );
   if (!problem) return object.kind === "Job" ? <QueueNotice job={object} /> : null;
   return (

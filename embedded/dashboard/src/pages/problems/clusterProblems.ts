@@ -3,7 +3,7 @@ import type { KubeObject, Pod, Service } from "@/api/types";
 import { matchesSelector } from "@/status";
 import { groupBy, hasCondition, refKey, refOf, servicePodFinder, workloadOf } from "../shared/pods";
 import type { Evidence, Problem } from "./model";
-import { ingressProblem, problemOf, templateLabels, toProblem } from "./objectProblems";
+import { problemOf, templateLabels, toProblem } from "./objectProblems";
 import { podCauses } from "./podCauses";
 
 export interface Inventory {
@@ -13,7 +13,7 @@ export interface Inventory {
   jobs: KubeObject[];
   /** Undefined if they are unknown. */
   services: Service[] | undefined;
-  ingresses: KubeObject[];
+  ingressProblems: Problem[];
   /** Objects that have no pods: nodes, claims and autoscalers. */
   others: KubeObject[];
 }
@@ -52,11 +52,10 @@ function serviceProblems({ pods, services = [], workloads }: Inventory, evidence
  * and then what is least available.
  */
 export function findProblems(inventory: Inventory, evidence: Evidence): Problem[] {
-  const { pods, workloads, jobs, services, ingresses, others } = inventory;
+  const { pods, workloads, jobs, ingressProblems, others } = inventory;
   const keyOf = (object: KubeObject) => refKey(refOf(object));
   const podsByOwner = groupBy(pods, (pod) => refKey(workloadOf(pod)));
   const known = new Set([...workloads, ...jobs].map(keyOf));
-  const serviceKeys = new Set(services?.map(keyOf));
   const examined = [...others, ...workloads, ...currentJobs(jobs)];
   const problems = [
     ...examined.map((object) => problemOf(object, podsByOwner.get(keyOf(object)) ?? [], evidence)),
@@ -65,7 +64,7 @@ export function findProblems(inventory: Inventory, evidence: Evidence): Problem[
         ? toProblem(workloadOf(owned[0]), { causes: podCauses(owned, evidence) })
         : undefined,
     ),
-    ...(services ? ingresses.map((ingress) => ingressProblem(ingress, serviceKeys)) : []),
+    ...ingressProblems,
     ...serviceProblems(inventory, evidence),
   ];
   const rank = ({ tone, object }: Problem) =>

@@ -11,8 +11,7 @@ import {
 } from "@/api/types";
 import { defineMessages } from "@/i18n";
 import { selectorText } from "@/status";
-import { conditionOf, hasCondition, hasSelector, isFinished, refKey, refOf } from "../shared/pods";
-import { routingOf } from "../shared/routes";
+import { conditionOf, hasCondition, hasSelector, isFinished, refOf } from "../shared/pods";
 import {
   type Cause,
   type Evidence,
@@ -47,16 +46,14 @@ const m = defineMessages({
   NetworkUnavailable: ["The node's pod network is not ready.", "节点的 Pod 网络未就绪。"],
   claimPending: ["The claim has no volume.", "该存储声明尚未绑定存储卷。"],
   claimLost: ["The claim's volume no longer exists.", "该存储声明的存储卷已不存在。"],
+  BackedUp: ["The claim's backups are failing or overdue.", "该存储声明的备份失败或已逾期。"],
+  StandbyReady: ["The claim has no up-to-date standby copy.", "该存储声明没有最新的备用副本。"],
   noPods: [
     (selector: string) => `No pod matches the selector ${selector}.`,
     (selector: string) => `没有 Pod 匹配选择器 ${selector}。`,
   ],
   noPodsHint: ["Compare it with the labels of the pod template.", "请与 Pod 模板的标签进行比对。"],
   noReadyPods: ["No pod is ready to receive traffic", "没有可接收流量的就绪 Pod"],
-  missingService: [
-    (name: string) => `The backend Service ${name} does not exist.`,
-    (name: string) => `后端 Service ${name} 不存在。`,
-  ],
   cannotScale: ["The autoscaler is not working.", "自动扩缩容无法工作。"],
   condition: [
     (type: string) => `The condition ${type} is false.`,
@@ -163,6 +160,15 @@ function examineNode(node: KubeObject): Finding {
 function examineClaim(claim: PersistentVolumeClaim, evidence: Evidence): Finding {
   const phase = claim.status?.phase;
   if (phase === "Lost") return { causes: [{ tone: "error", reason: phase, text: m.claimLost }] };
+
+  if (phase === "Bound") {
+    const copies = ["BackedUp", "StandbyReady"] as const;
+    const causes = copies.flatMap((type) =>
+      conditionCause(conditionWith(claim, type, "False"), "warn", m[type]),
+    );
+    return { causes };
+  }
+
   // Without a warning, a pending claim usually just waits for its first pod.
   const warning = phase === "Pending" ? evidence.warningOf(claim) : undefined;
   if (!warning) return { causes: [] };
@@ -247,20 +253,6 @@ export function problemOf(
   evidence: Evidence,
 ): Problem | undefined {
   return toProblem(refOf(object), examine(object, pods, evidence));
-}
-
-/** `services` has the `refKey` of each Service in the Ingress's namespace. */
-export function ingressProblem(
-  ingress: KubeObject,
-  services: ReadonlySet<string>,
-): Problem | undefined {
-  const missing = routingOf(ingress).services.filter((service) => !services.has(refKey(service)));
-  const causes = missing.map(({ name }): Cause => ({
-    tone: "error",
-    reason: "NotFound",
-    text: m.missingService(name),
-  }));
-  return toProblem(refOf(ingress), { causes });
 }
 
 export function templateLabels(workload: KubeObject): Record<string, string> | undefined {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Event, Pod } from "@/api/types";
-import { CREATED, ingress, object, pod, service } from "../shared/fixtures";
+import { CREATED, object, pod, service } from "../shared/fixtures";
 import { type Inventory, findProblems } from "./clusterProblems";
 import { gatherEvidence } from "./model";
 import { podCauses } from "./podCauses";
@@ -28,7 +28,7 @@ function problems(inventory: Partial<Inventory>) {
     workloads: [],
     jobs: [],
     services: [],
-    ingresses: [],
+    ingressProblems: [],
     others: [],
     ...inventory,
   };
@@ -116,13 +116,12 @@ void test("a node whose host is unreachable is a problem while it is still Ready
   assert.deepEqual(names({ others: [node("dead", "True"), node("back", "False")] }), ["Node dead"]);
 });
 
-void test("wrong selectors and backends are reported, but not a workload that was scaled to zero", () => {
+void test("wrong selectors are reported, but not a workload that was scaled to zero", () => {
   const inventory = {
     workloads: [deployment("idle", 0)],
     services: [service("idle", "idle"), service("typo", "wbe")],
-    ingresses: [ingress("good", "idle"), ingress("bad", "gone")],
   };
-  assert.deepEqual(names(inventory), ["Ingress bad", "Service typo"]);
+  assert.deepEqual(names(inventory), ["Service typo"]);
   assert.deepEqual(names({ ...inventory, services: undefined }), []);
 });
 
@@ -141,4 +140,15 @@ void test("a failed job is no longer reported once its CronJob has run again", (
     names({ jobs: [failed, run("second", "Complete", "2026-01-01T00:01:00Z")] }),
     [],
   );
+});
+
+void test("a claim's backup or standby copy is a problem if it fails, but not before the first", () => {
+  for (const type of ["BackedUp", "StandbyReady"]) {
+    const others = ["True", "False", "Unknown"].map((status) =>
+      object("v1", "PersistentVolumeClaim", status, {
+        status: { phase: "Bound", conditions: [{ type, status }] },
+      }),
+    );
+    assert.deepEqual(names({ others }), ["PersistentVolumeClaim False"]);
+  }
 });

@@ -31,6 +31,10 @@ const WHOLE_STEPS = Array.from({ length: 15 }, (_, power) =>
 const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 4 });
 const formatCompact = (value: number) =>
   Math.abs(value) < 1e4 ? formatNumber(value) : COMPACT.format(value);
+const formatSeconds = (value: number) =>
+  Math.abs(value) < 1
+    ? `${formatNumber(Number((value * 1000).toPrecision(3)))} ms`
+    : `${formatCompact(value)} s`;
 
 /** How the values of each unit are written, and the distances that axis labels may have. */
 const UNITS = {
@@ -39,6 +43,8 @@ const UNITS = {
   cores: { format: formatCores, steps: undefined },
   bytes: { format: formatBytes, steps: POWERS_OF_TWO },
   bytesPerSecond: { format: (value: number) => `${formatBytes(value)}/s`, steps: POWERS_OF_TWO },
+  perSecond: { format: (value: number) => `${formatCompact(value)}/s`, steps: undefined },
+  seconds: { format: formatSeconds, steps: undefined },
   ratio: { format: (value: number) => `${Math.round(value * 1000) / 10}%`, steps: undefined },
 };
 
@@ -145,6 +151,11 @@ function valueRange(_plot: uPlot, min: number | null, max: number | null): uPlot
   return low === high ? [0, 1] : [low * 1.08, high * 1.08];
 }
 
+/** Covers 0 to 100 %, and any values beyond. */
+function ratioRange(_plot: uPlot, min: number | null, max: number | null): uPlot.Range.MinMax {
+  return [Math.min(0, min ?? 0), Math.max(1, max ?? 1)];
+}
+
 function zoomToSelection(plot: uPlot): void {
   const { left, width } = plot.select;
   const timeAt = (position: number) => plot.posToVal(position, "x") * 1000;
@@ -173,7 +184,10 @@ export function Chart({ label, data, unit, height, bars = false, tallLegend }: C
         drag: { x: true, y: false, setScale: false },
         ...(bars && { points: { show: false }, dataIdx: barAt }),
       },
-      scales: { x: { range: [first, last] }, y: { range: unit === "ratio" ? [0, 1] : valueRange } },
+      scales: {
+        x: { range: [first, last] },
+        y: { range: unit === "ratio" ? ratioRange : valueRange },
+      },
       axes: axes(unit),
       series: [{}, ...seriesOptions(data, hidden, bars)],
       hooks: {

@@ -53,8 +53,11 @@ export function service(name: string, app: string): KubeObject {
 }
 
 export function ingress(name: string, ...services: string[]): KubeObject {
-  const paths = services.map((backend) => ({ backend: { service: { name: backend } } }));
+  const paths = services.map((backend) => ({
+    backend: { service: { name: backend, port: { number: 80 } } },
+  }));
   return object("networking.k8s.io/v1", "Ingress", name, {
     spec: { rules: [{ http: { paths } }] },
+    status: { loadBalancer: { ingress: [{ ip: "192.0.2.1" }] } },
   });
 }

@@ -1,4 +1,5 @@
 // The Services that Ingresses and Gateway API routes send traffic to.
+import type { IngressServiceBackend } from "kubernetes-types/networking/v1";
 import type { Ingress, KubeObject } from "@/api/types";
 import type { ObjectRef } from "@/router";
 
@@ -23,13 +24,16 @@ const serviceRef = (namespace: string | undefined, name: string) => ({
   name,
 });
 
-function ingressRouting({ metadata, spec }: Ingress): Routing {
+export function serviceBackends({ spec }: Ingress): IngressServiceBackend[] {
+  const paths = (spec?.rules ?? []).flatMap(({ http }) => http?.paths ?? []);
+  const backends = [spec?.defaultBackend, ...paths.map(({ backend }) => backend)];
+  return backends.flatMap((backend) => backend?.service ?? []);
+}
+
+function ingressRouting(ingress: Ingress): Routing {
+  const { metadata, spec } = ingress;
   const rules = spec?.rules ?? [];
-  const backends = [
-    spec?.defaultBackend,
-    ...rules.flatMap(({ http }) => http?.paths.map(({ backend }) => backend)),
-  ];
-  const names = new Set(backends.flatMap((backend) => backend?.service?.name ?? []));
+  const names = new Set(serviceBackends(ingress).map(({ name }) => name));
   return {
     hosts: [...new Set(rules.flatMap(({ host }) => host ?? []))],
     services: [...names].map((name) => serviceRef(metadata.namespace, name)),

@@ -31,10 +31,8 @@ const m = defineMessages({
   explore: ["Query", "查询"],
   empty: ["No samples in this time range", "此时间范围内没有数据"],
   emptyHint: ["The first ones arrive within about a minute.", "首批数据约在一分钟内到达。"],
-  zoom: [
-    "Drag across a chart to zoom in. Dashed lines show the current settings.",
-    "在图表上拖动可放大。虚线表示当前的设置。",
-  ],
+  zoom: ["Drag across a chart to zoom in.", "在图表上拖动可放大。"],
+  dashed: ["Dashed lines show the current settings.", "虚线表示当前的设置。"],
 });
 
 const REFRESH_MS = 15_000;
@@ -42,7 +40,7 @@ const REFRESH_MS = 15_000;
 async function loadLines(queries: ChartQuery[], range: TimeRange, signal: AbortSignal) {
   const steps = stepsOf(intervalOf(range));
   const results = await Promise.all(
-    queries.map(async ({ expression, label }) => {
+    queries.map(async ({ expression, label, color }) => {
       const { data, warnings = [] } = await queryRange(
         expression.replaceAll(WINDOW, rateWindow(steps)),
         steps,
@@ -51,6 +49,7 @@ async function loadLines(queries: ChartQuery[], range: TimeRange, signal: AbortS
       );
       const lines = data.result.map((series): Line => ({
         label: label ?? Object.values(series.metric).join(" "),
+        color,
         values: valuesOf(series, steps),
       }));
       return { lines, warnings };
@@ -80,7 +79,7 @@ function LoadedChart({ spec, data, height }: { spec: ChartSpec; data: ChartData;
     return <Chart label={spec.title} data={withThresholds} unit={spec.unit} height={height} />;
   return (
     <Empty title={m.empty} icon={ChartLine}>
-      {m.emptyHint}
+      {spec.emptyHint ?? m.emptyHint}
     </Empty>
   );
 }
@@ -121,14 +120,17 @@ export function UsageCharts({ object }: { object: KubeObject }) {
     Namespace: { namespace: name },
   }[object.kind];
   const pods = useList(selection && PODS, selection).data;
+  const charts = chartsOf(object, pods ?? []);
   return (
     <div className="stack">
       <Toolbar>
         <TimeRangePicker />
-        <span className="muted">{m.zoom}</span>
+        <span className="muted">
+          {m.zoom} {charts.some(({ thresholds }) => thresholds) && m.dashed}
+        </span>
       </Toolbar>
       <div className="usage-grid">
-        {chartsOf(object, pods ?? []).map((spec) => (
+        {charts.map((spec) => (
           <UsageCard key={spec.title} spec={spec} />
         ))}
       </div>

@@ -22,6 +22,9 @@ const m = defineMessages({
   network: ["Network", "网络"],
   restarts: ["Container restarts", "容器重启次数"],
   fileSystems: ["File systems", "文件系统"],
+  space: ["Space", "空间"],
+  inodes: ["Files and directories", "文件和目录数"],
+  capacity: ["Capacity", "容量"],
   used: ["Used", "已用"],
   total: ["Total", "总计"],
   host: ["Host", "主机"],
@@ -32,6 +35,16 @@ const m = defineMessages({
   sent: ["Sent", "发送"],
   request: ["Request", "请求"],
   limit: ["Limit", "上限"],
+  requests: ["Requests by status", "各状态码的请求速率"],
+  requestsByRoute: ["Requests by host and path", "各主机和路径的请求速率"],
+  latency: ["Response time", "响应时间"],
+  median: ["Median", "中位数"],
+  percentile95: ["95th percentile", "第 95 百分位"],
+  responses: ["Response bodies", "响应正文流量"],
+  noTraffic: [
+    "They appear a minute after the first request, if clusterd serves this Ingress.",
+    "如果此 Ingress 由 clusterd 提供服务，数据会在首个请求约一分钟后出现。",
+  ],
   allocatable: ["Allocatable", "可分配"],
 });
 
@@ -40,12 +53,15 @@ export const WINDOW = "$window";
 /** A workload with more pods than this shows only their average and highest usage. */
 const LINES_MAX = 12;
 const RESOURCES = ["cpu", "memory"] as const;
+const STATUS_COLORS = { "2xx": "--ok", "3xx": "--accent", "4xx": "--warn", "5xx": "--error" };
 const UNITS = { cpu: "cores", memory: "bytes" } as const;
 
 export interface ChartQuery {
   expression: string;
   /** The name of the line. Without it, each series is named by its label values. */
   label?: string;
+  /** See `Line`. */
+  color?: string;
 }
 
 export interface Threshold {
@@ -60,6 +76,8 @@ export interface ChartSpec {
   unit: Unit;
   queries: ChartQuery[];
   thresholds?: Threshold[];
+  /** Says why there may be no samples. */
+  emptyHint?: string;
 }
 
 const equal = (label: string, value = "") => `${label}=${JSON.stringify(value)}`;
@@ -202,10 +220,62 @@ function nodeCharts(node: Node, pods: Pod[]): ChartSpec[] {
   ];
 }
 
+/** Selects one of a claim's `kubelet_volume_stats_` metrics, which each node that mounts it reports. */
+export function volumeStat({ metadata }: KubeObject, name: string): string {
+  const claim = `${equal("namespace", metadata.namespace)}, ${equal("persistentvolumeclaim", metadata.name)}`;
+  return `max(kubelet_volume_stats_${name}{${claim}})`;
+}
+
+function claimCharts(claim: KubeObject): ChartSpec[] {
+  const space = [
+    { label: m.used, expression: volumeStat(claim, "used_bytes") },
+    { label: m.capacity, expression: volumeStat(claim, "capacity_bytes") },
+  ];
+  const inodes = [{ label: m.total, expression: volumeStat(claim, "inodes_used") }];
+  return [
+    { title: m.space, unit: "bytes", queries: space },
+    { title: m.inodes, unit: "count", queries: inodes },
+  ];
+}
+
+function ingressCharts({ metadata }: KubeObject): ChartSpec[] {
+  const ingress = [
+    'kind="Ingress"',
+    equal("namespace", metadata.namespace),
+    equal("name", metadata.name),
+  ];
+  const rate = (metric: string, ...matchers: string[]) =>
+    `rate(clusterd_ingress_${metric}{${[...ingress, ...matchers].join(", ")}}[${WINDOW}])`;
+  const quantile = (share: number) =>
+    `histogram_quantile(${share}, sum by (le) (${rate("request_duration_seconds_bucket")}))`;
+
+  const byStatus = Object.entries(STATUS_COLORS).map(([code, color]) => ({
+    label: code,
+    color,
+    expression: `sum(${rate("requests_total", equal("code", code))})`,
+  }));
+  const latency = [
+    { label: m.median, expression: quantile(0.5) },
+    { label: m.percentile95, expression: quantile(0.95) },
+  ];
+  const byRoute = `topk(${LINES_MAX}, sum by (host, path) (${rate("requests_total")}))`;
+  const sent = { label: m.sent, expression: `sum(${rate("response_bytes_total")})` };
+
+  const charts: ChartSpec[] = [
+    { title: m.requests, unit: "perSecond", queries: byStatus },
+    { title: m.latency, unit: "seconds", queries: latency },
+    { title: m.requestsByRoute, unit: "perSecond", queries: [{ expression: byRoute }] },
+    { title: m.responses, unit: "bytesPerSecond", queries: [sent] },
+  ];
+  return charts.map((chart) => ({ ...chart, emptyHint: m.noTraffic }));
+}
+
 /** `pods` are those of a node or a namespace. */
 export function chartsOf(object: KubeObject, pods: Pod[]): ChartSpec[] {
   if (object.kind === "Pod") return podCharts(object);
   if (object.kind === "Node") return nodeCharts(object, pods);
+  if (object.kind === "PersistentVolumeClaim") return claimCharts(object);
+  if (object.kind === "Ingress") return ingressCharts(object);
   if (object.kind !== "Namespace") return workloadCharts(object);
   const matcher = equal("namespace", object.metadata.name);
   return [

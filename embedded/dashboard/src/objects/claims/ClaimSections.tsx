@@ -1,0 +1,109 @@
+// The sections of a claim's Summary tab: its usage and protection, operations, pods and backups.
+import { useList, useNow, useObject } from "@/api/hooks";
+import { PODS, PVS, VOLUME_BACKUPS, useIsServed } from "@/api/resources";
+import type { PersistentVolumeClaim } from "@/api/types";
+import { formatAge, formatTime } from "@/format";
+import { defineMessages } from "@/i18n";
+import { ClaimUsage } from "@/pages";
+import { podStatus } from "@/status";
+import { Age, Async, Card, Facts, ObjectLink, Status, Table } from "@/ui";
+import { refTo } from "../cells";
+import { columnTitle, common, kindTitle } from "../names";
+import { Backups } from "./Backups";
+import { isLocalPath, usesClaim } from "./claims";
+import { Operations } from "./Operations";
+
+const m = defineMessages({
+  data: ["Data", "数据"],
+  used: ["Used", "已用"],
+  backup: ["Backup", "备份"],
+  standby: ["Standby copy", "备用副本"],
+  ago: [(age: string) => `${age} ago`, (age: string) => `${age}前`],
+  never: ["Never", "从未完成"],
+  firstToCome: ["The first is still to come", "等待首次完成"],
+  notScheduled: ["Not scheduled", "未设置计划"],
+  noPods: ["No pod uses this claim", "没有 Pod 使用此存储声明"],
+});
+
+export function ClaimSections({ claim }: { claim: PersistentVolumeClaim }) {
+  const volumeName = claim.spec?.volumeName ?? "";
+  const volume = useObject(volumeName ? PVS : undefined, undefined, volumeName).data;
+  const isServed = useIsServed(VOLUME_BACKUPS);
+  const hasBackups = isServed && isLocalPath(claim, volume);
+  const node = isLocalPath(claim, volume) && volume?.spec?.csi?.volumeAttributes?.node;
+
+  return (
+    <>
+      {volumeName && (
+        <Card title={m.data}>
+          <Facts
+            items={[
+              [m.used, <ClaimUsage claim={claim} />],
+              [
+                columnTitle("Node"),
+                node && <ObjectLink to={{ apiVersion: "v1", kind: "Node", name: node }} />,
+              ],
+              [m.backup, hasBackups && <CopyAge claim={claim} type="BackedUp" />],
+              [m.standby, hasBackups && <CopyAge claim={claim} type="StandbyReady" />],
+            ]}
+          />
+        </Card>
+      )}
+      {isServed && <Operations claim={claim} />}
+      <Pods claim={claim} />
+      {hasBackups && <Backups claim={claim} />}
+    </>
+  );
+}
+
+/** Shows a condition whose `lastProbeTime` is the time of the newest copy. */
+function CopyAge({ claim, type }: { claim: PersistentVolumeClaim; type: string }) {
+  const now = useNow();
+  const condition = claim.status?.conditions?.find((one) => one.type === type);
+  if (!condition) return <span className="muted">{m.notScheduled}</span>;
+
+  const { status, lastProbeTime, message } = condition;
+  if (status === "Unknown") return <Status tone="muted">{m.firstToCome}</Status>;
+
+  return (
+    <div className="row" title={lastProbeTime && formatTime(lastProbeTime)}>
+      <Status tone={status === "True" ? "ok" : "warn"}>
+        {lastProbeTime ? m.ago(formatAge(lastProbeTime, now)) : m.never}
+      </Status>
+      <span className="muted">{message}</span>
+    </div>
+  );
+}
+
+function Pods({ claim }: { claim: PersistentVolumeClaim }) {
+  const { namespace, name } = claim.metadata;
+  const state = useList(PODS, { namespace });
+
+  return (
+    <Card flush title={kindTitle(PODS)}>
+      <Async state={state}>
+        {(pods) => (
+          <Table
+            label={kindTitle(PODS)}
+            rows={pods.filter((pod) => usesClaim(pod, name))}
+            rowKey={({ metadata }) => metadata.uid}
+            empty={m.noPods}
+            columns={[
+              { title: common.name, cell: (pod) => <ObjectLink to={refTo(pod)} /> },
+              {
+                title: common.status,
+                cell: (pod) => <Status tone={podStatus(pod).tone}>{podStatus(pod).text}</Status>,
+              },
+              { title: columnTitle("Node"), cell: ({ spec }) => spec?.nodeName ?? "–" },
+              {
+                title: common.age,
+                cell: ({ metadata }) => <Age time={metadata.creationTimestamp} />,
+                align: "right",
+              },
+            ]}
+          />
+        )}
+      </Async>
+    </Card>
+  );
+}

@@ -1,0 +1,39 @@
+// The labelled fields of a form.
+import type { ComponentProps, ReactNode } from "react";
+
+interface FieldProps {
+  label: string;
+  hint?: string;
+}
+
+export function Field({ label, hint, children }: FieldProps & { children: ReactNode }) {
+  return (
+    <div>
+      <label className="field">
+        {label}
+        {children}
+      </label>
+      {hint && <p className="muted field-hint">{hint}</p>}
+    </div>
+  );
+}
+
+interface TextFieldProps extends FieldProps, Omit<ComponentProps<"input">, "onChange"> {
+  onChange: (value: string) => void;
+}
+
+export function TextField({ label, hint, onChange, ...input }: TextFieldProps) {
+  return (
+    <Field label={label} hint={hint}>
+      <input
+        className="input"
+        spellCheck={false}
+        autoCapitalize="none"
+        // The browser shows the title when the value does not match the pattern.
+        title={hint}
+        {...input}
+        onChange={(event) => onChange(event.target.value)}
+      />
+    </Field>
+  );
+}
