@@ -92,6 +92,19 @@ void test("an event about a Secret counts until the Secret is written", () => {
   assert.deepEqual(reasons({ warnings: missing, secrets: undefined }), ["error SecretNotFound"]);
 });
 
+void test("of two events in one second, the one that was written last counts", () => {
+  const events = ["SecretNotFound", "InvalidCertificate"].map((reason, index) => {
+    const [event] = warnings(reason, "the Secret tls is bad", 100).get("Ingress-site") ?? [];
+    assert.ok(event);
+    return { ...event, metadata: { ...event.metadata, resourceVersion: String(9 + index) } };
+  });
+
+  for (const listed of [events, events.toReversed()]) {
+    const changes = { warnings: new Map([["Ingress-site", listed]]) };
+    assert.deepEqual(reasons(changes), ["error InvalidCertificate"]);
+  }
+});
+
 void test("other events count until they are overdue, or their annotation is gone", () => {
   const conflict = warnings("HostConflict", "the path belongs to another namespace", 0);
   assert.deepEqual(reasons({ warnings: conflict }), ["warn HostConflict"]);

@@ -50,8 +50,13 @@ export function eventTime(event: Event): string {
   );
 }
 
+const revision = ({ metadata }: Event) => Number(metadata.resourceVersion ?? 0);
+
+/** The times of events are in whole seconds, so the order of their writes decides within one. */
 export function newestFirst(events: Event[]): Event[] {
-  return events.toSorted((a, b) => Date.parse(eventTime(b)) - Date.parse(eventTime(a)));
+  return events.toSorted(
+    (a, b) => Date.parse(eventTime(b)) - Date.parse(eventTime(a)) || revision(b) - revision(a),
+  );
 }
 
 export function isOlderThan(time: string | undefined, ms: number, now: number): boolean {
