@@ -1,7 +1,6 @@
 //! Pushes images from this host's Docker to the cluster, and lists and removes them.
 
 mod builds;
-mod pack;
 
 use std::process::Stdio;
 
@@ -15,10 +14,10 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio_util::io::SyncIoBridge;
 
-use self::pack::SavedImage;
 use crate::client::http::with_query;
 use crate::ctl::session::Session;
 use crate::ctl::temp_dir::TempDir;
+use crate::model::shared_images::pack::SavedImage;
 use crate::model::shared_images::{
     API_PATH, COMMIT, PART_BYTES, Pushed, SharedImage, UPLOADS, Upload,
 };

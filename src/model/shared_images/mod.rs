@@ -4,6 +4,8 @@
 //! holds no name. The image's ID is the SHA-256 of the configuration, which has that of each layer, so the ID
 //! verifies all of it.
 
+pub(crate) mod pack;
+
 use std::fmt;
 use std::io::{self, Read, Write};
 

@@ -10,9 +10,7 @@ use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
 
-use crate::model::shared_images::{
-    CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry,
-};
+use super::{CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry};
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
@@ -24,14 +22,14 @@ struct Extent {
     size: u64,
 }
 
-pub(super) struct SavedImage {
+pub(crate) struct SavedImage {
     file: File,
     config: Vec<u8>,
     layers: Vec<Extent>,
 }
 
 impl SavedImage {
-    pub(super) fn open(path: &Path) -> Result<Self> {
+    pub(crate) fn open(path: &Path) -> Result<Self> {
         let file = File::open(path)?;
         let files = index(&file)?;
 
@@ -47,11 +45,11 @@ impl SavedImage {
         Ok(Self { file, config, layers })
     }
 
-    pub(super) fn id(&self) -> ImageId {
+    pub(crate) fn id(&self) -> ImageId {
         ImageId::of_config(&self.config)
     }
 
-    pub(super) fn pack(&self, output: impl Write) -> io::Result<()> {
+    pub(crate) fn pack(&self, output: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(GzEncoder::new(output, Compression::fast()));
         append_file(&mut archive, CONFIG_ENTRY, self.config.len() as u64, self.config.as_slice())?;
 
