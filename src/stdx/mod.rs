@@ -25,6 +25,7 @@ pub(crate) mod json_size;
 pub mod limits;
 pub(crate) mod memory;
 pub(crate) mod metrics;
+pub(crate) mod mounts;
 pub(crate) mod percent;
 pub(crate) mod progress;
 pub(crate) mod regex;

@@ -6,11 +6,10 @@
 //! Directories are not removed with `remove_dir_all`, because user data may be mounted below them. Mounts
 //! are removed first, and `RESOLVE_NO_XDEV` prevents entering any that remain.
 
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{CString, OsStr};
 use std::fs;
 use std::io::{Error, ErrorKind};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
@@ -22,7 +21,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
 use crate::object::quantity::Quantity;
-use crate::stdx::ids;
+use crate::stdx::{ids, mounts};
 
 /// Maximum number of nested directories that are open at once during removal.
 const OPEN_DIRS_MAX: usize = 64;
@@ -246,24 +245,7 @@ fn unmount(path: &Path) -> std::io::Result<()> {
 
 /// Returns the mount points in this process's mount namespace.
 pub(crate) fn mount_points() -> std::io::Result<Vec<PathBuf>> {
-    let table = fs::read("/proc/self/mountinfo")?;
-    let lines = table.split(|byte| *byte == b'\n');
-    let points = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    Ok(points.map(unescape_mountinfo_path).collect())
-}
-
-/// Decodes the octal escapes (such as `\040` for a space) in a `mountinfo` path.
-fn unescape_mountinfo_path(text: &[u8]) -> PathBuf {
-    let mut path = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let [first, after @ ..] = rest {
-        let digits = after.get(..3).filter(|_| *first == b'\\');
-        let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        path.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &after[3..] } else { after };
-    }
-    PathBuf::from(OsString::from_vec(path))
+    Ok(mounts::own()?.into_iter().map(|mount| mount.point).collect())
 }
 
 /// Canonicalizes a path for comparison with `mountinfo`; returns `None` if it does not exist.
@@ -440,9 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_points_are_unescaped_and_found_through_symlinks() {
-        assert_eq!(unescape_mountinfo_path(br"/a\040b\134c\011"), Path::new("/a b\\c\t"));
-        assert_eq!(unescape_mountinfo_path(br"/a\9b\04"), Path::new(r"/a\9b\04"));
+    fn mount_points_are_found_through_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         std::os::unix::fs::symlink("/", &link).unwrap();

@@ -27,7 +27,7 @@ pub(crate) struct Volume {
 enum Command {
     #[command(flatten)]
     InCluster(Action),
-    /// Copy a Docker volume of this machine into a new claim
+    /// Copy a Docker volume or a directory of this machine into a new claim
     Import(Import),
 }
 

@@ -7,10 +7,13 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use tokio::process::Command;
 
+use super::directory;
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Volume {
     pub name: String,
+    /// Empty for a plain directory.
     pub driver: String,
     pub mountpoint: PathBuf,
     pub labels: Option<ComposeLabels>,
@@ -55,6 +58,18 @@ async fn docker(arguments: &[&str]) -> Result<String> {
 }
 
 impl Volume {
+    /// Treats a directory of this host as a volume that Docker does not know.
+    pub(super) fn of_directory(path: &str) -> Result<Self> {
+        let files = std::fs::read_dir(path).with_context(|| {
+            format!("cannot read {path}; run this command as root on the directory's host")
+        })?;
+        // Its disk may not be mounted, and the owner may erase that next.
+        ensure!(files.count() > 0, "{path} is empty, so there is nothing to import");
+
+        let mountpoint = std::fs::canonicalize(path)?;
+        Ok(Self { name: path.to_owned(), mountpoint, ..Self::default() })
+    }
+
     /// Returns a volume whose files are a plain directory that this process can read.
     pub(super) async fn inspect(name: &str) -> Result<Self> {
         let text = docker(&["volume", "inspect", "--format={{json .}}", "--", name]).await;
@@ -77,6 +92,10 @@ impl Volume {
 
     /// A copy of files that change, such as those of a database, would be inconsistent.
     pub(super) async fn ensure_unused(&self) -> Result<()> {
+        if self.driver.is_empty() {
+            return directory::ensure_unused(&self.mountpoint);
+        }
+
         let filter = format!("--filter=volume={}", self.name);
         let users = docker(&["ps", &filter, "--format={{.Names}}"]).await?;
         let users = users.split_whitespace().collect::<Vec<_>>().join(" ");

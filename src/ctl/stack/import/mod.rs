@@ -1,8 +1,9 @@
-//! `ctl volume import`: copies a volume of the local Docker into a new claim.
+//! `ctl volume import`: copies a volume of the local Docker, or a directory, into a new claim.
 //!
 //! A pod keeps the claim mounted on this machine, whatever its storage class, and the copy is made on the
 //! host. The claim joins its stack only when it is complete, so `deploy` never uses a partial copy.
 
+mod directory;
 mod docker;
 
 use std::path::PathBuf;
@@ -31,7 +32,7 @@ const MOUNT_PATH: &str = "/claim";
 /// Arguments of `ctl volume import`.
 #[derive(Args, Debug)]
 pub(crate) struct Import {
-    /// Name of the Docker volume on this machine
+    /// Name of a Docker volume on this machine, or a directory, whose path must contain a /
     volume: String,
     /// Name of the new claim [default: the one that `stack deploy` would use]
     claim: Option<String>,
@@ -47,6 +48,9 @@ pub(crate) struct Import {
     /// Size that the claim requests; the class local-path does not enforce it
     #[arg(long, value_name = "SIZE", default_value = "1Gi")]
     size: String,
+    /// Access mode of the claim
+    #[arg(long, value_name = "MODE", default_value = "ReadWriteOnce")]
+    access_mode: String,
     /// Maximum time to wait until the claim is mounted
     #[arg(long, default_value = "5m", value_parser = duration::parse_flag)]
     timeout: Duration,
@@ -64,7 +68,12 @@ struct Destination<'a> {
 
 impl Import {
     pub(crate) async fn run(&self, session: &Session) -> Result<i32> {
-        let volume = Volume::inspect(&self.volume).await?;
+        let volume = if self.volume.contains('/') {
+            ensure!(self.claim.is_some(), "a directory needs the claim's name: import DIR CLAIM");
+            Volume::of_directory(&self.volume)?
+        } else {
+            Volume::inspect(&self.volume).await?
+        };
         volume.ensure_unused().await?;
 
         let destination = self.destination(session, &volume).await?;
@@ -120,7 +129,7 @@ impl Import {
             "kind": "PersistentVolumeClaim",
             "metadata": {"name": claim},
             "spec": {
-                "accessModes": ["ReadWriteOnce"],
+                "accessModes": [self.access_mode],
                 "resources": {"requests": {"storage": self.size}},
                 "storageClassName": self.storage_class,
             },
@@ -229,6 +238,8 @@ impl Destination<'_> {
             "metadata": {"name": self.pod},
             "spec": {
                 "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}},
+                // The data is on this node, whichever pods it is reserved for.
+                "tolerations": [{"operator": "Exists"}],
                 "automountServiceAccountToken": false,
                 "terminationGracePeriodSeconds": 1,
                 "containers": [container],

@@ -1,0 +1,65 @@
+//! Reads the kernel's tables of mounts.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+/// A line of `mountinfo`.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Mount {
+    /// The file system, as `MAJOR:MINOR`.
+    pub device: Vec<u8>,
+    /// The part of the file system that is mounted.
+    pub root: PathBuf,
+    pub point: PathBuf,
+}
+
+/// Returns the mounts of this process, the oldest first.
+pub(crate) fn own() -> io::Result<Vec<Mount>> {
+    of_process(Path::new("/proc/self"))
+}
+
+/// Like [`own`], for a directory in `/proc`.
+pub(crate) fn of_process(process: &Path) -> io::Result<Vec<Mount>> {
+    let table = std::fs::read(process.join("mountinfo"))?;
+    Ok(table.split(|byte| *byte == b'\n').filter_map(parse_line).collect())
+}
+
+fn parse_line(line: &[u8]) -> Option<Mount> {
+    let mut fields = line.split(|byte| *byte == b' ').skip(2);
+    Some(Mount {
+        device: fields.next()?.to_vec(),
+        root: unescape(fields.next()?),
+        point: unescape(fields.next()?),
+    })
+}
+
+/// Decodes the octal escapes, such as `\040` for a space.
+fn unescape(text: &[u8]) -> PathBuf {
+    let mut path = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let [first, after @ ..] = rest {
+        let digits = after.get(..3).filter(|_| *first == b'\\');
+        let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
+
+        path.push(byte.unwrap_or(*first));
+        rest = if byte.is_some() { &after[3..] } else { after };
+    }
+
+    PathBuf::from(OsString::from_vec(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_unescaped() {
+        let mount =
+            parse_line(br"9 8 0:5 /a\040b\134c\011 /a\9b\04 rw - ext4 /dev/sda rw").unwrap();
+        assert_eq!(mount.root, Path::new("/a b\\c\t"));
+        assert_eq!(mount.point, Path::new(r"/a\9b\04"));
+    }
+}
