@@ -53,6 +53,7 @@ fn the_objects_of_traefik_are_served_until_traefik_is_installed() {
         asks_an_authentication_service(&cluster);
         applies_middlewares_to_an_ingress(&cluster);
         keeps_a_host_with_its_first_namespace(&cluster);
+        reports_missing_objects(&cluster);
         gives_way_to_traefik(&cluster);
     });
 }
@@ -77,6 +78,18 @@ fn serves_a_certificate(cluster: &Cluster) {
 
     let role = cluster.get("role clusterd:ingress-secrets");
     assert_eq!(role["rules"][0]["resourceNames"], json!(["tls"]));
+}
+
+fn reports_missing_objects(cluster: &Cluster) {
+    let mut broken = route("broken", &[]);
+    broken["spec"]["tls"] = json!({"secretName": "absent"});
+    broken["spec"]["routes"][0]["services"] =
+        json!([{"name": "typo", "port": 80}, {"name": "web", "port": "admin"}]);
+    cluster.apply(&[broken]);
+
+    cluster.wait_for_event("broken", "the Secret absent does not exist");
+    cluster.wait_for_event("broken", "the Service typo does not exist");
+    cluster.wait_for_event("broken", "the Service web has no port admin");
 }
 
 fn checks_passwords(cluster: &Cluster) {

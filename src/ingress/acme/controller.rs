@@ -93,7 +93,11 @@ impl AcmeController {
 
         Self {
             caches: caches.clone(),
-            requesters: Requesters::new(caches.ingresses.clone(), gateway_api),
+            requesters: Requesters::new(
+                caches.ingresses.clone(),
+                caches.traefik.routes.clone(),
+                gateway_api,
+            ),
             ledger: config.dns.clone().map(Ledger::new),
             config,
             clock,

@@ -14,11 +14,14 @@ use crate::ingress::claims::{ClaimKey, Stamps};
 use crate::ingress::filters::server_aliases;
 use crate::ingress::node::Classes;
 use crate::ingress::table::HostMatch;
+use crate::ingress::traefik::{IngressRoute, hosts_of};
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Informer, Object};
 
 pub(super) static BY_HOST: IndexBy<Ingress> =
     IndexBy(|ingress| named_hosts(ingress).into_iter().collect());
+
+pub(super) static ROUTES_BY_HOST: IndexBy<IngressRoute> = IndexBy(hosts_of);
 
 pub(super) fn named_hosts(ingress: &Ingress) -> BTreeSet<String> {
     let mut hosts: BTreeSet<String> = server_aliases(ingress).into_iter().collect();
@@ -40,14 +43,16 @@ fn is_covered(host: &str, wildcards: &BTreeSet<String>) -> bool {
     covering_wildcard(host).is_some_and(|wildcard| wildcards.contains(&wildcard))
 }
 
-fn first_ingress(ingresses: &Informer<Ingress>, classes: &Classes, host: &str) -> Option<Claim> {
+fn claim<T: Object>(object: &T, host: &str) -> Claim {
     let key = ClaimKey::of_host(&HostMatch::ingress(host));
-    let claimants = ingresses.by_index(&BY_HOST, host);
-
-    let served = claimants.iter().filter(|ingress| classes.serves(ingress));
-    let (since, object) =
-        served.map(|it| (Stamps::of(&it.metadata).since(&key), it.key())).min()?;
-    Some(Claim { since, object, kind: "Ingress", host: host.to_owned(), gateway_namespace: None })
+    let since = Stamps::of(object.metadata()).since(&key);
+    Claim {
+        since,
+        object: object.key(),
+        kind: T::KIND,
+        host: host.to_owned(),
+        gateway_namespace: None,
+    }
 }
 
 fn is_foreign(claim: &Claim, namespace: &str) -> bool {
@@ -60,19 +65,30 @@ pub(super) struct Owners(BTreeMap<String, Claim>);
 impl Owners {
     pub(super) fn find(
         ingresses: &Informer<Ingress>,
+        ingress_routes: &Informer<IngressRoute>,
         classes: &Classes,
         gateway_api: &GatewayCaches,
         hosts: &BTreeSet<String>,
     ) -> Self {
         let mut names = hosts.clone();
         if hosts.iter().any(|host| is_wildcard(host)) {
-            let all = ingresses.index_values(&BY_HOST);
-            names.extend(all.into_iter().filter(|name| is_covered(name, hosts)));
+            let all = ingresses.index_values(&BY_HOST).into_iter();
+            let all = all.chain(ingress_routes.index_values(&ROUTES_BY_HOST));
+            names.extend(all.filter(|name| is_covered(name, hosts)));
         }
 
         let mut claims =
             gateway_api.claims(&|name| hosts.contains(name) || is_covered(name, hosts));
-        claims.extend(names.iter().filter_map(|name| first_ingress(ingresses, classes, name)));
+        for name in &names {
+            let claimants = ingresses.by_index(&BY_HOST, name);
+            let served = claimants.iter().filter(|ingress| classes.serves(ingress));
+            claims.extend(served.map(|ingress| claim(&**ingress, name)).min());
+
+            if classes.replaces_traefik() {
+                let claimants = ingress_routes.by_index(&ROUTES_BY_HOST, name);
+                claims.extend(claimants.iter().map(|route| claim(&**route, name)).min());
+            }
+        }
 
         let mut first: BTreeMap<String, Claim> = BTreeMap::new();
         for claim in claims {

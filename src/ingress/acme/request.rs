@@ -67,7 +67,8 @@ impl CertificateRequest {
             }
         }
 
-        let owners = Owners::find(&all.ingresses, classes, &all.gateway_api, &wanted);
+        let owners =
+            Owners::find(&all.ingresses, &all.ingress_routes, classes, &all.gateway_api, &wanted);
         for host in wanted {
             // Only an Ingress has routes for HTTP-01.
             let can_use_http = of_ingresses.contains(&host) && !is_wildcard(&host);

@@ -8,8 +8,9 @@ use serde_json::json;
 
 use super::annotations::{OrderState, order_states, requested_hosts};
 use super::gateways::{Gateway, GatewayCaches, Resource, RouteSpec};
-use super::ownership::{BY_HOST, covering_wildcard, named_hosts};
+use super::ownership::{BY_HOST, ROUTES_BY_HOST, covering_wildcard, named_hosts};
 use crate::ingress::node::class_name;
+use crate::ingress::traefik::{IngressRoute, hosts_of};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{IndexBy, Subscription};
 use crate::reconcile::{Change, EventType, Informer, Object, ObjectKey, Queue};
@@ -76,18 +77,25 @@ fn annotate(object: &impl Object, key: &str, value: Option<&str>) -> Option<Chan
 #[derive(Clone)]
 pub(super) struct Requesters {
     pub(super) ingresses: Informer<Ingress>,
+    /// They ask for no certificates, but own hosts.
+    pub(super) ingress_routes: Informer<IngressRoute>,
     pub(super) gateway_api: GatewayCaches,
 }
 
 impl Requesters {
-    pub(super) fn new(ingresses: Informer<Ingress>, gateway_api: GatewayCaches) -> Self {
+    pub(super) fn new(
+        ingresses: Informer<Ingress>,
+        ingress_routes: Informer<IngressRoute>,
+        gateway_api: GatewayCaches,
+    ) -> Self {
         ingresses.add_index(&BY_HOST);
         ingresses.add_index(&INGRESSES_BY_SECRET);
         ingresses.add_index(&INGRESSES_BY_REQUESTED_HOST);
+        ingress_routes.add_index(&ROUTES_BY_HOST);
         gateway_api.gateways.add_index(&GATEWAYS_BY_SECRET);
         gateway_api.gateways.add_index(&GATEWAYS_BY_REQUESTED_HOST);
 
-        Self { ingresses, gateway_api }
+        Self { ingresses, ingress_routes, gateway_api }
     }
 
     /// Returns the objects of any class that ask for a Secret, or have an order state for it.
@@ -134,6 +142,7 @@ impl Requesters {
         let for_class = self.enqueue_all(queue);
         let mut subscriptions = vec![
             self.watch_ingresses(queue.clone()),
+            self.watch_ingress_routes(queue.clone()),
             self.watch_gateways(queue.clone()),
             self.gateway_api.classes.subscribe(move |_| for_class()),
         ];
@@ -157,6 +166,17 @@ impl Requesters {
             let kept = kept.map(|new| named_hosts(new)).unwrap_or_default();
             for host in named_hosts(old).difference(&kept) {
                 this.enqueue_waiting(host, old.namespace(), &queue);
+            }
+        })
+    }
+
+    fn watch_ingress_routes(&self, queue: Queue<ObjectKey>) -> Subscription {
+        let this = self.clone();
+
+        self.ingress_routes.subscribe(move |event| {
+            let Some(old) = event.old else { return };
+            for host in hosts_of(old) {
+                this.enqueue_waiting(&host, old.namespace(), &queue);
             }
         })
     }

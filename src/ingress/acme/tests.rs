@@ -91,7 +91,8 @@ fn a_host_belongs_to_the_served_ingress_that_claimed_it_first() {
     }
 
     let hosts = BTreeSet::from(["a.test".to_owned()]);
-    let owners = Owners::find(&ingresses, &classes(), &gateway_caches(), &hosts);
+    let routes = Cluster::new().requesters.ingress_routes;
+    let owners = Owners::find(&ingresses, &routes, &classes(), &gateway_caches(), &hosts);
     let conflict = Some("Ingress owner/web was first to claim it");
     for (namespace, expected) in [("edited", conflict), ("later", conflict), ("owner", None)] {
         assert_eq!(owners.conflict(namespace, "a.test", None).as_deref(), expected, "{namespace}");
@@ -129,7 +130,14 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        Self { requesters: Requesters::new(Informer::detached(), gateway_caches()), year: 2000 }
+        Self {
+            requesters: Requesters::new(
+                Informer::detached(),
+                Informer::detached(),
+                gateway_caches(),
+            ),
+            year: 2000,
+        }
     }
 
     fn object(&mut self, namespace: &str, spec: Value) -> bytes::Bytes {
@@ -207,6 +215,20 @@ fn a_wildcard_does_not_cover_the_hosts_of_another_namespace_of_the_zone() {
     cluster.add_gateway("late", "ours", "*.a.test", json!({"name": "tls"}));
     let late = cluster.request("late", "shop, late");
     assert!(late.conflict.unwrap().contains("Ingress shop/web was first"));
+}
+
+#[test]
+fn an_ingress_route_owns_its_host() {
+    let mut cluster = Cluster::new();
+    let route = cluster.object("blog", json!({"routes": [{"match": "Host(`blog.a.test`)"}]}));
+    cluster.requesters.ingress_routes.upsert(route);
+    cluster.add_ingress("shop", &["*.a.test", "blog.a.test", "shop.a.test"]);
+    cluster.add_ingress("blog", &["blog.a.test"]);
+
+    let request = cluster.request("shop", "'*'");
+    assert_eq!(request.host_list(), "shop.a.test");
+    assert!(request.conflict.unwrap().contains("IngressRoute blog/web"));
+    assert_eq!(cluster.request("blog", "'*'").host_list(), "blog.a.test");
 }
 
 #[test]

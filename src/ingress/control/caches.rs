@@ -27,7 +27,7 @@ pub(crate) struct Caches {
     pub(crate) pods: Informer<CachedPod>,
     pub(crate) secrets: Arc<SecretWatch>,
     pub(crate) floating: SettingsCache,
-    pub(super) traefik: traefik::Caches,
+    pub(crate) traefik: traefik::Caches,
 }
 
 impl Caches {

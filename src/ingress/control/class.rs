@@ -78,6 +78,11 @@ impl ClassSettings {
     }
 }
 
+/// Returns the IngressClass of a new cluster.
+pub(crate) fn default_class() -> Value {
+    ClassSettings::for_cluster(&[], &[]).to_class()
+}
+
 async fn list_all<T: Object>(client: &SharedClient) -> Result<Vec<Arc<T>>> {
     let list = client.list(&Target::all(&T::gvr(), ""), &ListOptions::default()).await?;
     Ok(list.items.iter().filter_map(|item| T::from_json(item).ok()).map(Arc::new).collect())

@@ -2,6 +2,7 @@
 //!
 //! - [`class`] creates the IngressClass, and records the ports that load balancers must leave free.
 //! - [`status`] publishes the serving nodes' addresses in each Ingress, and its problems as events.
+//! - [`ingress_routes`] reports the missing Services and Secrets of Traefik's routes.
 //! - [`grants`] lets the serving nodes read the Secrets that routes name.
 //!
 //! These also run under `--disable ingress`: without the class they withdraw what they have written.
@@ -9,9 +10,11 @@
 mod caches;
 mod class;
 mod grants;
+mod ingress_routes;
 mod nodes;
 mod port_conflicts;
 mod problems;
+mod reports;
 mod secret_watch;
 mod status;
 #[cfg(test)]
@@ -23,7 +26,9 @@ use tokio::sync::{Notify, watch};
 
 pub(super) use self::caches::Caches;
 pub(crate) use self::class::create_class_if_missing;
+pub(super) use self::class::default_class;
 pub(super) use self::nodes::ServingNode;
+pub(super) use self::problems::{check_backend, service_backends};
 pub(super) use self::secret_watch::get_secret;
 use super::acme::{AcmeConfig, AcmeController};
 use super::gateway::{self, Demand};
@@ -64,10 +69,11 @@ pub(crate) fn start(context: &ControlContext, tasks: &Tasks) {
         let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
         Executor::new(client.clone(), context.informers.clone(), recorder)
     };
-    let controllers: [Arc<dyn Controller>; 3] = [
+    let controllers: [Arc<dyn Controller>; 4] = [
         Arc::new(class::ClassController::new(&caches, demand.clone(), context.is_enabled)),
         Arc::new(grants::GrantController::new(&caches, &context.informers, demand)),
         Arc::new(status::StatusController::new(&caches, context)),
+        Arc::new(ingress_routes::IngressRouteController::new(&caches, &context.clock)),
     ];
 
     let shared_executor = executor(&context.client, COMPONENT);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressServiceBackend};
 
 use super::caches::tls_secret_names;
@@ -17,10 +17,23 @@ use crate::ingress::table::{References, SecretData, parse_certificate};
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT, SERVING_LABEL};
 use crate::object::status::Result;
 use crate::object::time;
-use crate::reconcile::{Object, ObjectKey};
+use crate::reconcile::{Informer, Object, ObjectKey};
 
-/// The reason and message of a warning event.
-pub(super) type Problem = (&'static str, String);
+/// The content of a warning event.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Problem {
+    pub reason: &'static str,
+    pub message: String,
+    /// The revision of the Secret that has the problem. Readers take a write after the last event for a fix,
+    /// so a Secret that is still unusable after one is reported again.
+    revision: u64,
+}
+
+impl Problem {
+    pub(super) fn new(reason: &'static str, message: String) -> Self {
+        Self { reason, message, revision: 0 }
+    }
+}
 
 /// Returns the nodes on which the ingress receives an Ingress's traffic, and why the others are missing.
 pub(super) fn reachable_nodes(
@@ -30,7 +43,7 @@ pub(super) fn reachable_nodes(
     let mut nodes = caches.serving_nodes();
     if nodes.is_empty() {
         let message = format!("no node serves Ingresses: check the node label {SERVING_LABEL}");
-        return (nodes, Some(("NoServingNode", message)));
+        return (nodes, Some(Problem::new("NoServingNode", message)));
     }
 
     let has_tls = ingress.spec.iter().any(|spec| spec.tls.iter().flatten().next().is_some());
@@ -49,26 +62,26 @@ pub(super) fn reachable_nodes(
             conflicts.len(),
             conflicts.len() + nodes.len()
         );
-        ("PortConflict", message)
+        Problem::new("PortConflict", message)
     });
     (nodes, problem)
 }
 
-pub(super) fn service_backends(ingress: &Ingress) -> impl Iterator<Item = &IngressServiceBackend> {
+pub(crate) fn service_backends(ingress: &Ingress) -> impl Iterator<Item = &IngressServiceBackend> {
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths);
     let default = ingress.spec.iter().filter_map(|spec| spec.default_backend.as_ref());
     paths.map(|path| &path.backend).chain(default).filter_map(|backend| backend.service.as_ref())
 }
 
-fn check_backend(
-    caches: &Caches,
+pub(crate) fn check_backend(
+    services: &Informer<Service>,
     namespace: &str,
     backend: &IngressServiceBackend,
 ) -> Option<Problem> {
     let name = &backend.name;
-    let Some(service) = caches.services.get(namespace, name) else {
-        return Some(("ServiceNotFound", format!("the Service {name} does not exist")));
+    let Some(service) = services.get(namespace, name) else {
+        return Some(Problem::new("ServiceNotFound", format!("the Service {name} does not exist")));
     };
 
     let spec = service.spec.as_ref()?;
@@ -79,22 +92,29 @@ fn check_backend(
         (Some(number), _) => (!ports.any(|port| port.port == number)).then(|| number.to_string()),
         (None, name) => name.clone().filter(|_| !ports.any(|port| port.name == *name)),
     }?;
-    Some(("ServicePortNotFound", format!("the Service {name} has no port {missing}")))
+    Some(Problem::new("ServicePortNotFound", format!("the Service {name} has no port {missing}")))
 }
 
 fn secret_data(secret: Secret) -> SecretData {
     secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect()
 }
 
-fn check_certificate(name: &str, secret: Secret, now: Timestamp) -> Option<Problem> {
+pub(super) fn check_certificate(name: &str, secret: Secret, now: Timestamp) -> Option<Problem> {
+    let revision = secret.revision();
     let data = secret_data(secret);
-    if let Err(reason) = parse_certificate(&data) {
-        return Some(("InvalidCertificate", format!("the Secret {name} is not used: {reason}")));
+    if let Err(error) = parse_certificate(&data) {
+        let message = format!("the Secret {name} is not used: {error}");
+        return Some(Problem { reason: "InvalidCertificate", message, revision });
     }
 
     let expiry = acme::Certificate::parse(data.get("tls.crt")?)?.not_after;
     let message = format!("the certificate in Secret {name} expired at {}", time::seconds(expiry));
-    (expiry < now).then_some(("CertificateExpired", message))
+    (expiry < now).then_some(Problem { reason: "CertificateExpired", message, revision })
+}
+
+pub(super) fn missing_certificate(name: &str) -> Problem {
+    let message = format!("the Secret {name} does not exist: HTTPS has a self-signed certificate");
+    Problem::new("SecretNotFound", message)
 }
 
 /// Checks the Services and Secrets that an Ingress names.
@@ -109,7 +129,7 @@ impl ReferenceCheck<'_> {
     pub(super) async fn find_problems(&self, ingress: &Ingress) -> Result<BTreeSet<Problem>> {
         let namespace = ingress.namespace();
         let mut problems: BTreeSet<Problem> = service_backends(ingress)
-            .filter_map(|backend| check_backend(self.caches, namespace, backend))
+            .filter_map(|backend| check_backend(&self.caches.services, namespace, backend))
             .collect();
 
         for name in tls_secret_names(ingress) {
@@ -121,7 +141,7 @@ impl ReferenceCheck<'_> {
         if let Some(name) = annotations.auth_secret() {
             let data = self.read_secret(namespace, &name.name).await?.map(secret_data);
             let message = annotations.check_auth_secret(data.as_ref());
-            problems.extend(message.map(|message| ("InvalidAuthSecret", message)));
+            problems.extend(message.map(|message| Problem::new("InvalidAuthSecret", message)));
         }
 
         Ok(problems)
@@ -144,7 +164,7 @@ impl ReferenceCheck<'_> {
                     "the Secret {name} did not come from ACME, so it is neither replaced nor \
                      renewed; delete it to get a certificate"
                 );
-                Some(("SecretNotManaged", message))
+                Some(Problem::new("SecretNotManaged", message))
             }
             Some(secret) => check_certificate(name, secret, self.now),
             None if is_requested && !self.has_acme_server => {
@@ -152,15 +172,10 @@ impl ReferenceCheck<'_> {
                     "the Secret {name} does not exist, and automatic certificates are off: set \
                      acme-server on the masters"
                 );
-                Some(("SecretNotFound", message))
+                Some(Problem::new("SecretNotFound", message))
             }
             None if is_requested || acme::uses_cert_manager(ingress) => None,
-            None => {
-                let message = format!(
-                    "the Secret {name} does not exist: HTTPS has a self-signed certificate"
-                );
-                Some(("SecretNotFound", message))
-            }
+            None => Some(missing_certificate(name)),
         }
     }
 }

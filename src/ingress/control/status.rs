@@ -1,19 +1,16 @@
 //! Publishes the serving nodes' addresses in the status of each Ingress, and its problems as events.
 
-use std::collections::{BTreeSet, HashMap};
-use std::hash::{BuildHasher, RandomState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
-use jiff::SignedDuration;
 use k8s_openapi::api::networking::v1::Ingress;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::caches::secret_names;
 use super::port_conflicts::{external_ports, host_ports, node_name};
 use super::problems::{Problem, ReferenceCheck, reachable_nodes, service_backends};
+use super::reports::Reports;
 use super::{COMPONENT, Caches, ControlContext};
 use crate::client::PatchKind;
 use crate::ingress::acme;
@@ -22,17 +19,8 @@ use crate::model::predicates::HostPort;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
-use crate::reconcile::{
-    Action, CachedPod, Change, Controller, EventType, Object, ObjectKey, Queue,
-};
+use crate::reconcile::{Action, CachedPod, Change, Controller, Object, ObjectKey, Queue};
 use crate::stdx::clock::SharedClock;
-
-/// How long the Services and Secrets of a new Ingress may be missing: a manifest can list them later.
-const CREATION_GRACE: SignedDuration = SignedDuration::from_secs(3);
-/// The interval at which a lasting problem is reported again. Events expire after an hour.
-const REPEAT_AFTER: Duration = Duration::from_secs(40 * 60);
-/// Maximum number of warning events that one check of an Ingress records.
-const EVENTS_MAX: usize = 20;
 
 static BY_SERVICE: IndexBy<Ingress> = IndexBy(|ingress| {
     let key = |name: &str| ObjectKey::new(ingress.namespace(), name).to_string();
@@ -47,9 +35,7 @@ pub(super) struct StatusController {
     caches: Caches,
     clock: SharedClock,
     has_acme_server: bool,
-    hasher: RandomState,
-    /// For each Ingress with problems: their hashes, and when each was last reported.
-    reported: Mutex<HashMap<ObjectKey, HashMap<u64, Duration>>>,
+    reports: Reports,
 }
 
 /// Returns the host ports that a scheduled pod takes, and its node.
@@ -100,35 +86,7 @@ impl StatusController {
             caches: caches.clone(),
             clock: context.clock.clone(),
             has_acme_server: context.acme.is_some(),
-            hasher: RandomState::new(),
-            reported: Mutex::default(),
-        }
-    }
-
-    /// Returns how much is left of the [`CREATION_GRACE`] of an Ingress.
-    fn remaining_grace(&self, ingress: &Ingress) -> Option<Duration> {
-        let age = self.clock.now().duration_since(ingress.metadata.creation_timestamp.as_ref()?.0);
-        Duration::try_from(CREATION_GRACE - age).ok().filter(|left| !left.is_zero())
-    }
-
-    /// Records an event for each problem that was not reported recently.
-    fn report(&self, ingress: &Ingress, problems: BTreeSet<Problem>, pass: &Pass) {
-        let now = self.clock.monotonic();
-        let mut reported = self.reported.lock();
-        let old = reported.remove(&ingress.key()).unwrap_or_default();
-
-        let mut new = HashMap::new();
-        for (reason, message) in problems.into_iter().take(EVENTS_MAX) {
-            let hash = self.hasher.hash_one((ingress.uid(), &message));
-            let recent = old.get(&hash).filter(|at| now.saturating_sub(**at) < REPEAT_AFTER);
-            if recent.is_none() {
-                pass.event(ingress, EventType::Warning, reason, message);
-            }
-            new.insert(hash, recent.copied().unwrap_or(now));
-        }
-
-        if !new.is_empty() {
-            reported.insert(ingress.key(), new);
+            reports: Reports::new(context.clock.clone()),
         }
     }
 }
@@ -201,7 +159,7 @@ impl Controller for StatusController {
         let ingress = match self.caches.ingresses.get_by_key(key) {
             Some(ingress) if self.caches.served_classes().serves(&ingress) => ingress,
             other => {
-                self.reported.lock().remove(key);
+                self.reports.forget(key);
                 if let Some(ingress) = other {
                     withdraw_addresses(&ingress, pass).await?;
                 }
@@ -220,15 +178,18 @@ impl Controller for StatusController {
         let mut warnings = match try_translation(&ingress, |it| it.warnings).await {
             Ok(warnings) => warnings,
             Err(error) => {
-                self.report(&ingress, [("LimitExceeded", error.to_string())].into(), pass);
+                let problem = Problem::new("LimitExceeded", error.to_string());
+                self.reports.report(&*ingress, [problem].into(), pass);
                 return Ok(Action::Await);
             }
         };
         warnings.extend(acme::warnings(&ingress));
-        let mut problems: BTreeSet<Problem> =
-            warnings.into_iter().map(|message| ("InvalidConfiguration", message)).collect();
+        let mut problems: BTreeSet<Problem> = warnings
+            .into_iter()
+            .map(|message| Problem::new("InvalidConfiguration", message))
+            .collect();
 
-        let grace = self.remaining_grace(&ingress);
+        let grace = self.reports.remaining_grace(&ingress.metadata);
         if grace.is_none() {
             let check = ReferenceCheck {
                 caches: &self.caches,
@@ -240,7 +201,7 @@ impl Controller for StatusController {
             problems.extend(unreachable);
         }
 
-        self.report(&ingress, problems, pass);
+        self.reports.report(&*ingress, problems, pass);
         Ok(grace.map_or(Action::Await, Action::After))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Event, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Event, Node, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use serde_json::{Value, json};
@@ -173,4 +173,21 @@ async fn a_port_stays_with_its_first_user() {
 
     cluster.delete::<Ingress>("default", "a").await;
     assert_eq!(cluster.class_annotation(PORTS_IN_USE_ANNOTATION), Value::Null);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secret_that_is_still_invalid_after_a_write_is_reported_again() {
+    let mut cluster = Cluster::new();
+    cluster.start(true).await;
+    cluster.put::<Ingress>(ingress("a", None));
+
+    for (count, content) in [(1, "YQ=="), (2, "Yg==")] {
+        cluster.put::<Secret>(json!({"metadata": {"name": "a-tls", "namespace": "default"},
+            "data": {"tls.crt": content, "tls.key": content}}));
+        settle().await;
+
+        let events = cluster.server.all(&Event::gvr());
+        let event = events.iter().find(|event| event["reason"] == "InvalidCertificate");
+        assert_eq!(event.unwrap()["count"], count);
+    }
 }

@@ -49,7 +49,7 @@ struct ChainSpec {
 }
 
 impl Middlewares {
-    pub(super) fn new(informer: Informer<Middleware>) -> Self {
+    pub(crate) fn new(informer: Informer<Middleware>) -> Self {
         Self(Some(informer))
     }
 

@@ -16,7 +16,7 @@ mod translate;
 pub(crate) use self::caches::Caches;
 pub(crate) use self::chain::Middlewares;
 pub(crate) use self::resources::IngressRoute;
-pub(crate) use self::translate::{claims_of, refusing_routes, translate_ingress_route};
+pub(crate) use self::translate::{claims_of, hosts_of, refusing_routes, translate_ingress_route};
 
 pub(crate) const GROUP: &str = "traefik.io";
 /// The `Source::kind` of an IngressRoute's routes.

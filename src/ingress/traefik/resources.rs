@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::networking::v1::{IngressServiceBackend, ServiceBackendPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::CLASS_NAME;
+use crate::ingress::table::ServicePort;
 use crate::object::well_known::annotation::INGRESS_CLASS;
 use crate::object::{Value, ingress};
 use crate::reconcile::{Object, custom_kind};
@@ -47,7 +49,15 @@ impl IngressRoute {
         rules.any(|rule| rule.get("middlewares").is_some())
     }
 
-    pub(super) fn tls_secret(&self) -> Option<&str> {
+    /// Returns the Services that are served as backends. The translation warns of the others.
+    pub(crate) fn service_backends(&self) -> Vec<IngressServiceBackend> {
+        let rules = RouteSpec::deserialize(&self.spec).unwrap_or_default().routes;
+        let services = rules.into_iter().flat_map(|rule| rule.services.unwrap_or_default());
+
+        services.filter_map(|service| service.into_backend(self.namespace())).collect()
+    }
+
+    pub(crate) fn tls_secret(&self) -> Option<&str> {
         self.spec.pointer("/tls/secretName")?.as_str().filter(|name| !name.is_empty())
     }
 }
@@ -94,6 +104,38 @@ pub(super) struct ServiceRef {
     pub(super) native_lb: bool,
     #[serde(flatten)]
     pub(super) other: OtherFields,
+}
+
+impl ServiceRef {
+    /// Returns the Service's port, or why a route in `namespace` cannot use it.
+    pub(super) fn usable_port(&self, namespace: &str) -> Result<ServicePort, &'static str> {
+        if self.kind.as_deref().is_some_and(|kind| kind != "Service") {
+            return Err("only the kind Service is supported");
+        }
+        if self.namespace.as_deref().is_some_and(|name| !name.is_empty() && name != namespace) {
+            return Err("it must be in the namespace of the IngressRoute");
+        }
+
+        let port = match &self.port {
+            Some(IntOrString::Int(number)) => u16::try_from(*number).ok().map(ServicePort::Number),
+            Some(IntOrString::String(text)) => Some(
+                text.parse()
+                    .map_or_else(|_| ServicePort::Name(text[..].into()), ServicePort::Number),
+            ),
+            None => None,
+        };
+        port.ok_or("it needs a port")
+    }
+
+    fn into_backend(self, namespace: &str) -> Option<IngressServiceBackend> {
+        let port = match self.usable_port(namespace).ok()? {
+            ServicePort::Number(number) => {
+                ServiceBackendPort { name: None, number: Some(number.into()) }
+            }
+            named => ServiceBackendPort { name: Some(named.to_string()), number: None },
+        };
+        Some(IngressServiceBackend { name: self.name, port: Some(port) })
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -15,7 +15,7 @@ use crate::ingress::node::Translation;
 use crate::ingress::table::budget::{ENTRY_BYTES, MEMORY, SECRET_BYTES, object_charge};
 use crate::ingress::table::{
     Action, Claim, HostCertificate, Listener, ObjectName, References, Route, RouteSet, RuleMatch,
-    ServicePort, Source, WeightedBackend, creation_seconds,
+    Source, WeightedBackend, creation_seconds,
 };
 use crate::object::Value;
 use crate::reconcile::Object;
@@ -67,11 +67,20 @@ pub(crate) fn refusing_routes(object: &IngressRoute) -> Option<RouteSet> {
 
 /// Returns the hosts and paths that an IngressRoute claims. It has none if it is malformed.
 pub(crate) fn claims_of(object: &Value) -> Claims {
-    let object = IngressRoute::deserialize(object).ok().filter(IngressRoute::has_our_class);
-    let outline = object
-        .and_then(|it| translate(&it, None, &References::default(), &mut object_charge()).ok());
+    let outline = IngressRoute::deserialize(object).ok().as_ref().and_then(outline);
+    outline.map(|routes| Claims::of_routes(&routes)).unwrap_or_default()
+}
 
-    outline.map(|outline| Claims::of_routes(&outline.routes)).unwrap_or_default()
+/// Returns the hosts that an IngressRoute names, without repetitions.
+pub(crate) fn hosts_of(object: &IngressRoute) -> Vec<String> {
+    let routes = outline(object).unwrap_or_default().routes;
+    let hosts: BTreeSet<String> = routes.iter().map(|route| route.host.to_string()).collect();
+    hosts.into_iter().collect()
+}
+
+fn outline(object: &IngressRoute) -> Option<RouteSet> {
+    let ours = Some(object).filter(|it| it.has_our_class())?;
+    Some(translate(ours, None, &References::default(), &mut object_charge()).ok()?.routes)
 }
 
 /// Without `middlewares`, the result is an outline: routes that have only a host and a path, and refuse.
@@ -247,25 +256,8 @@ impl Translator<'_> {
             self.warn("The field services.passHostHeader is ignored: it is always true".into());
         }
 
-        let port = match &service.port {
-            Some(IntOrString::Int(number)) => u16::try_from(*number).ok().map(ServicePort::Number),
-            Some(IntOrString::String(text)) => Some(
-                text.parse()
-                    .map_or_else(|_| ServicePort::Name(text[..].into()), ServicePort::Number),
-            ),
-            None => None,
-        };
-        let namespace = service.namespace.as_deref().filter(|name| !name.is_empty());
-        let port = if service.kind.as_deref().is_some_and(|kind| kind != "Service") {
-            Err("only the kind Service is supported")
-        } else if namespace.is_some_and(|name| *name != *self.source.namespace) {
-            Err("it must be in the namespace of the IngressRoute")
-        } else {
-            port.ok_or("it needs a port")
-        };
-
         let name = &service.name;
-        let port = port.inspect_err(|why| {
+        let port = service.usable_port(&self.source.namespace).inspect_err(|why| {
             self.warn(format!("Requests for the service {name:.100} get 500: {why}"));
         });
         let backend = port.ok().map(|port| self.references.backend(self.object_name(name), port));
