@@ -135,6 +135,8 @@
 //!   (`api::member_proxy`).
 //! - **Stacks** exist only in the client: `ctl::compose` loads the files, and `ctl::stack` applies ordinary
 //!   objects. `controllers::deployment::rollback` and `scheduler::rebalance` follow annotations.
+//! - **Migration**: `ctl::migration` tries a k3s cluster's objects on a private API server (`api::trial`)
+//!   and on the `preview` modules of the ingress and the Helm controller.
 //! - **Queues**: `controllers::queues` admits a Job by a condition, and `scheduler::gangs` binds its pods.
 //!
 //! # Large clusters

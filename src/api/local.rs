@@ -42,6 +42,12 @@ pub struct LocalClient {
     account: Arc<Account>,
 }
 
+/// An object after server-side apply, and the warnings that a client would have got.
+pub(crate) struct Applied {
+    pub object: Value,
+    pub warnings: Vec<String>,
+}
+
 /// A request that is not authorized yet.
 struct PendingLocalRequest {
     attributes: Attributes,
@@ -217,6 +223,24 @@ impl LocalClient {
             return Err(Status::no_such_path());
         }
         Call::new(self.api.clone(), kind, attributes, context)
+    }
+
+    /// Applies an object, which is decoded like the body of a request from the network.
+    pub(super) async fn apply(
+        &self,
+        target: &Target,
+        object: &Value,
+        options: &WriteOptions,
+    ) -> Result<Applied> {
+        let (request, scope) = self.begin_request(target, "patch", RequestQuery::Write(options));
+        let handler = pin!(async move {
+            let call = self.authorize_call(target, request, None).await?;
+            let body = patch::read(&call, PatchKind::Apply, &body::to_bytes(object), options)?;
+            let written = patch::patch(&call, PatchKind::Apply, &body, options).await?;
+
+            Ok(Applied { object: written.value, warnings: call.warnings.into_inner() })
+        });
+        scope.run(200, handler).await
     }
 
     fn is_scale(call: &Call) -> bool {

@@ -12,6 +12,7 @@
 //!
 //! | modules | purpose |
 //! |---|---|
+//! | `trial` | a private server for the migration check |
 //! | [`server`] | startup, TLS and HTTP connections |
 //! | [`chain`], `dispatch` | the filters that every request passes, and the choice of its handler |
 //! | [`discovery`], [`openapi`], `server_info` | discovery, OpenAPI, health, version and `/metrics` |
@@ -79,6 +80,7 @@ pub(crate) mod state;
 pub mod storage;
 pub mod subresources;
 pub mod table;
+pub(crate) mod trial;
 mod versions;
 pub mod virtual_resources;
 mod watches;

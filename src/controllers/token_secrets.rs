@@ -25,7 +25,6 @@ use crate::stdx::tasks::Tasks;
 /// Upstream runs this controller as the controller manager itself, since service accounts depend on it.
 const USER: &str = "system:kube-controller-manager";
 const NAME: &str = "serviceaccount-token";
-const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
 static BY_ACCOUNT: IndexBy<Secret> =
     IndexBy(|secret| vec![format!("{}/{}", secret.namespace(), account_name(secret))]);
@@ -58,7 +57,9 @@ fn account_name(secret: &Secret) -> &str {
 
 /// Returns whether a Secret is for this account, and not for an earlier one of the same name.
 fn belongs_to(secret: &Secret, account: &ServiceAccount) -> bool {
-    secret.annotation(ACCOUNT_UID).is_none_or(|uid| uid.is_empty() || uid == account.uid())
+    secret
+        .annotation(annotation::SERVICE_ACCOUNT_UID)
+        .is_none_or(|uid| uid.is_empty() || uid == account.uid())
 }
 
 impl TokenSecrets {
@@ -117,7 +118,7 @@ impl TokenSecrets {
             return Ok(None);
         }
         let annotations = filled.metadata.annotations.get_or_insert_default();
-        annotations.insert(ACCOUNT_UID.to_owned(), account.uid().to_owned());
+        annotations.insert(annotation::SERVICE_ACCOUNT_UID.to_owned(), account.uid().to_owned());
         Ok(Some(filled))
     }
 
@@ -254,7 +255,7 @@ mod tests {
         put_secret(&server, json!({annotation::SERVICE_ACCOUNT_NAME: "robot"})).await;
 
         let secret = Secret::from_value(server.all(&Secret::gvr()).remove(0)).unwrap();
-        assert_eq!(secret.annotation(ACCOUNT_UID), Some("u1"));
+        assert_eq!(secret.annotation(annotation::SERVICE_ACCOUNT_UID), Some("u1"));
         let data = secret.data.unwrap();
         assert_eq!(data["token"].0, b"robot.u1");
         assert_eq!(data["ca.crt"].0, b"CA");
@@ -276,7 +277,7 @@ mod tests {
 
         for annotations in [
             json!({annotation::SERVICE_ACCOUNT_NAME: "nobody"}),
-            json!({annotation::SERVICE_ACCOUNT_NAME: "robot", ACCOUNT_UID: "u0"}),
+            json!({annotation::SERVICE_ACCOUNT_NAME: "robot", annotation::SERVICE_ACCOUNT_UID: "u0"}),
         ] {
             put_secret(&server, annotations).await;
             assert!(server.all(&Secret::gvr()).is_empty());

@@ -17,6 +17,7 @@
 //! | `streaming` | remote command protocol and terminal handling |
 //! | `view` | typed views of the objects that commands read |
 //! | `images` | pushing images to the cluster |
+//! | `migration` | checking and exporting the objects of a k3s cluster |
 //! | `volumes` | starting and following operations on the data of volumes |
 //! | `clusters` | the Clusters of a federation |
 //! | `errors` | kubectl-style error messages |
@@ -26,6 +27,7 @@ mod commands;
 mod compose;
 mod errors;
 mod images;
+pub(crate) mod migration;
 mod output;
 mod prometheus;
 mod resource;
@@ -42,6 +44,7 @@ use commands::{Command, dispatch};
 pub(crate) use errors::EXIT_FAILURE;
 use output::notice;
 pub(crate) use session::GlobalFlags;
+pub(crate) use temp_dir::TempDir;
 
 /// Command-line arguments of `clusterd ctl`.
 #[derive(Args, Debug)]

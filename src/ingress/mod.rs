@@ -7,6 +7,7 @@ pub(crate) mod filters;
 pub(crate) mod gateway;
 pub(crate) mod node;
 pub(crate) mod options;
+pub(crate) mod preview;
 pub(crate) mod proxy;
 pub(crate) mod table;
 pub(crate) mod traefik;

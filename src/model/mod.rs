@@ -7,6 +7,7 @@ pub(crate) mod grants;
 pub(crate) mod host_reachability;
 pub(crate) mod hub_view;
 pub mod local_path;
+pub(crate) mod migration;
 pub(crate) mod network_policy;
 pub(crate) mod pod_credentials;
 pub(crate) mod policy_budget;

@@ -5,6 +5,10 @@
 
 /// Label keys.
 pub(crate) mod label {
+    /// On an APIService that the API server maintains.
+    pub(crate) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+    /// On the default roles and their bindings.
+    pub(crate) const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
     /// The tool that has created an object.
     pub(crate) const APP_MANAGED_BY: &str = "app.kubernetes.io/managed-by";
     /// On a cluster service: its name in `cluster-info`.
@@ -60,6 +64,12 @@ pub(crate) mod label {
 
 /// Annotation keys. Those that only stacks write are in `object::annotations`.
 pub(crate) mod annotation {
+    /// On a FlowSchema or a priority level: whether the API server maintains its spec.
+    pub(crate) const FLOW_CONTROL_AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
+    /// On a PersistentVolume: its provisioner.
+    pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+    /// On a token Secret: the UID of its account.
+    pub(crate) const SERVICE_ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
     /// On a Job: `manual` if a user has started it from a CronJob.
     pub(crate) const CRON_JOB_INSTANTIATE: &str = "cronjob.kubernetes.io/instantiate";
     /// The manifest of the last client-side apply.

@@ -40,6 +40,8 @@ pub enum Command {
     Upgrade(Box<super::commands::upgrade::UpgradeCommand>),
     /// Back up and restore a cluster
     Snapshot(Box<snapshot::Snapshot>),
+    /// Move in from k3s
+    Migration(Box<super::commands::migration::MigrationCommand>),
     /// Manage the keys for encryption at rest
     Encryption(Box<encryption::Command>),
     /// Manage cluster resources like kubectl: get, describe, apply, logs, exec, rollout …

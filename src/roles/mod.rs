@@ -95,6 +95,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
         Command::Member(options) => run(member::run(*options), 2),
         Command::Upgrade(options) => run(commands::upgrade::run(*options), 2),
         Command::Snapshot(options) => run(snapshot::run(*options), 2),
+        Command::Migration(options) => run(commands::migration::run(*options), 2),
         Command::Encryption(options) => run(encryption::run(*options), 2),
         Command::Ctl(options) => run(ctl::run(*options), 2),
         Command::Sample => print(include_bytes!("../../scripts/sample.yaml")),

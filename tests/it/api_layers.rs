@@ -61,6 +61,7 @@ const LAYERS: &[&[&str]] = &[
     &["dispatch"],
     &["chain"],
     &["server"],
+    &["trial"],
     &["compat"],
 ];
 

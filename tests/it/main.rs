@@ -40,6 +40,7 @@ mod logging;
 mod manual;
 mod masters;
 mod metrics;
+mod migration;
 mod monitoring;
 mod net;
 mod network_policy;

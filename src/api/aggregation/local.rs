@@ -17,10 +17,9 @@ use crate::api::state::Api;
 use crate::api::{custom, metrics, object_store, storage};
 use crate::client::{Client, DeleteOptions, Target, WriteOptions};
 use crate::object::status::Result;
+use crate::object::well_known::label::AUTOMANAGED;
 use crate::object::{GroupVersion, Gvr, Value, meta, time};
 
-/// The label of automatically registered APIServices: "onstart" for built-in APIs, "true" for CRDs.
-pub(super) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// The group and version priority of custom resources.
 pub(super) const CUSTOM_PRIORITY: (i64, i64) = (1000, 100);
 /// The maximum number of APIServices created concurrently. Concurrent writes are committed in batches.

@@ -22,6 +22,7 @@ use super::state::Api;
 use super::state::aggregation::ApiService;
 pub(crate) use super::state::aggregation::DiscoverySnapshot;
 use super::storage;
+use crate::object::well_known::label::AUTOMANAGED;
 use crate::object::{GroupVersion, Value, meta};
 
 const GROUP: &str = "apiregistration.k8s.io";
@@ -45,7 +46,7 @@ impl ApiService {
             version_priority: spec["versionPriority"].as_i64().unwrap_or(0),
             available: condition["status"] == "True",
             reason: meta::text(condition, &["reason"]).to_owned(),
-            automanaged: object["metadata"]["labels"][local::AUTOMANAGED] == "true",
+            automanaged: object["metadata"]["labels"][AUTOMANAGED] == "true",
         }
     }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::api::authz::rbac::aggregation;
 use crate::api::authz::rbac::index::GROUP;
 use crate::api::authz::rbac::rule::{Rule, rules_of};
+use crate::object::well_known::label::BOOTSTRAPPING;
 use crate::object::{Value, meta};
 
 const TABLE: &str = include_str!("../../../embedded/bootstrap/rbac.txt");
@@ -51,7 +52,7 @@ fn new_rbac_object(kind: &str, name: &str) -> Value {
         "metadata": {
             "name": name,
             "annotations": {AUTOUPDATE: "true"},
-            "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+            "labels": {BOOTSTRAPPING: "rbac-defaults"},
         },
     });
 

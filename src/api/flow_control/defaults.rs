@@ -5,9 +5,8 @@ use serde_json::json;
 use super::GROUP;
 use crate::api::authn::{AUTHENTICATED, MASTERS, UNAUTHENTICATED};
 use crate::object::Value;
+pub(crate) use crate::object::well_known::annotation::FLOW_CONTROL_AUTO_UPDATE as AUTO_UPDATE;
 
-/// While this annotation is "true", the server restores a default object's spec.
-pub(crate) const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 /// The name of the mandatory objects for requests that are never limited.
 pub(crate) const EXEMPT: &str = "exempt";
 /// The name of the mandatory objects for requests that match no other FlowSchema.

@@ -8,13 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::allocate::{Claim, Refusal, Sharing};
 use crate::controllers::load_balancer::{current_ingress, ports};
-use crate::model::floating::{CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, Settings};
+use crate::model::floating::{
+    ADDRESS_REQUESTS, CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, KUBE_VIP_REQUEST,
+    Settings,
+};
 use crate::reconcile::{Object, custom_kind};
 
-const KUBE_VIP_REQUEST: &str = "kube-vip.io/loadbalancerIPs";
-/// The annotations that stand for `spec.loadBalancerIP`.
-const REQUESTS: [&str; 3] =
-    ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs", KUBE_VIP_REQUEST];
 const SHARING_KEYS: [&str; 3] = [
     "clusterd.io/allow-shared-ip",
     "metallb.io/allow-shared-ip",
@@ -28,7 +27,7 @@ pub(super) fn is_local(service: &Service) -> bool {
 
 fn requested_address(service: &Service) -> Result<Option<Ipv4Addr>, Refusal> {
     let field = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
-    let texts = REQUESTS.iter().filter_map(|name| service.annotation(name)).chain(field);
+    let texts = ADDRESS_REQUESTS.iter().filter_map(|name| service.annotation(name)).chain(field);
 
     let mut requested = None;
     for text in texts.map(str::trim).filter(|text| !text.is_empty()) {

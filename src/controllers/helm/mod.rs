@@ -17,6 +17,7 @@ mod controller;
 mod error;
 mod inputs;
 mod kinds;
+pub(crate) mod preview;
 mod process;
 mod release;
 mod secret_watch;
@@ -47,6 +48,11 @@ const KINDS: [OwnKind; 2] = [
         definition: include_str!("configs.json"),
     },
 ];
+
+/// Returns the CustomResourceDefinitions of the kinds, as JSON.
+pub(crate) fn definitions() -> [&'static str; 2] {
+    KINDS.map(|kind| kind.definition)
+}
 
 /// Runs the controller until `tasks` shut down.
 pub(crate) fn start(context: Context, tasks: &Tasks) {

@@ -30,6 +30,7 @@ use super::{ControllerContext, Entry, entry};
 use crate::client::{ListOptions, Target};
 use crate::model::storage::StorageInformers;
 use crate::object::status::Result;
+use crate::object::well_known::annotation::PROVISIONED_BY;
 use crate::object::{Value, meta, storage_class};
 use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{CacheSync, Subscription};
@@ -40,8 +41,6 @@ use crate::stdx::clock::SharedClock;
 
 /// The PVC annotation that names the provisioner that should create its volume.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// The PV annotation that names the provisioner that created it and will delete it.
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The requeue delay after a [`WritePrecondition`] has found a stale cache.
 const STALE_RETRY: Duration = Duration::from_secs(1);
 

@@ -103,20 +103,22 @@ fn append_parsed_objects(
     body: &[u8],
     objects: &mut Vec<(String, Value)>,
 ) -> anyhow::Result<()> {
-    let documents = decode::yaml_documents(body)
-        .map_err(|error| anyhow::anyhow!("error parsing {name}: {error}"))?;
+    let parsed = parse(body).map_err(|error| anyhow::anyhow!("error parsing {name}: {error}"))?;
+    objects.extend(parsed.into_iter().map(|object| (name.to_owned(), object)));
+    Ok(())
+}
 
-    for mut document in documents {
+/// Returns the documents of a manifest. `List` objects are flattened.
+pub fn parse(body: &[u8]) -> anyhow::Result<Vec<Value>> {
+    let mut objects = Vec::new();
+    for mut document in decode::yaml_documents(body).map_err(anyhow::Error::msg)? {
         let is_list = meta::text(&document, &["kind"]).ends_with("List");
         match document.get_mut("items") {
-            Some(Value::Array(items)) if is_list => {
-                let items = std::mem::take(items).into_iter();
-                objects.extend(items.map(|item| (name.to_owned(), item)));
-            }
-            _ => objects.push((name.to_owned(), document)),
+            Some(Value::Array(items)) if is_list => objects.append(items),
+            _ => objects.push(document),
         }
     }
-    Ok(())
+    Ok(objects)
 }
 
 #[cfg(test)]

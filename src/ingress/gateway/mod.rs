@@ -17,6 +17,7 @@ mod gateways;
 mod installation;
 mod leader;
 mod node;
+pub(super) mod preview;
 mod resources;
 mod rules;
 mod status;

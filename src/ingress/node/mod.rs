@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 pub(crate) use self::classes::{Classes, class_name, is_ours};
-pub(crate) use self::translate::Translation;
+pub(crate) use self::translate::{Translation, translate_with_middlewares};
 pub(crate) use self::trial::try_translation;
 use super::options::IngressOptions;
 use super::proxy::{AddressGuard, Proxy};

@@ -48,7 +48,7 @@ pub(crate) fn translate_ingress(
 }
 
 /// Translates an Ingress. Each part is added to `charge` before it is built.
-pub(super) fn translate_with_middlewares(
+pub(crate) fn translate_with_middlewares(
     ingress: &Ingress,
     middlewares: &Middlewares,
     references: &References,

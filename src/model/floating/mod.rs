@@ -29,6 +29,11 @@ pub(crate) const GATEWAY_ANNOTATION: &str = "clusterd.io/floating-address";
 pub(crate) const RESERVED_ANNOTATION: &str = "clusterd.io/reserved-addresses";
 /// The `controllerName` of our GatewayClasses.
 pub(crate) const GATEWAY_CONTROLLER: &str = "clusterd.io/gateway";
+
+pub(crate) const KUBE_VIP_REQUEST: &str = "kube-vip.io/loadbalancerIPs";
+/// The annotations that stand for a Service's `spec.loadBalancerIP`.
+pub(crate) const ADDRESS_REQUESTS: [&str; 3] =
+    ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs", KUBE_VIP_REQUEST];
 /// On a GatewayClass: addresses for its Gateways that the user routes to the nodes. They do not float.
 pub(crate) const CLASS_POOL_ANNOTATION: &str = "clusterd.io/address-pool";
 

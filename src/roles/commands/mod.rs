@@ -8,6 +8,7 @@ pub mod host_options;
 pub mod install;
 mod inventory;
 pub mod member;
+pub mod migration;
 mod output;
 mod rotate_ca;
 pub mod snapshot;

@@ -1,0 +1,86 @@
+//! Removes from a stored object what ties it to its cluster.
+//!
+//! Unlike a federation's copy, the result replaces the original. So it keeps its node ports, its class and
+//! any volume that is not k3s's own.
+
+use super::entry::{Entry, was_stored};
+use super::rules::{bound_volume, is_k3s_volume};
+use crate::model::migration::Inventory;
+use crate::model::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER};
+use crate::object::well_known::{annotation, label, secret_type};
+use crate::object::{Value, meta};
+
+const CLASS: [&str; 2] = ["spec", "storageClassName"];
+const KEPT_METADATA: [&str; 4] = ["annotations", "labels", "name", "namespace"];
+/// Prefixes of labels and annotations.
+const LOCAL_KEYS: [&str; 12] = [
+    "deployment.kubernetes.io/",
+    "deprecated.daemonset.template.generation",
+    "objectset.rio.cattle.io/",
+    "volume.kubernetes.io/",
+    BIND_COMPLETED,
+    BOUND_BY_CONTROLLER,
+    annotation::BETA_STORAGE_PROVISIONER,
+    annotation::LAST_APPLIED,
+    annotation::LEADER,
+    annotation::SERVICE_ACCOUNT_UID,
+    label::JOB_CONTROLLER_UID,
+    label::LEGACY_JOB_CONTROLLER_UID,
+];
+
+pub(super) fn detach(entry: &mut Entry, all: &Inventory) {
+    let object = &mut entry.object;
+    if !was_stored(object) {
+        return;
+    }
+
+    meta::remove(object, &["status"]);
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.retain(|field, _| KEPT_METADATA.contains(&field.as_str()));
+    }
+    remove_local_keys(object, &["metadata", "labels"]);
+    remove_local_keys(object, &["metadata", "annotations"]);
+
+    match entry.id.group_kind() {
+        ("", "Service") if meta::text(object, &["spec", "clusterIP"]) != "None" => {
+            remove_from_spec(object, &["clusterIP", "clusterIPs"]);
+        }
+        ("", "PersistentVolumeClaim") if bound_volume(object, all).is_none_or(is_k3s_volume) => {
+            remove_from_spec(object, &["volumeName"]);
+        }
+        // It would get the default class, which its volume does not have.
+        ("", "PersistentVolumeClaim") if meta::at(object, &CLASS).is_none() => {
+            meta::set(object, &CLASS, "");
+        }
+        ("", "PersistentVolume") => {
+            meta::remove(object, &["spec", "claimRef", "uid"]);
+            meta::remove(object, &["spec", "claimRef", "resourceVersion"]);
+            // Deleting a claim in a rehearsal must not erase data that the old cluster still uses.
+            meta::set(object, &["spec", "persistentVolumeReclaimPolicy"], "Retain");
+        }
+        ("", "Pod") => remove_from_spec(object, &["nodeName", "ephemeralContainers"]),
+        ("", "Secret") if meta::text(object, &["type"]) == secret_type::SERVICE_ACCOUNT_TOKEN => {
+            meta::remove(object, &["data"]);
+        }
+        ("batch", "Job") if meta::at(object, &["spec", "manualSelector"]) != Some(&true.into()) => {
+            remove_from_spec(object, &["selector"]);
+            remove_local_keys(object, &["spec", "template", "metadata", "labels"]);
+        }
+        _ => {}
+    }
+}
+
+fn remove_local_keys(object: &mut Value, path: &[&str]) {
+    if let Some(Value::Object(map)) = meta::remove(object, path).as_mut() {
+        map.retain(|key, _| !LOCAL_KEYS.iter().any(|prefix| key.starts_with(prefix)));
+        if !map.is_empty() {
+            meta::set(object, path, std::mem::take(map));
+        }
+    }
+}
+
+fn remove_from_spec(object: &mut Value, fields: &[&str]) {
+    for field in fields {
+        meta::remove(object, &["spec", field]);
+    }
+}

@@ -1,0 +1,100 @@
+//! What becomes of the custom resources of the add-ons that k3s clusters usually have.
+
+use serde::Deserialize;
+
+use crate::ctl::view;
+use crate::model::migration::Verdict::{CannotMove, NeedsStep};
+use crate::model::migration::{Finding, ObjectId};
+use crate::object::{Value, helm};
+
+const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressPool {
+    spec: AddressPoolSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressPoolSpec {
+    addresses: Vec<String>,
+}
+
+/// Returns the finding of an object that must not be applied as it is.
+pub(super) fn replacement(id: &ObjectId, object: &Value) -> Option<Finding> {
+    Some(match id.group_kind() {
+        ("metallb.io", "IPAddressPool") => {
+            let ranges = view::read::<AddressPool>(object).spec.addresses.join(",");
+            let step = format!(
+                "Add {ranges} to load-balancer-pool on the masters and leave MetalLB behind \
+                 (docs/floating-addresses.md), or keep it and set `disable: servicelb`."
+            );
+            NeedsStep.because("floating addresses are built in", step)
+        }
+        ("metallb.io", "BGPPeer" | "BGPAdvertisement") => NeedsStep.because(
+            "the built-in floating addresses have no BGP",
+            "Keep MetalLB, and set `disable: servicelb` on the masters.",
+        ),
+        ("upgrade.cattle.io", "Plan") => CannotMove.because(
+            "it would run k3s's upgrade on the hosts",
+            "Use `clusterd upgrade` (docs/upgrades.md).",
+        ),
+        ("cilium.io" | "crd.projectcalico.org" | "projectcalico.org" | "k8s.cni.cncf.io", _) => {
+            CannotMove.because(
+                "clusterd runs only its own pod network",
+                "Use NetworkPolicies (docs/network-policy.md) and floating addresses instead.",
+            )
+        }
+        ("traefik.containo.us", _) => NeedsStep.because(
+            "the API group of Traefik 2 is not served",
+            "Change its apiVersion to traefik.io/v1alpha1, and check again.",
+        ),
+        (helm::GROUP, "HelmChartConfig")
+            if id.name == "traefik" && id.namespace == "kube-system" =>
+        {
+            NeedsStep.because(
+                "it configures k3s's Traefik, which the built-in ingress replaces",
+                "Carry over its redirects, middlewares, ports and certificates \
+                 (docs/migration.md#traefiks-settings).",
+            )
+        }
+        _ => return None,
+    })
+}
+
+/// Returns the finding of an object whose kind the new cluster does not know.
+pub(in crate::ctl::migration) fn missing_definition(id: &ObjectId) -> Finding {
+    let step = match id.group_kind() {
+        (group, _) if !group.contains('.') => {
+            let step = "Replace it with its successor, such as Pod Security labels for a \
+                        PodSecurityPolicy.";
+            return CannotMove.because("Kubernetes 1.36 has no such kind in this API group", step);
+        }
+        ("traefik.io", _) => "Install Traefik's definitions, without Traefik (docs/traefik.md).",
+        (GATEWAY_API, _) => "Install the definitions of Gateway API (docs/gateway.md).",
+        ("monitoring.coreos.com", "ServiceMonitor" | "PodMonitor" | "PrometheusRule") => {
+            "Apply docs/monitoring-crds.yaml; the built-in monitoring then reads these."
+        }
+        ("cert-manager.io", _) => {
+            "Install cert-manager first, or use the built-in certificates (docs/acme.md)."
+        }
+        ("metallb.io", _) => "Install MetalLB first, unless floating addresses replace it.",
+        (group, _) => &format!("Install the operator of {group} first."),
+    };
+    NeedsStep.because("its CustomResourceDefinition is not among the objects", step)
+}
+
+/// The scope of the custom resources that built-in components read, for when their definition is missing.
+pub(in crate::ctl::migration) fn is_known_as_namespaced(id: &ObjectId) -> Option<bool> {
+    ["traefik.io", GATEWAY_API].contains(&id.group.as_str()).then(|| id.kind != "GatewayClass")
+}
+
+pub(super) fn installs_objects(id: &ObjectId) -> bool {
+    matches!(
+        id.group_kind(),
+        (helm::GROUP, "HelmChart")
+            | ("helm.toolkit.fluxcd.io", "HelmRelease")
+            | ("argoproj.io", "Application" | "ApplicationSet")
+    )
+}

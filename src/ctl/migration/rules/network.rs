@@ -1,0 +1,64 @@
+//! The addresses and ports of Services.
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+
+use crate::model::floating::ADDRESS_REQUESTS;
+use crate::model::migration::Finding;
+use crate::model::migration::Verdict::{CannotMove, NeedsStep, NotNeeded};
+use crate::object::Value;
+use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
+use crate::reconcile::Object;
+
+/// The defaults of k3s, which are clusterd's too.
+pub(crate) const K3S_SERVICE_CIDR: &str = "10.43.0.0/16";
+pub(crate) const K3S_DNS_ADDRESS: &str = "10.43.0.10";
+
+pub(super) fn check_service_range(object: &Value) -> Finding {
+    let spec = ServiceCIDR::from_value(object.clone()).ok().and_then(|it| it.spec);
+    let ranges = spec.and_then(|spec| spec.cidrs).unwrap_or_default().join(",");
+
+    if ranges.contains(':') {
+        CannotMove.because("clusterd has no IPv6", "Give the Services and their clients IPv4.")
+    } else if ranges == K3S_SERVICE_CIDR {
+        NotNeeded.because("clusterd has the same default", "Leave these behind.")
+    } else {
+        let step = format!("Set `service-cidr: {ranges}` before the first master starts.");
+        NeedsStep.because("it is not the default range", step)
+    }
+}
+
+pub(super) fn check_service(object: &Value) -> Vec<Finding> {
+    let Ok(service) = Service::from_value(object.clone()) else { return Vec::new() };
+    let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
+    let Some(spec) = spec else { return Vec::new() };
+
+    if let Some(class) = &spec.load_balancer_class {
+        let reason = format!("it has the loadBalancerClass {class}");
+        return vec![NeedsStep.because(reason, "Keep that load balancer, or remove the field.")];
+    }
+
+    let requested = ADDRESS_REQUESTS.iter().find_map(|name| service.annotation(name));
+    if let Some(address) = requested.or(spec.load_balancer_ip.as_deref()) {
+        let step = "Include the address in load-balancer-pool (docs/floating-addresses.md).";
+        return vec![NeedsStep.because(format!("it asks for the address {address}"), step)];
+    }
+
+    let mut findings = Vec::new();
+    let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
+    let entries = status.flat_map(|status| status.ingress.iter().flatten());
+    let addresses: Vec<&str> = entries.filter_map(|entry| entry.ip.as_deref()).collect();
+    if !addresses.is_empty() {
+        let step = "Keep the address, or tell its clients the new one \
+                    (docs/migration.md#switch-the-addresses).";
+        findings.push(NeedsStep.because(format!("it is at {}", addresses.join(", ")), step));
+    }
+
+    let ingress_ports = [HTTP_PORT, HTTPS_PORT].map(i32::from);
+    if spec.ports.iter().flatten().any(|port| ingress_ports.contains(&port.port)) {
+        let reason = "it competes with the built-in ingress for port 80 or 443 of the nodes";
+        let step = "Set load-balancer-pool, so that it gets an address of its own.";
+        findings.push(NeedsStep.because(reason, step));
+    }
+    findings
+}

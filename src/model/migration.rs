@@ -1,0 +1,150 @@
+//! What the migration check says about the objects of another cluster.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::object::{Value, meta};
+use crate::reconcile::reflector::Sink;
+use crate::reconcile::{Informer, Object};
+
+/// In ascending order of severity. An object has the most severe verdict of its findings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Verdict {
+    Works,
+    NotNeeded,
+    NotChecked,
+    NeedsStep,
+    CannotMove,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Finding {
+    pub verdict: Verdict,
+    pub reason: String,
+    /// The report groups findings by this text.
+    pub next_step: String,
+}
+
+impl Verdict {
+    pub(crate) fn because(
+        self,
+        reason: impl Into<String>,
+        next_step: impl Into<String>,
+    ) -> Finding {
+        Finding { verdict: self, reason: reason.into(), next_step: next_step.into() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) struct ObjectId {
+    pub group: String,
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+}
+
+impl ObjectId {
+    pub(crate) fn new(group: &str, kind: &str, namespace: &str, name: &str) -> Self {
+        Self {
+            group: group.to_owned(),
+            kind: kind.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+
+    pub(crate) fn of(object: &Value) -> Self {
+        let version = meta::text(object, &["apiVersion"]);
+        let group = version.split_once('/').map_or("", |(group, _)| group);
+        Self::new(group, meta::text(object, &["kind"]), meta::namespace(object), meta::name(object))
+    }
+
+    pub(crate) fn of_typed<T: Object>(object: &T) -> Self {
+        Self::new(T::GROUP, T::KIND, object.namespace(), object.name())
+    }
+
+    pub(crate) fn group_kind(&self) -> (&str, &str) {
+        (&self.group, &self.kind)
+    }
+}
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.namespace.as_str() {
+            "" => write!(out, "{} {}", self.kind, self.name),
+            namespace => write!(out, "{} {namespace}/{}", self.kind, self.name),
+        }
+    }
+}
+
+/// A set of objects that refer to each other.
+#[derive(Default)]
+pub(crate) struct Inventory(BTreeMap<ObjectId, Value>);
+
+impl Inventory {
+    pub(crate) fn insert(&mut self, id: ObjectId, object: Value) {
+        self.0.insert(id, object);
+    }
+
+    pub(crate) fn get(&self, id: &ObjectId) -> Option<&Value> {
+        self.0.get(id)
+    }
+
+    pub(crate) fn find(
+        &self,
+        group: &str,
+        kind: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<&Value> {
+        self.get(&ObjectId::new(group, kind, namespace, name))
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &ObjectId> {
+        self.0.keys()
+    }
+
+    /// Returns the objects of a kind in the form in which components read them.
+    pub(crate) fn cache<T: Object>(&self) -> Informer<T> {
+        let cache = Informer::detached();
+        self.fill(&cache, T::GROUP, T::KIND);
+        cache
+    }
+
+    pub(crate) fn fill(&self, cache: &dyn Sink, group: &str, kind: &str) {
+        for (_, object) in self.of_kind(group, kind) {
+            cache.upsert(object.to_string().into());
+        }
+    }
+
+    pub(crate) fn of_kind<'a>(
+        &'a self,
+        group: &'a str,
+        kind: &'a str,
+    ) -> impl Iterator<Item = (&'a ObjectId, &'a Value)> {
+        let from_first = self.0.range(ObjectId::new(group, kind, "", "")..);
+        from_first.take_while(move |(id, _)| id.group_kind() == (group, kind))
+    }
+}
+
+/// The findings of a component, by object.
+#[derive(Default)]
+pub(crate) struct Findings(BTreeMap<ObjectId, Vec<Finding>>);
+
+impl Findings {
+    pub(crate) fn add(&mut self, id: &ObjectId, findings: impl IntoIterator<Item = Finding>) {
+        self.0.entry(id.clone()).or_default().extend(findings);
+    }
+
+    pub(crate) fn has_any(&self, id: &ObjectId) -> bool {
+        self.0.get(id).is_some_and(|findings| !findings.is_empty())
+    }
+
+    pub(crate) fn take(&mut self, id: &ObjectId) -> Vec<Finding> {
+        self.0.remove(id).unwrap_or_default()
+    }
+}
