@@ -1,4 +1,4 @@
-//! Pushed images, registry certificates and credential providers, on hosts with a Docker Engine each.
+//! Pushed and shared images, registry certificates and credential providers, on hosts with a Docker each.
 //!
 //! It is one test because starting the hosts dominates the cost.
 
@@ -22,7 +22,16 @@ const CLUSTERD: &str = env!("CARGO_BIN_EXE_clusterd");
 const PAUSE_PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const REGISTRY: &str = "10.97.0.1:5000";
+/// Each host serves the same storage here, so each has its own log of requests.
+const LOCAL_REGISTRY: &str = "127.0.0.1:5002";
+/// The namespace whose pods have the pull secret of [`LOCAL_REGISTRY`].
+const WITH_SECRET: &str = "team";
 const DOCKERFILE: &str = "FROM scratch\nCOPY pause /\nCOPY data /\nCMD [\"/pause\"]\n";
+
+struct Published {
+    id: String,
+    by_digest: String,
+}
 
 struct Cluster {
     name: String,
@@ -82,6 +91,7 @@ impl Cluster {
         script.args(["300", SCRIPT, "--name", &self.name]).args(line.split_whitespace());
         script.env("CLUSTERD_BIN", CLUSTERD).env("DEV_CLUSTER_DIR", self.path("state"));
         script.env("DEV_CLUSTER_CONFIG", self.path("config.yaml")).env_remove("CLUSTERD_CONFIG");
+        script.env("CLUSTERD_EMBEDDED_REGISTRY", "true");
         self.machine.run(move || script.stdin(Stdio::null()).output().unwrap())
     }
 
@@ -125,9 +135,11 @@ impl Cluster {
     /// Runs a pod, and returns the ID of its image or the reason why it gets none.
     fn run_pod(&self, namespace: &str, host: &str, image: &str, policy: &str) -> String {
         let name = format!("pod-{}", uuid::Uuid::new_v4());
+        let secrets = Vec::from_iter((namespace == WITH_SECRET).then(|| json!({"name": "login"})));
         self.create(json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": name, "namespace": namespace},
             "spec": {"nodeName": host, "hostNetwork": true, "automountServiceAccountToken": false,
+                "imagePullSecrets": secrets,
                 "containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]}}));
 
         eventually(&format!("{image} runs on {host} or is refused"), || {
@@ -141,6 +153,24 @@ impl Cluster {
             let message = meta::text(status, &["state", "waiting", "message"]);
             message.contains("mage").then(|| message.to_owned())
         })
+    }
+
+    /// Builds an image, and pushes it to [`LOCAL_REGISTRY`].
+    fn publish(&self, name: &str, seed: u64) -> Published {
+        let id = self.build(name, seed);
+        let docker = format!("exec host1 docker --config {}", self.dir.path().display());
+        self.must(&format!("{docker} push {name}"));
+
+        let found = self.must(&format!("{docker} inspect {name}"));
+        let found: Value = serde_json::from_str(&found).unwrap();
+        Published { id, by_digest: found[0]["RepoDigests"][0].as_str().unwrap().to_owned() }
+    }
+
+    /// Counts a host's downloads of blobs, except the configuration that Docker reads to resolve a name.
+    fn layer_requests(&self, host: &str, image: &Published) -> usize {
+        let log = fs::read_to_string(self.host_path(host, "registry.log")).unwrap();
+        let blobs = log.lines().filter(|line| line.contains("GET /v2/shared/blobs/"));
+        blobs.filter(|line| !line.contains(&image.id)).count()
     }
 
     fn copies_on(&self, host: &str) -> Vec<PathBuf> {
@@ -277,14 +307,62 @@ fn a_pull_uses_certificates_and_a_provider(cluster: &Cluster) {
     assert_contains(&cluster.run_pod("default", "host1", &image, "Always"), "sha256:");
 }
 
+fn start_local_registries(cluster: &Cluster) {
+    let config = json!({"version": "0.1", "http": {"addr": LOCAL_REGISTRY},
+        "storage": {"filesystem": {"rootdirectory": cluster.path("registry")}},
+        "auth": {"htpasswd": {"realm": "test", "path": cluster.path("users")}}});
+    let script = format!(
+        "setsid docker-registry serve {} >$1 2>/dev/null &
+        until ss -ltn | grep {LOCAL_REGISTRY}; do sleep 0.1; done",
+        cluster.write("local.yaml", config)
+    );
+
+    let script = cluster.write("local.sh", script);
+    for host in HOSTS {
+        let log = cluster.host_path(host, "registry.log");
+        cluster.must(&format!("exec {host} sh {script} {}", log.display()));
+    }
+
+    let login = json!({"auths": {LOCAL_REGISTRY: {"username": "user", "password": "provided"}}});
+    cluster.write("config.json", &login);
+    cluster.create(json!({"apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "login", "namespace": WITH_SECRET},
+        "type": "kubernetes.io/dockerconfigjson",
+        "stringData": {".dockerconfigjson": login.to_string()}}));
+}
+
+fn a_pulled_image_comes_from_another_node(cluster: &Cluster) {
+    start_local_registries(cluster);
+    let name = format!("{LOCAL_REGISTRY}/shared:1");
+    let image = cluster.publish(&name, 4);
+
+    // Only host1 has the image, as one of its own.
+    assert_contains(&cluster.run_pod(WITH_SECRET, "host2", &name, "Always"), &image.by_digest);
+    eventually("host2 has used the registry", || {
+        (cluster.layer_requests("host2", &image) > 0).then_some(())
+    });
+
+    let found = cluster.run_pod(WITH_SECRET, "host3", &image.by_digest, "IfNotPresent");
+    assert_eq!(found, image.by_digest);
+    assert_eq!(cluster.layer_requests("host3", &image), 0);
+    assert!(!cluster.must("exec host3 docker images").contains("staged"));
+    assert_contains(&cluster.run_pod("tenant", "host3", &image.id, "Never"), "is not present");
+
+    // On host2 the tag is stale now.
+    let moved = cluster.publish(&name, 5);
+    assert_eq!(cluster.run_pod(WITH_SECRET, "host3", &name, "IfNotPresent"), moved.by_digest);
+}
+
 #[test]
 fn images_reach_all_hosts_and_only_their_namespace() {
     let Some(cluster) = Cluster::start() else { return };
     cluster.ctl("create namespace tenant");
+    cluster.ctl(&format!("create namespace {WITH_SECRET}"));
 
     let id = a_pushed_image_runs_on_every_host(&cluster);
     a_name_belongs_to_its_namespace(&cluster, &id);
     a_stack_runs_its_build_everywhere(&cluster);
     a_deleted_namespace_loses_its_images(&cluster);
     a_pull_uses_certificates_and_a_provider(&cluster);
+    a_pulled_image_comes_from_another_node(&cluster);
 }

@@ -65,7 +65,7 @@ const KEYS: &[(&str, &str)] = &[
     ),
     ("pause-image system-default-registry", "remove it: clusterd pulls no images of its own"),
     (
-        "embedded-registry airgap-extra-registry \
+        "airgap-extra-registry \
          image-credential-provider-bin-dir image-credential-provider-config",
         "use private-registry for mirrors and credentials, or images/ in the data directory",
     ),

@@ -25,14 +25,17 @@ use crate::stdx::ids;
 /// | PUT [`UPLOADS`] | `node`, `key`, `offset` | |
 /// | POST [`COMMIT`] | `name`, `id`, and the upload's `node` and `key` | `Result<Pushed, Status>` |
 /// | GET [`ARCHIVE`] | `id` | the archive, only for nodes |
+/// | POST [`PULLED`] | a [`PulledImage`] as the body | an archive or 404, only for nodes |
 pub(crate) const API_PATH: &str = "/clusterd/v1/images";
 pub(crate) const UPLOADS: &str = "/uploads";
 pub(crate) const COMMIT: &str = "/commit";
 pub(crate) const ARCHIVE: &str = "/archive";
+pub(crate) const PULLED: &str = "/pulled";
 
 /// The size of the parts of an upload, which is the most that a master's service accepts.
 pub(crate) const PART_BYTES: usize = 1 << 20;
 pub(crate) const CONFIG_ENTRY: &str = "config.json";
+pub(crate) const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 const ID_PREFIX: &str = "sha256:";
 
@@ -97,6 +100,27 @@ pub(crate) struct SharedImage {
     pub id: ImageId,
     pub archive_bytes: u64,
     pub pushed_at: Timestamp,
+}
+
+/// An image of a registry, as one node asks the others for it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PulledImage {
+    /// Fully qualified. The digest alone proves no access, since any registry can claim any digest.
+    pub repository: String,
+    /// That of the manifest or the index, which has the form of an ID.
+    pub digest: ImageId,
+    /// An index stands for another image on each architecture.
+    pub architecture: String,
+}
+
+impl PulledImage {
+    pub(crate) fn new(repository: String, digest: ImageId) -> Self {
+        Self { repository, digest, architecture: std::env::consts::ARCH.to_owned() }
+    }
+
+    pub(crate) fn reference(&self) -> String {
+        format!("{}@{}", self.repository, self.digest)
+    }
 }
 
 /// Where the parts of an archive go. It is all the state of an upload, so any master can take any part.

@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
 
-use super::{CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry};
+use super::{CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry};
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
@@ -30,15 +30,20 @@ pub(crate) struct SavedImage {
 
 impl SavedImage {
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        let file = File::open(path)?;
+        Self::new(File::open(path)?)
+    }
+
+    pub(crate) fn new(file: File) -> Result<Self> {
         let files = index(&file)?;
 
         let manifest = read(&file, find(&files, DockerManifest::ENTRY)?)?;
         let manifests: Vec<DockerManifest> = serde_json::from_reader(manifest)?;
         let manifest = manifests.first().context("it has no image")?;
 
+        let extent = find(&files, &manifest.config)?;
+        ensure!(extent.size <= CONFIG_BYTES_MAX, "the image's configuration is too large");
         let mut config = Vec::new();
-        read(&file, find(&files, &manifest.config)?)?.read_to_end(&mut config)?;
+        read(&file, extent)?.read_to_end(&mut config)?;
 
         let layers =
             manifest.layers.iter().map(|name| find(&files, name)).collect::<Result<_>>()?;

@@ -258,6 +258,14 @@ fn has_label_value(labels: &BTreeMap<String, String>, label: &str, value: &str) 
 
 #[async_trait]
 impl EngineFiles for FakeEngine {
+    async fn registry_digest(&self, name: &str, login: Option<&Credentials>) -> Result<String> {
+        let host = self.lock_state_if_reachable()?;
+        if host.passwords.get(name) != login.map(|given| &given.password) {
+            return Err(EngineError::Failed("unauthorized".to_owned()));
+        }
+        Ok(format!("sha256:{}", "0".repeat(64)))
+    }
+
     async fn log_disk_usage(&self, id: &str) -> Result<u64> {
         Ok(self.lock_state_if_reachable()?.logs.get(id).map_or(0, |log| log.len() as u64))
     }

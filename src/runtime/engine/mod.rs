@@ -555,6 +555,16 @@ pub(crate) trait EngineFiles: Sync {
     /// Reads small files of an image; a missing one is empty. `reader` describes a container that the engine
     /// may create for that, and never starts.
     async fn read_image_files(&self, reader: &ContainerSpec, paths: &[&str]) -> Result<Vec<Bytes>>;
+
+    /// Streams an image in the format of `docker save`.
+    async fn save_image(&self, _id: &str) -> Result<ArchiveStream> {
+        Err(EngineError::Failed("this engine does not save images".to_owned()))
+    }
+
+    /// Returns the digest of an image's manifest or index at its registry, without a pull.
+    async fn registry_digest(&self, _name: &str, _: Option<&Credentials>) -> Result<String> {
+        Err(EngineError::Failed("this engine does not query registries".to_owned()))
+    }
 }
 
 /// The files of an engine that another crate implements.

@@ -156,6 +156,7 @@ async fn find_unused_images(host: &Host) -> Result<Vec<UnusedImage>> {
         if records.abandoned_intents() == abandoned_before {
             records.resolve_abandoned_intents(&images);
         }
+        records.adopt_staged(&images, now);
 
         for image in &images {
             let Some(record) = records.images.get_mut(&image.id) else { continue };

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `pull`, `registries`, `credentials` | pulls, mirrors, pull secrets and the node's logins |
 //! | `registry_tls`, `providers` | the certificates of registries; credential providers |
-//! | `shared` | images that are pushed to the cluster |
+//! | `shared` | images that are pushed to the cluster, or come from other nodes |
 //! | `records` | which images this node pulled, and which pods may use them |
 //! | `gc` | removal of unused pulled images |
 //! | `import` | the archives and lists in `images/` |

@@ -22,6 +22,9 @@ pub(crate) struct ImageOptions {
     /// Do not fall back to an image's own registry when its mirrors fail.
     #[arg(long)]
     pub disable_default_registry_endpoint: bool,
+    /// Share images from registries with the other nodes that have this flag.
+    #[arg(long, env = "CLUSTERD_EMBEDDED_REGISTRY")]
+    pub embedded_registry: bool,
     /// File or directory with the CredentialProviderConfig of programs that supply registry logins.
     #[arg(long, value_name = "PATH")]
     pub image_credential_provider_config: Option<PathBuf>,
@@ -48,6 +51,7 @@ impl Default for ImageOptions {
         Self {
             private_registry: None,
             disable_default_registry_endpoint: false,
+            embedded_registry: false,
             image_credential_provider_config: None,
             image_credential_provider_bin_dir: None,
             image_gc_high_threshold: HIGH_THRESHOLD,

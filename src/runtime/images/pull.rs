@@ -1,7 +1,10 @@
 //! Pulls an image from each mirror in turn and then from its own registry, trying all matching
 //! credentials.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow, ensure};
+use tokio::time::timeout;
 
 use super::credentials::{self, Login};
 use super::providers::Providers;
@@ -9,9 +12,14 @@ use super::records::CompletedPull;
 use super::reference::Reference;
 use super::registries::Registries;
 use super::registry_tls::Links;
+use super::shared::pulled::fetch;
+use crate::model::shared_images::{ImageId, PulledImage};
 use crate::runtime::Host;
 use crate::runtime::engine::{Credentials, EngineError, Image};
 use crate::runtime::volumes::system::run_on_blocking_thread;
+
+/// The time for one registry to name a digest. The pull that follows is more patient.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An image name on a mirror or on the original registry, with the credentials to try.
 struct PullSource {
@@ -20,6 +28,14 @@ struct PullSource {
     logins: Vec<Option<Login>>,
     /// Whether the registries file has `insecure_skip_verify` for it.
     skips_verification: bool,
+}
+
+impl PullSource {
+    /// The login's own key may be a pattern, but Docker's containerd image store sends a login only to the
+    /// host of exactly that name.
+    fn credentials(&self, login: &Login) -> Credentials {
+        Credentials { server: Reference::parse(&self.name).registry, ..login.credentials.clone() }
+    }
 }
 
 /// An image, with the source and the credentials that gave it.
@@ -61,6 +77,65 @@ pub(super) async fn inspect_pulled_image(host: &Host, name: &str) -> Result<Imag
 /// access.
 pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Image> {
     let sources = pull_sources(host, name, pod_logins).await?;
+
+    let staged = Box::pin(stage_from_other_node(host, name, &sources)).await;
+    let staged = staged.unwrap_or_else(|error| {
+        tracing::info!(image = %name, "pulling without another node's copy: {error:#}");
+        None
+    });
+
+    let pulled = pull_and_record(host, name, &sources).await;
+
+    // The copy goes with its name, unless the pull has found it to be the right image.
+    if let Some(staged) = staged
+        && let Err(error) = host.engine.remove_image(&staged).await
+    {
+        tracing::warn!(image = %staged, "failed to remove an image's staging name: {error:#}");
+    }
+    pulled
+}
+
+/// Gets the layers from another node if `--embedded-registry` allows it. Returns their staging name.
+async fn stage_from_other_node(
+    host: &Host,
+    name: &str,
+    sources: &[PullSource],
+) -> Result<Option<String>> {
+    // The policy Always mostly finds nothing new, and registries count each request for a manifest.
+    if !host.images.options.embedded_registry || find_local_image(host, name).await?.is_some() {
+        return Ok(None);
+    }
+
+    // The containerd store would skip the download too, but then finds the image incomplete, because it
+    // lacks the registry's compressed layers.
+    let has_containerd_store = host.engine.features().await?.image_directory.is_some();
+    if has_containerd_store {
+        return Ok(None);
+    }
+
+    for source in sources {
+        if let Ok(Some(wanted)) = timeout(RESOLVE_TIMEOUT, resolve(host, source)).await {
+            return fetch::stage(host, &wanted).await;
+        }
+    }
+    Ok(None)
+}
+
+/// Asks the registry what the name stands for now. The pull reports any error, since it has the same one.
+async fn resolve(host: &Host, source: &PullSource) -> Option<PulledImage> {
+    let repository = Reference::parse(&source.name).repository();
+
+    for login in &source.logins {
+        let credentials = login.as_ref().map(|login| source.credentials(login));
+        match host.engine.files().registry_digest(&source.name, credentials.as_ref()).await {
+            Ok(digest) => return Some(PulledImage::new(repository, ImageId::parse(&digest).ok()?)),
+            Err(error) => tracing::debug!(image = %source.name, %error, "cannot resolve an image"),
+        }
+    }
+    None
+}
+
+async fn pull_and_record(host: &Host, name: &str, sources: &[PullSource]) -> Result<Image> {
     let records = host.images.records.load(&host.config.data_dir).await?;
     let images_before = host.engine.images().await?;
 
@@ -72,7 +147,7 @@ pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) 
         records.save().await?;
     }
 
-    let pulled = pull_from_sources(host, name, &sources).await;
+    let pulled = pull_from_sources(host, name, sources).await;
     if let Ok(Pulled { image, source, login }) = &pulled {
         let names = [name, source.name.as_str()];
         let pull = CompletedPull { image, names, login: *login, images_before: &images_before };
@@ -172,13 +247,7 @@ async fn pull_from_source<'a>(
 ) -> Result<Option<&'a Login>, EngineError> {
     let mut first_error = None;
     for login in source.logins.iter().map(Option::as_ref) {
-        // The login's own key may be a pattern, but Docker's containerd image store sends a login only to
-        // the host of exactly that name.
-        let credentials = login.map(|login| Credentials {
-            server: Reference::parse(&source.name).registry,
-            ..login.credentials.clone()
-        });
-
+        let credentials = login.map(|login| source.credentials(login));
         match host.engine.pull(&source.name, credentials.as_ref()).await {
             Ok(()) => return Ok(login),
             Err(error) => first_error = first_error.or(Some(error)),

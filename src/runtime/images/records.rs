@@ -20,6 +20,7 @@ use tokio::sync::OnceCell;
 
 use super::credentials::Login;
 use super::reference::{Reference, canonical_name};
+use crate::model::shared_images::ImageId;
 use crate::runtime::engine::Image;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 use crate::stdx::{files, ids};
@@ -28,6 +29,18 @@ use crate::stdx::{files, ids};
 const FILE_NAME: &str = "pulled-images.json";
 /// Maximum number of credential hashes per grant. Pods whose hash was dropped must pull the image again.
 const LOGIN_HASHES_MAX: usize = 200;
+
+const STAGING_PREFIX: &str = "clusterd.invalid/staged:";
+
+/// Returns the name of another node's copy until its pull has ended. The name itself tells it from the user's
+/// images, because Docker may finish loading it long after this process has died.
+pub(super) fn staging_name(id: &ImageId) -> String {
+    format!("{STAGING_PREFIX}{}", id.hex())
+}
+
+fn staging_name_of(image: &Image) -> Option<&String> {
+    image.tags.iter().find(|tag| tag.starts_with(STAGING_PREFIX))
+}
 
 /// The image pull records, loaded from disk on first use.
 #[derive(Default)]
@@ -116,6 +129,11 @@ pub(super) struct ImageRecord {
 }
 
 impl ImageRecord {
+    fn is_servable_as(&self, repository: &str) -> bool {
+        let mut repositories = self.names.iter().map(|name| Reference::parse(name).repository());
+        repositories.any(|known| known == repository)
+    }
+
     /// Returns the grant that a pull from this repository extends.
     fn grant_for_pull(&mut self, repository: String) -> &mut Grant {
         if self.repository.is_empty() || self.repository == repository {
@@ -183,7 +201,8 @@ impl Records {
         now: Timestamp,
     ) -> bool {
         let Some(record) = self.images.get_mut(&image.id) else {
-            return !self.intents.iter().any(|intent| intent.covers(image));
+            return staging_name_of(image).is_none()
+                && !self.intents.iter().any(|intent| intent.covers(image));
         };
 
         let mut hashes = logins.iter().flat_map(|login| login_hashes(&self.salt, login));
@@ -230,7 +249,8 @@ impl Records {
         let id = &pull.image.id;
         let before = pull.images_before.iter().find(|image| image.id == *id);
         let unrecorded = self.intents.iter().find_map(|intent| intent.repository_of(pull.image));
-        if before.is_some() && !self.images.contains_key(id) && unrecorded.is_none() {
+        let was_present = before.is_some_and(|image| staging_name_of(image).is_none());
+        if was_present && !self.images.contains_key(id) && unrecorded.is_none() {
             // The image is the user's own.
             return;
         }
@@ -262,6 +282,21 @@ impl Records {
         }
         let excess = grant.login_hashes.len().saturating_sub(LOGIN_HASHES_MAX);
         grant.login_hashes.drain(..excess);
+    }
+
+    /// Returns the images that other nodes may get after they have shown access to `repository`.
+    pub(super) fn servable_ids(&self, repository: &str) -> Vec<String> {
+        let records = self.images.iter().filter(|(_, record)| record.is_servable_as(repository));
+        records.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Records the copies that interrupted pulls have left, so that they are collected. No pod gets access.
+    pub(super) fn adopt_staged(&mut self, images: &[Image], now: Timestamp) {
+        for image in images {
+            let Some(name) = staging_name_of(image) else { continue };
+            let record = ImageRecord { pulled_at_seconds: now.as_second(), ..Default::default() };
+            self.images.entry(image.id.clone()).or_insert(record).names.insert(name.clone());
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -15,17 +15,17 @@ use crate::stdx::clock::ManualClock;
 use crate::stdx::ids;
 use crate::stdx::tasks::Tasks;
 
-const PRIVATE: &str = "reg.test/private:1";
+pub(super) const PRIVATE: &str = "reg.test/private:1";
 
-struct Fixture {
-    clock: Arc<ManualClock>,
-    engine: Arc<FakeEngine>,
-    dir: tempfile::TempDir,
+pub(super) struct Fixture {
+    pub(super) clock: Arc<ManualClock>,
+    pub(super) engine: Arc<FakeEngine>,
+    pub(super) dir: tempfile::TempDir,
     tasks: Tasks,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let clock = ManualClock::at(Timestamp::from_second(1_000_000).unwrap());
         let engine = Arc::new(FakeEngine::new(clock.clone(), &["own:1"]));
         engine.allow_pull_with_password(PRIVATE, "right-password");
@@ -37,7 +37,7 @@ impl Fixture {
     }
 
     /// Builds a kubelet that is not started. A second call simulates a restart.
-    fn host(&self, options: ImageOptions) -> SharedKubelet {
+    pub(super) fn host(&self, options: ImageOptions) -> SharedKubelet {
         let config = NodeConfig {
             name: "n1".into(),
             ip: "192.0.2.1".parse().unwrap(),
@@ -67,7 +67,7 @@ impl Fixture {
         Node::new(Settings { options, ..Settings::new(config) }, dependencies).unwrap().kubelet
     }
 
-    async fn has_image(&self, name: &str) -> bool {
+    pub(super) async fn has_image(&self, name: &str) -> bool {
         self.engine.image(name).await.unwrap().is_some()
     }
 }
@@ -79,7 +79,7 @@ fn new_pod(spec: Value) -> PodModel {
 
 /// Requests an image for a new pod whose pull secret has this uid and password. The error is the waiting
 /// reason.
-async fn request(
+pub(super) async fn request(
     host: &Host,
     image: &str,
     policy: &str,
@@ -120,7 +120,7 @@ async fn a_private_image_is_usable_only_with_a_login_that_pulled_it() {
 }
 
 /// Asserts that a pod without a pull secret gets the image neither for a container nor as a volume.
-async fn assert_refused(host: &Host, name: &str) {
+pub(super) async fn assert_refused(host: &Host, name: &str) {
     for (policy, reason) in [("IfNotPresent", "ErrImagePull"), ("Never", "ErrImageNeverPull")] {
         assert_eq!(request(host, name, policy, None).await.unwrap_err(), reason, "{name}");
         let model = new_pod(json!({

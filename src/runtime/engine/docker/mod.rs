@@ -159,6 +159,18 @@ impl EngineFiles for DockerEngine {
         self.remove(&id).await?;
         files
     }
+
+    async fn save_image(&self, id: &str) -> Result<ArchiveStream> {
+        let archive = self.client_with_timeout(IMAGE_TIMEOUT).await?.export_image(id);
+        Ok(archive.map_err(|error| std::io::Error::other(convert::to_engine_error(error))).boxed())
+    }
+
+    async fn registry_digest(&self, name: &str, login: Option<&Credentials>) -> Result<String> {
+        let credentials = login.map(convert::to_docker_credentials);
+        let found = self.client().await?.inspect_registry_image(name, credentials).await;
+        let digest = found.map_err(convert::to_engine_error)?.descriptor.digest;
+        digest.ok_or_else(|| EngineError::Failed("the registry has named no digest".to_owned()))
+    }
 }
 
 #[async_trait]

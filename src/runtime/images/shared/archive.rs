@@ -1,4 +1,4 @@
-//! Verifies a pushed archive, and turns it into input for `docker load`.
+//! Verifies an image's archive, and turns it into input for `docker load`.
 //!
 //! Docker never reads the archive itself. It would give the image any name that the archive asks for, and
 //! would supply a missing layer from another user's image.
@@ -10,13 +10,12 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use crate::model::shared_images::{
-    CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry,
+    CONFIG_BYTES_MAX, CONFIG_ENTRY, DockerManifest, ImageId, append_file, layer_entry,
 };
 use crate::stdx::ids;
 
 /// The limit of an archive, and of its uncompressed layers.
 pub(super) const IMAGE_BYTES_MAX: u64 = 64 << 30;
-const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ArchiveError {
@@ -45,6 +44,12 @@ struct RootFilesystem {
     diff_ids: Vec<String>,
 }
 
+/// What a verified archive holds.
+pub(super) struct Content {
+    pub id: ImageId,
+    pub layer_bytes: u64,
+}
+
 struct Hashing<R> {
     reader: R,
     hash: Sha256,
@@ -64,21 +69,41 @@ pub(super) fn local_name(id: &ImageId) -> String {
 }
 
 pub(super) fn verify(archive: impl Read, id: &ImageId) -> Result<(), ArchiveError> {
-    write_for_docker(archive, id, io::sink())
+    convert(archive, Some(id), "", io::sink()).map(drop)
+}
+
+/// Verifies the layers against the archive's own configuration.
+pub(super) fn identify(archive: impl Read) -> Result<Content, ArchiveError> {
+    convert(archive, None, "", io::sink())
 }
 
 /// The manifest is written last, so Docker loads nothing unless all layers are right.
 pub(super) fn write_for_docker(
     archive: impl Read,
     id: &ImageId,
+    name: &str,
     output: impl Write,
 ) -> Result<(), ArchiveError> {
+    convert(archive, Some(id), name, output).map(drop)
+}
+
+fn convert(
+    archive: impl Read,
+    expected: Option<&ImageId>,
+    tag: &str,
+    output: impl Write,
+) -> Result<Content, ArchiveError> {
     let mut archive = tar::Archive::new(GzDecoder::new(archive));
     // Otherwise extension headers of any size are read into memory.
     let mut entries = archive.entries()?.raw(true);
     let mut output = tar::Builder::new(output);
 
-    let config = read_config(next_entry(&mut entries, CONFIG_ENTRY)?, id)?;
+    let config = read_config(next_entry(&mut entries, CONFIG_ENTRY)?)?;
+    let id = ImageId::of_config(&config);
+    if expected.is_some_and(|expected| *expected != id) {
+        return Err(ArchiveError::Mismatch(CONFIG_ENTRY.to_owned()));
+    }
+
     let digests = serde_json::from_slice::<Config>(&config)?.rootfs.diff_ids;
     append_file(&mut output, CONFIG_ENTRY, config.len() as u64, config.as_slice())?;
 
@@ -99,11 +124,13 @@ pub(super) fn write_for_docker(
         }
     }
 
-    let repo_tags = Some(vec![local_name(id)]);
+    let repo_tags = Some(vec![tag.to_owned()]);
     let manifest = DockerManifest { config: CONFIG_ENTRY.to_owned(), repo_tags, layers };
     let manifest = serde_json::to_vec(&[manifest])?;
     append_file(&mut output, DockerManifest::ENTRY, manifest.len() as u64, manifest.as_slice())?;
-    Ok(output.into_inner()?.flush()?)
+    output.into_inner()?.flush()?;
+
+    Ok(Content { id, layer_bytes: IMAGE_BYTES_MAX - bytes_left })
 }
 
 fn next_entry<'a, R: Read>(
@@ -115,19 +142,13 @@ fn next_entry<'a, R: Read>(
     expected.ok_or_else(|| ArchiveError::Missing(name.to_owned()))
 }
 
-fn read_config(
-    mut entry: tar::Entry<'_, impl Read>,
-    id: &ImageId,
-) -> Result<Vec<u8>, ArchiveError> {
+fn read_config(mut entry: tar::Entry<'_, impl Read>) -> Result<Vec<u8>, ArchiveError> {
     if entry.size() > CONFIG_BYTES_MAX {
         return Err(ArchiveError::LargeConfig);
     }
 
     let mut config = Vec::new();
     entry.read_to_end(&mut config)?;
-    if ImageId::of_config(&config) != *id {
-        return Err(ArchiveError::Mismatch(CONFIG_ENTRY.to_owned()));
-    }
     Ok(config)
 }
 
@@ -159,7 +180,7 @@ pub(super) mod tests {
         let archive = pack(&[(CONFIG_ENTRY, &config), ("layer-0.tar", "files"), manifest]);
 
         let mut output = Vec::new();
-        write_for_docker(archive.as_slice(), &id, &mut output).unwrap();
+        write_for_docker(archive.as_slice(), &id, &local_name(&id), &mut output).unwrap();
 
         let output = String::from_utf8_lossy(&output);
         assert!(output.contains(&local_name(&id)) && !output.contains("nginx"));
@@ -180,7 +201,7 @@ pub(super) mod tests {
             (b"not an archive".to_vec(), "cannot read"),
         ] {
             let mut output = Vec::new();
-            let error = write_for_docker(archive.as_slice(), &id, &mut output).unwrap_err();
+            let error = write_for_docker(archive.as_slice(), &id, "a", &mut output).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
             assert!(!String::from_utf8_lossy(&output).contains(DockerManifest::ENTRY));
         }

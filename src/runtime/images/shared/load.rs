@@ -1,14 +1,15 @@
-//! Loads a pushed image into the node's Docker.
+//! Loads an image's archive into the node's Docker.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::StreamExt;
 use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use super::archive::{self, local_name};
 use super::node::{BUFFER_BYTES, SharedImages};
+use super::store::has_room;
 use crate::model::shared_images::ImageId;
 use crate::runtime::Host;
 use crate::runtime::engine::{Credentials, Image};
@@ -69,27 +70,8 @@ impl SharedImages {
     }
 
     async fn send_to_docker(&self, host: &Host, id: &ImageId) -> Result<()> {
-        let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
-        let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
-        let path = self.store.path(id);
-        let id = id.clone();
-
-        let writing = run_on_blocking_thread(move || {
-            Ok(archive::write_for_docker(BufReader::new(File::open(path)?), &id, output)?)
-        });
-        let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
-        let mut loading = host.engine.load_stream(input);
-
-        // Docker's error says more than the broken pipe that it causes.
-        tokio::select! {
-            loaded = &mut loading => loaded?,
-            written = writing => {
-                let loaded = loading.await?;
-                written?;
-                loaded
-            }
-        };
-        Ok(())
+        let file = tokio::fs::File::open(self.store.path(id)).await?.into_std().await;
+        load_archive(host, file, id.clone(), local_name(id)).await
     }
 
     async fn remove_if_damaged(&self, id: &ImageId) -> Result<bool> {
@@ -97,6 +79,38 @@ impl SharedImages {
         let id = id.clone();
         run_on_blocking_thread(move || store.remove_if_damaged(&id)).await
     }
+}
+
+pub(super) async fn load_archive(host: &Host, file: File, id: ImageId, name: String) -> Result<()> {
+    let (writer, reader) = tokio::io::duplex(BUFFER_BYTES);
+    let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(writer));
+
+    let writing = run_on_blocking_thread(move || {
+        Ok(archive::write_for_docker(BufReader::new(file), &id, &name, output)?)
+    });
+    let input = ReaderStream::with_capacity(reader, BUFFER_BYTES).boxed();
+    let mut loading = host.engine.load_stream(input);
+
+    // Docker's error says more than the broken pipe that it causes.
+    tokio::select! {
+        loaded = &mut loading => loaded?,
+        written = writing => {
+            let loaded = loading.await?;
+            written?;
+            loaded
+        }
+    };
+    Ok(())
+}
+
+/// Fails unless the disk of Docker's images has `bytes` to spare.
+pub(super) async fn check_room_in_docker(host: &Host, bytes: u64) -> Result<()> {
+    let directory = host.engine.features().await?.image_directory;
+    let directory = directory.unwrap_or_else(|| host.engine_info.read().root.clone().into());
+
+    let disk = run_on_blocking_thread(move || Ok(rustix::fs::statvfs(directory)?)).await?;
+    ensure!(has_room(&disk, bytes), "Docker's disk is nearly full");
+    Ok(())
 }
 
 /// Returns a pull secret that no pod has. Only the catalog gives access to a pushed image.

@@ -12,6 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::catalog::{self, Catalog};
 use super::peers::Peers;
+use super::pulled::relay;
 use super::source::ArchiveSource;
 use crate::client::SharedClient;
 use crate::client::fan_out::NodeDirectory;
@@ -20,7 +21,7 @@ use crate::client::service::{
     HttpService, Parameters, Permission, ServiceRequest, json_response, stream_body,
 };
 use crate::model::shared_images::{
-    API_PATH, ARCHIVE, COMMIT, ImageId, Pushed, SharedImage, UPLOADS, Upload,
+    API_PATH, ARCHIVE, COMMIT, ImageId, PULLED, PulledImage, Pushed, SharedImage, UPLOADS, Upload,
 };
 use crate::object::status::{Result, Status};
 use crate::reconcile::Object;
@@ -130,14 +131,18 @@ impl ImageService {
     }
 
     async fn send_archive(&self, request: &ServiceRequest) -> Result<Response<NodeBody>> {
-        let user = &request.caller.user;
-        let is_in_group = user.groups.iter().any(|group| group == "system:nodes");
-        if !is_in_group || !user.name.starts_with("system:node:") {
-            return Err(Status::failure(403, "Forbidden", "only nodes may download images"));
-        }
+        authorize_node(request)?;
 
         let skip = parse_number(&request.parameters, "skip")?;
         self.open(&parse_id(&request.parameters)?, skip).await.map(Response::new)
+    }
+
+    async fn send_pulled(&self, request: &ServiceRequest) -> Result<Response<NodeBody>> {
+        authorize_node(request)?;
+
+        let wanted = serde_json::from_slice(&request.body);
+        let wanted = wanted.map_err(|error| Status::bad_request(error.to_string()))?;
+        self.open_pulled(&wanted).await.map(Response::new)
     }
 }
 
@@ -145,6 +150,10 @@ impl ImageService {
 impl ArchiveSource for ImageService {
     async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody> {
         self.peers.read(id, skip).await
+    }
+
+    async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody> {
+        relay::read(&self.peers, wanted).await
     }
 }
 
@@ -155,7 +164,7 @@ impl HttpService for ImageService {
     }
 
     fn is_long_running(&self, path: &str) -> bool {
-        path == COMMIT || path == ARCHIVE
+        [COMMIT, ARCHIVE, PULLED].contains(&path)
     }
 
     async fn handle(&self, request: ServiceRequest) -> Result<Response<NodeBody>> {
@@ -184,9 +193,19 @@ impl HttpService for ImageService {
                 Ok(self.commit_in_body(push, parse_upload(namespace, parameters)))
             }
             ("GET", ARCHIVE) => self.send_archive(&request).await,
+            ("POST", PULLED) => self.send_pulled(&request).await,
             _ => Err(Status::no_such_path()),
         }
     }
+}
+
+fn authorize_node(request: &ServiceRequest) -> Result<()> {
+    let user = &request.caller.user;
+    let is_in_group = user.groups.iter().any(|group| group == "system:nodes");
+    if !is_in_group || !user.name.starts_with("system:node:") {
+        return Err(Status::failure(403, "Forbidden", "only nodes may download images"));
+    }
+    Ok(())
 }
 
 /// Returns the request's namespace, if the caller has the permission there.

@@ -10,6 +10,7 @@
 //! | `node`, `source`, `load` | a node's service, and how it fetches and loads images |
 //! | `archive`, `store` | verification, and the files on a node |
 //! | `placement`, `upkeep` | which nodes keep a copy, and the task that sees to it |
+//! | `pulled`, `scratch` | the same transfer for images from registries, and its temporary files |
 
 mod archive;
 mod catalog;
@@ -18,6 +19,8 @@ mod master;
 mod node;
 mod peers;
 mod placement;
+pub(super) mod pulled;
+mod scratch;
 mod source;
 mod store;
 mod upkeep;
@@ -28,6 +31,7 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Pod;
 
 use self::catalog::Watched;
+use self::pulled::serve::PulledImages;
 use super::reference::canonical_name;
 use crate::model::shared_images::ImageId;
 use crate::reconcile::Object;
@@ -53,7 +57,13 @@ pub(in crate::runtime) fn enable(kubelet: &SharedKubelet) -> ImageSharing {
     });
 
     upkeep::start(kubelet, images);
-    ImageSharing(images.clone())
+
+    let mut sharing = ImageSharing { pushed: images.clone(), pulled: None };
+    if kubelet.images.options.embedded_registry {
+        let service = PulledImages::new(kubelet.host.clone(), images.store.clone());
+        sharing.pulled = Some(Arc::new(service));
+    }
+    sharing
 }
 
 /// Returns the pushed image that `name` stands for in the pod's namespace.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http_body_util::BodyExt;
 use serde::Serialize;
-use tokio::sync::{Notify, SetOnce};
+use tokio::sync::{Notify, Semaphore, SetOnce};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::io::ReaderStream;
 
@@ -28,12 +28,15 @@ use crate::runtime::images::manager::NamedLocks;
 use crate::runtime::volumes::system::run_on_blocking_thread;
 
 pub(super) const NODE_SERVICE: &str = "images";
+pub(super) const PULLED_SERVICE: &str = "pulled-images";
 
 /// For this long after its start, a node starts no pod without knowing the catalog.
 const CATALOG_WAIT: Duration = Duration::from_secs(30);
 /// A transfer that delivers nothing for this long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
+/// How many pulled images a node fetches from others at a time.
+const STAGINGS_MAX: usize = 3;
 
 pub(in crate::runtime) struct SharedImages {
     pub(super) catalog: Watched,
@@ -41,19 +44,28 @@ pub(in crate::runtime) struct SharedImages {
     /// Tells the upkeep about a file that it may have to remove.
     pub(super) file_added: Notify,
     catalog_deadline: Instant,
-    source: SetOnce<Arc<dyn ArchiveSource>>,
+    pub(super) source: SetOnce<Arc<dyn ArchiveSource>>,
     fetches: NamedLocks,
+    pub(super) staging_turns: Semaphore,
 }
 
-/// A node's pushed images, until they are connected to the masters.
-pub(crate) struct ImageSharing(pub(super) Arc<SharedImages>);
+/// A node's images, until they are connected to the masters.
+pub(crate) struct ImageSharing {
+    pub(super) pushed: Arc<SharedImages>,
+    /// Set with `--embedded-registry`.
+    pub(super) pulled: Option<Arc<dyn NodeService>>,
+}
 
 impl ImageSharing {
     /// Serves the masters through `services`, and fetches from `source`.
     pub(crate) fn connect(&self, services: &NodeServices, source: Arc<dyn ArchiveSource>) {
         // A second source would reach the same masters.
-        self.0.source.set(source).ok();
-        services.insert(NODE_SERVICE, self.0.clone());
+        self.pushed.source.set(source).ok();
+        services.insert(NODE_SERVICE, self.pushed.clone());
+
+        if let Some(service) = &self.pulled {
+            services.insert(PULLED_SERVICE, service.clone());
+        }
     }
 }
 
@@ -66,6 +78,7 @@ impl SharedImages {
             catalog_deadline: Instant::now() + CATALOG_WAIT,
             source: SetOnce::new(),
             fetches: NamedLocks::default(),
+            staging_turns: Semaphore::new(STAGINGS_MAX),
         }
     }
 
@@ -169,6 +182,6 @@ impl NodeService for SharedImages {
     }
 }
 
-fn to_json(value: impl Serialize) -> Result<NodeBody> {
+pub(super) fn to_json(value: impl Serialize) -> Result<NodeBody> {
     Ok(full_body(serde_json::to_vec(&value)?))
 }

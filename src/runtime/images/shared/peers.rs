@@ -18,8 +18,8 @@ use crate::model::shared_images::ImageId;
 use crate::object::status::{Result, Status};
 
 /// The tunnel to a dead node stays open for much longer.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-const CONCURRENT_PROBES_MAX: usize = 16;
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONCURRENT_PROBES_MAX: usize = 16;
 
 #[derive(Clone)]
 pub(super) struct Peers(pub Arc<dyn NodeDirectory>);
@@ -37,7 +37,17 @@ fn node_error(message: impl Into<String>) -> Status {
 
 impl Peers {
     async fn open(&self, node: &str, path: &str, body: Bytes) -> Result<NodeBody> {
-        let request = http::Request::post(format!("{NODE_SERVICE_PREFIX}{NODE_SERVICE}{path}"));
+        self.open_service(node, NODE_SERVICE, path, body).await
+    }
+
+    pub(super) async fn open_service(
+        &self,
+        node: &str,
+        service: &str,
+        path: &str,
+        body: Bytes,
+    ) -> Result<NodeBody> {
+        let request = http::Request::post(format!("{NODE_SERVICE_PREFIX}{service}{path}"));
         let request = request.body(full_body(body)).map_err(Status::internal)?;
 
         let body = match self.0.call(node, request).await {

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Full, Limited};
 
 use crate::client::http::{Http, status_from_response, with_query};
 use crate::client::node::NodeBody;
-use crate::model::shared_images::{API_PATH, ARCHIVE, ImageId};
+use crate::model::shared_images::{API_PATH, ARCHIVE, ImageId, PULLED, PulledImage};
 use crate::object::status::{Result, Status};
 
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -17,6 +17,9 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub(crate) trait ArchiveSource: Send + Sync + 'static {
     /// Streams the archive of the first node that has one, after `skip` of them. It is not verified.
     async fn open(&self, id: &ImageId, skip: usize) -> Result<NodeBody>;
+
+    /// Streams the archive of a node that has pulled the image, or fails with 404. It is not verified.
+    async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody>;
 }
 
 #[async_trait]
@@ -26,10 +29,21 @@ impl ArchiveSource for Http {
         let path = format!("{API_PATH}{ARCHIVE}");
         let path = with_query(path, &[("id", id.as_str()), ("skip", &skip)]);
         let request = Request::get(path).body(Full::default()).map_err(Status::internal)?;
-
-        let response = self.send(request).await?;
-        successful_body(response.map(|body| body.map_err(io::Error::other).boxed_unsync())).await
+        download(self, request).await
     }
+
+    async fn open_pulled(&self, wanted: &PulledImage) -> Result<NodeBody> {
+        let body = serde_json::to_vec(wanted).map_err(Status::internal)?;
+
+        // A slow GET would be repeated at other masters, and each would have the image packed.
+        let request = Request::post(format!("{API_PATH}{PULLED}")).body(body.into());
+        download(self, request.map_err(Status::internal)?).await
+    }
+}
+
+async fn download(masters: &Http, request: Request<Full<bytes::Bytes>>) -> Result<NodeBody> {
+    let response = masters.send(request).await?;
+    successful_body(response.map(|body| body.map_err(io::Error::other).boxed_unsync())).await
 }
 
 pub(super) async fn successful_body(response: http::Response<NodeBody>) -> Result<NodeBody> {

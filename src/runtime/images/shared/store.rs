@@ -14,6 +14,7 @@ use anyhow::{Result, ensure};
 
 use super::archive::{self, IMAGE_BYTES_MAX};
 use crate::model::shared_images::ImageId;
+use crate::stdx::ids;
 
 /// In the kubelet's directory. Another archive format needs another directory.
 const DIRECTORY: &str = "pushed-images-v1";
@@ -22,6 +23,11 @@ const PARTIAL_PREFIX: &str = "partial-";
 /// Writing stops where less than this share of the disk is free, and less than [`RESERVED_BYTES_MAX`].
 const RESERVED_PERCENT: u64 = 15;
 const RESERVED_BYTES_MAX: u64 = 10 << 30;
+
+pub(super) fn has_room(disk: &rustix::fs::StatVfs, bytes: u64) -> bool {
+    let share = disk.f_blocks * disk.f_frsize / 100 * RESERVED_PERCENT;
+    disk.f_bavail * disk.f_frsize >= share.min(RESERVED_BYTES_MAX).saturating_add(bytes)
+}
 
 #[derive(Clone)]
 pub(super) struct Store {
@@ -42,6 +48,20 @@ impl Store {
         Ok(self.dir.join(format!("{PARTIAL_PREFIX}{key}")))
     }
 
+    fn create_directory(&self) -> io::Result<()> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)
+    }
+
+    /// Not by `O_TMPFILE`, which some filesystems lack.
+    pub(super) fn unnamed_file(&self) -> Result<File> {
+        self.create_directory()?;
+
+        let path = self.partial_path(&ids::suffix(20))?;
+        let file = File::create_new(&path)?;
+        fs::remove_file(path)?;
+        Ok(file)
+    }
+
     /// Writes a part of an archive. A part may be repeated, and the first one starts the file again.
     pub(super) fn write_part(&self, key: &str, offset: u64, bytes: &[u8]) -> Result<()> {
         let end = offset.saturating_add(bytes.len() as u64);
@@ -49,7 +69,7 @@ impl Store {
 
         let is_first = offset == 0;
         if is_first {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            self.create_directory()?;
         }
         self.check_free_space()?;
 
@@ -60,10 +80,8 @@ impl Store {
     }
 
     fn check_free_space(&self) -> Result<()> {
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        let share = disk.f_blocks * disk.f_frsize / 100 * RESERVED_PERCENT;
         ensure!(
-            disk.f_bavail * disk.f_frsize >= share.min(RESERVED_BYTES_MAX),
+            has_room(&rustix::fs::statvfs(&self.dir)?, 0),
             "the disk of {} is nearly full: free space, or remove images with `ctl image rm`",
             self.dir.display()
         );
