@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(claim(json!({}), "").unwrap().requested, None);
         assert_eq!(claim(json!({}), "10.0.0.5").unwrap().requested, address);
 
-        for name in REQUESTS {
+        for name in ADDRESS_REQUESTS {
             assert_eq!(claim(json!({name: " 10.0.0.5"}), "10.0.0.5").unwrap().requested, address);
             let two = claim(json!({name: "10.0.0.5"}), "10.0.0.6");
             assert!(matches!(two, Err(Refusal::AmbiguousRequest(..))));
