@@ -105,7 +105,7 @@
 //! - **Manifests**: every master applies and prunes its own `manifests/` (`controllers::manifests`).
 //! - **HelmCharts**: the leader's `controllers::helm` runs `helm` as the author whom admission has recorded.
 //! - **Pushed images**: nodes keep them, and fetch them from each other through a master
-//!   (`runtime::images::shared`).
+//!   (`runtime::images::shared`). With `--embedded-registry`, pulled images take the same way.
 //! - **Formats**: a new encoding must wait for the cluster version (`store::version`, docs/upgrades.md).
 //!
 //! # Ingress and network policy
