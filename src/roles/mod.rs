@@ -27,6 +27,7 @@ mod upgrade;
 
 use std::ffi::OsString;
 use std::io::Write as _;
+use std::time::Duration;
 
 use clap::CommandFactory;
 
@@ -41,6 +42,10 @@ use configuration::{LoadError, ParsedCommand};
 use log_output::start_logging;
 
 pub use exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
+
+/// Idle blocking threads take turns. With Tokio's ten seconds, a node's periodic work reaches each of them in
+/// time, so the threads of one burst would stay for good.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sets the commit that `--version`, `/version` and the Node report. Call it before [`main`].
 #[doc(hidden)]
@@ -145,8 +150,11 @@ fn run(role: impl Future<Output = anyhow::Result<i32>>, threads: usize) -> i32 {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let threads = if threads == 0 { processors.max(2) } else { threads };
 
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
+        .enable_all()
+        .build();
     let result = match runtime {
         Ok(runtime) => {
             let result = runtime.block_on(role);
