@@ -3,8 +3,8 @@
 //! One program measures both clusterd and the baseline, so they share the same clock, client and `/proc`
 //! readings.
 //!
-//! Commands: `create KUBECONFIG PID ETCD_URL ETCD_PID`, `list` (same arguments), `deploy KUBECONFIG
-//! COUNT`, `ready KUBECONFIG PROGRAM ARGUMENTS…`, `pods KUBECONFIG`.
+//! Commands: `create KUBECONFIG PID ETCD_URL ETCD_PID`, `list` (same arguments),
+//! `ready KUBECONFIG PROGRAM ARGUMENTS…`, `pods KUBECONFIG`.
 
 mod etcd;
 mod load;
@@ -15,7 +15,6 @@ mod ready;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use clusterd::client::http::Http;
 use clusterd::client::kubeconfig;
 use clusterd::stdx::tasks::Tasks;
@@ -35,9 +34,6 @@ async fn run(arguments: Vec<String>) -> anyhow::Result<()> {
         }
         ["list", config, pid, url, etcd] => {
             load::list(&load::Servers::new(config, pid, url, etcd, &tasks)?).await
-        }
-        ["deploy", config, count] => {
-            pods::deploy(&*connect(config, &tasks)?, count.parse().context("COUNT")?).await
         }
         ["ready", config, program, ref rest @ ..] => ready::run(config, program, rest).await,
         ["pods", config] => pods::run(connect(config, &tasks)?, &tasks).await,

@@ -46,54 +46,24 @@ async fn watch(client: &dyn Client) -> anyhow::Result<clusterd::client::Watch> {
     client.watch(&pods, &options).await.map_err(api_error)
 }
 
-/// Calls `on_event` with each pod event and whether the pod still exists, until it returns true.
+/// Calls `on_event` with each added or changed pod, until it returns true.
 async fn watch_until(
     watch: &mut clusterd::client::Watch,
-    mut on_event: impl FnMut(bool, &Value) -> bool,
+    mut on_event: impl FnMut(&Value) -> bool,
 ) -> anyhow::Result<()> {
     let watch_until = async {
         loop {
-            let (exists, bytes) = match watch.next().await.context("the watch ended")? {
-                Ok(WatchEvent::Added(bytes) | WatchEvent::Modified(bytes)) => (true, bytes),
-                Ok(WatchEvent::Deleted(bytes)) => (false, bytes),
-                Ok(WatchEvent::Bookmark { .. }) => continue,
+            let bytes = match watch.next().await.context("the watch ended")? {
+                Ok(WatchEvent::Added(bytes) | WatchEvent::Modified(bytes)) => bytes,
+                Ok(WatchEvent::Deleted(_) | WatchEvent::Bookmark { .. }) => continue,
                 Err(status) => return Err(api_error(status)),
             };
-            if on_event(exists, &serde_json::from_slice(&bytes)?) {
+            if on_event(&serde_json::from_slice(&bytes)?) {
                 return Ok(());
             }
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, watch_until).await.context("timed out waiting for pods")?
-}
-
-fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
-}
-
-/// Deploys the sample with `count` replicas and waits until each is Ready.
-pub async fn deploy(client: &dyn Client, count: usize) -> anyhow::Result<()> {
-    let mut pods = watch(client).await?;
-    let deployment = json!({
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "footprint"},
-        "spec": {
-            "replicas": count,
-            "selector": {"matchLabels": {"app": "footprint"}},
-            "template": {
-                "metadata": {"labels": {"app": "footprint"}},
-                "spec": {"containers": [{"name": "sample", "image": SAMPLE}]},
-            },
-        },
-    });
-    let target = Target::all(&Gvr::new("apps", "v1", "deployments"), NAMESPACE);
-    client.create(&target, deployment, &WriteOptions::default()).await.map_err(api_error)?;
-    let mut ready = HashMap::new();
-    watch_until(&mut pods, |exists, pod| {
-        ready.insert(meta::name(pod).to_owned(), exists && is_ready(pod));
-        ready.values().filter(|ready| **ready).count() == count
-    })
-    .await
 }
 
 /// Creates `width` pods concurrently. Returns each pod's time to Running and the total time.
@@ -124,7 +94,7 @@ async fn start_pods(
     }
     drop(failed);
     let mut times: HashMap<String, Duration> = HashMap::new();
-    let running = watch_until(&mut pods, |_, pod| {
+    let running = watch_until(&mut pods, |pod| {
         if pod["status"]["phase"] == "Running" && meta::name(pod).starts_with(prefix) {
             times.entry(meta::name(pod).to_owned()).or_insert_with(|| began.elapsed());
         }
