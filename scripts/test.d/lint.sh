@@ -11,13 +11,14 @@ lint_scripts() {
   check_types scripts/upgrade-test.d/*.py scripts/compose-compare
   check_types scripts/tenant-test.d/*.py scripts/package.d/*.py
   check_types scripts/public-api.d/*.py
+  check_types benches/node/*.py
   check_types scripts/traffic.d/*.py scripts/volume-test.d/*.py
 
   shellcheck --external-sources scripts/{audit,browser-test,build-rocksdb,cargo,e2e,federation-test,fuzz} \
     scripts/{install.sh,minimum-rust,package,release,soak,stack-test,tenant-test,test,up,upgrade-test,vm-test} \
     scripts/{public-api,public-api.d/rustdoc-json,stack-test.d/*.sh,tutorial-test,tutorial-test.d/entrypoint} \
     scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
-    scripts/dev-cluster{,.d/*} scripts/traffic.d/run scripts/volume-test \
+    scripts/dev-cluster{,.d/*} scripts/traffic.d/run scripts/volume-test benches/node/boot.sh \
     scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh
 
   for program in scripts/soak.d/workload.rs embedded/sample/main.rs; do

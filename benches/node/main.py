@@ -1,0 +1,125 @@
+"""Measures every process of a one-node cluster: clusterd, upstream Kubernetes and Docker Swarm.
+
+Each uses the dockerd, containerd and runc on PATH. See benches/README.md for the method.
+"""
+
+import argparse
+import os
+import shlex
+import signal
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+from cgroup import IS_V2, temporary_cgroup
+from host import HostError, running_host
+from measure import FLUSH_SECONDS, Node, measure
+from on_docker import Clusterd, OneShim, Swarm
+from plot import svg
+from report import charts, print_latest
+from stack import PAUSE_IMAGE, SAMPLE_IMAGE, Stack
+from upstream import Upstream
+
+STACKS = ["clusterd", "one-shim", "upstream", "swarm"]
+MAX_PODS = 110
+
+
+def parse_options() -> argparse.Namespace:
+    """Reads the command line."""
+    parser = argparse.ArgumentParser(prog="scripts/bench node", description=__doc__)
+    add = parser.add_argument
+    add("--pods", type=int, nargs="+", default=[0, 20, MAX_PODS], metavar="N", help="default: 0 20 110")
+    add("--stacks", nargs="+", choices=STACKS, default=STACKS, metavar="NAME", help=" ".join(STACKS))
+    add("--settle", type=int, default=120, metavar="SECONDS", help="wait before each rest (default: 120)")
+    add("--rest", type=int, default=300, metavar="SECONDS", help="measure each size this long (default: 300)")
+    add("--flags", type=shlex.split, default=[], help="for clusterd server, as in --flags=--disable=logging")
+    add("--plot", type=Path, metavar="FILE", help="the SVG to write (default: node-cost.svg in BENCH_DIR)")
+    options = parser.parse_args()
+
+    if not all(0 <= pods <= MAX_PODS for pods in options.pods):
+        parser.error(f"--pods: from 0 to {MAX_PODS}")
+    if options.settle < 0:
+        parser.error("--settle: 0 or more")
+    if options.rest <= 0 or options.rest % FLUSH_SECONDS:
+        parser.error(f"--rest: a positive multiple of {FLUSH_SECONDS}")
+    if options.plot and not options.plot.parent.is_dir():
+        parser.error(f"--plot: {options.plot.parent} is not a directory")
+    return options
+
+
+def available_stacks(executable: str, options: argparse.Namespace) -> list[Stack]:
+    """Prints the versions of each chosen stack, or why it is left out."""
+    known: list[Stack] = [
+        Clusterd(executable, options.flags),
+        OneShim(executable, options.flags),
+        Upstream(executable),
+        Swarm(),
+    ]
+
+    available = []
+    for stack in known:
+        if stack.name not in options.stacks:
+            continue
+        if reason := stack.obstacle():
+            print(f"SKIPPED {stack.name}: {reason}")
+        else:
+            print(f"{stack.name}: {', '.join(stack.versions())}")
+            available.append(stack)
+    return available
+
+
+def export_images(executable: str, work: Path) -> bytes:
+    """Returns an archive of clusterd's embedded images, from a node that is not measured."""
+    with temporary_cgroup("images") as cgroup, running_host(work, cgroup, []) as host:
+        node = Node(Clusterd(executable, []), host)
+        node.stack.start(host, b"")
+        node.scale(1)
+        return host.run("docker", "save", SAMPLE_IMAGE, PAUSE_IMAGE)
+
+
+def start_nodes(cleanup: ExitStack, stacks: list[Stack], images: bytes, work: Path) -> list[Node]:
+    """Starts each stack on a host of its own."""
+    cgroups = [cleanup.enter_context(temporary_cgroup(stack.name)) for stack in stacks]
+
+    nodes = []
+    for stack, cgroup in zip(stacks, cgroups, strict=True):
+        neighbours = [other for other in cgroups if other != cgroup]
+        host = cleanup.enter_context(running_host(work, cgroup, neighbours))
+        print(f"Starting {stack.name}; to look inside: {shlex.join(host.enter())} bash")
+        stack.start(host, images)
+        nodes.append(Node(stack, host))
+    return nodes
+
+
+def main() -> None:
+    """Runs the benchmark."""
+    options = parse_options()
+    executable = os.environ["CLUSTERD_BIN"]
+    work = Path(os.environ["BENCH_DIR"])
+    work.mkdir(parents=True, exist_ok=True)
+
+    print(f"Linux {os.uname().release}, {os.cpu_count()} cores, cgroup v{2 if IS_V2 else 1}")
+    stacks = available_stacks(executable, options)
+    if not stacks:
+        sys.exit("error: no stack can run")
+
+    with ExitStack() as cleanup:
+        nodes = start_nodes(cleanup, stacks, export_images(executable, work), work)
+        for pods in sorted(set(options.pods)):
+            print(f"\n# {pods} pods: {options.settle} s to settle, then {options.rest} s at rest")
+            measure(nodes, pods, options.settle, options.rest)
+            print_latest(nodes)
+
+        plot = options.plot or work / "node-cost.svg"
+        plot.write_text(svg(charts(nodes)))
+        print(f"Wrote {plot}")
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        main()
+    except HostError as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit("interrupted")

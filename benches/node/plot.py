@@ -1,0 +1,107 @@
+"""Draws line charts of cost against the number of pods, as SVG."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from html import escape
+
+COLUMNS = 2
+LEGEND_HEIGHT = 40
+CELL_WIDTH = 420
+CELL_HEIGHT = 280
+# The edges of the axes within a cell.
+LEFT = 60
+RIGHT = 360
+TOP = 40
+BOTTOM = 235
+LINE_HEIGHT = 13
+MAX_GRID_STEPS = 5
+# From Okabe and Ito's palette, for colour-blind readers.
+COLOURS = ["#0072b2", "#009e73", "#d55e00", "#cc79a7"]
+
+
+@dataclass
+class Chart:
+    """Named lines with a value for each size. Both axes are linear and start at zero."""
+
+    title: str
+    decimals: int
+    sizes: list[int]
+    lines: dict[str, list[float]]
+
+    def grid(self) -> list[float]:
+        """Round values from zero to at least the highest value."""
+        highest = max(1, *(max(values) for values in self.lines.values()))
+        power = 10 ** math.floor(math.log10(highest / MAX_GRID_STEPS))
+        step = next(power * factor for factor in (1, 2, 5, 10) if power * factor * MAX_GRID_STEPS >= highest)
+        return [step * index for index in range(math.ceil(highest / step) + 1)]
+
+    def x(self, pods: int) -> float:
+        """The position of a size."""
+        return round(LEFT + (RIGHT - LEFT) * pods / max(1, *self.sizes), 1)
+
+    def y(self, value: float) -> float:
+        """The position of a value."""
+        return round(BOTTOM - (BOTTOM - TOP) * value / self.grid()[-1], 1)
+
+
+def text(x: float, y: float, words: str, anchor: str = "start", colour: str = "#333") -> str:
+    """A label whose middle is at the height y."""
+    return f'<text x="{x:g}" y="{y + 4:g}" text-anchor="{anchor}" fill="{colour}">{escape(words)}</text>'
+
+
+def axes(chart: Chart) -> Iterator[str]:
+    """The title, the grid and its labels."""
+    yield f'<g font-size="14" font-weight="bold">{text(LEFT, TOP / 2, chart.title)}</g>'
+
+    for value in chart.grid():
+        yield f'<path d="M{LEFT} {chart.y(value)}H{RIGHT}" stroke="#ddd"/>'
+        yield text(LEFT - 8, chart.y(value), f"{value:,g}", "end")
+
+    for pods in chart.sizes:
+        yield text(chart.x(pods), BOTTOM + 15, str(pods), "middle")
+    yield text((LEFT + RIGHT) / 2, BOTTOM + 28, "pods", "middle")
+
+
+def lines(chart: Chart, colours: dict[str, str]) -> Iterator[str]:
+    """The lines, each with its last value beside it."""
+    label_y = math.inf
+    for name, values in sorted(chart.lines.items(), key=lambda item: item[1][-1]):
+        points = [(chart.x(pods), chart.y(value)) for pods, value in zip(chart.sizes, values, strict=True)]
+        path = " ".join(f"{x},{y}" for x, y in points)
+        yield f'<polyline points="{path}" fill="none" stroke="{colours[name]}" stroke-width="2"/>'
+        yield from (f'<circle cx="{x}" cy="{y}" r="3" fill="{colours[name]}"/>' for x, y in points)
+
+        # From the lowest up, so that each label can make way for the one below it.
+        label_y = min(chart.y(values[-1]), label_y - LINE_HEIGHT)
+        yield text(RIGHT + 8, label_y, f"{values[-1]:,.{chart.decimals}f}", colour=colours[name])
+
+
+def legend(colours: dict[str, str]) -> Iterator[str]:
+    """The names of the lines, in a row."""
+    x = LEFT
+    for name, colour in colours.items():
+        yield f'<path d="M{x} {LEGEND_HEIGHT / 2}h20" stroke="{colour}" stroke-width="3"/>'
+        yield text(x + 26, LEGEND_HEIGHT / 2, name)
+        x += 56 + 7 * len(name)
+
+
+def svg(charts: list[Chart]) -> str:
+    """One image of charts that have the same lines."""
+    width = COLUMNS * CELL_WIDTH
+    height = LEGEND_HEIGHT + math.ceil(len(charts) / COLUMNS) * CELL_HEIGHT
+    colours = {name: COLOURS[index] for index, name in enumerate(charts[0].lines)}
+    size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
+
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12">',
+        "<title>The cost of a whole node against its number of pods</title>",
+        '<rect width="100%" height="100%" fill="#fff"/>',
+        *legend(colours),
+    ]
+    for index, chart in enumerate(charts):
+        row, column = divmod(index, COLUMNS)
+        parts.append(f'<g transform="translate({column * CELL_WIDTH} {LEGEND_HEIGHT + row * CELL_HEIGHT})">')
+        parts += [*axes(chart), *lines(chart, colours), "</g>"]
+
+    return "\n".join([*parts, "</svg>\n"])

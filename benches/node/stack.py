@@ -1,0 +1,52 @@
+"""What the benchmark needs of a container platform."""
+
+import re
+import shutil
+import subprocess
+from typing import Protocol
+
+from host import Host
+
+# clusterd's embedded images, which every stack runs.
+SAMPLE_IMAGE = "clusterd/sample:v1"
+PAUSE_IMAGE = "clusterd/pause:0.1.0"
+
+
+class Stack(Protocol):
+    """A control plane, a node agent and a container runtime on one host."""
+
+    name: str
+    title: str
+
+    def obstacle(self) -> str | None:
+        """Why it cannot run on this machine."""
+
+    def versions(self) -> list[str]:
+        """The names and versions of its programs."""
+
+    def start(self, host: Host, images: bytes) -> None:
+        """Starts it, loads the archive of images, and defines the workload without replicas."""
+
+    def scale(self, host: Host, replicas: int) -> None:
+        """Asks for this many replicas, without waiting for them."""
+
+    def ready(self, host: Host) -> int:
+        """How many replicas its API reports as ready."""
+
+
+def missing(programs: list[str]) -> str | None:
+    """Says which of the programs are not installed, if any."""
+    absent = [program for program in programs if not shutil.which(program)]
+    return f"not on PATH: {', '.join(absent)}" if absent else None
+
+
+def version(program: str) -> str:
+    """A program's version number."""
+    output = subprocess.check_output([program, "--version"], text=True)
+    number = re.search(r"\d+\.\d+\.\d+", output)
+    return number.group() if number else output.strip()
+
+
+def is_at_least(program: str, *oldest: int) -> bool:
+    """Whether a program has this version or a later one."""
+    return tuple(map(int, re.findall(r"\d+", version(program)))) >= oldest
