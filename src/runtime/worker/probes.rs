@@ -47,6 +47,11 @@ impl ThresholdTracker {
         self.reported = Some(good);
         Some(good)
     }
+
+    /// Whether the result is success and no failure is being counted.
+    fn is_passing(&self) -> bool {
+        self.reported == Some(true) && self.last == Some(true)
+    }
 }
 
 /// Probes periodically until cancelled. Each change of the result is passed to `on_change`, which returns
@@ -64,13 +69,18 @@ pub(in crate::runtime) async fn run_prober(
     let delay = Duration::from_secs(delay.unwrap_or(0)).saturating_sub(subject.age);
     tokio::time::sleep(delay).await;
 
-    let mut period = tokio::time::interval(seconds_or(probe.period_seconds, 10));
-    period.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let period = seconds_or(probe.period_seconds, 10);
+    let mut ticks = tokio::time::interval(period);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let timeout = seconds_or(probe.timeout_seconds, 1);
     let mut tracker = ThresholdTracker::default();
 
     loop {
-        period.tick().await;
+        ticks.tick().await;
+        if is_over_network(&probe) && tracker.is_passing() {
+            ticks.reset_after(until_whole_second(host.clock.monotonic(), period));
+        }
+
         let outcome = run_with_retries(&host, &readers, &probe, &subject, timeout).await;
 
         host.stats.probes.record(&subject, kind, &outcome);
@@ -87,6 +97,18 @@ pub(in crate::runtime) async fn run_prober(
             return;
         }
     }
+}
+
+/// The other probes start a process each, and would slow each other down if they ran together.
+fn is_over_network(probe: &core::Probe) -> bool {
+    probe.http_get.is_some() || probe.tcp_socket.is_some() || probe.grpc.is_some()
+}
+
+/// Returns the time to the whole second nearest to the end of a period. Waking the process costs more than
+/// a probe, so the probes of healthy containers share these moments.
+fn until_whole_second(now: Duration, period: Duration) -> Duration {
+    let nearest = (now + period + Duration::from_millis(500)).as_secs();
+    Duration::from_secs(nearest).saturating_sub(now)
 }
 
 /// Repeats a probe that could not be run, or that a copy of the pod's volume may have frozen.
@@ -266,6 +288,15 @@ pub use self::{
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn probes_move_to_a_whole_second_and_then_keep_their_period() {
+        for (now, period, next) in [(7_300, 1, 8), (7_800, 1, 9), (8_002, 1, 9), (8_000, 10, 18)] {
+            let now = Duration::from_millis(now);
+            let delay = until_whole_second(now, Duration::from_secs(period));
+            assert_eq!(now + delay, Duration::from_secs(next));
+        }
+    }
 
     #[test]
     fn the_result_changes_after_consecutive_outcomes_reach_the_threshold() {
