@@ -64,6 +64,7 @@ struct FakeState {
     options: BTreeMap<String, ContainerOptions>,
     disk_usage: BTreeMap<String, u64>,
     update_error: Option<String>,
+    requests: usize,
 }
 
 impl FakeEngine {
@@ -204,6 +205,12 @@ impl FakeEngine {
         self.mark_container_exited(id, code);
     }
 
+    /// Returns the number of requests so far.
+    #[cfg(test)]
+    pub(crate) fn requests(&self) -> usize {
+        self.state.lock().requests
+    }
+
     fn mark_container_exited(&self, id: &str, code: i32) {
         let event = {
             let mut host = self.state.lock();
@@ -227,7 +234,8 @@ impl FakeEngine {
     }
 
     fn lock_state_if_reachable(&self) -> Result<parking_lot::MutexGuard<'_, FakeState>> {
-        let host = self.state.lock();
+        let mut host = self.state.lock();
+        host.requests += 1;
         if host.unreachable {
             return Err(EngineError::Unreachable("the engine is down".to_owned()));
         }

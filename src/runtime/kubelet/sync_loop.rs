@@ -88,8 +88,10 @@ impl SyncLoop {
             by_pod.entry(uid).or_default().push(container);
         }
 
-        // This container list may be stale, so each pod worker lists its own containers again.
-        self.workers.lock().values().for_each(|mailbox| mailbox.send(Event::Relisted));
+        for (uid, mailbox) in self.workers.lock().iter() {
+            mailbox.send_relist(by_pod.get(uid).cloned().unwrap_or_default());
+        }
+
         self.retry_orphans.store(true, Ordering::Release);
         self.outdated.clear();
         self.containers = Some(by_pod);

@@ -8,6 +8,7 @@ pub mod cleanup;
 mod comeback;
 mod conditions;
 pub(in crate::runtime) mod cri_logs;
+mod image_status;
 pub(crate) mod log_links;
 pub(super) mod resources;
 
@@ -19,8 +20,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use self::image_status::ImageStatus;
 use self::resources::{ResourceList, resource_list};
-use super::engine::{EngineFeatures, Image};
+use super::engine::EngineFeatures;
 use super::optional_io::or_log;
 use super::{Host, Kubelet, Machine, NodeConfig, SharedKubelet};
 use crate::client::{PatchKind, Target, WriteOptions};
@@ -33,7 +35,6 @@ use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Object};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
-use crate::stdx::sort::StableSort;
 use crate::stdx::tasks::Policy;
 
 pub use super::compat::start_heartbeats as start;
@@ -45,8 +46,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const LEASE_SECONDS: i64 = 40;
 /// Interval between writes of an unchanged node status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(300);
-/// Maximum number of images in the Node's status (as upstream).
-const IMAGES_MAX: usize = 50;
 /// The HTTP status of a validation error.
 const INVALID: u16 = 422;
 /// Backoff after a failed heartbeat.
@@ -129,6 +128,7 @@ pub(super) fn start_heartbeats(
             health: health.clone(),
             uid: sender.clone(),
             pod_cidr: pod_cidr.clone(),
+            images: Arc::default(),
         };
         retry_heartbeat("status", move || updater.clone().run())
     });
@@ -215,6 +215,7 @@ struct StatusUpdater {
     /// Publishes the Node's uid for the Lease's owner reference.
     uid: watch::Sender<String>,
     pod_cidr: Arc<LastPodCidr>,
+    images: Arc<ImageStatus>,
 }
 
 impl StatusUpdater {
@@ -368,8 +369,8 @@ impl StatusUpdater {
         if !features.runtimes.is_empty() {
             status["runtimeHandlers"] = runtime_handler_list(features);
         }
-        if let Ok(images) = kubelet.engine.images().await {
-            status["images"] = image_list(images);
+        if let Some(images) = self.images.get(kubelet).await {
+            status["images"] = images;
         }
         status
     }
@@ -446,18 +447,6 @@ fn runtime_handler_list(mut engine: EngineFeatures) -> Value {
         json!({"name": name, "features": features})
     });
     handlers.collect()
-}
-
-fn image_list(mut images: Vec<Image>) -> Value {
-    let named = |list: &[String]| -> Vec<String> {
-        list.iter().filter(|name| !name.contains("<none>")).cloned().collect()
-    };
-    images.sort_stable_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
-    let shown = images.iter().filter_map(|image| {
-        let names = [named(&image.digests), named(&image.tags)].concat();
-        (!names.is_empty()).then(|| json!({"names": names, "sizeBytes": image.size}))
-    });
-    shown.take(IMAGES_MAX).collect()
 }
 
 /// Waits until the Node is registered, then renews the Lease forever.
@@ -555,7 +544,13 @@ mod tests {
         host.nodes.reached(server.revision()).await;
         let health = watch::channel(Ok(())).1;
         let uid = watch::channel(String::new()).0;
-        let updater = StatusUpdater { kubelet: Arc::new(kubelet), health, uid, pod_cidr };
+        let updater = StatusUpdater {
+            kubelet: Arc::new(kubelet),
+            health,
+            uid,
+            pod_cidr,
+            images: Arc::default(),
+        };
         let at = |revision: u64| json!({"metadata": {"resourceVersion": revision.to_string()}});
         assert!(updater.cached_node(&at(server.revision())).is_some());
         assert!(updater.cached_node(&at(server.revision() + 1)).is_none(), "the cache is stale");

@@ -93,3 +93,20 @@ async fn a_rejected_pod_has_a_reason_and_no_container_statuses() {
         node.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_at_rest_asks_the_engine_nothing_for_each_pod_or_heartbeat() {
+    let fixture = fixture();
+    let node = fixture.start_node();
+    for name in (0..15).map(|index| format!("web-{index}")) {
+        fixture.create_pod(&name, pod_spec("main")).await;
+        fixture.wait_for_pod(&name, |pod| pod_phase(pod) == "Running").await;
+    }
+    tokio::time::sleep(Duration::from_secs(30)).await;
+
+    let before = fixture.engine.requests();
+    tokio::time::sleep(RELIST_INTERVAL).await;
+    let requests = fixture.engine.requests() - before;
+    assert!((1..15).contains(&requests), "{requests} requests");
+    node.shutdown().await;
+}

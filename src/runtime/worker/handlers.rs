@@ -45,6 +45,22 @@ impl Worker {
         self.sync_derived_state();
     }
 
+    /// Lists the pod's containers again, unless the relist agrees with the worker. A relist that differs may
+    /// be stale, so it is never applied.
+    pub(super) fn handle_relist(&self) {
+        let listed = self.mailbox.relisted.lock().take();
+        let known: Vec<&Container> =
+            self.attempts.values().flatten().chain(&self.sandbox).collect();
+        let agrees = listed.is_some_and(|listed| {
+            listed.len() == known.len() && listed.iter().all(|one| known.contains(&one))
+        });
+
+        match agrees {
+            true => self.refresh_memory_options(),
+            false => self.mailbox.overflow.store(true, Ordering::SeqCst),
+        }
+    }
+
     /// Reapplies the memory cgroup settings of running containers, because a systemd reload resets them.
     pub(super) fn refresh_memory_options(&self) {
         for unit in self.model.units.iter().filter(|_| !self.resize.is_in_progress()) {

@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{Instrument, Span};
@@ -71,6 +72,8 @@ pub struct Mailbox {
     sender: mpsc::Sender<Event>,
     overflow: Arc<AtomicBool>,
     finished: Arc<AtomicBool>,
+    /// The pod's containers in the last relist, until the worker handles [`Event::Relisted`].
+    relisted: Arc<Mutex<Option<Vec<Container>>>>,
 }
 
 impl Mailbox {
@@ -79,6 +82,12 @@ impl Mailbox {
         if self.sender.try_send(event).is_err() {
             self.overflow.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// Tells the worker which of its pod's containers a relist has found.
+    pub(in crate::runtime) fn send_relist(&self, containers: Vec<Container>) {
+        *self.relisted.lock() = Some(containers);
+        self.send(Event::Relisted);
     }
 
     /// Whether the worker has finished with the pod, which may still exist in the API.
@@ -163,7 +172,12 @@ impl Worker {
         containers: Option<Vec<Container>>,
     ) -> (Mailbox, Self) {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let mailbox = Mailbox { sender, overflow: Arc::default(), finished: Arc::default() };
+        let mailbox = Mailbox {
+            sender,
+            overflow: Arc::default(),
+            finished: Arc::default(),
+            relisted: Arc::default(),
+        };
 
         let (resize, allocated) = ResizeState::from_status(pod.object);
         let model = Arc::new(PodModel::new(allocated));
@@ -334,7 +348,7 @@ impl Worker {
                 self.gone = true;
                 self.cancel_starts.cancel();
             }
-            Event::Relisted => self.mailbox.overflow.store(true, Ordering::SeqCst),
+            Event::Relisted => self.handle_relist(),
             Event::Engine(event) => self.handle_engine_event(event).await,
             Event::Sources => {
                 self.stale_volumes = true;
