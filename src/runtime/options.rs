@@ -7,6 +7,7 @@ use clap::Args;
 use super::cgroups::CgroupOptions;
 use super::eviction::EvictionOptions;
 use super::images::options::ImageOptions;
+use super::pod::shims::ShimGrouping;
 use super::shutdown::ShutdownOptions;
 
 /// The default maximum number of pods on a node (as upstream).
@@ -29,6 +30,9 @@ pub(crate) struct KubeletOptions {
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     #[arg(value_parser = super::pod::sysctls::parse_pattern)]
     pub allowed_unsafe_sysctls: Vec<String>,
+    /// Which containers share a containerd shim process, with Docker 24 or later
+    #[arg(long, value_name = "SCOPE", value_enum, default_value_t)]
+    pub shim_grouping: ShimGrouping,
     #[command(flatten)]
     pub cgroups: CgroupOptions,
     #[command(flatten)]
@@ -46,6 +50,7 @@ impl Default for KubeletOptions {
             pod_manifest_path: None,
             resolv_conf: None,
             allowed_unsafe_sysctls: Vec::new(),
+            shim_grouping: ShimGrouping::default(),
             cgroups: CgroupOptions::default(),
             eviction: EvictionOptions::default(),
             images: ImageOptions::default(),
@@ -95,6 +100,7 @@ pub(super) mod tests {
     fn bad_values_are_refused_with_the_cause() {
         for (flags, cause) in [
             ("--max-pods 0", "0 is not in 1.."),
+            ("--shim-grouping all", "possible values: pod, node"),
             ("--resolv-conf /no/such/file", "--resolv-conf /no/such/file: No such file"),
             ("--eviction-hard memory.available>1Gi", "SIGNAL<AMOUNT"),
             ("--eviction-hard memory.free<1Gi", "use one of memory.available, nodefs.available"),

@@ -214,6 +214,10 @@ pub struct ContainerOptions {
     pub(crate) recursive_read_only: Vec<String>,
     /// The CDI devices that the engine resolves, such as `vendor.com/gpu=0`.
     pub(crate) cdi_devices: Vec<String>,
+    /// The group of containers whose shim this one shares. An engine without groups ignores it.
+    pub(crate) shim_group: String,
+    /// Whether the engine keeps no log of the container.
+    pub(crate) discards_output: bool,
 }
 
 /// The container engine's cgroup driver, OCI runtimes and live-restore setting.
@@ -234,6 +238,10 @@ pub struct EngineFeatures {
     pub(crate) limitations: Vec<Limitation>,
     /// Where the engine looks for CDI specs; empty if it does not support CDI.
     pub(crate) cdi_directories: Vec<PathBuf>,
+    /// Whether containers can share a shim.
+    pub(crate) has_shim_groups: bool,
+    /// Identifies the build of containerd, and so that of new shims.
+    pub(crate) containerd_revision: String,
 }
 
 /// A property of a Docker installation that the node cannot make up for.

@@ -20,6 +20,7 @@ use crate::runtime::node::cri_logs::CriLogs;
 use crate::runtime::node::resources::allocatable_with_options;
 use crate::runtime::options::KubeletOptions;
 use crate::runtime::pod::env::DownwardNodeInfo;
+use crate::runtime::pod::shims::{NodeShim, ShimGrouping};
 use crate::runtime::shutdown::ShutdownState;
 use crate::runtime::static_pods::StaticPods;
 use crate::runtime::stats::ephemeral_cache::EphemeralUsageCache;
@@ -89,6 +90,7 @@ pub(in crate::runtime) struct Kubelet {
     pub cluster_nodes: Informer<core::Node>,
     /// The engine's configuration, read when the kubelet last connected to it.
     pub engine_features: Mutex<EngineFeatures>,
+    pub node_shim: NodeShim,
     pub ephemeral_usage: Arc<EphemeralUsageCache>,
     /// Each appends the metrics of another component of the node to `/metrics`.
     pub other_metrics: Mutex<Vec<JobMetrics>>,
@@ -125,6 +127,7 @@ impl Kubelet {
             workers: managers.workers,
             cluster_nodes,
             engine_features: Mutex::default(),
+            node_shim: NodeShim::default(),
             ephemeral_usage: managers.ephemeral_usage,
             other_metrics: Mutex::default(),
             cri_logs: OnceLock::new(),
@@ -148,6 +151,12 @@ impl Kubelet {
 
     /// Records the engine's configuration, and warns once about each setting that breaks pods.
     pub fn set_engine_features(&self, features: EngineFeatures) {
+        if self.options.shim_grouping == ShimGrouping::Node && !features.has_shim_groups {
+            let message = "--shim-grouping node has no effect: it needs Docker 24 or later";
+            tracing::warn!("{message}");
+            self.record_node_event(EventType::Warning, "ShimGroupingIgnored", message);
+        }
+
         let found = features.limitations.clone();
         let known = std::mem::replace(&mut *self.engine_features.lock(), features).limitations;
 

@@ -13,5 +13,6 @@ pub(super) mod placement;
 pub(super) mod preemption;
 pub mod resources;
 pub mod security;
+pub(super) mod shims;
 pub(super) mod sysctls;
 pub(in crate::runtime) mod user;

@@ -1,6 +1,6 @@
-//! The cgroup and the OCI runtime in which a pod's containers run.
+//! The cgroup, the OCI runtime and the shim in which a pod's containers run.
 //!
-//! Both are chosen once per sandbox and recorded in its labels. A sandbox of an older release has no such
+//! They are chosen once per sandbox and recorded in its labels. A sandbox of an older release has no such
 //! labels, so its pod stays in Docker's default cgroup.
 
 use std::sync::LazyLock;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use super::model::PodModel;
+use super::shims::{NodeShim, ShimGrouping};
 use crate::client::Target;
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
@@ -18,6 +19,7 @@ use crate::runtime::{Host, Kubelet};
 
 const CGROUP_PARENT_LABEL: &str = "io.clusterd.cgroup-parent";
 const RUNTIME_LABEL: &str = "io.clusterd.runtime";
+const SHIM_GROUP_LABEL: &str = "io.clusterd.shim-group";
 
 /// The open files limit (`RLIMIT_NOFILE`) of containers, as in k3s. Docker's default can be a billion,
 /// and some programs allocate memory or loop for each possible descriptor.
@@ -47,11 +49,12 @@ pub(in crate::runtime) enum PlacementError {
     Cgroup(anyhow::Error),
 }
 
-/// The cgroup parent and OCI runtime of a pod's containers. Empty values select Docker's defaults.
+/// The cgroup parent, OCI runtime and shim group of a pod's containers. Empty values select the defaults.
 #[derive(Clone, Debug, Default)]
 pub(in crate::runtime) struct Placement {
     cgroup_parent: String,
     runtime: String,
+    shim_group: String,
 }
 
 impl Placement {
@@ -76,12 +79,28 @@ impl Placement {
             }
         };
 
-        Ok(Self { cgroup_parent: parent.unwrap_or_default(), runtime })
+        let shim_group = match kubelet.options.shim_grouping {
+            ShimGrouping::Pod => None,
+            ShimGrouping::Node => {
+                NodeShim::group(&kubelet.config.name, &kubelet.engine_features.lock())
+            }
+        };
+
+        Ok(Self {
+            cgroup_parent: parent.unwrap_or_default(),
+            runtime,
+            shim_group: shim_group.unwrap_or_default(),
+        })
     }
 
     pub(in crate::runtime) fn from_sandbox(sandbox: &Container) -> Self {
         let label = |name: &str| sandbox.labels.get(name).cloned().unwrap_or_default();
-        Self { cgroup_parent: label(CGROUP_PARENT_LABEL), runtime: label(RUNTIME_LABEL) }
+        Self {
+            cgroup_parent: label(CGROUP_PARENT_LABEL),
+            runtime: label(RUNTIME_LABEL),
+            // A sandbox without a group has a shim of its own, which its id names.
+            shim_group: sandbox.labels.get(SHIM_GROUP_LABEL).unwrap_or(&sandbox.id).clone(),
+        }
     }
 
     pub(in crate::runtime) fn cgroup_parent(&self) -> &str {
@@ -89,7 +108,11 @@ impl Placement {
     }
 
     pub(in crate::runtime) fn sandbox_labels(&self) -> impl Iterator<Item = (String, String)> {
-        let labels = [(CGROUP_PARENT_LABEL, &self.cgroup_parent), (RUNTIME_LABEL, &self.runtime)];
+        let labels = [
+            (CGROUP_PARENT_LABEL, &self.cgroup_parent),
+            (RUNTIME_LABEL, &self.runtime),
+            (SHIM_GROUP_LABEL, &self.shim_group),
+        ];
         let set = labels.into_iter().filter(|(_, value)| !value.is_empty());
         set.map(|(name, value)| (name.to_owned(), value.clone()))
     }
@@ -116,6 +139,8 @@ impl Placement {
     pub(in crate::runtime) fn sandbox_options(&self) -> ContainerOptions {
         ContainerOptions {
             cgroup_parent: self.cgroup_parent.clone(),
+            shim_group: self.shim_group.clone(),
+            discards_output: true,
             ..ContainerOptions::default()
         }
     }
@@ -128,6 +153,9 @@ impl Placement {
     ) -> ContainerOptions {
         // Raising the limit of open files needs CAP_SYS_RESOURCE, as does the lowest OOM score.
         let may_raise_limits = host.machine.oom_floor <= -1000;
+        // Another runtime may need another kind of shim, and is often chosen for its isolation.
+        let shim_group = self.runtime.is_empty().then(|| self.shim_group.clone());
+
         ContainerOptions {
             devices,
             stop_timeout: Some(Duration::from_secs(model.grace_seconds().max(0).unsigned_abs())),
@@ -135,7 +163,9 @@ impl Placement {
             open_files_limit: OPEN_FILES_LIMIT.filter(|_| may_raise_limits),
             // Without an explicit PID limit, a container gets systemd's low default `TasksMax`.
             pids_limit: (!self.cgroup_parent.is_empty()).then_some(PIDS_MAX),
-            ..self.sandbox_options()
+            cgroup_parent: self.cgroup_parent.clone(),
+            shim_group: shim_group.unwrap_or_default(),
+            ..ContainerOptions::default()
         }
     }
 }

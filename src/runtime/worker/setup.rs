@@ -259,31 +259,34 @@ pub(super) async fn try_remove_container(host: &Host, id: &str) {
 }
 
 async fn create_sandbox(
-    host: &Host,
+    kubelet: &Kubelet,
     model: &PodModel,
     attempt: u32,
     placement: &Placement,
 ) -> Result<Container, EngineError> {
-    let mut spec = container_spec::sandbox(host, model, attempt, embedded::PAUSE_IMAGE);
+    let mut spec = container_spec::sandbox(kubelet, model, attempt, embedded::PAUSE_IMAGE);
     spec.labels.extend(placement.sandbox_labels());
     let options = placement.sandbox_options();
 
-    let id = match host.engine.create_with_options(&spec, &options).await {
+    let id = match kubelet.engine.create_with_options(&spec, &options).await {
         Err(EngineError::NotFound(_)) => {
             // The pause image was removed, so load it again.
-            embedded::ensure_pause_image(host.engine.as_ref()).await?;
-            host.engine.create_with_options(&spec, &options).await?
+            embedded::ensure_pause_image(kubelet.engine.as_ref()).await?;
+            kubelet.engine.create_with_options(&spec, &options).await?
         }
         Err(EngineError::Conflict(_)) => {
             // The previous kubelet process died after creating a sandbox with this name.
-            remove_container_attempt(host, model, labels::SANDBOX_NAME, attempt).await?;
-            host.engine.create_with_options(&spec, &options).await?
+            remove_container_attempt(kubelet, model, labels::SANDBOX_NAME, attempt).await?;
+            kubelet.engine.create_with_options(&spec, &options).await?
         }
         other => other?,
     };
 
-    host.engine.start(&id).await?;
-    host.engine.inspect(&id).await
+    match options.shim_group.is_empty() {
+        true => kubelet.engine.start(&id).await?,
+        false => kubelet.node_shim.start_sandbox(kubelet.engine.as_ref(), &id).await?,
+    }
+    kubelet.engine.inspect(&id).await
 }
 
 pub(super) async fn remove_container_attempt(

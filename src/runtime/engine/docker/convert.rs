@@ -17,6 +17,8 @@ use crate::runtime::engine::{
 
 /// The number of log files that Docker keeps for a container.
 pub(super) const LOG_FILES_MAX: u32 = 5;
+/// The OCI annotation by which containerd's shim for runc finds the shim of a group.
+const SHIM_GROUP: &str = "io.containerd.runc.v2.group";
 
 /// Converts a bollard error, keeping Docker's message without bollard's prefix.
 pub(super) fn to_engine_error(error: Error) -> EngineError {
@@ -305,7 +307,11 @@ fn security_options(security: &Security) -> Vec<String> {
 }
 
 /// The Docker log driver configuration, with upstream's log rotation (10 MiB, 5 files).
-fn log_config() -> models::HostConfigLogConfig {
+fn log_config(options: &ContainerOptions) -> models::HostConfigLogConfig {
+    if options.discards_output {
+        return models::HostConfigLogConfig { typ: Some("none".to_owned()), config: None };
+    }
+
     let files = LOG_FILES_MAX.to_string();
     let options = [("max-size", "10m"), ("max-file", files.as_str())];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -329,6 +335,8 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         device_requests: cdi_requests(&options.cdi_devices),
         cgroup_parent: non_empty_string(&options.cgroup_parent),
         runtime: non_empty_string(&options.runtime),
+        annotations: non_empty_string(&options.shim_group)
+            .map(|group| HashMap::from([(SHIM_GROUP.to_owned(), group)])),
         pids_limit: options.pids_limit,
         ulimits: open_files.map(|limit| vec![limit]),
         cpu_shares: non_zero(cpu_shares),
@@ -338,7 +346,7 @@ fn host_config(spec: &ContainerSpec, options: &ContainerOptions) -> models::Host
         // A memory+swap limit equal to the memory limit disables swap, as upstream does by default.
         memory_swap: non_zero(memory),
         oom_score_adj: Some(oom_score_adj),
-        log_config: Some(log_config()),
+        log_config: Some(log_config(options)),
         network_mode: namespace_mode(&spec.network, "none", "none"),
         ipc_mode: namespace_mode(&spec.ipc, "private", "shareable"),
         pid_mode: namespace_mode(&spec.pid, "", ""),
@@ -491,6 +499,8 @@ mod tests {
             open_files_limit: Some(4096),
             pids_limit: Some(100),
             recursive_read_only: Vec::new(),
+            shim_group: "group".into(),
+            discards_output: true,
         };
         let body = container_create_body(&ContainerSpec::default(), &options);
         let body = serde_json::to_value(body).unwrap();
@@ -502,6 +512,8 @@ mod tests {
             serde_json::json!([{"Driver": "cdi", "DeviceIDs": ["a.io/b=c"]}])
         );
         assert_eq!(host["CgroupParent"], "/kubepods/pod1");
+        assert_eq!(host["Annotations"][SHIM_GROUP], "group");
+        assert_eq!(host["LogConfig"]["Type"], "none");
         assert_eq!(host["PidsLimit"], 100);
         assert_eq!(host["Runtime"], "runsc");
         let limits = serde_json::json!([{"Name": "nofile", "Soft": 4096, "Hard": 4096}]);

@@ -31,6 +31,8 @@ pub(super) async fn detect(info: SystemInfo) -> EngineFeatures {
         image_directory: image_directory(&info).await,
         limitations: limitations(&info),
         cdi_directories: info.cdi_spec_dirs.iter().flatten().map(PathBuf::from).collect(),
+        has_shim_groups: version_numbers(info.server_version.as_deref()) >= [24, 0, 0],
+        containerd_revision: info.containerd_commit.and_then(|it| it.id).unwrap_or_default(),
     }
 }
 
@@ -162,6 +164,14 @@ mod tests {
             (json!({"DockerRootDir": "/var/snap/docker/common/x"}), Some(Limitation::Snap)),
         ] {
             assert_eq!(detect_from(info.clone()).await.limitations, expected.as_slice(), "{info}");
+        }
+    }
+
+    #[tokio::test]
+    async fn shim_groups_need_docker_24() {
+        for (version, expected) in [("23.0.15", false), ("24.0.0", true), ("26.1.5+dfsg1", true)] {
+            let features = detect_from(json!({"ServerVersion": version})).await;
+            assert_eq!(features.has_shim_groups, expected, "{version}");
         }
     }
 

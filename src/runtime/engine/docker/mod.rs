@@ -10,6 +10,7 @@ mod hijack;
 mod image_files;
 mod logs;
 mod pull_progress;
+mod survivors;
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -26,7 +27,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::{
     ArchiveStream, Container, ContainerOptions, ContainerSpec, Credentials, Device, Engine,
     EngineError, EngineEvent, EngineFeatures, EngineFiles, EngineInfo, ExecSpec, Image, LogQuery,
-    Output, OutputStream, Resources, Result, Session, Usage,
+    Output, OutputStream, Resources, Result, Session, State, Usage,
 };
 use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::operations::EngineRequest;
@@ -233,7 +234,16 @@ impl Engine for DockerEngine {
         let options = None::<query::InspectContainerOptions>;
         let found =
             client.inspect_container(id, options).await.map_err(convert::to_engine_error)?;
-        convert::to_engine_container(found)
+        let cgroup_parent = found.host_config.as_ref().and_then(|it| it.cgroup_parent.clone());
+        let container = convert::to_engine_container(found)?;
+
+        // Every state that the kubelet sees comes from here, so it never replaces a container that still runs.
+        if let State::Exited { code, .. } = container.state
+            && code != 0
+        {
+            survivors::kill(&cgroup_parent.unwrap_or_default(), &container.id).await;
+        }
+        Ok(container)
     }
 
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {

@@ -6,6 +6,7 @@ mod ended_pods;
 mod eviction;
 mod image_healthcheck;
 mod kubelet_api;
+mod shims;
 mod shutdown;
 mod static_pods;
 
