@@ -1,4 +1,4 @@
-//! The stream that hyper serves. It times out clients that are idle, send a head slowly, or do not read.
+//! The stream that hyper or h2 serves. It times out clients that are idle, send a head slowly, or do not read.
 //!
 //! One coarse timer per connection does this, so an ordinary request sets no timer for its client.
 

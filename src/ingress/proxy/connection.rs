@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use http::header::CONNECTION;
-use http::{HeaderValue, Request, Response, Version};
+use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use super::client_body::ClientBody;
 use super::client_stream::{ClientStream, HEAD_TIMEOUT};
 use super::failure::Failure;
 use super::peer::{Peer, is_in_ranges};
@@ -33,17 +34,15 @@ use super::target::MaskedTargets;
 use super::transport::{ALPN_HTTP2, Transport};
 use super::tunnel::Tunnel;
 use super::wake_filter::WakeFilter;
-use super::{ProxyState, client_hello, request};
+use super::{ProxyState, client_hello, http2, request};
 use crate::ingress::table::{Listener, Scheme, TlsRoute};
-use crate::stdx::http2::InlineExecutor;
 
 /// The maximum size of a request's head, as in ingress-nginx. A larger one gets a 431.
-const HEAD_BYTES_MAX: usize = 32 * 1024;
+pub(super) const HEAD_BYTES_MAX: usize = 32 * 1024;
 /// How much is buffered for one request or response before its sender has to wait.
-const BUFFER_BYTES_MAX: usize = 128 * 1024;
-const HTTP2_STREAMS_MAX: u32 = 128;
+pub(super) const BUFFER_BYTES_MAX: usize = 128 * 1024;
 /// How long running requests may continue once their connection is being closed.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an idle connection stays open after a reload, so that its next response can announce the end.
 /// Closing it unannounced would fail a request that is on its way.
 pub(super) const KEEP_ALIVE_AFTER_RELOAD: Duration = Duration::from_secs(3);
@@ -98,10 +97,13 @@ impl hyper::service::Service<Request<Incoming>> for RequestService {
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let client = self.0.clone();
-        if client.is_served_by_old_process() && request.version() < Version::HTTP_2 {
-            return Box::pin(request::handle(client, request).map_ok(announce_close));
+        let (head, body) = request.into_parts();
+        let body = ClientBody::Http1(body);
+
+        if client.is_served_by_old_process() {
+            return Box::pin(request::handle(client, head, body).map_ok(announce_close));
         }
-        Box::pin(request::handle(client, request))
+        Box::pin(request::handle(client, head, body))
     }
 }
 
@@ -137,7 +139,7 @@ pub(super) async fn serve(
         Ok(Opened::Http { client, transport, is_http2 }) => {
             let stream = ClientStream::new(transport, client.clone(), is_http2, stop.clone());
             if is_http2 {
-                Box::pin(serve_http2(stream, RequestService(client), &stop)).await;
+                Box::pin(http2::serve(stream, client, &stop)).await;
             } else {
                 Box::pin(serve_http1(stream, RequestService(client), &stop)).await;
             }
@@ -272,7 +274,7 @@ async fn open_tls_stream(
 }
 
 /// As `stop.cancelled()`, but cheap to poll.
-async fn cancelled(stop: &CancellationToken) {
+pub(super) async fn cancelled(stop: &CancellationToken) {
     let mut cancelled = pin!(stop.cancelled());
     let mut filter = WakeFilter::default();
     poll_fn(|context| filter.poll(context, |context| cancelled.as_mut().poll(context))).await;
@@ -319,32 +321,6 @@ async fn serve_http1(stream: ClientStream, service: RequestService, stop: &Cance
         (Err(error), _) if !error.is_parse() => {}
         _ => close(stream.transport, None).await,
     }
-}
-
-async fn serve_http2(stream: ClientStream, service: RequestService, stop: &CancellationToken) {
-    let client = service.0.clone();
-    let executor = InlineExecutor::default();
-    let connection = http2::Builder::new(executor.clone())
-        .max_concurrent_streams(HTTP2_STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX as u32)
-        .max_send_buf_size(BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), service);
-
-    let serve_until_stopped = async move {
-        let mut connection = pin!(connection);
-        tokio::select! {
-            biased;
-            _ = connection.as_mut() => {}
-            () = cancelled(stop) => {
-                connection.as_mut().graceful_shutdown();
-                tokio::select! {
-                    _ = connection => {}
-                    () = client.state.outlast(stop, DRAIN_TIMEOUT) => {}
-                }
-            }
-        }
-    };
-    executor.run(serve_until_stopped).await;
 }
 
 /// Sends the response for a failure that hyper does not know of, and discards input until the client closes.

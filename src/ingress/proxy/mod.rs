@@ -1,14 +1,16 @@
 //! The ingress data plane: an HTTP reverse proxy that serves the route table.
 //!
 //! `listeners` binds the ports that the table asks for. `connection` runs the PROXY protocol, TLS and
-//! hyper's servers. `request` checks and routes a request and runs its filters, and `backend` forwards it.
-//! All of that runs in the task of the client's connection, unless the backend speaks HTTP/2.
+//! hyper's HTTP/1 server or `http2`. `request` checks and routes a request and runs its filters, and
+//! `backend` forwards it. All of that runs in the task of the client's connection, unless the backend
+//! speaks HTTP/2.
 //! `stream` forwards connections that are not read as HTTP, and `udp` forwards datagrams.
 //!
 //! No port is bound and no timer runs while the table has no listener.
 
 mod access_log;
 mod backend;
+mod client_body;
 mod client_hello;
 mod client_stream;
 mod connection;
@@ -17,6 +19,7 @@ mod failure;
 mod forwarded;
 mod framing;
 mod headers;
+mod http2;
 mod listeners;
 mod metrics;
 mod path;

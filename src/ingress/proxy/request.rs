@@ -9,11 +9,11 @@ use bytes::Bytes;
 use http::header::SERVER;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::{HeaderValue, Method, Response, StatusCode, Uri};
 use http_body::Body;
-use hyper::body::Incoming;
 
 use super::backend::{self, BackendBody, BackendRequest, Destination};
+use super::client_body::ClientBody;
 use super::connection::Client;
 use super::failure::Failure;
 use super::forwarded::Forwarded;
@@ -50,9 +50,9 @@ impl From<Response<Bytes>> for LocalAnswer {
 
 pub(super) async fn handle(
     client: Arc<Client>,
-    request: Request<Incoming>,
+    mut request: Parts,
+    body: ClientBody,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let (mut request, body) = request.into_parts();
     let unmasked = client.masked_targets.take_next();
     if let Some(original) = &unmasked {
         // Without a path, the request is refused below.
@@ -106,7 +106,7 @@ async fn respond(
     client: &Client,
     request: &mut Parts,
     unmasked: Option<Bytes>,
-    body: Incoming,
+    body: ClientBody,
     record: &mut RequestRecord,
 ) -> Result<Response<BackendBody>, LocalAnswer> {
     let mut written = check_and_normalize(client, request, unmasked)?;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 
+use super::client_body::{ClientBody, INCOMPLETE};
 use super::failure::Failure;
 
 /// A body of a known length up to this is read first, and sent to the backend together with the head.
@@ -19,7 +19,6 @@ const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A streamed body can be sent again until more than this has been read.
 const REPLAY_BYTES_MAX: u64 = 64 * 1024;
 const REPLAY_FRAMES_MAX: usize = 16;
-const INCOMPLETE: Failure = Failure::BadRequest("the request body is invalid or incomplete");
 
 #[derive(Clone)]
 pub(super) enum RequestBody {
@@ -28,7 +27,7 @@ pub(super) enum RequestBody {
 }
 
 pub(super) struct BodyStream {
-    incoming: Incoming,
+    incoming: ClientBody,
     length: Option<u64>,
     bytes_max: u64,
     received: u64,
@@ -41,19 +40,19 @@ pub(super) struct BodyStream {
 }
 
 impl RequestBody {
-    pub(super) async fn new(incoming: Incoming, bytes_max: Option<u64>) -> Result<Self, Failure> {
+    pub(super) async fn new(incoming: ClientBody, bytes_max: Option<u64>) -> Result<Self, Failure> {
         if incoming.is_end_stream() {
             return Ok(Self::Complete(Bytes::new()));
         }
 
-        let length = incoming.size_hint().exact();
+        let length = incoming.length();
         let bytes_max = bytes_max.unwrap_or(u64::MAX);
         match length {
             Some(length) if length > bytes_max => Err(Failure::BodyTooLarge),
             Some(length) if length <= SMALL_BODY_BYTES_MAX => {
                 let read = Box::pin(tokio::time::timeout(SMALL_BODY_TIMEOUT, incoming.collect()));
                 let collected = read.await.map_err(|_| Failure::ClientTimeout)?;
-                let bytes = collected.map_err(|_| INCOMPLETE)?.to_bytes();
+                let bytes = collected?.to_bytes();
                 if bytes.len() as u64 == length {
                     Ok(Self::Complete(bytes))
                 } else {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use h2::RecvStream;
-use h2::client::SendRequest;
+use h2::client::{ResponseFuture, SendRequest};
 use h2::server::SendResponse;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::sync::mpsc;
@@ -174,6 +174,107 @@ async fn a_large_response_reaches_an_http2_client_unchanged() {
     let (received, _) =
         tokio::join!(download, async { server.accept().await.answer(&message).await });
     assert!(received == body.as_bytes());
+}
+
+fn get(client: &mut SendRequest<Bytes>) -> ResponseFuture {
+    client.send_request(Request::get("https://web/").body(()).unwrap(), true).unwrap().0
+}
+
+#[tokio::test]
+async fn a_reset_stream_closes_its_backend_connection_in_every_phase() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = start_client(&fixture, connect_tls(&fixture, "h2").await).await;
+
+    let response = get(&mut client);
+    let mut backend = server.accept().await;
+    backend.read_head().await;
+    drop(response);
+    assert_eq!(backend.read_rest().await, "");
+
+    // The proxy waits for the backend, or for the client's window of 64 KiB.
+    for length in [1, 140_000] {
+        let response = get(&mut client);
+        let mut backend = server.accept().await;
+        backend.answer(&format!("HTTP/1.1 200 OK\r\n\r\n{}", "x".repeat(length))).await;
+        next_data(bounded(response).await.unwrap().body_mut()).await;
+        assert_eq!(backend.read_rest().await, "");
+    }
+}
+
+#[tokio::test]
+async fn a_truncated_response_resets_its_stream() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = start_client(&fixture, connect_tls(&fixture, "h2").await).await;
+
+    let response = get(&mut client);
+    let mut backend = server.accept().await;
+    backend.answer("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n").await;
+    let mut body = bounded(response).await.unwrap().into_body();
+    assert_eq!(next_data(&mut body).await, "a");
+
+    drop(backend);
+    let error = bounded(body.data()).await.unwrap().unwrap_err();
+    assert_eq!(error.reason(), Some(h2::Reason::INTERNAL_ERROR));
+}
+
+#[tokio::test]
+async fn an_http2_request_may_exceed_the_window_but_not_the_limits() {
+    const LIMIT: usize = 1_200_000;
+    let server = Server::new().await;
+    let settings = RouteSettings { body_bytes_max: Some(LIMIT as u64), ..RouteSettings::default() };
+    let fixture = Fixture::with(&[&server], Fixture::options(), settings);
+    let mut client = start_client(&fixture, connect_tls(&fixture, "h2").await).await;
+
+    let body = "x".repeat(LIMIT);
+    let request = Request::post("https://web/").header("content-length", LIMIT);
+    let (response, mut upload) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    upload.send_data(body.clone().into(), true).unwrap();
+    assert!(server.accept().await.answer(OK).await.ends_with(&body));
+    assert_eq!(bounded(response).await.unwrap().status(), 200);
+    assert_eq!(client.current_max_send_streams(), 128);
+
+    for (request, status) in [
+        (Request::post("https://web/").header("content-length", LIMIT + 1), 413),
+        (Request::post("https://web/").header("large", &body[..33_000]), 431),
+        (Request::connect("web:443"), 405),
+    ] {
+        let (response, _upload) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        assert_eq!(bounded(response).await.unwrap().status(), status);
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_proxy_finishes_its_http2_requests() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let stream: Box<dyn Stream> = Box::new(connect_tls(&fixture, "h2").await);
+    let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
+
+    let exchange = async {
+        let response = get(&mut client);
+        let mut backend = server.accept().await;
+        fixture.proxy.state.data_plane.tasks.stop_token().cancel();
+        backend.answer(OK).await;
+        next_data(bounded(response).await.unwrap().body_mut()).await
+    };
+    let (_, body) = tokio::join!(bounded(connection), exchange);
+    assert_eq!(body, "ok");
+}
+
+#[tokio::test]
+async fn an_idle_http2_connection_is_closed_even_before_its_handshake_ends() {
+    let fixture = Fixture::new(&[]);
+    for start in ["PRI * ", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+        let Peer(mut client) = fixture.send(start).await;
+        bounded(client.read_u8()).await.unwrap();
+
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(140)).await;
+        tokio::time::resume();
+        assert!(bounded(client.read_to_end(&mut Vec::new())).await.is_ok());
+    }
 }
 
 #[tokio::test]
