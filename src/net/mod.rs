@@ -48,8 +48,10 @@ pub(crate) mod firewall;
 pub(crate) mod floating;
 mod host_files;
 pub(crate) mod modules;
+mod multiset;
 pub mod netlink;
 pub mod nft;
+mod node_summary;
 pub mod options;
 pub mod peers;
 pub mod podnet;
@@ -111,7 +113,6 @@ impl Network {
     ) -> anyhow::Result<Self> {
         // Subscribe first, so that no external change of the new rules is missed.
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
-        let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
 
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let kernel_config = config.clone();
@@ -126,6 +127,8 @@ impl Network {
         let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
 
         let port = proxy.port()?;
+        notifications.ignore_port(port);
+        let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let proxy = Arc::new(Mutex::new(proxy));
         let (dns, zone) = open_dns(&config, resolvers, informers, tasks, clock)?;
 
@@ -267,20 +270,19 @@ async fn restore_rules_on_change(
                     docker_changed |= table == Some(docker_user::TABLE);
                 },
                 // Notifications were lost, so anything may have changed.
-                None => {
-                    proxy_changed = true;
-                    docker_changed = true;
-                }
+                None => proxy_changed = true,
             },
             () = stop.cancelled() => return Ok(()),
         }
 
         if proxy_changed {
+            notifications.discard_queued();
             let proxy = proxy.clone();
             tokio::task::spawn_blocking(move || proxy.lock().request_resync()).await?;
             dirty.wake();
         }
-        if docker_changed {
+        // The discarded notifications may have been about Docker's table.
+        if docker_changed || proxy_changed {
             tokio::task::spawn_blocking(docker_user::ensure_nft).await??;
         }
     }

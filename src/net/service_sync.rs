@@ -5,7 +5,7 @@
 //! marks its Service as dirty. Events that arrive during a sync are batched into the next one, and each
 //! sync only processes dirty Services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +22,11 @@ use super::config::NetworkConfig;
 use super::dns::records;
 use super::dns::server::Server;
 use super::dns::zone::Zone;
+use super::node_summary::NodeSummary;
 use super::peers::plan::Peer;
 use super::podnet;
 use super::proxy::health::HealthChecks;
-use super::proxy::plan::{ReservedPorts, ServiceState};
+use super::proxy::plan::{Reservation, ServiceState};
 use super::proxy::{Proxy, metrics};
 use crate::model::service_budget;
 use crate::object::well_known::label;
@@ -38,12 +39,15 @@ const API_SERVER_SERVICE: &str = "default/kubernetes";
 /// Indexes EndpointSlices by the key of their Service.
 static BY_SERVICE: IndexBy<EndpointSlice> =
     IndexBy(|slice| service_key_of_slice(slice).map(|key| key.to_string()).into_iter().collect());
+/// Indexes the Services that could claim a node's address by their port numbers.
+static BY_EXTERNAL_PORT: IndexBy<Service> = IndexBy(external_ports);
 
 /// The keys of the Services that need a sync.
 #[derive(Default)]
 pub struct DirtyServices {
     keys: Mutex<BTreeSet<ObjectKey>>,
-    /// Whether no Node has changed since the last sync that read all Nodes.
+    nodes: Mutex<NodeSummary>,
+    /// Whether the proxy has the current DNS failover addresses.
     are_nodes_synced: AtomicBool,
     wake: Notify,
 }
@@ -79,13 +83,21 @@ impl DirtyServices {
         })
     }
 
-    fn watch_nodes(self: &Arc<Self>, nodes: &Informer<Node>, cluster: Cidr) -> Subscription {
+    fn watch_nodes(
+        self: &Arc<Self>,
+        nodes: &Informer<Node>,
+        config: &NetworkConfig,
+    ) -> Subscription {
         let dirty = self.clone();
-        nodes.subscribe(move |event| {
-            let old = event.old.map(|node| NodeInputs::of(node, cluster));
-            let new = event.new.map(|node| NodeInputs::of(node, cluster));
+        let cluster = config.cluster_cidr;
+        let own_name = config.node_name.clone();
 
-            if old != new {
+        nodes.subscribe(move |event| {
+            let Some(name) = event.newest().map(|node| node.name()) else { return };
+            let has_changed = dirty.nodes.lock().set_node(name, event.new, cluster);
+
+            let inputs = |node: &Arc<Node>| OwnInputs::of(node, cluster);
+            if has_changed || (name == own_name && event.old.map(inputs) != event.new.map(inputs)) {
                 dirty.are_nodes_synced.store(false, Ordering::SeqCst);
                 dirty.wake();
             }
@@ -93,21 +105,17 @@ impl DirtyServices {
     }
 }
 
-/// What the proxy's rules take from a Node. Other changes, such as heartbeats, need no sync.
+/// What the proxy's rules take from this node's Node only.
 #[derive(PartialEq)]
-struct NodeInputs {
-    failover_address: Option<Ipv4Addr>,
+struct OwnInputs {
     gateway: Option<Ipv4Addr>,
-    reserved: ReservedPorts,
     zone: Option<String>,
 }
 
-impl NodeInputs {
-    fn of(node: &Arc<Node>, cluster: Cidr) -> Self {
+impl OwnInputs {
+    fn of(node: &Node, cluster: Cidr) -> Self {
         Self {
-            failover_address: failover_address(node, cluster),
             gateway: Peer::of(node, cluster).gateway(),
-            reserved: ReservedPorts::of(std::slice::from_ref(node), &[]),
             zone: node.label(label::ZONE).map(str::to_owned),
         }
     }
@@ -127,8 +135,6 @@ pub struct ServiceSync {
     domain: String,
     pods: podnet::Network,
     health: HealthChecks,
-    /// The reserved node addresses and ports that were last passed to the proxy.
-    reserved: Mutex<ReservedPorts>,
     /// The topology zone that was last passed to the proxy.
     node_zone: Mutex<Option<String>>,
     ready: watch::Sender<bool>,
@@ -147,6 +153,7 @@ impl ServiceSync {
         health: HealthChecks,
     ) -> Self {
         let services = informers.of::<Service>();
+        services.add_index(&BY_EXTERNAL_PORT);
         let slices = informers.of::<EndpointSlice>();
         slices.add_index(&BY_SERVICE);
         let nodes = informers.of::<Node>();
@@ -156,7 +163,7 @@ impl ServiceSync {
         let subscriptions = [
             dirty.watch_services(&services),
             dirty.watch_slices(&slices),
-            dirty.watch_nodes(&nodes, cluster),
+            dirty.watch_nodes(&nodes, config),
         ];
 
         Self {
@@ -172,7 +179,6 @@ impl ServiceSync {
             domain: config.cluster_domain.clone(),
             pods,
             health,
-            reserved: Mutex::default(),
             node_zone: Mutex::default(),
             ready: watch::channel(false).0,
             _subscriptions: subscriptions,
@@ -200,6 +206,7 @@ impl ServiceSync {
         }
 
         self.dirty.are_nodes_synced.store(false, Ordering::SeqCst);
+        self.dirty.nodes.lock().repeat_reservations();
         loop {
             let started = Instant::now();
             let trigger_times = metrics::take_trigger_times();
@@ -221,10 +228,8 @@ impl ServiceSync {
     async fn sync_once(&self) -> anyhow::Result<Option<Instant>> {
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
 
-        // Reading all Nodes takes far longer than syncing one Service.
-        let reads_nodes = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst)
-            || keys.iter().any(|key| key.to_string() == API_SERVER_SERVICE);
-        let reserved = reads_nodes.then(|| self.update_reserved_ports(&mut keys));
+        let have_nodes_changed = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst);
+        let reservations = self.update_reserved_ports(&mut keys);
         let node_zone = self.update_node_zone(&mut keys);
         let changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
@@ -237,14 +242,14 @@ impl ServiceSync {
 
         let proxy = self.proxy.clone();
         let ports = self.pods.host_ports();
-        let resolvers = reads_nodes.then(|| self.failover_addresses());
+        let resolvers = have_nodes_changed.then(|| self.failover_addresses());
         let sync = move || {
             let mut proxy = proxy.lock();
             proxy.set_host_ports(&ports);
-            if let Some(((local_gateway, others), reserved)) = resolvers.zip(reserved) {
+            if let Some((local_gateway, others)) = resolvers {
                 proxy.set_resolvers(local_gateway, &others);
-                proxy.set_reserved(reserved);
             }
+            proxy.change_reserved(reservations);
             proxy.set_zone(node_zone);
             proxy.sync(changed).map(|()| proxy.next_sync())
         };
@@ -257,23 +262,17 @@ impl ServiceSync {
         Ok(next_sync)
     }
 
-    /// Recomputes the node addresses and ports that Services may not claim. If they changed, adds all
-    /// Services with external addresses to the current sync.
-    fn update_reserved_ports(&self, keys: &mut BTreeSet<ObjectKey>) -> ReservedPorts {
-        let servers = self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE);
-        let reserved = ReservedPorts::of(&self.nodes.list(""), &servers);
+    /// Returns the changes to the node addresses and ports that Services may not claim, and adds the
+    /// Services that they may affect to the current sync.
+    fn update_reserved_ports(&self, keys: &mut BTreeSet<ObjectKey>) -> BTreeMap<Reservation, bool> {
+        let mut summary = self.dirty.nodes.lock();
+        summary.set_servers(&self.slices.by_index(&BY_SERVICE, API_SERVER_SERVICE));
 
-        let before = std::mem::replace(&mut *self.reserved.lock(), reserved.clone());
-        if before != reserved {
-            let services = self.services.list("").into_iter();
-            keys.extend(
-                services
-                    .filter(|service| has_external_address(service))
-                    .map(|service| service.key()),
-            );
+        for port in summary.affected_ports() {
+            let services = self.services.by_index(&BY_EXTERNAL_PORT, &port.to_string());
+            keys.extend(services.iter().map(|service| service.key()));
         }
-
-        reserved
+        summary.take_changes()
     }
 
     /// Returns this node's topology zone. If it changed, adds all Services to the current sync.
@@ -298,17 +297,12 @@ impl ServiceSync {
         self.dns.snapshot.store(Arc::new(zone.snapshot()));
     }
 
-    /// Returns the DNS failover addresses (pod gateways) of this node and of the other ready nodes.
+    /// Returns the DNS failover addresses (pod gateways) of this node and of some other ready nodes.
     fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
         let local_node = self.nodes.get("", &self.node);
         let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
 
-        let all = self.nodes.list("");
-        let others = all.iter().filter_map(|node| failover_address(node, self.cluster));
-        let others: BTreeSet<Ipv4Addr> =
-            others.filter(|other| Some(*other) != local_gateway).collect();
-
-        (local_gateway, others.into_iter().collect())
+        (local_gateway, self.dirty.nodes.lock().failover_addresses(local_gateway))
     }
 
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
@@ -329,18 +323,15 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-/// Returns whether a Service may have addresses outside the Service CIDR.
-fn has_external_address(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| {
-        spec.type_.as_deref() == Some("LoadBalancer") || spec.external_ips.is_some()
-    })
-}
+/// Returns the port numbers of a Service that may have addresses outside the Service CIDR.
+fn external_ports(service: &Service) -> Vec<String> {
+    let Some(spec) = &service.spec else { return Vec::new() };
+    if spec.type_.as_deref() != Some("LoadBalancer") && spec.external_ips.is_none() {
+        return Vec::new();
+    }
 
-/// Returns the node's pod gateway address if the node is ready.
-fn failover_address(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
-    let conditions = node.status.as_ref()?.conditions.as_ref()?;
-    let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
-    Peer::of(node, cluster).gateway().filter(|_| ready.status == "True")
+    let numbers: BTreeSet<i32> = spec.ports.iter().flatten().map(|port| port.port).collect();
+    numbers.iter().map(i32::to_string).collect()
 }
 
 fn service_key_of_slice(slice: &EndpointSlice) -> Option<ObjectKey> {

@@ -191,11 +191,17 @@ impl Controller {
     fn subscribe_to_classes_and_nodes(&self) -> [Subscription; 2] {
         let on_class = self.pending.clone();
         let on_node = self.pending.clone();
+        let own_name = self.context.node_name.clone();
         [
             self.classes.subscribe(move |_| on_class.classes_or_nodes_changed.notify_one()),
             self.nodes.subscribe(move |event| {
                 let label = |node: &Arc<Node>| serving_label(node);
-                if event.old.map(label) != event.new.map(label) {
+                // Another node matters only if its label makes all serving nodes need one.
+                let matters = event
+                    .old_and_new()
+                    .any(|node| node.name() == own_name || label(node) == Some(true));
+
+                if matters && event.old.map(label) != event.new.map(label) {
                     on_node.classes_or_nodes_changed.notify_one();
                 }
             }),

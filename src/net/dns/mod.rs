@@ -10,6 +10,7 @@ pub mod forward;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod metrics;
+mod node_names;
 pub(super) mod overrides;
 pub(super) mod pods;
 pub mod records;

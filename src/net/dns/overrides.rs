@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use super::answer::{Response, Transport};
+use super::node_names::NodeNames;
 use super::server::Server;
 use super::wire::{self, Code, HEADER, Name, Question, kind};
 use super::zone::{TTL_SECONDS, record_bytes};
@@ -55,7 +57,7 @@ impl NameServers {
     }
 }
 
-/// An immutable set of overrides.
+/// The overrides of one version of the ConfigMaps.
 #[derive(Debug, Default)]
 pub(super) struct Overrides {
     addresses: HashMap<Name, Vec<IpAddr>>,
@@ -63,6 +65,7 @@ pub(super) struct Overrides {
     wildcards: HashMap<Name, Vec<IpAddr>>,
     /// The first name of each IPv4 address, for reverse lookups.
     names: HashMap<Ipv4Addr, Name>,
+    nodes: Arc<RwLock<NodeNames>>,
     pub(super) servers: NameServers,
     /// `None` if there is no rule.
     rewrites: Option<Arc<Rewrites>>,
@@ -74,21 +77,16 @@ impl Overrides {
     pub(super) fn new(
         config: &DnsConfig,
         custom: &CustomConfig,
-        nodes: &[(String, Ipv4Addr)],
+        nodes: Arc<RwLock<NodeNames>>,
         own_address: Ipv4Addr,
     ) -> Self {
         let rewrites = (!custom.rewrites.is_empty()).then(|| custom.rewrites.clone());
-        let mut this = Self { rewrites, ..Self::default() };
+        let mut this = Self { nodes, rewrites, ..Self::default() };
 
         let taken: HashSet<&String> = config.hosts.iter().map(|(name, _)| name).collect();
         let custom_hosts = custom.hosts.iter().filter(|(name, _)| !taken.contains(name));
         for (name, address) in config.hosts.iter().chain(custom_hosts) {
             this.add_host(name, *address);
-        }
-        for (name, address) in nodes {
-            if wire::name(name).is_some_and(|name| !this.addresses.contains_key(&name)) {
-                this.add_host(name, (*address).into());
-            }
         }
 
         for (domain, upstream) in &custom.forwards {
@@ -124,9 +122,23 @@ impl Overrides {
         }
     }
 
-    fn find_addresses(&self, name: &[u8]) -> Option<&Vec<IpAddr>> {
+    fn find_addresses(&self, name: &[u8]) -> Option<Vec<IpAddr>> {
+        if let Some(addresses) = self.addresses.get(name) {
+            return Some(addresses.clone());
+        }
+        if let Some(address) = self.nodes.read().address_of(name) {
+            return Some(vec![address.into()]);
+        }
+
         let mut domains = std::iter::successors(wire::parent(name), |name| wire::parent(name));
-        self.addresses.get(name).or_else(|| domains.find_map(|domain| self.wildcards.get(domain)))
+        domains.find_map(|domain| self.wildcards.get(domain)).cloned()
+    }
+
+    fn find_name(&self, address: Ipv4Addr) -> Option<Name> {
+        if let Some(name) = self.names.get(&address) {
+            return Some(name.clone());
+        }
+        self.nodes.read().names_of(address).find(|name| !self.addresses.contains_key(name))
     }
 
     /// Answers an address or reverse query for a node or a custom host. Like a hosts file, these do not
@@ -146,7 +158,7 @@ impl Overrides {
                 self.find_addresses(&question.name)?.iter().map(encode).collect()
             }
             kind::PTR => {
-                let name = self.names.get(&wire::address_of_reverse(&question.name)?)?;
+                let name = self.find_name(wire::address_of_reverse(&question.name)?)?;
                 vec![(kind::PTR, name.to_vec())]
             }
             _ => return None,
@@ -196,7 +208,7 @@ fn watch_config_map(name: &str, informers: &Informers, tasks: &Tasks) -> Informe
     Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name)
 }
 
-/// The parsed form of a ConfigMap, which is kept while nodes change.
+/// The parsed form of a ConfigMap, which is kept while the other one changes.
 #[derive(Default)]
 struct Parsed<T> {
     revision: Option<u64>,
@@ -221,16 +233,16 @@ impl OverrideSync {
         let _ = tokio::time::timeout(LOAD_TIMEOUT, synced).await;
 
         let wake = Arc::new(Notify::new());
-        let on_node = wake.clone();
+        let nodes = Arc::new(RwLock::new(NodeNames::default()));
+        let on_node = nodes.clone();
         let on_config_map = wake.clone();
         let on_custom_map = wake.clone();
         let cluster = self.config.cluster_cidr;
-        let address = move |node: &Arc<Node>| Peer::of(node, cluster).address;
         let _subscriptions = [
             self.nodes.subscribe(move |event| {
-                if event.old.and_then(address) != event.new.and_then(address) {
-                    on_node.notify_one();
-                }
+                let Some(node) = event.newest() else { return };
+                let address = event.new.and_then(|node| Peer::of(node, cluster).address);
+                on_node.write().set(node.name(), address.filter(|it| !it.is_loopback()));
             }),
             self.config_maps.subscribe(move |_| on_config_map.notify_one()),
             self.custom_maps.subscribe(move |_| on_custom_map.notify_one()),
@@ -244,13 +256,12 @@ impl OverrideSync {
             let custom_map = self.custom_maps.get(dns_config::NAMESPACE, custom::NAME);
             custom.update(custom_map, |map| self.parse_custom(map));
 
-            let named_address = |node: &Arc<Node>| {
-                Some((node.name().to_owned(), address(node).filter(|it| !it.is_loopback())?))
-            };
-            let nodes: Vec<_> = self.nodes.list("").iter().filter_map(named_address).collect();
-
-            let overrides =
-                Overrides::new(&config.value, &custom.value, &nodes, self.config.cluster_dns);
+            let overrides = Overrides::new(
+                &config.value,
+                &custom.value,
+                nodes.clone(),
+                self.config.cluster_dns,
+            );
             self.server.forwarder.set_overrides(overrides);
             wake.notified().await;
         }

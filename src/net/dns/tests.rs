@@ -267,9 +267,11 @@ fn set_overrides(server: &Server, data: &[(&str, &str)]) {
     let mut config = DnsConfig::default();
     data.iter().for_each(|(key, text)| config.set(key, text).unwrap());
     let custom = CustomConfig::parse(data.iter().copied());
-    let nodes = [("node-1", 1), ("node-2", 2), ("web.default.svc.cluster.local", 3)];
-    let nodes = nodes.map(|(name, host)| (name.to_owned(), Ipv4Addr::new(192, 168, 7, host)));
-    server.forwarder.set_overrides(Overrides::new(&config, &custom, &nodes, OWN));
+    let nodes = Arc::new(parking_lot::RwLock::new(super::node_names::NodeNames::default()));
+    for (name, host) in [("node-1", 1), ("node-2", 2), ("web.default.svc.cluster.local", 3)] {
+        nodes.write().set(name, Some(Ipv4Addr::new(192, 168, 7, host)));
+    }
+    server.forwarder.set_overrides(Overrides::new(&config, &custom, nodes, OWN));
 }
 
 /// Returns the data of the answer records, or the response code of an error.

@@ -4,7 +4,7 @@
 //! share all unchanged names through a persistent map, so the cost of a change barely depends on the size
 //! of the zone.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -145,10 +145,16 @@ fn parse_name(text: String) -> anyhow::Result<Name> {
     name(&text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a valid cluster domain"))
 }
 
+/// The records that one Service has at a name, sorted.
+struct Owner {
+    service: Arc<ObjectKey>,
+    records: Box<[Record]>,
+}
+
 /// Merges the records of all Services into snapshots.
 pub struct Zone {
-    by_service: HashMap<Arc<ObjectKey>, Records>,
-    owners: HashMap<Name, BTreeMap<Arc<ObjectKey>, BTreeSet<Record>>>,
+    by_service: HashMap<Arc<ObjectKey>, Box<[Name]>>,
+    owners: HashMap<Name, Vec<Owner>>,
     /// The number of subdomains of each name. A name with subdomains exists even without records (an
     /// empty non-terminal).
     descendants: HashMap<Name, usize>,
@@ -211,35 +217,41 @@ impl Zone {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
 
-        for name in old.keys().filter(|name| !records.contains_key(*name)) {
+        for name in old.iter().filter(|name| !records.contains_key(*name)) {
             self.update_name_records(name, &service, None);
         }
         for (name, set) in &records {
-            if old.get(name) != Some(set) {
-                self.update_name_records(name, &service, Some(set.clone()));
+            if !self.has_records(name, &service, set) {
+                self.update_name_records(name, &service, Some(set));
             }
         }
 
         if !records.is_empty() {
-            self.by_service.insert(service, records);
+            self.by_service.insert(service, records.into_keys().collect());
         }
+    }
+
+    fn has_records(&self, name: &Name, service: &ObjectKey, records: &BTreeSet<Record>) -> bool {
+        let mut owners = self.owners.get(name).into_iter().flatten();
+        owners.any(|owner| *owner.service == *service && owner.records.iter().eq(records))
     }
 
     fn update_name_records(
         &mut self,
         name: &Name,
         service: &Arc<ObjectKey>,
-        new_records: Option<BTreeSet<Record>>,
+        new_records: Option<&BTreeSet<Record>>,
     ) {
-        let owners = self.owners.entry(name.clone()).or_default();
+        let owners = self.owners.entry(name.clone()).or_insert_with(|| Vec::with_capacity(1));
         let existed = !owners.is_empty();
-        match new_records {
-            Some(records) => owners.insert(service.clone(), records),
-            None => owners.remove(service),
-        };
+        owners.retain(|owner| owner.service != *service);
+        if let Some(records) = new_records {
+            let records = records.iter().cloned().collect();
+            owners.push(Owner { service: service.clone(), records });
+        }
 
         let exists = !owners.is_empty();
-        let all: BTreeSet<&Record> = owners.values().flatten().collect();
+        let all: BTreeSet<&Record> = owners.iter().flat_map(|owner| &owner.records).collect();
         let node = encode_records(&all);
         if !exists {
             self.owners.remove(name);
@@ -294,6 +306,8 @@ impl Zone {
 /// Encodes the records of one name.
 fn encode_records(records: &BTreeSet<&Record>) -> Node {
     let mut node = Node::default();
+    let mut targets = HashSet::new();
+
     for record in records {
         let (kind, data) = match record {
             Record::A(address) => (kind::A, address.octets().to_vec()),
@@ -321,14 +335,19 @@ fn encode_records(records: &BTreeSet<&Record>) -> Node {
         });
         let set = &mut node.sets[at];
         set.records.push(record_bytes(&OWNER, kind, TTL_SECONDS, &data));
-        if let Record::Srv { target, address, .. } = record {
-            let extra = record_bytes(target, kind::A, TTL_SECONDS, &address.octets());
-            if !set.additional.contains(&extra) {
-                set.additional.push(extra);
-            }
+        if let Record::Srv { target, address, .. } = record
+            && targets.insert((target, address))
+        {
+            set.additional.push(record_bytes(target, kind::A, TTL_SECONDS, &address.octets()));
         }
     }
 
+    // Most names have one or two records, and a vector starts with room for four.
+    node.sets.shrink_to_fit();
+    for set in &mut node.sets {
+        set.records.shrink_to_fit();
+        set.additional.shrink_to_fit();
+    }
     node
 }
 

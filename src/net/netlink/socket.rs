@@ -8,6 +8,7 @@ use std::io;
 use netlink_sys::{
     AsyncSocket, AsyncSocketExt, Socket as Inner, SocketAddr, TokioSocket, protocols,
 };
+use socket2::{SockFilter, SockRef};
 
 use super::wire::{HEADER, Message, Received, attrs, messages, read_native_u16, read_native_u32};
 
@@ -287,8 +288,27 @@ impl Notifications {
     pub fn listen(group: u32) -> Result<Self> {
         let mut inner = TokioSocket::new(protocols::NETLINK_NETFILTER)?;
         inner.socket_mut().bind_auto()?;
+        prepare(inner.socket_mut())?;
         inner.socket_mut().add_membership(group)?;
         Ok(Self { inner, buffer: Vec::with_capacity(RECEIVE_BYTES) })
+    }
+
+    /// Makes the kernel discard the notifications that the socket with this port ID causes. Those of a
+    /// large transaction would overflow the queue, and the listener would have to read all rules again.
+    pub(crate) fn ignore_port(&self, port: u32) {
+        let program = port_filter(port);
+        if let Err(error) = SockRef::from(self.inner.socket_ref()).attach_filter(&program) {
+            tracing::debug!(%error, "failed to filter netlink notifications");
+        }
+    }
+
+    /// Discards the waiting notifications, for a caller that is about to check all of its rules. Otherwise
+    /// it would do so once for each datagram of a large transaction.
+    pub(crate) fn discard_queued(&mut self) {
+        self.buffer.clear();
+        while self.inner.socket_ref().recv(&mut self.buffer, libc::MSG_DONTWAIT).is_ok() {
+            self.buffer.clear();
+        }
     }
 
     /// Waits for the next notifications. Returns `None` if the queue overflowed and some were lost.
@@ -302,6 +322,22 @@ impl Notifications {
     }
 }
 
+/// Returns a socket filter that drops the messages with this port ID.
+fn port_filter(port: u32) -> [SockFilter; 4] {
+    const LOAD_WORD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+    const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+    const KEEP_BYTES: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+    const PORT_OFFSET: u32 = 12;
+
+    // All messages of a datagram are from one transaction. BPF loads words as big-endian.
+    [
+        SockFilter::new(LOAD_WORD, 0, 0, PORT_OFFSET),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, port.to_be()),
+        SockFilter::new(KEEP_BYTES, 0, 0, 0),
+        SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX),
+    ]
+}
+
 fn check_ack(operation: &str, received: &Received<'_>) -> Result<()> {
     let code = read_native_u32(received.payload, 0) as i32;
     if code >= 0 {
@@ -311,4 +347,29 @@ fn check_ack(operation: &str, received: &Received<'_>) -> Result<()> {
     let has_ext_ack = received.flags & NLM_F_ACK_TLVS != 0 && received.kind == NLMSG_ERROR;
     let extra = if has_ext_ack { received.payload.get(4 + HEADER..).unwrap_or(&[]) } else { &[] };
     Err(Error::refused(operation, code, extra))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixDatagram;
+
+    use super::*;
+
+    #[test]
+    fn only_messages_of_other_ports_pass_the_filter() {
+        let (sender, receiver) = UnixDatagram::pair().unwrap();
+        SockRef::from(&receiver).attach_filter(&port_filter(7)).unwrap();
+        receiver.set_nonblocking(true).unwrap();
+
+        for port in [7_u32, 8, 7] {
+            let mut message = Message::new(0, 0, &[]).finish(0);
+            message[12..HEADER].copy_from_slice(&port.to_ne_bytes());
+            sender.send(&message).unwrap();
+        }
+
+        let mut buffer = [0; HEADER];
+        receiver.recv(&mut buffer).unwrap();
+        assert_eq!(messages(&buffer).next().unwrap().port, 8);
+        assert!(receiver.recv(&mut buffer).is_err());
+    }
 }

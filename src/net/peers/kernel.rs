@@ -6,6 +6,7 @@ use anyhow::Context as _;
 
 use super::RouteSettings;
 use super::plan::{self, LocalNode, NextHop, OutputLink, Peer, State, Step};
+use super::remote_nodes::{NodeChange, RemoteNode};
 use super::wireguard::{self, Device, PublicKey};
 use crate::net::netlink::Result;
 use crate::net::options::PodNetworkBackend;
@@ -33,6 +34,87 @@ pub(in crate::net) struct Synced {
     pub(in crate::net) routes: anyhow::Result<()>,
     /// This node's public key, if it has a working WireGuard link.
     pub(super) key: Option<PublicKey>,
+    /// `None` if `routes` is an error.
+    pub(super) programmed: Option<Programmed>,
+}
+
+impl Synced {
+    fn new(subnet: PodSubnet, result: anyhow::Result<Programmed>, key: Option<PublicKey>) -> Self {
+        let programmed = result.as_ref().ok().copied();
+        Self { subnet, routes: result.map(drop), key, programmed }
+    }
+}
+
+/// What a successful sync has left in the kernel.
+#[derive(Clone, Copy)]
+pub(super) struct Programmed {
+    local: LocalNode,
+    indexes: LinkIndexes,
+    routes: usize,
+}
+
+impl Programmed {
+    /// Applies the changes of single nodes without reading the kernel's tables. Returns `None` if a full
+    /// sync must follow.
+    pub(super) fn update(
+        mut self,
+        backend: PodNetworkBackend,
+        changes: &[NodeChange],
+    ) -> anyhow::Result<Option<Self>> {
+        let mut links = Links::open()?;
+        let mut device =
+            (backend == PodNetworkBackend::Wireguard).then(Device::open).transpose()?;
+
+        for change in changes {
+            let old = Entries::of(backend, &self.local, change.old.as_slice());
+            let new = Entries::of(backend, &self.local, change.new.as_slice());
+
+            // The VXLAN link is created with the first route and removed with the last.
+            let other_routes = self.routes.saturating_sub(old.state.routes.len());
+            if other_routes == 0 {
+                return Ok(None);
+            }
+
+            warn_about_unreachable(&new.unreachable);
+            if let Some(device) = &mut device {
+                device.replace_peers(&old.wireguard, &new.wireguard)?;
+            }
+            for step in plan::steps(&old.state, &new.state) {
+                self.indexes.apply_route_change(&mut links, &step)?;
+            }
+            self.routes = other_routes + new.state.routes.len();
+        }
+
+        tracing::debug!(nodes = self.routes, changes = changes.len(), "updated node routes");
+        Ok(Some(self))
+    }
+}
+
+/// What some nodes need in the kernel.
+#[derive(Default)]
+struct Entries {
+    state: State,
+    wireguard: wireguard::Peers,
+    unreachable: Vec<Ipv4Addr>,
+}
+
+impl Entries {
+    fn of(backend: PodNetworkBackend, local: &LocalNode, nodes: &[RemoteNode]) -> Self {
+        if backend != PodNetworkBackend::Wireguard {
+            let peers: Vec<Peer> = nodes.iter().map(RemoteNode::peer).collect();
+            let (state, unreachable) = plan::desired_state(local, &peers);
+            return Self { state, unreachable, ..Self::default() };
+        }
+
+        // A node without a key gets no route.
+        let with_key: Vec<_> =
+            nodes.iter().filter_map(|node| Some((node.peer(), node.key?))).collect();
+        let peers: Vec<Peer> = with_key.iter().map(|(peer, _)| peer.clone()).collect();
+
+        let state =
+            State { routes: plan::desired_state(local, &peers).0.routes, ..State::default() };
+        Self { wireguard: wireguard::desired_peers(&state, &with_key), state, ..Self::default() }
+    }
 }
 
 /// This node, once its pod gateway address is assigned.
@@ -48,16 +130,12 @@ struct PreparedNode {
 pub(super) fn sync_peers(
     settings: &RouteSettings,
     own: LocalAddresses,
-    others: Vec<(Peer, Option<PublicKey>)>,
+    others: &[RemoteNode],
 ) -> anyhow::Result<Synced> {
     match settings.backend {
-        PodNetworkBackend::Wireguard => {
-            // A node without a key gets no route.
-            let with_key = others.into_iter().filter_map(|(peer, key)| Some((peer, key?)));
-            sync_wireguard(settings, own, &with_key.collect::<Vec<_>>())
-        }
+        PodNetworkBackend::Wireguard => sync_wireguard(settings, own, others),
         PodNetworkBackend::Vxlan | PodNetworkBackend::HostGw => {
-            let peers: Vec<Peer> = others.into_iter().map(|(peer, _)| peer).collect();
+            let peers: Vec<Peer> = others.iter().map(RemoteNode::peer).collect();
             sync_unencrypted(settings, own, &peers)
         }
     }
@@ -74,13 +152,13 @@ pub(in crate::net) fn sync_unencrypted(
     links.remove_link(WIREGUARD_LINK)?;
 
     let routes = sync_routes(&mut links, &local, uplink, mtu, others);
-    Ok(Synced { subnet: PodSubnet { range: own.range, mtu }, routes, key: None })
+    Ok(Synced::new(PodSubnet { range: own.range, mtu }, routes, None))
 }
 
 fn sync_wireguard(
     settings: &RouteSettings,
     own: LocalAddresses,
-    others: &[(Peer, PublicKey)],
+    others: &[RemoteNode],
 ) -> anyhow::Result<Synced> {
     let mut links = Links::open()?;
     let PreparedNode { local, uplink, mtu } = prepare_local_node(&mut links, settings, own)?;
@@ -92,18 +170,18 @@ fn sync_wireguard(
         Err(error) => {
             // Routes that host-gw left must not carry unencrypted traffic.
             LinkIndexes { tunnel: 0, uplink }.apply(&mut links, &State::default())?;
-            return Ok(Synced { subnet, routes: Err(error), key: None });
+            return Ok(Synced::new(subnet, Err(error), None));
         }
     };
 
-    let peers: Vec<Peer> = others.iter().map(|(peer, _)| peer.clone()).collect();
-    let routes = plan::desired_state(&local, &peers).0.routes;
-    let desired = State { routes, ..State::default() };
+    let desired = Entries::of(settings.backend, &local, others);
+    let indexes = LinkIndexes { tunnel, uplink };
+    let peers_result = device.set_peers(&desired.wireguard);
+    let routes_result = indexes.apply(&mut links, &desired.state);
 
-    let peers_result = device.set_peers(&wireguard::desired_peers(&desired, others));
-    let routes_result = LinkIndexes { tunnel, uplink }.apply(&mut links, &desired);
-    let routes = peers_result.map_err(anyhow::Error::from).and(routes_result);
-    Ok(Synced { subnet, routes, key })
+    let result = peers_result.map_err(anyhow::Error::from).and(routes_result);
+    let programmed = Programmed { local, indexes, routes: desired.state.routes.len() };
+    Ok(Synced::new(subnet, result.map(|()| programmed), key))
 }
 
 /// Creates and configures the WireGuard link. Returns its index, its handle and its public key.
@@ -161,12 +239,9 @@ fn sync_routes(
     uplink: u32,
     mtu: u32,
     others: &[Peer],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Programmed> {
     let (desired, unreachable) = plan::desired_state(local, others);
-    for node in unreachable {
-        tracing::warn!(%node, "pods on node are unreachable: it is on another L2 network; use \
-            --pod-network vxlan");
-    }
+    warn_about_unreachable(&unreachable);
 
     let before = links.link(TUNNEL_LINK)?;
     let index = match (desired.forwards.is_empty(), &before) {
@@ -177,11 +252,19 @@ fn sync_routes(
         (true, None) => 0,
     };
 
-    let result = LinkIndexes { tunnel: index, uplink }.apply(links, &desired);
+    let indexes = LinkIndexes { tunnel: index, uplink };
+    let result = indexes.apply(links, &desired);
     if desired.forwards.is_empty() && before.is_some() {
         links.remove_link(TUNNEL_LINK)?;
     }
-    result
+    result.map(|()| Programmed { local: *local, indexes, routes: desired.routes.len() })
+}
+
+fn warn_about_unreachable(unreachable: &[Ipv4Addr]) {
+    for node in unreachable {
+        tracing::warn!(%node, "pods on node are unreachable: it is on another L2 network; use \
+            --pod-network vxlan");
+    }
 }
 
 /// Returns the MAC of this node's VXLAN link. Other nodes derive it from this node's IP, and send no
@@ -192,6 +275,7 @@ fn own_mac(local: &LocalNode) -> [u8; 6] {
 
 /// The interface indexes of the links used for routes to other nodes. An index is 0 if its link does not
 /// exist.
+#[derive(Clone, Copy)]
 struct LinkIndexes {
     tunnel: u32,
     uplink: u32,

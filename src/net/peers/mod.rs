@@ -1,12 +1,13 @@
 //! Routing to pods on other nodes. Watches Node objects and maintains routes, and either VXLAN neighbour
 //! and FDB entries or WireGuard peers.
 //!
-//! `plan` computes the desired state and [`kernel`] applies the difference. Syncs are rare (node and link
-//! changes), so each one reads the current state from the kernel. The same code therefore handles
-//! startup, a flapping link and an external `ip route flush`.
+//! `plan` computes the desired state and [`kernel`] applies the difference. A full sync reads the current
+//! state from the kernel, so the same code handles startup, a flapping link and an external
+//! `ip route flush`. When another node joins or leaves, only its own entries are written (`remote_nodes`).
 
 pub mod kernel;
 pub mod plan;
+mod remote_nodes;
 mod wireguard;
 
 pub use super::compat::{PodNetworkMode, Settings, start};
@@ -19,6 +20,7 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use netlink_packet_core::NetlinkPayload;
+use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
@@ -29,16 +31,19 @@ use super::config::NetworkConfig;
 use super::options::PodNetworkBackend;
 use super::podnet::PodSubnet;
 use super::podnet::connection::{NotificationStream, listen};
-use super::podnet::links::concerns_peers;
+use super::podnet::links::{concerns_peers, deleted_route};
 use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::reconcile::Object as _;
-use crate::reconcile::informer::{CacheSync as _, Informer, Informers, Subscription};
+use crate::reconcile::informer::{
+    CacheSync as _, Informer, InformerEvent, Informers, Subscription,
+};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-use kernel::LocalAddresses;
+use kernel::{LocalAddresses, Programmed};
 use plan::Peer;
+use remote_nodes::{RemoteNode, RemoteNodes};
 use wireguard::{KEY_ANNOTATION, PublicKey};
 
 /// Backoff between retries after the kernel rejects a change.
@@ -72,12 +77,46 @@ impl RouteSettings {
     }
 }
 
+/// The work that waits for the route sync loop.
+#[derive(Default)]
+struct Pending {
+    others: Mutex<RemoteNodes>,
+    wake: Notify,
+}
+
+impl Pending {
+    fn request_full_sync(&self) {
+        self.others.lock().request_full_sync();
+        self.wake.notify_one();
+    }
+
+    /// Ignores updates that change no address and no key, such as heartbeats.
+    fn record(&self, event: InformerEvent<'_, Node>, settings: &RouteSettings) {
+        let Some(name) = event.newest().map(|node| node.name()) else { return };
+
+        if name == settings.node_name {
+            let inputs = |node: &Arc<Node>| (Peer::of(node, settings.cluster), PublicKey::of(node));
+            if event.old.map(inputs) != event.new.map(inputs) {
+                self.request_full_sync();
+            }
+            return;
+        }
+
+        let remote = event.new.and_then(|node| RemoteNode::of(node, settings.cluster));
+        if self.others.lock().set(name, remote) {
+            self.wake.notify_one();
+        }
+    }
+}
+
 /// The state of the route sync loop. It survives a restart of the loop's task.
 struct RouteSync {
     settings: RouteSettings,
     client: SharedClient,
     nodes: Informer<Node>,
-    wake: Arc<Notify>,
+    pending: Arc<Pending>,
+    /// `None` unless the last sync succeeded.
+    programmed: Mutex<Option<Programmed>>,
     subnet: watch::Sender<Option<PodSubnet>>,
     _subscription: Subscription,
 }
@@ -93,42 +132,44 @@ pub(super) fn start_route_sync(
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
-    let wake = Arc::new(Notify::new());
+    let pending = Arc::new(Pending::default());
 
-    let trigger = wake.clone();
-    let cluster = settings.cluster;
-    let subscription = nodes.subscribe(move |event| {
-        // Ignore updates that change no address and no key, such as heartbeats.
-        let peer = |node: Option<&Arc<Node>>| {
-            node.map(|node| (Peer::of(node, cluster), PublicKey::of(node)))
-        };
-        if peer(event.old) != peer(event.new) {
-            trigger.notify_one();
-        }
-    });
+    let on_node = pending.clone();
+    let own_settings = settings.clone();
+    let subscription = nodes.subscribe(move |event| on_node.record(event, &own_settings));
 
     let notifications = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
-    let trigger = wake.clone();
-    tasks.spawn_once("link monitor", watch_links(notifications, trigger));
+    tasks.spawn_once("link monitor", watch_links(notifications, pending.clone()));
 
-    let peers =
-        Arc::new(RouteSync { settings, client, nodes, wake, subnet, _subscription: subscription });
+    let peers = Arc::new(RouteSync {
+        settings,
+        client,
+        nodes,
+        pending,
+        programmed: Mutex::default(),
+        subnet,
+        _subscription: subscription,
+    });
     tasks.spawn("node routes", RESTART, move |stop| peers.clone().run(stop));
     Ok(())
 }
 
 /// Triggers a sync when a netlink notification may affect the routes to other nodes.
-async fn watch_links(mut notifications: NotificationStream, wake: Arc<Notify>) {
+async fn watch_links(mut notifications: NotificationStream, pending: Arc<Pending>) {
     while let Some((message, _)) = notifications.next().await {
         let relevant = match &message.payload {
-            NetlinkPayload::InnerMessage(message) => concerns_peers(message),
+            NetlinkPayload::InnerMessage(message) => {
+                // Our own removal of a former node's route needs no repair.
+                concerns_peers(message)
+                    && deleted_route(message).is_none_or(|to| pending.others.lock().has_range(to))
+            }
             // Notifications were lost, so anything may have changed.
             NetlinkPayload::Overrun(_) => true,
             _ => false,
         };
 
         if relevant {
-            wake.notify_one();
+            pending.request_full_sync();
         }
     }
 }
@@ -165,39 +206,54 @@ impl RouteSync {
 
     /// Waits for a Node or link change or, after a failed route sync, for the retry backoff.
     async fn wait_for_change(&self, retry_delay: Option<Duration>) {
-        let Some(delay) = retry_delay else { return self.wake.notified().await };
+        let Some(delay) = retry_delay else { return self.pending.wake.notified().await };
 
         // A failed sync may have applied some changes, whose netlink notifications would trigger the
         // next sync at once. Sleep to avoid a busy loop.
         tokio::time::sleep(RETRY.base).await;
 
         tokio::select! {
-            () = self.wake.notified() => {}
+            () = self.pending.wake.notified() => {}
             () = tokio::time::sleep(delay) => {}
         }
     }
 
     /// Syncs the host's routes once. The inner result is an error if some nodes are unreachable.
     async fn sync_once(&self) -> anyhow::Result<anyhow::Result<()>> {
+        let programmed = self.programmed.lock().take();
+        let changes = self.pending.others.lock().take_changes();
+        let Some((programmed, changes)) = programmed.zip(changes) else {
+            return self.sync_all().await;
+        };
+
+        let backend = self.settings.backend;
+        match tokio::task::spawn_blocking(move || programmed.update(backend, &changes)).await? {
+            Ok(Some(updated)) => {
+                *self.programmed.lock() = Some(updated);
+                Ok(Ok(()))
+            }
+            // The full sync reports the error if it persists.
+            Ok(None) | Err(_) => self.sync_all().await,
+        }
+    }
+
+    /// Compares the kernel's entries with those of all nodes, and repairs them.
+    async fn sync_all(&self) -> anyhow::Result<anyhow::Result<()>> {
+        // First, so that a later change of this node's own addresses requests another full sync.
+        let others = self.pending.others.lock().start_full_sync();
+
         let cluster = self.settings.cluster;
         let Some(node) = self.nodes.get("", &self.settings.node_name) else { return Ok(Ok(())) };
         let local = Peer::of(&node, cluster);
         // Without a pod CIDR, the node has no pods and no source address for routes to other pods.
         let Some(range) = local.range else { return Ok(Ok(())) };
 
-        let others =
-            self.nodes.list("").into_iter().filter(|node| {
-                node.metadata.name.as_deref() != Some(self.settings.node_name.as_str())
-            });
-        let others: Vec<_> =
-            others.map(|node| (Peer::of(&node, cluster), PublicKey::of(&node))).collect();
-
         let known = self.subnet.borrow().map(|subnet| subnet.range);
         let own =
             LocalAddresses { range, address: local.address, cidr_changed: known != Some(range) };
         let settings = self.settings.clone();
         let synced =
-            tokio::task::spawn_blocking(move || kernel::sync_peers(&settings, own, others))
+            tokio::task::spawn_blocking(move || kernel::sync_peers(&settings, own, &others))
                 .await??;
 
         let subnet = synced.subnet;
@@ -207,6 +263,7 @@ impl RouteSync {
         }
 
         let published = self.publish_key(&node, synced.key).await;
+        *self.programmed.lock() = synced.programmed.filter(|_| published.is_ok());
         Ok(synced.routes.and(published.context("failed to publish the node's WireGuard key")))
     }
 

@@ -102,11 +102,10 @@ pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4
     for peer in peers {
         let (Some(node), Some(range)) = (peer.address, peer.range) else { continue };
         let usable = !node.is_loopback() && !node.is_unspecified() && !node.is_multicast();
-        let overlaps = state.routes.keys().any(|other| other.overlaps(range));
         if !usable
             || Some(node) == local_node.address
             || range.overlaps(local_node.range)
-            || overlaps
+            || overlaps_a_route(&state.routes, range)
         {
             continue;
         }
@@ -125,6 +124,13 @@ pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4
     }
 
     (state, unreachable.into_iter().collect())
+}
+
+/// The routes do not overlap each other, so only the two that sort next to `range` can overlap it.
+fn overlaps_a_route(routes: &BTreeMap<Cidr, NextHop>, range: Cidr) -> bool {
+    let previous = routes.range(..range).next_back();
+    let next = routes.range(range..).next();
+    previous.into_iter().chain(next).any(|(other, _)| other.overlaps(range))
 }
 
 /// A change to the kernel state.
@@ -262,6 +268,22 @@ mod tests {
         assert_eq!(node("10.42.1.0/24"), test_peer([192, 168, 0, 2], "10.42.1.0/24"));
         for invalid in ["0.0.0.0/0", "10.0.0.0/8", "10.43.0.0/24", "fd00::/64"] {
             assert_eq!(node(invalid).range, None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn finds_the_same_overlaps_as_a_scan() {
+        let peers = ["10.42.2.0/23", "10.42.5.0/24", "10.42.5.0/25", "10.42.9.128/25"]
+            .map(|range| test_peer([192, 168, 0, 2], range));
+        let routes = desired_state(&local_node(true), &peers).0.routes;
+        assert_eq!(routes.len(), 3);
+
+        for length in 19..28 {
+            for third in 0..16 {
+                let range = Cidr::new(Ipv4Addr::new(10, 42, third, 64), length);
+                let scanned = routes.keys().any(|other| other.overlaps(range));
+                assert_eq!(overlaps_a_route(&routes, range), scanned, "{range}");
+            }
         }
     }
 }

@@ -69,7 +69,7 @@ pub(super) struct PeerConfig {
     allowed_ips: BTreeSet<Cidr>,
 }
 
-type Peers = BTreeMap<PublicKey, PeerConfig>;
+pub(super) type Peers = BTreeMap<PublicKey, PeerConfig>;
 
 /// Returns the WireGuard peers for the routes of `state`. Two Nodes have the same key if a host has joined
 /// again under another name.
@@ -128,6 +128,11 @@ impl Device {
     /// Makes `desired` the link's only peers. Unchanged peers keep their sessions.
     pub(super) fn set_peers(&mut self, desired: &Peers) -> Result<()> {
         let actual = self.read()?.peers;
+        self.replace_peers(&actual, desired)
+    }
+
+    /// Replaces the peers `actual` by `desired`, and leaves the link's other peers alone.
+    pub(super) fn replace_peers(&mut self, actual: &Peers, desired: &Peers) -> Result<()> {
         let removed = actual.keys().filter(|key| !desired.contains_key(*key));
         let changed = desired.iter().filter(|(key, peer)| actual.get(*key) != Some(*peer));
         let changed = changed.map(|(key, peer)| (key, Some(peer)));

@@ -388,6 +388,18 @@ pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
     }
 }
 
+/// Returns the destination of the route whose deletion a notification reports.
+pub(crate) fn deleted_route(message: &RouteNetlinkMessage) -> Option<Cidr> {
+    let RouteNetlinkMessage::DelRoute(entry) = message else { return None };
+
+    entry.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => {
+            Some(Cidr::new(*address, entry.header.destination_prefix_length))
+        }
+        _ => None,
+    })
+}
+
 fn is_pod_link(entry: &LinkMessage) -> bool {
     let name = entry.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::IfName(name) => Some(name.as_str()),

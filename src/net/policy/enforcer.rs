@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::dependencies::Dependencies;
 use super::plan::{self, Inputs, LocalPod};
 use super::table::PolicyTable;
 use super::{Settings, TABLE, conntrack};
 use crate::client::{ListOptions, SharedClient, Target};
-use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE, group_of_slice};
+use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE};
 use crate::net::netlink::Notifications;
 use crate::net::nft::{self, NFTABLES_GROUP};
 use crate::net::peers::plan::Peer;
@@ -66,6 +67,7 @@ pub(super) struct Enforcer {
     policies: Informer<NetworkPolicy>,
     slices: Informer<EndpointSlice>,
     nodes: Informer<Node>,
+    dependencies: Arc<Mutex<Dependencies>>,
     kubelet_pods: watch::Sender<KubeletPods>,
     ipam: Arc<Mutex<Ipam>>,
     /// Locked during a sync, so only on blocking threads.
@@ -93,6 +95,11 @@ impl Enforcer {
         let nodes = informers.of::<Node>();
         slices.add_index(&BY_GROUP);
 
+        let dependencies = Arc::new(Mutex::new(Dependencies::default()));
+        let of_slices = dependencies.clone();
+        let of_nodes = dependencies.clone();
+
+        let own_name = settings.node_name.clone();
         let cluster = settings.cluster;
         let wake = Arc::new(Notify::new());
         let on_policy = wake.clone();
@@ -101,13 +108,15 @@ impl Enforcer {
         let subscriptions = [
             policies.subscribe(move |_| on_policy.notify_one()),
             slices.subscribe(move |event| {
-                if event.old_and_new().any(|slice| group_of_slice(&**slice).is_some()) {
+                if event.old_and_new().any(|slice| of_slices.lock().includes(slice)) {
                     on_slice.notify_one();
                 }
             }),
             nodes.subscribe(move |event| {
                 let pod_cidr = |node: &Arc<Node>| Peer::of(node, cluster).range;
-                if event.old.and_then(pod_cidr) != event.new.and_then(pod_cidr) {
+                let is_used = of_nodes.lock().has_all_nodes
+                    || event.newest().is_some_and(|node| node.name() == own_name);
+                if is_used && event.old.and_then(pod_cidr) != event.new.and_then(pod_cidr) {
                     on_node.notify_one();
                 }
             }),
@@ -119,6 +128,7 @@ impl Enforcer {
             policies,
             slices,
             nodes,
+            dependencies,
             kubelet_pods: watch::Sender::default(),
             ipam,
             applied: Mutex::default(),
@@ -238,6 +248,11 @@ impl Enforcer {
                 () = self.wake.notified() => ExternalChange::None,
                 change = self.next_external_change(notifications.as_mut()) => change?,
             };
+            if change == ExternalChange::Certain
+                && let Some(notifications) = &mut notifications
+            {
+                notifications.discard_queued();
+            }
         }
     }
 
@@ -349,14 +364,14 @@ impl Enforcer {
 
     fn inputs<'a>(&'a self, pods: &'a BTreeMap<Ipv4Addr, LocalPod>) -> Inputs<'a> {
         let peer = |node: Arc<Node>| Peer::of(&node, self.settings.cluster);
-        let nodes = self.nodes.list("").into_iter();
         Inputs {
             settings: &self.settings,
             policies: &self.policies,
             slices: &self.slices,
             pods,
             pod_cidr: self.nodes.get("", &self.settings.node_name).and_then(|it| peer(it).range),
-            gateways: nodes.filter_map(|node| peer(node).gateway()).collect(),
+            nodes: &self.nodes,
+            dependencies: &self.dependencies,
         }
     }
 }

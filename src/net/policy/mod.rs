@@ -9,6 +9,7 @@
 //! leaves it alone until its caches have synced. A pod's rules are applied before its link is created.
 
 mod conntrack;
+mod dependencies;
 mod enforcer;
 mod layout;
 mod plan;

@@ -1,4 +1,4 @@
-//! Computes the chains and sets that enforce the policies for this node's pods. A pure function.
+//! Computes the chains and sets that enforce the policies for this node's pods.
 //!
 //! ```text
 //! to-pod/ADDRESS            one jump per policy that selects the pod, then drop
@@ -13,17 +13,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use parking_lot::Mutex;
 
 use super::Settings;
+use super::dependencies::Dependencies;
 use crate::model::network_policy::{
     self, AddressBlock, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port,
     Protocol, SYSTEM_NAMESPACE, hash_name, members_of_slice,
 };
 use crate::model::policy_budget;
 use crate::net::DNS_PORT;
+use crate::net::peers::plan::Peer;
 use crate::object::selector::Operator;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::cidr::Cidr;
@@ -56,8 +59,9 @@ pub(super) struct Inputs<'a> {
     pub(super) pods: &'a BTreeMap<Ipv4Addr, LocalPod>,
     /// This node's pod CIDR.
     pub(super) pod_cidr: Option<Cidr>,
-    /// The pod gateway addresses of all nodes.
-    pub(super) gateways: Vec<Ipv4Addr>,
+    pub(super) nodes: &'a Informer<Node>,
+    /// Receives what the plan reads of `slices` and `nodes`.
+    pub(super) dependencies: &'a Mutex<Dependencies>,
 }
 
 /// One nftables rule.
@@ -135,6 +139,8 @@ fn policy_chain(direction: Direction, policy: &NetworkPolicy) -> String {
 }
 
 pub(super) fn plan(inputs: &Inputs<'_>) -> Ruleset {
+    *inputs.dependencies.lock() = Dependencies::default();
+
     let mut planner = Planner { inputs, ruleset: Ruleset::default() };
     let namespaces: BTreeSet<&str> = inputs.pods.values().map(|pod| &*pod.namespace).collect();
     for namespace in namespaces {
@@ -243,8 +249,11 @@ impl Planner<'_> {
             let name = format!("pods-{}", peer.group_id());
             names.insert(self.add_set(name, SetKind::Addresses, |inputs| pod_keys(inputs, peer)));
             if direction == Direction::Ingress && self.names_ingress(peer) {
-                let keys = |inputs: &Inputs<'_>| inputs.gateways.iter().map(address_key).collect();
-                names.insert(self.add_set(GATEWAYS_SET.to_owned(), SetKind::Addresses, keys));
+                names.insert(self.add_set(
+                    GATEWAYS_SET.to_owned(),
+                    SetKind::Addresses,
+                    gateway_keys,
+                ));
             }
         }
 
@@ -293,9 +302,7 @@ impl Planner<'_> {
 
     fn selects_component(&self, peer: &PodPeer, component: &str) -> bool {
         let selects_namespace = match peer.needs_namespace_labels() {
-            true => {
-                self.inputs.slices.get(SYSTEM_NAMESPACE, &peer.system_namespace_slice()).is_some()
-            }
+            true => self.inputs.has_slice(&peer.system_namespace_slice()),
             false => peer.selects_namespace(SYSTEM_NAMESPACE, None),
         };
 
@@ -323,7 +330,13 @@ fn address_key(address: &Ipv4Addr) -> Vec<u8> {
 }
 
 impl Inputs<'_> {
+    fn has_slice(&self, name: &str) -> bool {
+        self.dependencies.lock().slices.insert(name.to_owned());
+        self.slices.get(SYSTEM_NAMESPACE, name).is_some()
+    }
+
     fn published_members(&self, group_id: &str) -> Vec<Member> {
+        self.dependencies.lock().groups.insert(group_id.to_owned());
         let slices = self.slices.by_index(&BY_GROUP, group_id);
         slices.iter().flat_map(|slice| members_of_slice(slice)).collect()
     }
@@ -340,6 +353,14 @@ impl Inputs<'_> {
         let pods = self.pods.iter();
         pods.filter_map(|(address, pod)| Some((*address, pod.object.as_deref()?))).collect()
     }
+}
+
+fn gateway_keys(inputs: &Inputs<'_>) -> BTreeSet<Vec<u8>> {
+    inputs.dependencies.lock().has_all_nodes = true;
+
+    let nodes = inputs.nodes.list("");
+    let peers = nodes.iter().map(|node| Peer::of(node, inputs.settings.cluster));
+    peers.filter_map(|peer| Some(address_key(&peer.gateway()?))).collect()
 }
 
 fn pod_keys(inputs: &Inputs<'_>, peer: &PodPeer) -> BTreeSet<Vec<u8>> {
@@ -421,6 +442,18 @@ mod tests {
 
     /// Plans one policy for one local pod in its namespace, whose labels may be unknown.
     fn plan_policy(spec: Value, labels: Option<Value>) -> Ruleset {
+        plan_and_record(spec, labels, &Mutex::default())
+    }
+
+    fn plan_and_record(
+        spec: Value,
+        labels: Option<Value>,
+        dependencies: &Mutex<Dependencies>,
+    ) -> Ruleset {
+        let nodes = Informer::<Node>::detached();
+        let node = json!({"metadata": {"name": "other"}, "spec": {"podCIDR": "10.42.1.0/24"}});
+        nodes.upsert(node.to_string().into());
+
         let policies = Informer::<NetworkPolicy>::detached();
         let policy = json!({"metadata": {"namespace": "a", "name": "p"}, "spec": spec});
         policies.upsert(policy.to_string().into());
@@ -439,7 +472,8 @@ mod tests {
             slices: &Informer::detached(),
             pods: &BTreeMap::from([(ADDRESS, pod)]),
             pod_cidr: "10.42.0.0/24".parse().ok(),
-            gateways: vec![Ipv4Addr::new(10, 42, 1, 1)],
+            nodes: &nodes,
+            dependencies,
         })
     }
 
@@ -531,5 +565,24 @@ mod tests {
         let rules = vec![Rule::AcceptHairpin(ADDRESS), Rule::Drop];
         let expected = BTreeMap::from([("to-pod/10.42.0.2".to_owned(), rules)]);
         assert_eq!(plan_policy(spec, None).chains, expected);
+    }
+
+    #[test]
+    fn a_plan_depends_only_on_the_peers_of_local_pods() {
+        let dependencies = Mutex::default();
+        let ingress = json!({"namespaceSelector": {},
+            "podSelector": {"matchLabels": {COMPONENT_LABEL: INGRESS_COMPONENT}}});
+        let neighbours = json!({"podSelector": {}});
+
+        for (app, peer, groups, has_all_nodes) in
+            [("web", &ingress, 1, true), ("web", &neighbours, 1, false), ("db", &ingress, 0, false)]
+        {
+            let spec = json!({"podSelector": {"matchLabels": {"app": app}},
+                "policyTypes": ["Ingress"], "ingress": [{"from": [peer]}]});
+            plan_and_record(spec, Some(json!({"app": "web"})), &dependencies);
+
+            assert_eq!(dependencies.lock().groups.len(), groups);
+            assert_eq!(dependencies.lock().has_all_nodes, has_all_nodes);
+        }
     }
 }

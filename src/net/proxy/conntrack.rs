@@ -27,6 +27,13 @@ pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
     delta.keys().filter_map(|element| frontend_of(element, Protocol::Udp)).collect()
 }
 
+/// Returns all UDP frontends that have endpoints.
+pub(super) fn udp_frontends(table: &Table) -> impl Iterator<Item = Frontend> {
+    let sets = [Set::Services, Set::NodePorts].into_iter();
+    let elements = sets.flat_map(|set| table.with_prefix(set, &[]));
+    elements.filter_map(|(element, _)| frontend_of(element, Protocol::Udp))
+}
+
 /// Returns the frontend that a set element belongs to, if it has this protocol.
 pub(super) fn frontend_of((set, key): &(Set, Vec<u8>), protocol: Protocol) -> Option<Frontend> {
     let full_key = match set {

@@ -21,7 +21,7 @@ pub mod table;
 mod topology;
 mod unanswered;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Instant;
 
@@ -37,7 +37,7 @@ use crate::reconcile::ObjectKey;
 use ipvs::IpvsSync;
 use kernel::Kernel;
 use layout::ClusterCidrs;
-use plan::{Elements, Frontend, NodeInfo, ReservedPorts, ServiceState};
+use plan::{Elements, Frontend, NodeInfo, Reservation, ReservedPorts, ServiceState};
 use table::{Delta, Table};
 use unanswered::PendingRemovals;
 
@@ -146,6 +146,13 @@ impl Proxy {
         self.reserved = reserved;
     }
 
+    /// Like [`Proxy::set_reserved`], with only the reservations that began (true) or ended.
+    pub(crate) fn change_reserved(&mut self, changes: BTreeMap<Reservation, bool>) {
+        for (reservation, is_reserved) in changes {
+            self.reserved.set(reservation, is_reserved);
+        }
+    }
+
     /// Sets this node's zone. If it changed, the caller must pass all Services to the next
     /// [`Proxy::sync`].
     pub(crate) fn set_zone(&mut self, zone: Option<String>) {
@@ -166,6 +173,13 @@ impl Proxy {
                 None => Elements::new(),
             };
             self.table.set(key, wanted, &mut delta);
+
+            // A resync finds its own changes. At startup, these would be a second copy of the table.
+            if !self.in_sync && self.ipvs.is_none() {
+                self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
+                self.pending_removals.record(&delta);
+                delta.clear();
+            }
         }
 
         self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
@@ -193,8 +207,7 @@ impl Proxy {
             self.in_sync = true;
             if elements > 0 {
                 // UDP flows that began while rules were missing have bypassed DNAT.
-                let everything = self.table.difference(&Elements::new());
-                self.pending_conntrack.extend(conntrack::changed_udp_frontends(&everything));
+                self.pending_conntrack.extend(conntrack::udp_frontends(&self.table));
             }
         }
 

@@ -5,6 +5,7 @@
 //! namespace/name key takes precedence. When that Service is removed, the next owner's value applies
 //! without a full resync.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 
@@ -17,11 +18,31 @@ use crate::reconcile::ObjectKey;
 /// The desired contents of the nftables sets.
 #[derive(Debug, Default)]
 pub struct Table {
-    by_service: HashMap<Arc<ObjectKey>, Elements>,
-    owners: BTreeMap<ElementKey, BTreeMap<Arc<ObjectKey>, Value>>,
+    /// The elements that each Service wants.
+    by_service: HashMap<Arc<ObjectKey>, Box<[ElementKey]>>,
+    /// The claim that applies to each element.
+    elements: BTreeMap<ElementKey, Claim>,
+    /// The values of the other owners. They are apart, because most elements have only one.
+    overruled: BTreeMap<(ElementKey, Arc<ObjectKey>), Value>,
     /// Reference counts of the endpoint selection chains.
     picks: BTreeMap<EndpointSelectionChain, usize>,
 }
+
+/// The value that one Service wants for an element.
+#[derive(Debug)]
+struct Claim {
+    owner: Arc<ObjectKey>,
+    value: Value,
+}
+
+/// The value that applied to an element, and the one that applies now.
+struct Change {
+    before: Option<Value>,
+    after: Option<Value>,
+}
+
+/// The owner that sorts before all others.
+static NO_SERVICE: LazyLock<Arc<ObjectKey>> = LazyLock::new(Arc::default);
 
 /// The old and new value of each changed element.
 pub type Delta = BTreeMap<ElementKey, (Option<Value>, Option<Value>)>;
@@ -29,20 +50,18 @@ pub type Delta = BTreeMap<ElementKey, (Option<Value>, Option<Value>)>;
 impl Table {
     /// Replaces the elements of one Service and records the changes in `delta`.
     pub fn set(&mut self, service: ObjectKey, wanted: Elements, delta: &mut Delta) {
-        let service = Arc::new(service);
-        let old = self.by_service.remove(&service).unwrap_or_default();
+        let known = self.by_service.remove_entry(&service);
+        let (service, old) = known.unwrap_or_else(|| (Arc::new(service), Box::default()));
 
-        for element in old.keys().filter(|element| !wanted.contains_key(element)) {
+        for element in old.iter().filter(|element| !wanted.contains_key(element)) {
             self.update_element_owner(element, &service, None, delta);
         }
         for (element, value) in &wanted {
-            if old.get(element) != Some(value) {
-                self.update_element_owner(element, &service, Some(value.clone()), delta);
-            }
+            self.update_element_owner(element, &service, Some(value.clone()), delta);
         }
 
         if !wanted.is_empty() {
-            self.by_service.insert(service, wanted);
+            self.by_service.insert(service, wanted.into_keys().collect());
         }
     }
 
@@ -53,7 +72,6 @@ impl Table {
         value: Option<Value>,
         delta: &mut Delta,
     ) {
-        static NO_SERVICE: LazyLock<Arc<ObjectKey>> = LazyLock::new(Arc::default);
         self.update_element_owner(element, &NO_SERVICE, value, delta);
     }
 
@@ -64,17 +82,11 @@ impl Table {
         value: Option<Value>,
         delta: &mut Delta,
     ) {
-        let owners = self.owners.entry(element.clone()).or_default();
-        let before = owners.values().next().cloned();
-        match value {
-            Some(value) => owners.insert(service.clone(), value),
-            None => owners.remove(service),
+        let change = match value {
+            Some(value) => self.claim(element, Claim { owner: service.clone(), value }),
+            None => self.release(element, service),
         };
-        let after = owners.values().next().cloned();
-
-        if owners.is_empty() {
-            self.owners.remove(element);
-        }
+        let Some(Change { before, after }) = change else { return };
         if before == after {
             return;
         }
@@ -98,33 +110,75 @@ impl Table {
         }
     }
 
-    /// Returns the changes that turn the set elements read from nftables into the desired ones.
-    pub fn difference(&self, kernel: &Elements) -> Delta {
-        let mut delta = Delta::new();
-        for (element, owners) in &self.owners {
-            let before = kernel.get(element);
-            let after = owners.values().next();
-            if before != after {
-                delta.insert(element.clone(), (before.cloned(), after.cloned()));
+    /// Adds or replaces a claim. Returns `None` if another owner takes precedence.
+    fn claim(&mut self, element: &ElementKey, claim: Claim) -> Option<Change> {
+        let after = Some(claim.value.clone());
+        let first = match self.elements.entry(element.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(claim);
+                return Some(Change { before: None, after });
             }
+        };
+
+        if claim.owner > first.owner {
+            self.overruled.insert((element.clone(), claim.owner), claim.value);
+            return None;
         }
 
-        for (element, value) in kernel {
-            if !self.owners.contains_key(element) {
-                delta.insert(element.clone(), (Some(value.clone()), None));
-            }
+        let former = std::mem::replace(first, claim);
+        if former.owner != first.owner {
+            self.overruled.insert((element.clone(), former.owner), former.value.clone());
         }
-        delta
+        Some(Change { before: Some(former.value), after })
+    }
+
+    /// Removes a claim. Returns `None` unless it was the one that applied.
+    fn release(&mut self, element: &ElementKey, service: &Arc<ObjectKey>) -> Option<Change> {
+        if self.elements.get(element)?.owner != *service {
+            self.overruled.remove(&(element.clone(), service.clone()));
+            return None;
+        }
+
+        let next = self.take_next_claim(element);
+        let after = next.as_ref().map(|claim| claim.value.clone());
+        let former = match next {
+            Some(next) => self.elements.insert(element.clone(), next),
+            None => self.elements.remove(element),
+        };
+        Some(Change { before: former.map(|claim| claim.value), after })
+    }
+
+    fn take_next_claim(&mut self, element: &ElementKey) -> Option<Claim> {
+        let (key, _) = self.overruled.range((element.clone(), NO_SERVICE.clone())..).next()?;
+        let key = (key.0 == *element).then(|| key.clone())?;
+
+        let ((_, owner), value) = self.overruled.remove_entry(&key)?;
+        Some(Claim { owner, value })
+    }
+
+    /// Returns the changes that turn the set elements read from nftables into the desired ones.
+    pub fn difference(&self, kernel: &Elements) -> Delta {
+        let wrong = self.elements.iter().filter_map(|(element, Claim { value, .. })| {
+            let found = kernel.get(element);
+            (found != Some(value)).then(|| (element.clone(), (found.cloned(), Some(value.clone()))))
+        });
+        let unwanted = kernel
+            .iter()
+            .filter(|(element, _)| !self.elements.contains_key(element))
+            .map(|(element, value)| (element.clone(), (Some(value.clone()), None)));
+
+        wrong.chain(unwanted).collect()
     }
 
     /// Returns the desired value of an element.
     pub fn get(&self, element: &ElementKey) -> Option<&Value> {
-        self.owners.get(element)?.values().next()
+        self.elements.get(element).map(|claim| &claim.value)
     }
 
     /// Returns the owner whose value of an element applies.
     pub(crate) fn owner(&self, element: &ElementKey) -> Option<&ObjectKey> {
-        self.owners.get(element)?.keys().next().map(|owner| &**owner)
+        self.elements.get(element).map(|claim| &*claim.owner)
     }
 
     /// Iterates over the elements of a set whose keys start with `prefix`.
@@ -133,10 +187,10 @@ impl Table {
         set: Set,
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a ElementKey, &'a Value)> {
-        let from_prefix = self.owners.range((set, prefix.to_vec())..);
+        let from_prefix = self.elements.range((set, prefix.to_vec())..);
         from_prefix
             .take_while(move |((other, key), _)| *other == set && key.starts_with(prefix))
-            .filter_map(|(element, owners)| Some((element, owners.values().next()?)))
+            .map(|(element, claim)| (element, &claim.value))
     }
 
     /// Returns the endpoint selection chains that are in use.
@@ -149,7 +203,8 @@ impl Table {
 /// adds the new values.
 pub fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
-        let changes = || delta.iter().filter(move |((other, _), _)| *other == set);
+        let changes =
+            || delta.range((set, Vec::new())..).take_while(move |((other, _), _)| *other == set);
 
         let removed = changes()
             .filter(|(_, (before, _))| before.is_some())
@@ -259,5 +314,36 @@ mod tests {
         assert!(delta.is_empty());
         let kernel = single_element(2, Value::Member);
         assert_eq!(table.difference(&kernel).len(), 2);
+    }
+
+    #[test]
+    fn the_first_owner_applies_after_any_sequence_of_changes() {
+        use rand::prelude::*;
+
+        let mut random = StdRng::seed_from_u64(1);
+        let mut table = Table::default();
+        let mut services = BTreeMap::<ObjectKey, Elements>::new();
+        let mut kernel = Elements::new();
+
+        for _ in 0..1000 {
+            let service = test_service_key(&random.random_range(0..5_u8).to_string());
+            let mut wanted = Elements::new();
+            for _ in 0..random.random_range(0..4_u8) {
+                let value = endpoint_selection_value(random.random_range(0..3));
+                wanted.extend(single_element(random.random_range(0..4), value));
+            }
+
+            let mut delta = Delta::new();
+            table.set(service.clone(), wanted.clone(), &mut delta);
+            assert_eq!(delta, table.difference(&kernel));
+
+            services.insert(service, wanted);
+            kernel.clear();
+            kernel.extend(services.values().rev().cloned().flatten());
+            assert_eq!(table.difference(&kernel), Delta::new());
+
+            let claims: usize = services.values().map(Elements::len).sum();
+            assert_eq!(table.elements.len() + table.overruled.len(), claims);
+        }
     }
 }

@@ -33,6 +33,9 @@ use socket::{DestinationChange, IpvsSocket, ServiceOptions};
 
 /// The interval of full syncs. IPVS has no notifications of changes by other programs.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// A full sync makes two requests for each frontend. With more than 1,000 of them, this longer interval
+/// keeps its share of the CPU constant.
+const FULL_SYNC_INTERVAL_PER_FRONTEND: Duration = Duration::from_millis(30);
 /// How often removed endpoints are checked for remaining connections.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -122,10 +125,11 @@ impl IpvsSync {
         }
 
         if now >= self.full_sync_at {
-            self.full_sync_at = now + FULL_SYNC_INTERVAL;
             if let Err(error) = self.add_all_frontends(desired, &mut frontends) {
                 tracing::warn!("failed to read the state of IPVS: {error:#}");
             }
+            let interval = FULL_SYNC_INTERVAL_PER_FRONTEND * frontends.len() as u32;
+            self.full_sync_at = now + interval.max(FULL_SYNC_INTERVAL);
         }
         if now >= self.drain_check_at {
             self.drain_check_at = now + DRAIN_CHECK_INTERVAL;

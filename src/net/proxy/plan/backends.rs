@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use super::{FrontendEndpoints, NodeInfo, Protocol, ServiceState, is_external_traffic_local};
 use crate::net::proxy::topology::{Hints, Preference};
 
-/// The endpoints of one Service port.
+/// The endpoints of one Service port, sorted.
 #[derive(Debug, Default)]
 pub(super) struct Backends {
     /// The endpoints on any node, limited by the topology hints.

@@ -47,6 +47,22 @@ pub struct ReservedPorts {
     ports: BTreeSet<(Protocol, u16)>,
 }
 
+/// One entry of [`ReservedPorts`]. Ports sort before addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reservation {
+    Port(Protocol, u16),
+    Address(Ipv4Addr),
+}
+
+impl Reservation {
+    pub(crate) fn port(self) -> Option<u16> {
+        match self {
+            Self::Port(_, port) => Some(port),
+            Self::Address(_) => None,
+        }
+    }
+}
+
 impl ReservedPorts {
     /// Collects the reserved addresses and ports from the Nodes and from the EndpointSlices of the
     /// `kubernetes` Service.
@@ -75,6 +91,20 @@ impl ReservedPorts {
             addresses: addresses.into_iter().filter_map(|text| text.parse().ok()).collect(),
             ports: tcp.map(|port| (Protocol::Tcp, port)).chain(fixed).collect(),
         }
+    }
+
+    pub(crate) fn reservations(&self) -> Vec<Reservation> {
+        let ports = self.ports.iter().map(|&(protocol, port)| Reservation::Port(protocol, port));
+        ports.chain(self.addresses.iter().copied().map(Reservation::Address)).collect()
+    }
+
+    pub(super) fn set(&mut self, reservation: Reservation, is_reserved: bool) {
+        match reservation {
+            Reservation::Port(protocol, port) if is_reserved => self.ports.insert((protocol, port)),
+            Reservation::Port(protocol, port) => self.ports.remove(&(protocol, port)),
+            Reservation::Address(address) if is_reserved => self.addresses.insert(address),
+            Reservation::Address(address) => self.addresses.remove(&address),
+        };
     }
 
     fn contains(&self, frontend: &Frontend) -> bool {
@@ -451,7 +481,8 @@ fn add_endpoint_elements(elements: &mut Elements, backends: &Backends, protocol:
         elements.insert((Set::Hairpin, [octets, octets].concat()), Value::Member);
     }
 
-    for endpoint in backends.all.iter().filter(|entry| !backends.local.contains(entry)) {
+    for endpoint in backends.all.iter().filter(|entry| backends.local.binary_search(entry).is_err())
+    {
         let frontend = Frontend { address: *endpoint.ip(), protocol, port: endpoint.port() };
         elements.insert((Set::Remote, frontend_key(&frontend)), Value::Member);
     }
