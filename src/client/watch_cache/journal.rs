@@ -18,9 +18,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use serde::Deserialize;
 
-use super::parse_object_key;
-use crate::object::{Value, meta};
+use crate::object::raw_json::member;
 
 /// A cache file is not compacted until its appended changes exceed this size.
 const COMPACTION_BYTES_MIN: u64 = 256 * 1024;
@@ -40,6 +40,25 @@ pub struct Journal {
     pending: BTreeMap<String, Option<Bytes>>,
     revision: u64,
     flushed_revision: u64,
+}
+
+/// The part of an object's metadata that the journal reads.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Identity {
+    namespace: String,
+    name: String,
+    resource_version: String,
+}
+
+impl Identity {
+    fn of(object: &[u8]) -> Option<Self> {
+        serde_json::from_slice(member(object, "metadata")?).ok()
+    }
+
+    fn key(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
 }
 
 fn corrupt_file_error(reason: &str) -> std::io::Error {
@@ -135,10 +154,41 @@ pub fn load(path: &Path) -> std::io::Result<(u64, Objects)> {
     Ok((revision, objects))
 }
 
+/// A commit line of a cache file.
+struct Commit {
+    revision: u64,
+    /// The offset after the line.
+    end: u64,
+}
+
+/// Finds the commits of a cache file without keeping its objects.
+fn read_commits(file: &File) -> std::io::Result<Vec<Commit>> {
+    let mut reader = BufReader::new(file);
+    let mut commits = Vec::new();
+    let mut line = Vec::new();
+    let mut end = 0;
+
+    loop {
+        line.clear();
+        end += reader.read_until(b'\n', &mut line)? as u64;
+
+        match line.as_slice() {
+            [b'+' | b'-', .., b'\n'] => {}
+            [b'=', digits @ .., b'\n'] => {
+                let parsed = String::from_utf8_lossy(digits).parse();
+                let revision = parsed.map_err(|_| corrupt_file_error("invalid revision"))?;
+                commits.push(Commit { revision, end });
+            }
+            [.., b'\n'] => return Err(corrupt_file_error("unknown journal line type")),
+            _ => return Ok(commits),
+        }
+    }
+}
+
 impl Journal {
     /// Replaces the cache file with a snapshot of the objects `items`.
     pub fn replace(path: &Path, revision: u64, items: &[Bytes]) -> std::io::Result<Self> {
-        let keyed = items.iter().filter_map(|item| Some((parse_object_key(item)?, item.clone())));
+        let keyed = items.iter().filter_map(|item| Some((Identity::of(item)?.key(), item.clone())));
         Self::write_snapshot(path, revision, &keyed.collect())
             .map_err(|error| discard_file(path, error))
     }
@@ -166,19 +216,36 @@ impl Journal {
     /// Reopens the cache file for a watch that resumes at revision `from`. Fails, and removes the file,
     /// if its last committed revision is older.
     pub fn resume(path: &Path, from: u64) -> std::io::Result<Self> {
-        let resumed = load(path).and_then(|(revision, objects)| {
-            if revision < from {
-                return Err(corrupt_file_error("journal ends before the resume revision"));
-            }
-            // Rewrite the file to discard any partial line at its end.
-            Self::write_snapshot(path, revision, &objects)
-        });
-        resumed.map_err(|error| discard_file(path, error))
+        Self::reopen(path, from).map_err(|error| discard_file(path, error))
     }
 
-    /// Returns whether the journal has changes that are not yet written to its file.
-    pub fn is_dirty(&self) -> bool {
-        !self.pending.is_empty() || self.revision != self.flushed_revision
+    fn reopen(path: &Path, from: u64) -> std::io::Result<Self> {
+        let file = OpenOptions::new().read(true).append(true).open(path)?;
+        let commits = read_commits(&file)?;
+        let Some((first, last)) = commits.first().zip(commits.last()) else {
+            return Err(corrupt_file_error("missing or invalid revision"));
+        };
+        if last.revision < from {
+            return Err(corrupt_file_error("journal ends before the resume revision"));
+        }
+
+        // Discard the lines of an interrupted write.
+        file.set_len(last.end)?;
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            snapshot_bytes: first.end,
+            appended_bytes: last.end - first.end,
+            pending: BTreeMap::new(),
+            revision: last.revision,
+            flushed_revision: last.revision,
+        })
+    }
+
+    /// Returns whether objects wait to be written. A newer revision alone can wait until the watch ends,
+    /// so that a node at rest does not write to its disk for each bookmark.
+    pub fn has_changed_objects(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Records an added or modified object.
@@ -192,10 +259,9 @@ impl Journal {
     }
 
     fn buffer_change(&mut self, object: &[u8], change: Option<Bytes>) {
-        let Ok(parsed) = serde_json::from_slice::<Value>(object) else { return };
-        let key = format!("{}/{}", meta::namespace(&parsed), meta::name(&parsed));
-        self.pending.insert(key, change);
-        self.advance(meta::resource_version(&parsed).parse().unwrap_or(0));
+        let Some(identity) = Identity::of(object) else { return };
+        self.pending.insert(identity.key(), change);
+        self.advance(identity.resource_version.parse().unwrap_or(0));
     }
 
     /// Records that all changes up to `revision` have been received.
@@ -205,7 +271,7 @@ impl Journal {
 
     /// Appends the pending changes to the cache file. On error, the file is removed.
     pub fn flush(&mut self) -> std::io::Result<()> {
-        if !self.is_dirty() {
+        if !self.has_changed_objects() && self.revision == self.flushed_revision {
             return Ok(());
         }
         self.append_pending_changes().map_err(|error| {

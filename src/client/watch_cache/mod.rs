@@ -33,8 +33,8 @@ use super::{
     Client, DeleteOptions, List, ListOptions, PatchKind, SharedClient, Target, Watch, WatchEvent,
     WriteOptions,
 };
+use crate::object::Value;
 use crate::object::status::{Result, Status};
-use crate::object::{Value, meta};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -290,7 +290,7 @@ struct RecordingWatch {
 impl RecordingWatch {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
         loop {
-            let is_dirty = self.journal.as_ref().is_some_and(Journal::is_dirty);
+            let is_dirty = self.journal.as_ref().is_some_and(Journal::has_changed_objects);
             tokio::select! {
                 event = self.inner.next() => {
                     if let Some(Ok(event)) = &event {
@@ -510,12 +510,6 @@ async fn replay_cached_objects(
     let end = WatchEvent::Bookmark { resource_version: revision, initial_events_end: true };
     let events = objects.into_iter().map(WatchEvent::Added).chain([end]).map(Ok);
     Ok(stream::iter(events).boxed())
-}
-
-/// Returns the "namespace/name" key of a serialized object.
-fn parse_object_key(object: &[u8]) -> Option<String> {
-    let object: Value = serde_json::from_slice(object).ok()?;
-    Some(format!("{}/{}", meta::namespace(&object), meta::name(&object)))
 }
 
 // Former names, kept for compatibility.

@@ -3,9 +3,14 @@
 use super::*;
 use crate::client::fake::FakeServer;
 use crate::client::fake::flaky::FlakyClient;
-use crate::object::Gvr;
+use crate::object::{Gvr, meta};
 use crate::stdx::clock::SystemClock;
 use serde_json::json;
+
+fn parse_object_key(object: &[u8]) -> Option<String> {
+    let object: Value = serde_json::from_slice(object).ok()?;
+    Some(format!("{}/{}", meta::namespace(&object), meta::name(&object)))
+}
 
 fn config_maps_gvr() -> Gvr {
     Gvr::new("", "v1", "configmaps")
@@ -197,6 +202,15 @@ fn journal_survives_truncation_at_any_byte() {
             true => assert_eq!((revision, keys), (7, vec!["/b", "/c"])),
             false => assert_eq!((revision, keys), (5, vec!["/a", "/b"]), "cut at {end}"),
         }
+
+        let mut resumed = Journal::resume(&path, 5).unwrap();
+        resumed.advance(9);
+        assert!(!resumed.has_changed_objects());
+        drop(resumed);
+
+        let committed = if end == text.len() { end } else { snapshot_len };
+        let expected = [&text[..committed], b"=9\n"].concat();
+        assert_eq!(std::fs::read(&path).unwrap(), expected, "resuming only appends");
     }
 }
 
