@@ -38,23 +38,6 @@ pub fn stream(stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static) ->
 /// Creates a body of `head`, the comma-separated `items`, and `tail`. It is copied chunk by chunk while
 /// it is sent, so a long list needs only one chunk of extra memory.
 pub fn joined(head: Vec<u8>, items: Vec<Bytes>, tail: &'static [u8]) -> Body {
-    joined_with(head, items, tail, append_whole)
-}
-
-/// Appends an item, or a part of it, to a body's buffer.
-pub(crate) type AppendItem = fn(&[u8], &mut Vec<u8>);
-
-pub(crate) fn append_whole(item: &[u8], out: &mut Vec<u8>) {
-    out.extend_from_slice(item);
-}
-
-/// Like [`joined`], but each item is written by `append`.
-pub(crate) fn joined_with(
-    head: Vec<u8>,
-    items: Vec<Bytes>,
-    tail: &'static [u8],
-    append: AppendItem,
-) -> Body {
     let size = items.iter().map(|item| item.len() + 1).sum::<usize>();
 
     if size + head.len() + tail.len() <= CHUNK_BYTES {
@@ -64,23 +47,13 @@ pub(crate) fn joined_with(
             if at > 0 {
                 all.push(b',');
             }
-            append(&item, &mut all);
+            all.extend_from_slice(&item);
         }
         all.extend_from_slice(tail);
         return full(all);
     }
 
-    joined_lazily(head, Box::new(items.into_iter()), tail, append)
-}
-
-/// Like [`joined_with`], but takes each item only when it is sent.
-pub(crate) fn joined_lazily(
-    head: Vec<u8>,
-    items: Box<dyn Iterator<Item = Bytes> + Send>,
-    tail: &'static [u8],
-    append: AppendItem,
-) -> Body {
-    let state = (Some(head), items.enumerate().peekable());
+    let state = (Some(head), items.into_iter().enumerate().peekable());
     stream(futures::stream::unfold(state, move |(mut head, mut parts)| async move {
         let first = head.take();
         if first.is_none() && parts.peek().is_none() {
@@ -90,24 +63,13 @@ pub(crate) fn joined_lazily(
         chunk.extend_from_slice(&first.unwrap_or_default());
 
         // An item that does not fit starts the next chunk, because a buffer that grows is copied.
-        let mut size = chunk.len();
-        let mut batch = Vec::new();
         while let Some((at, item)) =
-            parts.next_if(|(_, item)| size == 0 || size + item.len() < CHUNK_BYTES)
+            parts.next_if(|(_, item)| chunk.is_empty() || chunk.len() + item.len() < CHUNK_BYTES)
         {
-            size += item.len() + 1;
-            batch.push((at, item));
-        }
-
-        for (_, item) in &batch {
-            prefetch(item);
-        }
-
-        for (at, item) in batch {
             if at > 0 {
                 chunk.extend_from_slice(b",");
             }
-            append(&item, &mut chunk);
+            chunk.extend_from_slice(&item);
         }
 
         if parts.peek().is_none() {
@@ -115,15 +77,6 @@ pub(crate) fn joined_lazily(
         }
         Some((Ok(Bytes::from(chunk)), (None, parts)))
     }))
-}
-
-/// Loads an item into the processor's cache. These reads overlap, whereas parsing would wait for each cache
-/// line in turn, which takes longer than the parsing itself.
-fn prefetch(item: &[u8]) {
-    const CACHE_LINE_BYTES: usize = 64;
-
-    let folded = item.iter().step_by(CACHE_LINE_BYTES).fold(0, |folded, byte| folded ^ byte);
-    std::hint::black_box::<u8>(folded);
 }
 
 /// Reads a body of at most `limit` bytes. Before a longer one is rejected, up to `limit` more bytes are

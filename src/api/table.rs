@@ -72,7 +72,7 @@ pub fn row(kind: &Kind, object: Value, include: Include, version: &str, now: Tim
         Include::Metadata => metadata(object, version),
         Include::Object => object,
     };
-    let mut row = json!({ "cells": cells });
+    let mut row = Value::from_iter([("cells", cells)]);
     if !included.is_null() {
         row["object"] = included;
     }
@@ -81,11 +81,12 @@ pub fn row(kind: &Kind, object: Value, include: Include, version: &str, now: Tim
 
 /// Converts an object to a `PartialObjectMetadata`.
 pub fn metadata(mut object: Value, version: &str) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": format!("meta.k8s.io/{version}"),
-        "metadata": meta::remove(&mut object, &["metadata"]).unwrap_or_default(),
-    })
+    // `json!` would copy the metadata.
+    Value::from_iter([
+        ("kind", Value::from("PartialObjectMetadata")),
+        ("apiVersion", format!("meta.k8s.io/{version}").into()),
+        ("metadata", meta::remove(&mut object, &["metadata"]).unwrap_or_default()),
+    ])
 }
 
 /// Builds a Table of `objects`. `with_columns` includes the column definitions, which a watch sends only

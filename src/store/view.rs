@@ -54,7 +54,8 @@ impl View {
         if everything { self.map.len() } else { self.entries(range, start_after).count() }
     }
 
-    fn entries<'a>(
+    /// Like [`Self::range`], but unpacks no entry.
+    pub(crate) fn entries<'a>(
         &'a self,
         range: &'a KeyRange,
         start_after: Option<&'a [u8]>,

@@ -39,7 +39,7 @@ use super::body::{self, Body, Reply};
 pub use super::context::Incoming;
 use super::context::{Attributes, RequestContext, request_span};
 use super::flow_control::{self, Permit, RejectionDelay, Schema, work};
-use super::negotiate::{self, Format, Shape};
+use super::negotiate;
 use super::query::Query;
 use super::router::{self, Route};
 use super::state::Api;
@@ -209,7 +209,6 @@ async fn run_filters(
     let user = Arc::new(user);
     let limit = request_timeout(&query);
     let mut permit = None;
-    let mut seats = 1;
     if !long_running || route.verb == "watch" {
         let schema = flow_schema.insert(api.flow_control.classify(&user, &route, path)).clone();
         let request = flow_control::RequestInfo {
@@ -219,7 +218,7 @@ async fn run_filters(
             uri: parts.uri.clone(),
         };
         let wait_max = *limit.as_ref().unwrap_or(&REQUEST_TIMEOUT) / 4;
-        seats = estimate_seats(api, &route, &query);
+        let seats = estimate_seats(api, &route, &query);
         let admitted = api.flow_control.admit(request, seats, wait_max).await;
         *rejection_delay = admitted.as_ref().err().and_then(|rejected| rejected.delay);
         permit = Some(admitted.map_err(|rejected| rejected.status)?);
@@ -238,10 +237,9 @@ async fn run_filters(
 
     let limit = limit?;
     let route = Route::clone(&route);
-    let is_large_list = seats > 1 && !long_running && !wants_stored_bytes(&parts, &query);
     let incoming = Incoming { parts, body, query, route, attributes, context };
     let handler = std::pin::pin!(dispatch::handle(api, incoming));
-    let reply = run_handler(handler, permit, (!long_running).then_some(limit), is_large_list).await;
+    let reply = run_handler(handler, permit, (!long_running).then_some(limit)).await;
     Ok(websocket::upgrade_if_accepted(api, reply?))
 }
 
@@ -272,27 +270,12 @@ fn estimate_seats(api: &Api, route: &Route, query: &Query) -> u32 {
     work::collection_seats(&api.data.cached(), (resource, group), &route.namespace, query)
 }
 
-/// Returns whether the response can be sent without decoding its objects.
-fn wants_stored_bytes(parts: &http::request::Parts, query: &Query) -> bool {
-    let formats = [Format::Json, Format::Yaml, Format::Protobuf];
-    negotiate::accepted(&parts.headers, query.flag("pretty"), &formats)
-        .is_ok_and(|it| it.format == Format::Json && it.shape == Shape::Whole && !it.pretty)
-}
-
 /// Runs a request's handler within its timeout and its user's share of the CPU.
 async fn run_handler(
     handler: Pin<&mut (dyn Future<Output = Result<Reply>> + Send + '_)>,
     permit: Option<Permit>,
     timeout: Option<Duration>,
-    is_large_list: bool,
 ) -> Result<Reply> {
-    let handler = std::pin::pin!(async move {
-        if is_large_list {
-            // Encoding it as protobuf or as a table takes milliseconds.
-            offload::offload_if_large(usize::MAX).await;
-        }
-        handler.await
-    });
     let handler = std::pin::pin!(offload::run(handler));
 
     let Some(permit) = permit else { return handler.await };

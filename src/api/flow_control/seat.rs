@@ -6,18 +6,22 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 
 use super::level::Level;
 use super::queue_set::Rejection;
 use crate::api::body::{Body, Reply};
-use crate::api::pacer::{Account, Paced, Turn};
+use crate::api::pacer::{Account, Paced};
+use crate::stdx::clock::SharedClock;
 
 /// How long a response body may keep its seat. A slow reader must not block its level.
 const BODY_SEAT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A response body needs a turn each time it has sent this much.
 const TURN_BYTES: usize = 64 * 1024;
+/// It also needs one when it has encoded objects for this long.
+const TURN_TIME: Duration = Duration::from_millis(1);
 /// The CPU time to copy, encrypt and send one byte. It is spent on the connection's task, unmeasured.
 const NANOS_PER_BYTE: u64 = 2;
 
@@ -88,8 +92,12 @@ impl Permit {
 
         let now = seat.level.clock.monotonic();
         seat.level.state.lock().queue_set.keep_one_seat(now, seat.id, now + BODY_SEAT_TIME_MAX);
+        let clock = seat.level.clock.clone();
         let seat = Some(seat);
-        reply.map(|body| PacedBody { body, seat, account, unpaid: 0, turn: None }.boxed_unsync())
+        reply.map(|body| {
+            PacedBody { body, seat, account, clock, unpaid: 0, busy: Duration::ZERO, turn: None }
+                .boxed_unsync()
+        })
     }
 }
 
@@ -97,9 +105,33 @@ struct PacedBody {
     body: Body,
     seat: Option<Seat>,
     account: Option<Arc<Account>>,
+    clock: SharedClock,
     /// The bytes sent since the last charge.
     unpaid: usize,
-    turn: Option<Turn>,
+    /// The time spent in the body since the last charge, or since it last had to wait.
+    busy: Duration,
+    turn: Option<BoxFuture<'static, ()>>,
+}
+
+impl PacedBody {
+    /// Charges the work so far, and decides what the next chunk must wait for.
+    fn end_turn(&mut self) {
+        let sending =
+            Duration::from_nanos(std::mem::take(&mut self.unpaid) as u64 * NANOS_PER_BYTE);
+        let busy = std::mem::take(&mut self.busy);
+        if let Some(account) = &self.account {
+            account.charge(sending + busy);
+        }
+
+        if let Some(turn) = self.account.as_ref().and_then(Account::turn) {
+            self.turn = Some(Box::pin(async move {
+                let _granted_or_stopped = turn.await;
+            }));
+        } else if busy >= TURN_TIME {
+            // A client that reads fast enough would never let this task wait.
+            self.turn = Some(Box::pin(tokio::task::yield_now()));
+        }
+    }
 }
 
 impl http_body::Body for PacedBody {
@@ -112,23 +144,23 @@ impl http_body::Body for PacedBody {
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         let this = self.get_mut();
         if let Some(turn) = &mut this.turn {
-            let _granted_or_stopped = ready!(Pin::new(turn).poll(context));
+            ready!(turn.as_mut().poll(context));
             this.turn = None;
         }
 
+        let started = this.clock.monotonic();
         let polled = Pin::new(&mut this.body).poll_frame(context);
-        let Poll::Ready(Some(Ok(frame))) = &polled else {
-            this.seat = None;
-            return polled;
-        };
+        this.busy += this.clock.monotonic().saturating_sub(started);
+        match &polled {
+            Poll::Ready(Some(Ok(frame))) => this.unpaid += frame.data_ref().map_or(0, Bytes::len),
+            _ => this.seat = None,
+        }
 
-        if let Some(account) = &this.account {
-            this.unpaid += frame.data_ref().map_or(0, Bytes::len);
-            if this.unpaid >= TURN_BYTES {
-                let bytes = std::mem::take(&mut this.unpaid) as u64;
-                account.charge(Duration::from_nanos(bytes * NANOS_PER_BYTE));
-                this.turn = account.turn();
-            }
+        let has_sent_enough = this.account.is_some() && this.unpaid >= TURN_BYTES;
+        if has_sent_enough || this.busy >= TURN_TIME {
+            this.end_turn();
+        } else if polled.is_pending() {
+            this.busy = Duration::ZERO;
         }
         polled
     }

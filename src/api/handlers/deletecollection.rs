@@ -3,7 +3,7 @@
 use futures::{TryStreamExt, stream};
 
 use super::delete;
-use super::list::{self, Page};
+use super::list::{self, LazyPage, Page};
 use crate::api::state::Call;
 use crate::client::{DeleteOptions, ListOptions};
 use crate::object::meta;
@@ -16,12 +16,25 @@ const WARNINGS_MAX: usize = 16;
 
 /// Deletes the matching objects and returns them as they were listed.
 pub async fn delete(call: &Call, options: &DeleteOptions, which: &ListOptions) -> Result<Page> {
-    let page = list::list(call, which).await?;
+    delete_lazily(call, options, which).await?.into_page().await
+}
+
+/// Like [`delete()`], without copying the objects.
+pub(crate) async fn delete_lazily(
+    call: &Call,
+    options: &DeleteOptions,
+    which: &ListOptions,
+) -> Result<LazyPage> {
+    let page = list::list_lazily(call, which).await?;
     let kind = &call.kind;
 
-    stream::iter(page.items.iter().map(Ok))
+    let objects = stream::try_unfold(page.objects.clone(), |mut objects| async move {
+        let next = objects.next().await;
+        next.map(|object| object.map(|object| (object, objects)))
+    });
+    objects
         .try_for_each_concurrent(CONCURRENT_DELETES_MAX, |bytes| async move {
-            let object = crate::api::object_store::decode(bytes)?;
+            let object = crate::api::object_store::decode(&bytes)?;
             let mut item_call = call.for_name(meta::name(&object));
             if kind.namespaced {
                 meta::namespace(&object).clone_into(&mut item_call.attributes.namespace);

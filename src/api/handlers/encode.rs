@@ -14,7 +14,10 @@ use serde_json::json;
 
 use super::delete::Deleted;
 use super::list::Page;
-use super::list_item;
+use super::list_encoder::ListEncoder;
+use super::representation::{
+    partial_metadata_gvk, protobuf_unsupported_error, response_gvk, table_gvk, to_text,
+};
 use super::write::Written;
 use crate::api::body::{self, Reply};
 use crate::api::kind::Kind;
@@ -31,7 +34,6 @@ use crate::object::status::{Result, Status};
 use crate::object::well_known;
 use crate::object::{Gvk, Value, meta};
 use crate::stdx::clock::SharedClock;
-use crate::store::StoredEntry;
 
 /// The ready events of a watch are joined into one write until it has this size.
 const WATCH_CHUNK_BYTES: usize = 32 * 1024;
@@ -154,29 +156,8 @@ pub fn value(
     }
 }
 
-fn partial_metadata_gvk(version: &str) -> Gvk {
-    Gvk::new("meta.k8s.io", version, "PartialObjectMetadata")
-}
-
 fn status_gvk() -> Gvk {
     Gvk::new("", "v1", "Status")
-}
-
-/// The kind of the objects that the client receives.
-fn response_gvk(gvk: &Gvk, shape: &Shape) -> Gvk {
-    match shape {
-        Shape::Whole => gvk.clone(),
-        Shape::Metadata(version) => partial_metadata_gvk(version),
-        Shape::Table(version) => table_gvk(version),
-    }
-}
-
-fn protobuf_unsupported_error() -> Status {
-    not_acceptable(&[Format::Json, Format::Yaml])
-}
-
-fn table_gvk(version: &str) -> Gvk {
-    Gvk::new("meta.k8s.io", version, "Table")
 }
 
 fn encode_response(
@@ -186,29 +167,15 @@ fn encode_response(
     value: Value,
 ) -> Result<Reply> {
     if negotiated.format != Format::Protobuf {
-        return encode_json_or_yaml(negotiated, code, value);
+        return Ok(body::reply(
+            code,
+            negotiated.format.content_type(),
+            to_text(negotiated, &value)?,
+        ));
     }
     let bytes =
         encode::encode_builtin_object(gvk, &value).ok_or_else(protobuf_unsupported_error)?;
     Ok(body::reply(code, Format::Protobuf.content_type(), bytes))
-}
-
-fn encode_json_or_yaml(
-    negotiated: &NegotiatedFormat,
-    code: StatusCode,
-    value: Value,
-) -> Result<Reply> {
-    let content_type = negotiated.format.content_type();
-    let bytes = match negotiated.format {
-        Format::Yaml => encode::yaml(&value).into_bytes(),
-        _ if negotiated.pretty => {
-            let mut bytes = serde_json::to_vec_pretty(&value).map_err(Status::internal)?;
-            bytes.push(b'\n');
-            bytes
-        }
-        _ => body::to_bytes(&value),
-    };
-    Ok(body::reply(code, content_type, bytes))
 }
 
 /// Encodes one page of a list.
@@ -218,95 +185,10 @@ pub fn page(
     negotiated: &NegotiatedFormat,
     page: Page,
 ) -> Result<Reply> {
-    long_page(call, query, negotiated, page, Vec::new())
-}
-
-/// Encodes a page whose items are followed by the `further` ones.
-pub(super) fn long_page(
-    call: &Call,
-    query: &Query,
-    negotiated: &NegotiatedFormat,
-    page: Page,
-    further: Vec<StoredEntry>,
-) -> Result<Reply> {
-    let is_long = !further.is_empty();
-    let mut items = page.items.into_iter().chain(further.into_iter().map(|entry| entry.value()));
-
-    let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
-    if !page.continue_token.is_empty() {
-        metadata["continue"] = page.continue_token.into();
-    }
-    if let Some(count) = page.remaining {
-        metadata["remainingItemCount"] = count.into();
-    }
-
-    if negotiated.format == Format::Protobuf {
-        return protobuf_list_response(
-            &response_gvk(&call.kind.gvk, &negotiated.shape),
-            &metadata,
-            &mut items,
-        );
-    }
-
-    let gvk = &call.kind.gvk;
-    let is_custom = call.kind.crd_version().is_some();
-    let to_item = if is_custom { std::convert::identity } else { list_item::without_type };
-    match &negotiated.shape {
-        Shape::Whole if negotiated.format == Format::Json && !negotiated.pretty => {
-            let head = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
-                "metadata": metadata});
-            let mut head = body::to_bytes(&head);
-            // Reopen the object, so that the stored items are appended without being decoded.
-            head.pop();
-            head.extend_from_slice(b",\"items\":[");
-
-            let mut reply = body::reply(StatusCode::OK, Format::Json.content_type(), Bytes::new());
-            let append =
-                if is_custom { body::append_whole } else { list_item::append_without_type };
-            *reply.body_mut() = match is_long {
-                true => body::joined_lazily(head, Box::new(items), b"]}\n", append),
-                false => body::joined_with(head, items.collect(), b"]}\n", append),
-            };
-            Ok(reply)
-        }
-        Shape::Whole => {
-            let items = items.map(|bytes| object_store::decode(&bytes).map(to_item));
-            let items: Vec<Value> = items.collect::<Result<_>>()?;
-            let list = json!({"kind": call.kind.list_kind(), "apiVersion": gvk.api_version(),
-                "metadata": metadata, "items": items});
-            let gvk = Gvk { kind: call.kind.list_kind(), ..gvk.clone() };
-            encode_response(negotiated, StatusCode::OK, &gvk, list)
-        }
-        Shape::Metadata(version) => {
-            let items = items
-                .map(|bytes| Ok(to_item(table::metadata(object_store::decode(&bytes)?, version))));
-            let items: Vec<Value> = items.collect::<Result<_>>()?;
-            let list = json!({"kind": "PartialObjectMetadataList", "metadata": metadata,
-                "apiVersion": format!("meta.k8s.io/{version}"), "items": items});
-            encode_response(negotiated, StatusCode::OK, &partial_metadata_gvk(version), list)
-        }
-        Shape::Table(version) => {
-            let include = Include::parse(query.get("includeObject"))?;
-            let now = call.api.clock.now();
-            let items: Vec<Bytes> = items.collect();
-            let mut table = table::table(&call.kind, &items, include, version, now, true)?;
-            table["metadata"] = metadata;
-            encode_response(negotiated, StatusCode::OK, &table_gvk(version), table)
-        }
-    }
-}
-
-fn protobuf_list_response(
-    item: &Gvk,
-    metadata: &Value,
-    items: &mut dyn Iterator<Item = Bytes>,
-) -> Result<Reply> {
-    let mut decoded = Ok(());
-    let mut items =
-        items.map_while(|bytes| object_store::decode(&bytes).map_err(|e| decoded = Err(e)).ok());
-    let bytes = encode::encode_builtin_list(item, metadata, &mut items)
-        .ok_or_else(protobuf_unsupported_error)?;
-    decoded.map(|()| body::reply(StatusCode::OK, Format::Protobuf.content_type(), bytes))
+    let mut encoder = ListEncoder::new(call, query, negotiated)?;
+    let items = encoder.encode_items(&page.items)?;
+    let envelope = encoder.envelope(&page, items.len())?;
+    Ok(body::reply(StatusCode::OK, negotiated.format.content_type(), envelope.wrap(&items)))
 }
 
 /// Encodes a watch stream as one JSON document per line, or as protobuf frames.

@@ -19,10 +19,10 @@ use crate::client::ListOptions;
 use crate::object::selector::{FieldRequirement, Operator, Selector, is_label_value, parse_fields};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta};
-use crate::store::{Entry, KeyRange, View};
+use crate::store::{Entry, KeyRange, StoredEntry, View};
 
 /// The number of objects that are converted and filtered in one batch.
-const BATCH_OBJECTS: usize = 512;
+pub(super) const BATCH_OBJECTS: usize = 512;
 /// The number of objects that a scan decodes before other tasks get a turn.
 const DECODES_PER_TURN: usize = 32;
 
@@ -41,7 +41,7 @@ pub struct Filter {
 
 /// The entries that a list must examine, in key order.
 pub(super) struct Candidates<'a> {
-    pub(super) entries: Box<dyn Iterator<Item = Arc<Entry>> + Send + 'a>,
+    pub(super) entries: Box<dyn Iterator<Item = StoredEntry> + Send + 'a>,
     /// Whether all of them are known to match.
     pub(super) all_match: bool,
 }
@@ -87,8 +87,7 @@ impl Filter {
     /// Returns the batch size for [`Filter::filter_entries`] when `wanted` more objects are needed.
     pub fn batch(&self, wanted: usize) -> usize {
         // Each batch of custom objects may need a conversion webhook call.
-        let is_sparse = self.kind.crd_version().is_some() && !self.is_everything();
-        if is_sparse { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
+        if self.kind.crd_version().is_some() { BATCH_OBJECTS } else { wanted.min(BATCH_OBJECTS) }
     }
 
     /// Returns whether the indexed value alone decides if an object in the range matches.
@@ -154,14 +153,15 @@ impl Filter {
         after: Option<&'a [u8]>,
     ) -> Candidates<'a> {
         let index = self.pod_index(api).await;
-        match index.and_then(|(index, node)| index.entries(view, &self.range, node)) {
-            Some(mut found) => {
-                found.retain(|entry| after.is_none_or(|after| &entry.key[..] > after));
-                let all_match = self.has_one_requirement();
-                Candidates { entries: Box::new(found.into_iter()), all_match }
+        match index.and_then(|(index, node)| index.keys(view, &self.range, node)) {
+            Some(keys) => {
+                let keys =
+                    keys.into_iter().filter(move |key| after.is_none_or(|after| &key[..] > after));
+                let entries = Box::new(keys.filter_map(|key| view.get_stored(&key)));
+                Candidates { entries, all_match: self.has_one_requirement() }
             }
             None => {
-                let entries = Box::new(view.range(&self.range, after));
+                let entries = Box::new(view.entries(&self.range, after).cloned());
                 Candidates { entries, all_match: self.is_everything() }
             }
         }
@@ -175,25 +175,18 @@ impl Filter {
         literal.max_by_key(|value| value.len())
     }
 
-    /// Returns each entry's bytes in the requested version, or `None` if it does not match. `all_match` is
-    /// that of their [`Candidates`].
+    /// Returns each entry's bytes in the requested version, or `None` if it does not match.
     pub async fn filter_entries(
         &self,
         api: &Api,
         entries: &[Arc<Entry>],
-        all_match: bool,
     ) -> Result<Vec<Option<Bytes>>> {
-        if entries.len() >= BATCH_OBJECTS {
-            tokio::task::yield_now().await;
-        }
-
         if let Some(version) = self.kind.crd_version() {
             let stored = entries.iter().map(|it| (it.value.clone(), it.mod_revision)).collect();
             return self.filter_custom_objects(api, version, stored).await;
         }
 
-        let text = self.required_text().filter(|_| !all_match).map(|it| Box::new(Finder::new(it)));
-        let decodes = !all_match || !self.kind.is_stored();
+        let text = self.required_text().map(|it| Box::new(Finder::new(it)));
         let mut matching = Vec::with_capacity(entries.len());
         let mut examined = 0_usize;
         for entry in entries {
@@ -202,14 +195,13 @@ impl Filter {
                 continue;
             }
 
-            let matches = all_match
-                || Selectable::extract(&self.kind, entry, self.needed_fields())
-                    .is_some_and(|object| self.matches(&object));
+            let matches = Selectable::extract(&self.kind, entry, self.needed_fields())
+                .is_some_and(|object| self.matches(&object));
             let bytes = || versions::built_in_bytes(&self.kind, &entry.value);
             matching.push(matches.then(bytes).transpose()?);
 
             examined += 1;
-            if decodes && examined.is_multiple_of(DECODES_PER_TURN) {
+            if examined.is_multiple_of(DECODES_PER_TURN) {
                 tokio::task::yield_now().await;
             }
         }

@@ -8,11 +8,12 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::filter::{Candidates, Filter};
+use super::filter::Filter;
+use super::selection::Selection;
 use crate::api::state::Call;
 use crate::client::ListOptions;
 use crate::object::status::{Result, Status};
-use crate::store::{StoredEntry, View};
+use crate::store::View;
 
 /// A page of a collection.
 pub struct Page {
@@ -26,6 +27,19 @@ pub struct Page {
     pub items: Vec<Bytes>,
 }
 
+/// A page whose objects have not been copied.
+pub(crate) struct LazyPage {
+    /// The page without its items.
+    pub(super) head: Page,
+    pub(super) objects: Selection,
+}
+
+impl LazyPage {
+    pub(super) async fn into_page(self) -> Result<Page> {
+        Ok(Page { items: self.objects.into_vec().await?, ..self.head })
+    }
+}
+
 /// The content of a `continue` token, in upstream's format.
 #[derive(Serialize, Deserialize)]
 struct ContinueToken {
@@ -34,8 +48,6 @@ struct ContinueToken {
     start: String,
 }
 
-/// A page holds copies of at most this many stored objects. Further ones are copied as they are sent.
-const COPIED_OBJECTS_MAX: usize = if cfg!(test) { 2 } else { 500 };
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
     result. You can start a new list without the continue parameter, or use the continue token in \
@@ -45,16 +57,11 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
 
 /// Reads one page of a list request.
 pub async fn list(call: &Call, options: &ListOptions) -> Result<Page> {
-    let (mut page, further) = list_lazily(call, options).await?;
-    page.items.extend(further.iter().map(StoredEntry::value));
-    Ok(page)
+    list_lazily(call, options).await?.into_page().await
 }
 
-/// Like [`list`], but a long page has only its first objects, and the further ones are returned as stored.
-pub(super) async fn list_lazily(
-    call: &Call,
-    options: &ListOptions,
-) -> Result<(Page, Vec<StoredEntry>)> {
+/// Like [`list`], without copying the objects.
+pub(super) async fn list_lazily(call: &Call, options: &ListOptions) -> Result<LazyPage> {
     let filter = Filter::new(call, options)?;
     let (view, after) = match options.continue_token.as_str() {
         "" => (view_for_first_page(call, options).await?, None),
@@ -62,49 +69,21 @@ pub(super) async fn list_lazily(
     };
 
     let limit = usize::try_from(options.limit).ok().filter(|it| *it > 0).unwrap_or(usize::MAX);
-    let mut page = Page {
+    let objects = Selection::new(call, &filter, &view, after.as_deref(), limit).await?;
+
+    let mut head = Page {
         revision: view.revision(),
         continue_token: String::new(),
         remaining: None,
         items: Vec::new(),
     };
-    let mut further = Vec::new();
-    let mut last: Option<Bytes> = None;
-
-    let Candidates { mut entries, all_match } =
-        filter.candidates(&call.api, &view, after.as_deref()).await;
-    loop {
-        // Read one extra object to find out whether another page follows.
-        let wanted = (limit - page.items.len() - further.len()).saturating_add(1);
-        let batch: Vec<_> = entries.by_ref().take(filter.batch(wanted)).collect();
-        if batch.is_empty() {
-            return Ok((page, further));
-        }
-
-        let matching = filter.filter_entries(&call.api, &batch, all_match).await?;
-        for (entry, bytes) in batch.iter().zip(matching) {
-            let Some(bytes) = bytes else { continue };
-            if page.items.len() + further.len() == limit {
-                let last = last.unwrap_or_default();
-                if filter.is_everything() {
-                    page.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
-                }
-                page.continue_token = encode_continue_token(page.revision as i64, &filter, &last);
-                return Ok((page, further));
-            }
-
-            match has_copied_enough(call, &page.items) {
-                true => further.extend(view.get_stored(&entry.key)),
-                false => page.items.push(bytes),
-            }
-            last = Some(entry.key.clone());
+    if let Some(last) = objects.continues_after() {
+        head.continue_token = encode_continue_token(head.revision as i64, &filter, &last);
+        if filter.is_everything() {
+            head.remaining = Some(view.count(&filter.range, Some(&last)) as u64);
         }
     }
-}
-
-/// Returns whether the objects after these are to be kept as stored until they are sent.
-pub(super) fn has_copied_enough(call: &Call, copied: &[Bytes]) -> bool {
-    copied.len() == COPIED_OBJECTS_MAX && call.kind.is_stored() && call.kind.crd_version().is_none()
+    Ok(LazyPage { head, objects })
 }
 
 /// Returns a store snapshot at `resource_version` or newer: "" is a linearizable read, and "0" accepts

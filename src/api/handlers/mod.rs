@@ -14,11 +14,15 @@ mod fields;
 mod filter;
 pub mod get;
 pub mod list;
+mod list_encoder;
 pub(crate) mod list_item;
+mod list_response;
 mod node_feed;
 pub mod patch;
 mod prepare;
+mod representation;
 pub mod scale;
+mod selection;
 #[cfg(test)]
 mod tests;
 pub mod update;
@@ -86,8 +90,8 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
         }
         "list" => {
             let options = request.query.list()?;
-            let (page, further) = list::list_lazily(call, &options).await?;
-            encode::long_page(call, &request.query, &negotiated, page, further)
+            let page = list::list_lazily(call, &options).await?;
+            list_response::stream(call, &request.query, &negotiated, page).await
         }
         "watch" => match node_feed::serve(call, &request.parts.headers, &request.query).await? {
             Some(reply) => Ok(reply),
@@ -124,8 +128,8 @@ pub(super) async fn handle_verb(call: &Call, request: &mut Request) -> Result<Re
             let body = request.delete_options().await?;
             let options = request.query.delete(body.as_ref())?;
             let which = request.query.list()?;
-            let page = deletecollection::delete(call, &options, &which).await?;
-            encode::page(call, &request.query, &negotiated, page)
+            let page = deletecollection::delete_lazily(call, &options, &which).await?;
+            list_response::stream(call, &request.query, &negotiated, page).await
         }
         other => Err(Status::method_not_supported(&call.kind.gvr(), other)),
     }

@@ -247,21 +247,21 @@ impl Index {
         state.end.is_none() && state.since <= revision
     }
 
-    /// Returns the entries of `view` in `range` that have `value`, in key order. Returns `None` if the index
+    /// Returns the keys of `view` in `range` whose objects have `value`. Returns `None` if the index
     /// cannot tell, and the caller must scan.
-    pub(crate) fn entries(
+    pub(crate) fn keys(
         &self,
         view: &View,
         range: &KeyRange,
         value: &str,
-    ) -> Option<Vec<Arc<Entry>>> {
+    ) -> Option<BTreeSet<Bytes>> {
         let mut state = self.state.lock();
         self.catch_up(&mut state, view.revision());
         let is_current = state.revision >= view.revision().max(state.listed_at?);
         if !is_current || state.end.is_some() || view.revision() < state.since {
             return None;
         }
-        let Some(bucket) = state.buckets.get(value) else { return Some(Vec::new()) };
+        let Some(bucket) = state.buckets.get(value) else { return Some(BTreeSet::new()) };
         let from = (Bound::Included(&range.start[..]), Bound::Unbounded);
         let keys = bucket.keys.range::<[u8], _>(from).take_while(|key| range.contains(key));
         let mut keys: BTreeSet<Bytes> = keys.cloned().collect();
@@ -277,7 +277,7 @@ impl Index {
                 keys.remove(&key);
             }
         }
-        Some(keys.iter().filter_map(|key| view.get(key)).collect())
+        Some(keys)
     }
 
     /// Watches the objects with `value` after the revision `after`, which the index must cover unless it is

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 
-use super::wire::{MAGIC, put_bytes, put_fixed64, put_varint_field};
+use super::wire::{MAGIC, put_bytes, put_fixed64, put_length, put_varint_field};
 use super::{Field, Or, Root, Schemas, Struct, Type, yaml_out};
 use crate::object::{Gvk, Map, Value, time};
 
@@ -25,26 +25,53 @@ pub(crate) fn encode_builtin_object(gvk: &Gvk, value: &Value) -> Option<Vec<u8>>
     Some(wrap_in_envelope(gvk, &encode_builtin_message(gvk, value)?))
 }
 
-/// Encodes a list of objects of kind `item`, converting one item at a time.
-pub(crate) fn encode_builtin_list(
-    item: &Gvk,
-    metadata: &Value,
-    items: &mut dyn Iterator<Item = Value>,
-) -> Option<Vec<u8>> {
+/// The bytes before and after the content of a document.
+pub(crate) struct Envelope {
+    pub(crate) head: Vec<u8>,
+    pub(crate) tail: Vec<u8>,
+}
+
+impl Envelope {
+    pub(crate) fn wrap(&self, content: &[u8]) -> Vec<u8> {
+        [&self.head, content, &self.tail].concat()
+    }
+}
+
+/// The field numbers of a list.
+struct ListFields {
+    metadata: u16,
+    items: u16,
+}
+
+impl ListFields {
+    fn of(item: &Gvk) -> Self {
+        // The `PartialObjectMetadataList` of v1beta1 numbers its two fields the other way round.
+        match item.group == META_GROUP && item.version == "v1beta1" {
+            true => Self { metadata: 2, items: 1 },
+            false => Self { metadata: 1, items: 2 },
+        }
+    }
+}
+
+/// Appends an object of kind `item` to the items of a protobuf list, unless that kind has no schema.
+pub(crate) fn append_list_item(item: &Gvk, value: &Value, out: &mut Vec<u8>) -> Option<()> {
+    put_bytes(out, ListFields::of(item).items, &encode_builtin_message(item, value)?);
+    Some(())
+}
+
+/// Returns what surrounds `items_bytes` of the output of [`append_list_item`].
+pub(crate) fn list_envelope(item: &Gvk, metadata: &Value, items_bytes: usize) -> Option<Envelope> {
     // An empty list must also fail if its item kind has no schema.
     encode_builtin_message(item, &Value::Null)?;
 
-    // The `PartialObjectMetadataList` of v1beta1 numbers its two fields the other way round.
-    let is_swapped = item.group == META_GROUP && item.version == "v1beta1";
-    let (metadata_number, items_number) = if is_swapped { (2, 1) } else { (1, 2) };
     let list_meta = super::builtin().root_by_name("meta.v1.ListMeta")?;
+    let mut field = Vec::new();
+    put_bytes(&mut field, ListFields::of(item).metadata, &encode_root_message(metadata, list_meta));
 
-    let mut raw = Vec::new();
-    put_bytes(&mut raw, metadata_number, &encode_root_message(metadata, list_meta));
-    for value in items {
-        put_bytes(&mut raw, items_number, &encode_builtin_message(item, &value)?);
-    }
-    Some(wrap_in_envelope(&Gvk { kind: format!("{}List", item.kind), ..item.clone() }, &raw))
+    let list = Gvk { kind: format!("{}List", item.kind), ..item.clone() };
+    let mut envelope = protobuf_envelope(&list, field.len() + items_bytes);
+    envelope.head.extend(field);
+    Some(envelope)
 }
 
 /// Encodes a protobuf watch frame: a length prefix and a `WatchEvent`. `object` includes its envelope.
@@ -82,18 +109,23 @@ fn encode_root_message(value: &Value, root: Root) -> Vec<u8> {
 }
 
 fn wrap_in_envelope(gvk: &Gvk, raw: &[u8]) -> Vec<u8> {
+    protobuf_envelope(gvk, raw.len()).wrap(raw)
+}
+
+fn protobuf_envelope(gvk: &Gvk, message_bytes: usize) -> Envelope {
     let mut kind = Vec::new();
     put_bytes(&mut kind, 1, gvk.api_version().as_bytes());
     put_bytes(&mut kind, 2, gvk.kind.as_bytes());
 
-    let mut out = Vec::with_capacity(raw.len() + kind.len() + 32);
-    out.extend_from_slice(MAGIC);
-    put_bytes(&mut out, 1, &kind);
-    put_bytes(&mut out, 2, raw);
+    let mut head = MAGIC.to_vec();
+    put_bytes(&mut head, 1, &kind);
+    put_length(&mut head, 2, message_bytes);
+
     // The envelope's contentEncoding and contentType are always present and empty.
-    put_bytes(&mut out, 3, b"");
-    put_bytes(&mut out, 4, b"");
-    out
+    let mut tail = Vec::new();
+    put_bytes(&mut tail, 3, b"");
+    put_bytes(&mut tail, 4, b"");
+    Envelope { head, tail }
 }
 
 /// Encodes a value as YAML, indenting lists as kubectl does.

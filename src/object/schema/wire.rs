@@ -140,6 +140,12 @@ pub(super) fn put_fixed64(out: &mut Vec<u8>, field: u16, number: u64) {
 
 /// Appends a length-delimited field.
 pub(super) fn put_bytes(out: &mut Vec<u8>, field: u16, bytes: &[u8]) {
+    put_length(out, field, bytes.len());
+    out.extend_from_slice(bytes);
+}
+
+/// Appends the start of a length-delimited field.
+pub(super) fn put_length(out: &mut Vec<u8>, field: u16, length: usize) {
     varint::write(out, u64::from(field) << 3 | 2);
-    varint::write_bytes(out, bytes);
+    varint::write(out, length as u64);
 }

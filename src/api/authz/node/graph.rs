@@ -112,18 +112,21 @@ impl Graph {
             _ => storage::namespace_prefix("pods", "", namespace),
         });
         let indexed = self.index.get().and_then(|(store, index)| {
-            index.current()?.entries(&store.view(Keyspace::Kubernetes), &range, node)
+            let view = store.view(Keyspace::Kubernetes);
+            let keys = index.current()?.keys(&view, &range, node)?;
+            Some(keys.into_iter().filter_map(move |key| view.get(&key)))
         });
         let Some(pods) = indexed else {
             return self.objects.list("pods", "", namespace).into_iter().any(holds);
         };
 
-        pods.iter()
-            .filter(|pod| memmem::find(&pod.value, text.as_bytes()).is_some())
-            .filter_map(|pod| storage::names(&pod.key))
-            .filter_map(|(namespace, name)| match paths {
-                Some(paths) => self.objects.get_fields("pods", namespace, name, paths),
-                None => self.objects.get("pods", "", namespace, name),
+        pods.filter(|pod| memmem::find(&pod.value, text.as_bytes()).is_some())
+            .filter_map(|pod| {
+                let (namespace, name) = storage::names(&pod.key)?;
+                match paths {
+                    Some(paths) => self.objects.get_fields("pods", namespace, name, paths),
+                    None => self.objects.get("pods", "", namespace, name),
+                }
             })
             .any(holds)
     }

@@ -12,7 +12,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use rand::Rng;
 use tokio::sync::Notify;
@@ -21,20 +20,19 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{Instrument, Span};
 
 use self::source::Source;
-use super::filter::{Candidates, Filter};
+use super::filter::Filter;
 use super::list;
+use super::selection::Selection;
 use crate::api::custom;
 use crate::api::state::{Api, Call};
 use crate::api::watches::fan_out::FanOut;
 use crate::client::{ListOptions, Watch, WatchEvent};
 use crate::object::status::{Result, Status};
 use crate::stdx::limits::{WATCH_BOOKMARK_INTERVAL, WATCH_TIMEOUT_MIN};
-use crate::store::{Entry, Event, EventKind, StoredEntry, View};
+use crate::store::{Entry, Event, EventKind};
 
 /// How long before its timeout a watch sends a final bookmark.
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
-
-type InitialObjects = Box<dyn Iterator<Item = Bytes> + Send + Sync>;
 
 struct WatchState {
     api: Arc<Api>,
@@ -42,7 +40,7 @@ struct WatchState {
     filter: Filter,
     source: Source,
     /// The objects to send as ADDED before any other event.
-    initial: Option<InitialObjects>,
+    initial: Option<Box<Selection>>,
     ready: VecDeque<WatchEvent>,
     /// The error to send after the ready events.
     error: Option<Box<Status>>,
@@ -74,7 +72,7 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
 
     let source = Source::open(call, &filter, after).await?;
     let initial = match &view {
-        Some(view) => Some(matching_objects(call, &filter, view).await?),
+        Some(view) => Some(Box::new(Selection::new(call, &filter, view, None, usize::MAX).await?)),
         None => None,
     };
 
@@ -115,35 +113,19 @@ pub async fn watch(call: &Call, options: &ListOptions) -> Result<Watch> {
     Ok(futures::stream::unfold(state, step).boxed())
 }
 
-/// Of many objects, only the first are copied now, and the further ones as they are sent.
-async fn matching_objects(call: &Call, filter: &Filter, view: &View) -> Result<InitialObjects> {
-    let api = &call.api;
-    let Candidates { mut entries, all_match } = filter.candidates(api, view, None).await;
-    let mut objects = Vec::new();
-    let mut further = Vec::new();
-
-    loop {
-        let batch: Vec<_> = entries.by_ref().take(filter.batch(usize::MAX)).collect();
-        if batch.is_empty() {
-            let further = further.into_iter().map(|entry: StoredEntry| entry.value());
-            return Ok(Box::new(objects.into_iter().chain(further)) as InitialObjects);
-        }
-
-        let matching = filter.filter_entries(api, &batch, all_match).await?;
-        for (entry, bytes) in batch.iter().zip(matching) {
-            let Some(bytes) = bytes else { continue };
-            match list::has_copied_enough(call, &objects) {
-                true => further.extend(view.get_stored(&entry.key)),
-                false => objects.push(bytes),
-            }
-        }
-    }
-}
-
 impl WatchState {
     async fn next(&mut self) -> Option<Result<WatchEvent>> {
-        if let Some(object) = self.initial.as_mut().and_then(|objects| objects.next()) {
-            return Some(Ok(WatchEvent::Added(object)));
+        if let Some(objects) = &mut self.initial {
+            match objects.next().await {
+                Ok(Some(object)) => return Some(Ok(WatchEvent::Added(object))),
+                Ok(None) => {}
+                Err(status) => {
+                    // The bookmark would tell the client that it has all objects.
+                    self.ready.clear();
+                    self.fail(status);
+                }
+            }
+            self.initial = None;
         }
 
         loop {
@@ -155,7 +137,6 @@ impl WatchState {
             }
 
             // An idle watch holds no buffers.
-            self.initial = None;
             self.ready = VecDeque::new();
             let replaced = async {
                 match &self.replaced {
