@@ -50,6 +50,8 @@ impl Drop for Task {
 #[derive(Clone, Copy)]
 pub enum Verb {
     Get,
+    /// A GET with this `Accept` header.
+    GetAs(&'static str),
     /// A watch that asks for the node feed.
     Feed,
     Post,
@@ -61,7 +63,7 @@ pub enum Verb {
 impl Verb {
     fn parts(self) -> (Method, &'static str) {
         match self {
-            Self::Get | Self::Feed => (Method::GET, "application/json"),
+            Self::Get | Self::GetAs(_) | Self::Feed => (Method::GET, "application/json"),
             Self::Post => (Method::POST, "application/json"),
             Self::Delete => (Method::DELETE, "application/json"),
             Self::MergePatch => (Method::PATCH, "application/merge-patch+json"),
@@ -193,13 +195,17 @@ impl Client {
         let mut requests = requests.ready().await?;
         let response = {
             let (method, media_type) = verb.parts();
+            let accept = match verb {
+                Verb::GetAs(accept) => HeaderValue::from_static(accept),
+                _ => const { HeaderValue::from_static("application/json") },
+            };
             let uri =
                 Uri::builder().scheme(Scheme::HTTPS).authority(authority).path_and_query(path);
             let mut request = Request::builder()
                 .method(method)
                 .uri(uri.build()?)
                 .header(header::USER_AGENT, const { HeaderValue::from_static("clusterd-bench") })
-                .header(header::ACCEPT, const { HeaderValue::from_static("application/json") });
+                .header(header::ACCEPT, accept);
             if let Verb::Feed = verb {
                 request = request.header("clusterd-node-feed", "1");
             }

@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+mod lists;
 #[path = "../api/meter.rs"]
 #[expect(dead_code, reason = "shared with the api benchmark")]
 mod meter;
@@ -54,6 +55,8 @@ enum Step {
     Rest,
     /// Latency and memory while pods are deleted and replaced
     Churn,
+    /// The added memory and a quiet client's latency while all pods are listed in each format
+    Lists,
     /// A quiet client's latency beside a client that sends ten times the capacity
     Flood,
     /// Recovery after the API server is killed and started again
@@ -193,6 +196,7 @@ async fn measure(kind: Kind, nodes: usize, options: &Options) -> Result<Cost> {
         match step {
             Step::Rest => cluster.rest("idle with pods").await.map(drop),
             Step::Churn => cluster.churn(idle).await,
+            Step::Lists => cluster.lists().await,
             Step::Flood => cluster.flood().await,
             Step::Restart => cluster.restart().await,
             Step::Failover => cluster.failover().await,

@@ -206,6 +206,10 @@ impl Plane {
         self.pids().into_iter().map(meter::resident_mb).sum()
     }
 
+    pub fn reset_peak(&self) -> std::io::Result<()> {
+        self.pids().into_iter().try_for_each(meter::reset_peak)
+    }
+
     pub fn peak_mb(&self) -> f64 {
         self.pids().into_iter().map(meter::peak_mb).sum()
     }

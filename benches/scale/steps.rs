@@ -18,7 +18,7 @@ const MEMORY_PARTS: u32 = 10;
 /// The parts in which the history and the Events may still grow to their limits.
 const WARM_UP_PARTS: usize = 3;
 /// The quiet client's calls per second.
-const QUIET_RATE: f64 = 50.0;
+pub const QUIET_RATE: f64 = 50.0;
 const QUIET_RATE_IN_FLOOD: f64 = 100.0;
 /// A flood aims at this multiple of the capacity, to reach ten although it is sometimes late.
 const FLOOD_FACTOR: f64 = 11.0;
@@ -108,7 +108,7 @@ impl Cluster<'_> {
             let cpu = before.cpu_until(&self.complete(idle).await?, idle) * 1000.0 / deleted as f64;
             let figures =
                 format!("{cpu:.2} ms CPU per replaced pod, the last ran {lag:.1} s later");
-            self.report(&what, format_args!("{figures}"));
+            self.report(&what, format_args!("{figures}; peak {:.0} MB", self.plane.peak_mb()));
             Ok(())
         };
         self.phase("churn", self.duration(), churn).await

@@ -126,11 +126,12 @@ impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (median, tail) = (self.percentile(0.5), self.percentile(0.99));
         let (count, lost) = (self.latencies.len(), self.rejected + self.failed);
+        let longest = self.percentile(1.0);
         let late = meter::percentile(&mut self.lateness.clone(), 0.99);
         write!(
             out,
-            "p50 {median:.1} ms, p99 {tail:.1} ms ({count} calls, {lost} not served, 99 % sent \
-             within {late:.1} ms)"
+            "p50 {median:.1} ms, p99 {tail:.1} ms, longest {longest:.0} ms ({count} calls, {lost} not \
+             served, 99 % sent within {late:.1} ms)"
         )
     }
 }
