@@ -156,9 +156,22 @@ needs_docker() {
   [ -z "${DOCKER_HOST:-}" ] && ! has dockerd && ! docker version >/dev/null 2>&1
 }
 
+# set_environment SERVICE VARIABLE=VALUE
+set_environment() {
+  drop_ins=/etc/systemd/system/$1.service.d
+  mkdir -p "$drop_ins"
+  printf '# From the installer of clusterd; safe to delete.\n[Service]\nEnvironment=%s\n' "$2" \
+    >"$drop_ins/10-clusterd.conf"
+
+  # Some packages start their service. One may also have no such unit.
+  systemctl daemon-reload
+  systemctl try-restart "$1" || true
+}
+
 # Only from the distribution's own repositories.
 install_docker() {
   step "Installing Docker"
+  if has containerd; then had_containerd=true; else had_containerd=false; fi
   if has apt-get; then
     apt_get update && apt_get install docker.io
   elif has dnf; then
@@ -171,6 +184,10 @@ install_docker() {
     false
   fi || fail "cannot install Docker Engine: see https://docs.docker.com/engine/install/, then run this again"
 
+  # Each shim forces a garbage collection every 30 seconds, and spins while a background thread sweeps.
+  # Shims inherit this setting, which has them sweep at once. An earlier containerd is not ours to change.
+  "$had_containerd" || set_environment containerd GODEBUG=gcstoptheworld=2
+  set_environment docker GOGC=50
   systemctl enable --now docker
 }
 

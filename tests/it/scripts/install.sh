@@ -14,7 +14,7 @@ stand_in() {
 # A host with only the programs that the installer may count on, and the extra ones that are named.
 make_host() {
   local program
-  rm -rf host && mkdir host
+  rm -rf host units && mkdir host
   for program in base64 cat cp grep gzip mkdir mktemp rm sed sha256sum tail tar wc "$@"; do
     ln -s "$(command -v "$program")" host/
   done
@@ -28,7 +28,7 @@ make_host() {
   : >calls
 
   # The installer adds the system's sbin directories, which have this machine's dockerd.
-  sed 's|:/usr/sbin:/sbin||' "$INSTALL" >installer
+  sed "s|:/usr/sbin:/sbin||; s|/etc/systemd/system|$PWD/units|" "$INSTALL" >installer
 }
 
 make_release() {
@@ -72,10 +72,17 @@ installs_docker_only_where_it_is_needed() {
   make_host
   run_installer --from "file://$PWD/release" --unsigned server --disable-agent
   [ "$(cat calls)" = '<install><server><--disable-agent>' ]
+  [ ! -e units ]
 
   make_host
   run_installer --from release --unsigned server
-  [[ $(cat calls) = *'install docker.io'$'\n''systemctl enable --now docker'$'\n''<install><server>' ]]
+  [[ $(cat calls) = *'install docker.io'*'try-restart containerd'*'enable --now docker'$'\n''<install><server>' ]]
+  grep -qx Environment=GODEBUG=gcstoptheworld=2 units/containerd.service.d/10-clusterd.conf
+
+  make_host
+  stand_in host/containerd
+  run_installer --from release --unsigned server
+  [ "$(ls units)" = docker.service.d ]
 }
 
 installs_restic_if_it_can() {
