@@ -1,6 +1,6 @@
 //! Renders the responses of the Prometheus HTTP API.
 
-use std::io::Write as _;
+use std::ops::Range;
 
 use http::{Response, StatusCode};
 use serde::Serialize;
@@ -14,6 +14,8 @@ use crate::monitoring::query_error::QueryError;
 use crate::monitoring::storage::Selected;
 
 const TRUNCATED: &str = "results truncated due to limit";
+/// serde_json writes these magnitudes without an exponent.
+const PLAIN_IN_JSON: Range<f64> = 1e-4..1e15;
 
 /// A successful response, which is written as it is built because a result may have millions of points.
 pub(super) struct Success(Vec<u8>);
@@ -42,7 +44,22 @@ impl Success {
     }
 
     fn push_point(&mut self, time: i64, value: f64) {
-        let _ = write!(self.0, "[{},\"{}\"]", seconds(time), format_value(value));
+        self.push("[");
+        self.push_number(seconds(time));
+        self.push(",\"");
+        self.push_number(value);
+        self.push("\"]");
+    }
+
+    /// Writes a number in the notation of [`format_value`], which is several times slower than serde_json.
+    fn push_number(&mut self, number: f64) {
+        if !PLAIN_IN_JSON.contains(&number.abs()) {
+            self.push(&format_value(number));
+        } else if number == (number as i64) as f64 {
+            self.push_json(&(number as i64));
+        } else {
+            self.push_json(&number);
+        }
     }
 
     fn finish(mut self, warnings: &[String], infos: &[String]) -> Self {
@@ -169,6 +186,18 @@ mod tests {
         ] {
             let data = json!({"resultType": result_type, "result": result});
             assert_eq!(render(value, &[], 9), json!({"status": "success", "data": data}));
+        }
+    }
+
+    #[test]
+    fn numbers_of_every_magnitude_keep_their_notation() {
+        for exponent in -9..25 {
+            for digits in ["0", "-0", "1", "-2.5", "9.99999", "1.23456789012345"] {
+                let number = format!("{digits}e{exponent}").parse().unwrap();
+                let mut out = Success(Vec::new());
+                out.push_number(number);
+                assert_eq!(String::from_utf8(out.0).unwrap(), format_value(number));
+            }
         }
     }
 

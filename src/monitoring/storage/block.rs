@@ -138,10 +138,24 @@ impl BlockHeader {
         })
     }
 
-    pub(super) fn read_index(&self, file: &File) -> Result<BlockIndex, ReadError> {
+    /// Returns `None` if `excludes` holds for the encoded labels that all series have. Most blocks belong to
+    /// other targets than a query's, and parsing an index takes longer than reading it.
+    pub(super) fn read_index_unless(
+        &self,
+        file: &File,
+        excludes: impl FnOnce(&str) -> bool,
+    ) -> Result<Option<BlockIndex>, ReadError> {
         let bytes =
             read_checked(file, self.index_position, self.index_length, self.index_checksum)?;
-        self.parse_index(&bytes).ok_or(ReadError::Damaged)
+
+        let mut reader = Reader(&bytes);
+        let common = reader.text().ok_or(ReadError::Damaged)?;
+        let has_overrides = reader.byte().ok_or(ReadError::Damaged)? != 0;
+        if !has_overrides && excludes(common) {
+            return Ok(None);
+        }
+
+        self.parse_index(&bytes).map(Some).ok_or(ReadError::Damaged)
     }
 
     fn parse_index(&self, bytes: &[u8]) -> Option<BlockIndex> {

@@ -144,14 +144,24 @@ impl<'a> Scan<'a> {
                 continue;
             };
 
-            if self.overlaps(header.range)
-                && let Some(index) = self.or_skip(header.read_index(file))
-            {
+            position = header.end;
+            if !self.overlaps(header.range) {
+                continue;
+            }
+
+            let index = header.read_index_unless(file, |common| self.excludes(common));
+            if let Some(index) = self.or_skip(index).flatten() {
                 self.scan_block(file, &index, header.range, &mut decompressor)?;
             }
-            position = header.end;
         }
         Ok(())
+    }
+
+    /// Whether the selection asks for another value of one of these encoded labels. Regular expressions are
+    /// left to [`Self::filter`], which checks visibility and the deadline first.
+    fn excludes(&self, common: &str) -> bool {
+        let mut equalities = self.selection.matchers.iter().filter(|it| it.op() == MatchOp::Equal);
+        equalities.any(|it| find_value(common, it.name()).is_some_and(|value| value != it.value()))
     }
 
     fn scan_block(
