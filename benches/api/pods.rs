@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bollard::Docker;
-use bollard::models::{ContainerCreateBody, HostConfig};
+use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use bollard::query_parameters as query;
 use clusterd::client::http::Http;
 use clusterd::client::{Client, DeleteOptions, ListOptions, Target, WatchEvent, WriteOptions};
@@ -32,6 +32,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of containers removed concurrently between rounds.
 const REMOVALS: usize = 8;
 const NAMESPACE: &str = "default";
+/// Containers with the same value share a shim, as those of a pod do. Docker ignores it before 24.
+const SHIM_GROUP: &str = "io.containerd.runc.v2.group";
 
 fn api_error(status: clusterd::object::status::Status) -> anyhow::Error {
     anyhow::anyhow!("{}", status.message)
@@ -133,13 +135,33 @@ async fn wait_for_removal(pods: &HashMap<String, Duration>) -> anyhow::Result<()
     anyhow::bail!("containers of deleted pods were not removed")
 }
 
-async fn container(docker: &Docker, name: &str, image: &str, network: &str) -> anyhow::Result<()> {
+/// Returns the settings of a container that uses the network and the shim of the container `pause`.
+fn sample_config(pause: &str) -> HostConfig {
+    HostConfig {
+        network_mode: Some(format!("container:{pause}")),
+        annotations: Some(HashMap::from([(SHIM_GROUP.to_owned(), pause.to_owned())])),
+        ..HostConfig::default()
+    }
+}
+
+/// Returns the settings of a pause container, which has no log, like a pod's.
+fn pause_config(name: &str) -> HostConfig {
+    HostConfig {
+        network_mode: Some("none".to_owned()),
+        log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),
+        ..sample_config(name)
+    }
+}
+
+async fn container(
+    docker: &Docker,
+    name: &str,
+    image: &str,
+    config: HostConfig,
+) -> anyhow::Result<()> {
     let body = ContainerCreateBody {
         image: Some(image.to_owned()),
-        host_config: Some(HostConfig {
-            network_mode: Some(network.to_owned()),
-            ..HostConfig::default()
-        }),
+        host_config: Some(config),
         ..ContainerCreateBody::default()
     };
     let options = query::CreateContainerOptionsBuilder::default().name(name).build();
@@ -164,8 +186,8 @@ async fn start_raw_containers(
         let (pause, sample) = (pause(i), sample(i));
         tasks.spawn_once("raw", async move {
             let result = async {
-                container(&docker, &pause, PAUSE, "none").await?;
-                container(&docker, &sample, SAMPLE, &format!("container:{pause}")).await
+                container(&docker, &pause, PAUSE, pause_config(&pause)).await?;
+                container(&docker, &sample, SAMPLE, sample_config(&pause)).await
             };
             let result = result.await.map(|()| began.elapsed());
             let _ = done.send(result).await;
