@@ -12,7 +12,7 @@ use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use super::{affinity, all_ports, ipvs};
-use crate::net::netlink::{Result, Socket, default_if_unreadable};
+use crate::net::netlink::{Error, Result, Socket, default_if_unreadable};
 use crate::net::nft::ruleset::{self, Element, TableId};
 use crate::net::nft::{self, TABLE, Transaction, Verdict};
 use crate::reconcile::ObjectKey;
@@ -134,7 +134,11 @@ impl Kernel {
     /// changed set elements.
     pub fn resync(&mut self, table: &Table) -> Result<usize> {
         if self.has_expected_layout()? {
-            let elements = self.read_elements()?;
+            let elements = match self.read_elements() {
+                // A change of any table interrupts the reading, which takes seconds in a large cluster.
+                Err(Error::Unsteady(_)) => return self.replace_table(table),
+                result => result?,
+            };
             if self.has_affinity_timeouts_of(&elements)? {
                 let delta = table.difference(&elements);
                 self.apply(table, &delta)?;
