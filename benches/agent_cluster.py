@@ -15,7 +15,7 @@ SERVICES_PER_NODE = 2
 SERVICES_PER_NAMESPACE = 100
 ENDPOINTS_PER_SERVICE = 15
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-# Within the 50 seconds after which a silent node becomes NotReady.
+# Half of the 50 seconds after which a silent node becomes NotReady.
 LEASE_SECONDS = 25
 
 
@@ -123,7 +123,11 @@ class Cluster:
     def keep_nodes_ready(self, stop: threading.Event) -> None:
         """Renews all Leases until it is stopped."""
         while not stop.wait(LEASE_SECONDS):
-            in_parallel(self.renew_lease, self.size)
+            started = time.monotonic()
+            # A renewal waits up to 100 ms to share a commit.
+            in_parallel(self.renew_lease, self.size, threads=128)
+            if time.monotonic() - started > LEASE_SECONDS:
+                raise TimeoutError("Leases were late, so Nodes may have changed during the run")
 
     def add_service(self, service: int) -> None:
         """Creates a Service without a selector, and its EndpointSlice."""
@@ -169,7 +173,7 @@ def namespace(service: int) -> str:
     return f"team-{service // SERVICES_PER_NAMESPACE}"
 
 
-def in_parallel(write: Callable[[int], None], count: int) -> None:
+def in_parallel(write: Callable[[int], None], count: int, threads: int = 16) -> None:
     """Calls write for each number below count, from enough threads to share the master's syncs."""
-    with ThreadPoolExecutor(16) as pool:
+    with ThreadPoolExecutor(threads) as pool:
         list(pool.map(write, range(count)))
