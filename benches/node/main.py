@@ -1,6 +1,7 @@
 """Measures every process of a one-node cluster: clusterd, upstream Kubernetes and Docker Swarm.
 
-Each uses the dockerd, containerd and runc on PATH. See benches/README.md for the method.
+Each uses the dockerd, containerd and runc on PATH, once with their defaults (stock) and once with the
+settings of scripts/install.sh (tuned). See benches/README.md for the method.
 """
 
 import argparse
@@ -21,6 +22,7 @@ from stack import PAUSE_IMAGE, SAMPLE_IMAGE, Stack
 from upstream import Upstream
 
 STACKS = ["clusterd", "one-shim", "upstream", "swarm"]
+RUNTIMES = ["stock", "tuned"]
 MAX_PODS = 110
 
 
@@ -30,6 +32,7 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--pods", type=int, nargs="+", default=[0, 20, MAX_PODS], metavar="N", help="default: 0 20 110")
     add("--stacks", nargs="+", choices=STACKS, default=STACKS, metavar="NAME", help=" ".join(STACKS))
+    add("--runtimes", nargs="+", choices=RUNTIMES, default=RUNTIMES, help="default: both")
     add("--settle", type=int, default=120, metavar="SECONDS", help="wait before each rest (default: 120)")
     add("--rest", type=int, default=300, metavar="SECONDS", help="measure each size this long (default: 300)")
     add("--flags", type=shlex.split, default=[], help="for clusterd server, as in --flags=--disable=logging")
@@ -70,24 +73,27 @@ def available_stacks(executable: str, options: argparse.Namespace) -> list[Stack
 
 def export_images(executable: str, work: Path) -> bytes:
     """Returns an archive of clusterd's embedded images, from a node that is not measured."""
-    with temporary_cgroup("images") as cgroup, running_host(work, cgroup, []) as host:
-        node = Node(Clusterd(executable, []), host)
+    with temporary_cgroup("images") as cgroup, running_host(work, cgroup, [], is_tuned=False) as host:
+        node = Node("images", Clusterd(executable, []), host)
         node.stack.start(host, b"")
         node.scale(1)
         return host.run("docker", "save", SAMPLE_IMAGE, PAUSE_IMAGE)
 
 
-def start_nodes(cleanup: ExitStack, stacks: list[Stack], images: bytes, work: Path) -> list[Node]:
-    """Starts each stack on a host of its own."""
-    cgroups = [cleanup.enter_context(temporary_cgroup(stack.name)) for stack in stacks]
+def start_nodes(
+    cleanup: ExitStack, stacks: list[Stack], runtimes: list[str], images: bytes, work: Path
+) -> list[Node]:
+    """Starts each stack with each setting of the runtime, on a host of its own."""
+    variants = {f"{stack.name}-{runtime}": stack for stack in stacks for runtime in runtimes}
+    cgroups = {name: cleanup.enter_context(temporary_cgroup(name)) for name in variants}
 
     nodes = []
-    for stack, cgroup in zip(stacks, cgroups, strict=True):
-        neighbours = [other for other in cgroups if other != cgroup]
-        host = cleanup.enter_context(running_host(work, cgroup, neighbours))
-        print(f"Starting {stack.name}; to look inside: {shlex.join(host.enter())} bash")
+    for name, stack in variants.items():
+        neighbours = [cgroups[other] for other in variants if other != name]
+        host = cleanup.enter_context(running_host(work, cgroups[name], neighbours, name.endswith("-tuned")))
+        print(f"Starting {name}; to look inside: {shlex.join(host.enter())} bash")
         stack.start(host, images)
-        nodes.append(Node(stack, host))
+        nodes.append(Node(name, stack, host))
     return nodes
 
 
@@ -104,7 +110,7 @@ def main() -> None:
         sys.exit("error: no stack can run")
 
     with ExitStack() as cleanup:
-        nodes = start_nodes(cleanup, stacks, export_images(executable, work), work)
+        nodes = start_nodes(cleanup, stacks, options.runtimes, export_images(executable, work), work)
         for pods in sorted(set(options.pods)):
             print(f"\n# {pods} pods: {options.settle} s to settle, then {options.rest} s at rest")
             measure(nodes, pods, options.settle, options.rest)

@@ -72,6 +72,7 @@ class Cost:
 class Node:
     """A stack on its host, and its costs so far."""
 
+    name: str
     stack: Stack
     host: Host
     costs: list[Cost] = field(default_factory=list)
@@ -88,11 +89,11 @@ class Node:
         # Counting processes first spares the stack the cost of being polled.
         running = programs(self.host).get("sample", Program()).processes
         if running != pods:
-            raise HostError(f"{self.stack.name}: {running} of {pods} pods run")
+            raise HostError(f"{self.name}: {running} of {pods} pods run")
 
         ready = self.stack.ready(self.host)
         if ready != pods:
-            raise HostError(f"{self.stack.name}: {ready} of {pods} pods are ready")
+            raise HostError(f"{self.name}: {ready} of {pods} pods are ready")
 
     def scale(self, pods: int) -> None:
         """Starts pods until this many are ready."""

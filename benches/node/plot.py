@@ -11,27 +11,37 @@ CELL_WIDTH = 420
 CELL_HEIGHT = 280
 # The edges of the axes within a cell.
 LEFT = 60
-RIGHT = 360
+RIGHT = 335
 TOP = 40
 BOTTOM = 235
 LINE_HEIGHT = 13
 MAX_GRID_STEPS = 5
 # From Okabe and Ito's palette, for colour-blind readers.
 COLOURS = ["#0072b2", "#009e73", "#d55e00", "#cc79a7"]
+DASHES = ' stroke-dasharray="5 4"'
+
+
+@dataclass
+class Line:
+    """A value for each size. Lines of one name have one colour, and a tuned one is dashed."""
+
+    name: str
+    is_tuned: bool
+    values: list[float]
 
 
 @dataclass
 class Chart:
-    """Named lines with a value for each size. Both axes are linear and start at zero."""
+    """Lines over the same sizes. Both axes are linear and start at zero."""
 
     title: str
     decimals: int
     sizes: list[int]
-    lines: dict[str, list[float]]
+    lines: list[Line]
 
     def grid(self) -> list[float]:
         """Round values from zero to at least the highest value."""
-        highest = max(1, *(max(values) for values in self.lines.values()))
+        highest = max(1, *(max(line.values) for line in self.lines))
         power = 10 ** math.floor(math.log10(highest / MAX_GRID_STEPS))
         step = next(power * factor for factor in (1, 2, 5, 10) if power * factor * MAX_GRID_STEPS >= highest)
         return [step * index for index in range(math.ceil(highest / step) + 1)]
@@ -63,18 +73,26 @@ def axes(chart: Chart) -> Iterator[str]:
     yield text((LEFT + RIGHT) / 2, BOTTOM + 28, "pods", "middle")
 
 
-def lines(chart: Chart, colours: dict[str, str]) -> Iterator[str]:
+def curve(chart: Chart, line: Line, colour: str) -> Iterator[str]:
+    """A line with a dot for each measurement."""
+    points = [(chart.x(pods), chart.y(value)) for pods, value in zip(chart.sizes, line.values, strict=True)]
+    path = " ".join(f"{x},{y}" for x, y in points)
+    dashes = DASHES if line.is_tuned else ""
+
+    yield f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"{dashes}/>'
+    yield from (f'<circle cx="{x}" cy="{y}" r="2.5" fill="{colour}"/>' for x, y in points)
+
+
+def curves(chart: Chart, colours: dict[str, str]) -> Iterator[str]:
     """The lines, each with its last value beside it."""
     label_y = math.inf
-    for name, values in sorted(chart.lines.items(), key=lambda item: item[1][-1]):
-        points = [(chart.x(pods), chart.y(value)) for pods, value in zip(chart.sizes, values, strict=True)]
-        path = " ".join(f"{x},{y}" for x, y in points)
-        yield f'<polyline points="{path}" fill="none" stroke="{colours[name]}" stroke-width="2"/>'
-        yield from (f'<circle cx="{x}" cy="{y}" r="3" fill="{colours[name]}"/>' for x, y in points)
+    for line in sorted(chart.lines, key=lambda line: line.values[-1]):
+        yield from curve(chart, line, colours[line.name])
 
         # From the lowest up, so that each label can make way for the one below it.
-        label_y = min(chart.y(values[-1]), label_y - LINE_HEIGHT)
-        yield text(RIGHT + 8, label_y, f"{values[-1]:,.{chart.decimals}f}", colour=colours[name])
+        label_y = min(chart.y(line.values[-1]), label_y - LINE_HEIGHT)
+        label = f"{line.values[-1]:,.{chart.decimals}f}{' tuned' if line.is_tuned else ''}"
+        yield text(RIGHT + 8, label_y, label, colour=colours[line.name])
 
 
 def legend(colours: dict[str, str]) -> Iterator[str]:
@@ -83,14 +101,18 @@ def legend(colours: dict[str, str]) -> Iterator[str]:
     for name, colour in colours.items():
         yield f'<path d="M{x} {LEGEND_HEIGHT / 2}h20" stroke="{colour}" stroke-width="3"/>'
         yield text(x + 26, LEGEND_HEIGHT / 2, name)
-        x += 56 + 7 * len(name)
+        x += 44 + 7 * len(name)
+
+    yield f'<path d="M{x} {LEGEND_HEIGHT / 2}h23" stroke="#333" stroke-width="1.5"{DASHES}/>'
+    yield text(x + 28, LEGEND_HEIGHT / 2, "tuned runtime")
 
 
 def svg(charts: list[Chart]) -> str:
     """One image of charts that have the same lines."""
     width = COLUMNS * CELL_WIDTH
     height = LEGEND_HEIGHT + math.ceil(len(charts) / COLUMNS) * CELL_HEIGHT
-    colours = {name: COLOURS[index] for index, name in enumerate(charts[0].lines)}
+    names = dict.fromkeys(line.name for line in charts[0].lines)
+    colours = {name: COLOURS[index] for index, name in enumerate(names)}
     size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
 
     parts = [
@@ -102,6 +124,6 @@ def svg(charts: list[Chart]) -> str:
     for index, chart in enumerate(charts):
         row, column = divmod(index, COLUMNS)
         parts.append(f'<g transform="translate({column * CELL_WIDTH} {LEGEND_HEIGHT + row * CELL_HEIGHT})">')
-        parts += [*axes(chart), *lines(chart, colours), "</g>"]
+        parts += [*axes(chart), *curves(chart, colours), "</g>"]
 
     return "\n".join([*parts, "</svg>\n"])

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from measure import Cost, Node
-from plot import Chart
+from plot import Chart, Line
 from upstream import Upstream
 
 
@@ -29,18 +29,20 @@ FIGURES = [
 
 def print_latest(nodes: list[Node]) -> None:
     """Prints each node's cost at its present size."""
-    baseline = next((node.costs[-1] for node in nodes if node.stack.name == Upstream.name), None)
+    baselines = [node for node in nodes if isinstance(node.stack, Upstream)]
 
     for node in nodes:
         cost = node.costs[-1]
-        print_programs(node.stack.title, cost)
+        print_programs(node.name, cost)
 
         for figure in FIGURES:
             value = figure.of(cost)
             line = f"{figure.name}: {value:.{figure.decimals}f} {figure.unit}"
-            if baseline and baseline is not cost and figure.of(baseline) > 0:
-                line += f", {value / figure.of(baseline):.3f}x upstream"
-            print(f"RESULT {node.stack.name}, {cost.pods} pods. {line}")
+            for baseline in baselines:
+                theirs = figure.of(baseline.costs[-1])
+                if baseline is not node and theirs > 0:
+                    line += f", {value / theirs:.3f}x {baseline.name}"
+            print(f"RESULT {node.name}, {cost.pods} pods. {line}")
 
     print(f"\nload average over five minutes: {os.getloadavg()[1]:.1f}")
 
@@ -58,6 +60,6 @@ def charts(nodes: list[Node]) -> list[Chart]:
     sizes = [cost.pods for cost in nodes[0].costs]
     result = []
     for figure in FIGURES:
-        lines = {node.stack.title: [figure.of(cost) for cost in node.costs] for node in nodes}
+        lines = [Line(node.stack.title, node.host.is_tuned, [*map(figure.of, node.costs)]) for node in nodes]
         result.append(Chart(f"{figure.name}, {figure.unit}", figure.decimals, sizes, lines))
     return result
