@@ -6,19 +6,15 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
+use super::http_exchange::{self, ExchangeError};
 use crate::stdx::connector;
 use crate::stdx::tls::unverified_client_config;
 
-/// Maximum size of a response body that is read (10 KiB, as upstream).
-const BODY_BYTES_MAX: usize = 10 * 1024;
 /// Maximum number of same-host redirects.
 const REDIRECTS_MAX: usize = 10;
 
@@ -75,7 +71,7 @@ enum RequestError {
     #[error(transparent)]
     InvalidRequest(#[from] http::Error),
     #[error(transparent)]
-    Http(#[from] hyper::Error),
+    Http(#[from] ExchangeError),
 }
 
 /// A TCP connection could not be opened. The text uses Go's wording.
@@ -166,38 +162,25 @@ impl HttpGet {
 
         let config = unverified_client_config()?;
         let name = ServerName::try_from(self.host.clone())?;
-        let stream =
+        let mut stream =
             connector::start_tls(config, name, stream).await.map_err(RequestError::Handshake)?;
-        self.send_over_stream(stream).await
+        let response = self.send_over_stream(&mut stream).await?;
+
+        // Some servers log a connection that ends without TLS's own notice. Others have closed it already.
+        stream.shutdown().await.ok();
+        Ok(response)
     }
 
-    async fn send_over_stream<S>(&self, stream: S) -> Result<HttpResponse, RequestError>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let exchange = async move {
-            let raw = sender.send_request(self.build_request()?).await?;
-            let code = raw.status().as_u16();
-            let location = raw.headers().get(http::header::LOCATION);
-            let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-
-            // An oversized body is discarded; only the status code matters.
-            let body = Limited::new(raw.into_body(), BODY_BYTES_MAX).collect().await;
-            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            let body = String::from_utf8_lossy(&body).into_owned();
-            Ok(HttpResponse { code, body, location })
-        };
-
-        // Drive the connection until the exchange completes.
-        tokio::select! {
-            response = exchange => response,
-            Err(error) = connection => Err(error.into()),
-        }
+    async fn send_over_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> Result<HttpResponse, RequestError> {
+        let response = http_exchange::send(stream, &self.build_request()?).await?;
+        let body = String::from_utf8_lossy(&response.body).into_owned();
+        Ok(HttpResponse { code: response.code, body, location: response.location })
     }
 
-    fn build_request(&self) -> http::Result<http::Request<Empty<Bytes>>> {
+    fn build_request(&self) -> http::Result<http::Request<()>> {
         let mut builder = http::Request::get(&self.path);
         for (name, value) in &self.headers {
             if !value.is_empty() {
@@ -216,7 +199,7 @@ impl HttpGet {
             builder = builder.header("Accept", "*/*");
         }
 
-        builder.header("Connection", "close").body(Empty::new())
+        builder.header("Connection", "close").body(())
     }
 }
 
@@ -241,7 +224,7 @@ pub use self::{HttpGet as Get, HttpResponse as Answer};
 mod tests {
     use super::*;
     use crate::stdx::tasks::Tasks;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
 
     /// Starts a mock HTTP server that answers each connection with the next canned response.
     async fn start_mock_server(responses: Vec<&'static str>) -> u16 {

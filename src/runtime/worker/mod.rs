@@ -10,6 +10,7 @@ mod event;
 mod grpc_health;
 mod handlers;
 pub mod hooks;
+mod http_exchange;
 pub mod http_get;
 mod ops;
 pub mod plan;
