@@ -24,9 +24,18 @@ pub(super) async fn kill(parent: &str, id: &str) {
     let mut directories = MOUNT_POINTS.iter().map(|mount| Path::new(mount).join(&cgroup));
     let Some(directory) = directories.find(|directory| directory.exists()) else { return };
 
-    let killed = tokio::task::spawn_blocking(move || kill_until_empty(&directory)).await;
-    if killed.is_ok_and(|had_processes| had_processes) {
-        tracing::warn!(container = %id, "killed the processes of a container that had lost its shim");
+    // Later rounds catch the processes that were being forked.
+    for round in 0..ROUNDS_MAX {
+        let directory = directory.clone();
+        let killed = tokio::task::spawn_blocking(move || kill_processes(&directory)).await;
+        if killed.unwrap_or(0) == 0 {
+            return;
+        }
+
+        if round == 0 {
+            tracing::warn!(container = %id, "killed a container that had lost its shim");
+        }
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
@@ -44,21 +53,14 @@ fn cgroup_path(parent: &str, id: &str) -> Option<PathBuf> {
     Some(ancestors.chain([parent.to_owned(), format!("docker-{id}.scope")]).collect())
 }
 
-/// Returns whether the cgroup had a process. Several rounds also catch the processes that were being forked.
-fn kill_until_empty(cgroup: &Path) -> bool {
-    for round in 0..ROUNDS_MAX {
-        let processes = list_processes(cgroup);
-        if processes.is_empty() {
-            return round > 0;
-        }
-
-        for process in processes {
-            // The process may have exited since it was listed.
-            kill_process(process, Signal::KILL).ok();
-        }
-        std::thread::sleep(ROUND_INTERVAL);
+/// Returns the number of processes that the cgroup had.
+fn kill_processes(cgroup: &Path) -> usize {
+    let processes = list_processes(cgroup);
+    for process in &processes {
+        // The process may have exited since it was listed.
+        kill_process(*process, Signal::KILL).ok();
     }
-    true
+    processes.len()
 }
 
 /// Lists the processes of a cgroup and of those below it.
