@@ -239,7 +239,7 @@ impl Node {
     pub(super) fn propose_due_compaction(&mut self) -> Result<(), Error> {
         let state = self.shared.state.load_full();
         self.retention.record_revision_sample(self.config.clock.monotonic(), &state);
-        if !self.accepts_writes() || !self.retention.is_compaction_due(&state) {
+        if !self.accepts_writes() || !self.retention.is_compaction_overdue(&state) {
             return Ok(());
         }
 

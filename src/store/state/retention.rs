@@ -13,6 +13,9 @@ use crate::store::txn::Keyspace;
 /// How many times per retention period the current revisions are sampled. This sets the granularity of
 /// compaction by age.
 const SAMPLES: u32 = 30;
+/// For this many sampling steps, a compaction by age waits to share the log entry and the fsync of a write.
+/// By default that is longer than the time between two heartbeats of a node.
+const WAITING_STEPS: u32 = 2;
 /// The maximum number of bytes by which a size-based compaction goes below the history limit. It is small
 /// because writes wait while the memory is freed.
 const STEP_BYTES_MAX: usize = 512 * 1024;
@@ -35,13 +38,15 @@ pub(crate) struct Retention {
     proposed: [u64; 3],
     /// Per keyspace, the newest revision that is older than `age_max`.
     aged: [u64; 3],
+    /// The same for revisions that have also waited for [`WAITING_STEPS`].
+    overdue: [u64; 3],
 }
 
 impl Retention {
     pub(crate) fn new(age_max: Duration, bytes_max: usize) -> Self {
         let proposed = [0; 3];
         let aged = [0; 3];
-        Self { age_max, bytes_max, samples: VecDeque::new(), proposed, aged }
+        Self { age_max, bytes_max, samples: VecDeque::new(), proposed, aged, overdue: aged }
     }
 
     /// Records the current revisions at the monotonic time `now`.
@@ -51,17 +56,24 @@ impl Retention {
             self.samples.push_back((now, state.spaces.each_ref().map(|space| space.revision)));
         }
 
-        while let Some((at, revisions)) = self.samples.front()
-            && now.saturating_sub(*at) >= self.age_max
-        {
+        let aged =
+            self.samples.iter().take_while(|(at, _)| now.saturating_sub(*at) >= self.age_max);
+        if let Some((_, revisions)) = aged.last() {
             self.aged = *revisions;
+        }
+
+        while let Some((at, revisions)) = self.samples.front()
+            && now.saturating_sub(*at) >= self.age_max.saturating_add(WAITING_STEPS * step)
+        {
+            self.overdue = *revisions;
             self.samples.pop_front();
         }
     }
 
-    /// Returns whether [`Self::take_due_compactions`] would return any compaction.
-    pub(crate) fn is_compaction_due(&self, state: &State) -> bool {
-        Keyspace::ALL.into_iter().any(|keyspace| self.compaction_target(state, keyspace).is_some())
+    /// Returns whether a compaction must be proposed even if there is no write to carry it.
+    pub(crate) fn is_compaction_overdue(&self, state: &State) -> bool {
+        let mut keyspaces = Keyspace::ALL.into_iter();
+        keyspaces.any(|keyspace| self.compaction_target(state, keyspace, self.overdue).is_some())
     }
 
     /// Forgets the proposed compactions, which may have been lost with leadership.
@@ -73,7 +85,7 @@ impl Retention {
     pub(crate) fn take_due_compactions(&mut self, state: &State) -> Vec<(Keyspace, u64)> {
         let mut due = Vec::new();
         for keyspace in Keyspace::ALL {
-            if let Some(revision) = self.compaction_target(state, keyspace) {
+            if let Some(revision) = self.compaction_target(state, keyspace, self.aged) {
                 self.proposed[keyspace.index()] = revision;
                 due.push((keyspace, revision));
             }
@@ -89,7 +101,7 @@ impl Retention {
         self.bytes_max.saturating_mul(keys.min(GROWTH_MAX * GROWTH_KEYS)) / GROWTH_KEYS
     }
 
-    fn compaction_target(&self, state: &State, keyspace: Keyspace) -> Option<u64> {
+    fn compaction_target(&self, state: &State, keyspace: Keyspace, aged: [u64; 3]) -> Option<u64> {
         let space = state.keyspace_state(keyspace);
         let compacted_to = space.compacted.max(self.proposed[keyspace.index()]);
 
@@ -97,7 +109,7 @@ impl Retention {
         // compaction therefore stops one revision short, and always keeps the latest event.
         let retained = u64::from(keyspace == Keyspace::Etcd);
         let last = space.revision.saturating_sub(retained);
-        let mut revision = self.aged[keyspace.index()].saturating_sub(retained);
+        let mut revision = aged[keyspace.index()].saturating_sub(retained);
         if revision > compacted_to
             && let Some(((step_end, _), _)) =
                 space.history.range((compacted_to + 1, 0)..).nth(STEP_EVENTS_MAX - 1)
@@ -121,7 +133,7 @@ impl Retention {
 fn compaction_for_size(space: &KeyspaceState, bytes: usize) -> u64 {
     let mut excess = space.history_bytes.saturating_sub(bytes);
     let mut until = space.compacted;
-    for ((revision, _), event) in &space.history {
+    for ((revision, _), event) in space.history.iter() {
         if excess == 0 {
             break;
         }
@@ -158,6 +170,26 @@ mod tests {
     }
 
     #[test]
+    fn heartbeats_carry_all_compactions_of_a_cluster_at_rest() {
+        let mut retention = Retention::new(AGE, usize::MAX);
+        let mut state = State::default();
+        for second in 0..3600 {
+            retention.record_revision_sample(Duration::from_secs(second), &state);
+            assert!(!retention.is_compaction_overdue(&state), "an extra commit at {second} s");
+
+            if second % 10 == 9 {
+                let due = retention.take_due_compactions(&state);
+                run(&mut state, due, 1);
+            }
+        }
+        assert_eq!(state.keyspace_state(Keyspace::Kubernetes).history.len(), 31);
+
+        // Without heartbeats, history still expires.
+        retention.record_revision_sample(Duration::from_secs(3620), &state);
+        assert!(retention.is_compaction_overdue(&state));
+    }
+
+    #[test]
     fn a_burst_of_old_events_is_compacted_in_steps() {
         let (mut retention, mut state) = (Retention::new(AGE, usize::MAX), State::default());
         run(&mut state, Vec::new(), 2500);
@@ -180,12 +212,13 @@ mod tests {
         assert_eq!(by_size.take_due_compactions(&state), due);
         run(&mut state, due.to_vec(), 0);
         assert!(
-            !aged.is_compaction_due(&state) && !by_size.is_compaction_due(&state),
+            aged.take_due_compactions(&state).is_empty()
+                && by_size.take_due_compactions(&state).is_empty(),
             "a compaction is proposed only once"
         );
         run(&mut state, Vec::new(), 1);
         assert!(
-            !aged.is_compaction_due(&state),
+            aged.take_due_compactions(&state).is_empty(),
             "the previous latest event is retained for the full period"
         );
         assert_eq!(

@@ -29,6 +29,7 @@ use crate::store::error::{Error, IoContext};
 const SEGMENT_BYTES: u64 = 2 * 1024 * 1024;
 /// Files are preallocated in steps of this size, so that few fsyncs have to persist a new length.
 const GROWTH_BYTES: u64 = 256 * 1024;
+const PAGE_BYTES: u64 = 4096;
 /// If the oldest segments hold at most this many live bytes, their rows are copied to the new segment, so
 /// that a few long-lived rows do not prevent the reuse of a file.
 const COPY_FORWARD_BYTES_MAX: u64 = 64 * 1024;
@@ -173,6 +174,20 @@ impl Segment {
         let file = options.read(true).write(true).create(true).mode(0o600).open(&path)?;
         let length = file.metadata()?.len();
         Ok(Self { path, file, length, end: 0, live: 0 })
+    }
+
+    /// Fills the rest of the file, in writes of about the size of a record. The kernel caches a file in
+    /// units as large as the writes that created them, and a later record makes its whole unit dirty.
+    fn write_zeros_from(&self, mut at: u64, record_bytes: usize) -> io::Result<()> {
+        let unit = (record_bytes as u64).next_power_of_two().clamp(PAGE_BYTES, GROWTH_BYTES);
+        let zeros = vec![0; unit as usize];
+
+        while at < self.length {
+            let length = unit - at % unit;
+            self.file.write_all_at(&zeros[..length as usize], at)?;
+            at += length;
+        }
+        Ok(())
     }
 }
 
@@ -648,8 +663,8 @@ impl JournalState {
         let end = segment.end + record.len() as u64;
         if end > segment.length {
             segment.length = end.next_multiple_of(GROWTH_BYTES);
-            record.resize((segment.length - at) as usize, 0);
             Reserve::beside(&self.dir).allocate(&segment.file, at, segment.length - at);
+            segment.write_zeros_from(end, record.len())?;
         }
 
         segment.file.write_all_at(&record, at)?;
