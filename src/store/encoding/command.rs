@@ -111,8 +111,20 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Command, Error> {
     Ok(Command { compact, txns })
 }
 
+/// Estimates the encoded size of a transaction, so that a growing buffer does not copy its values.
+fn estimated_size(txn: &Txn) -> usize {
+    const OTHER_FIELDS_BYTES: usize = 64;
+
+    let sizes = txn.success.iter().map(|op| match op {
+        // Most writes also compare their key.
+        Op::Put { key, value, .. } => 2 * key.len() + value.len() + OTHER_FIELDS_BYTES,
+        _ => OTHER_FIELDS_BYTES,
+    });
+    sizes.sum()
+}
+
 pub(crate) fn encode_txn(txn: &Txn) -> Vec<u8> {
-    let mut writer = Writer::default();
+    let mut writer = Writer(Vec::with_capacity(estimated_size(txn)));
     writer.write_byte(txn.keyspace.byte());
     writer.write_optional_varint(txn.term);
 

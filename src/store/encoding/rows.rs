@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use foldhash::{HashMap, HashMapExt, HashSet, HashSetExt};
+use foldhash::{HashMap, HashMapExt};
 
 use super::codec::{Reader, Writer, encode_with_checksum, verify_envelope};
 use crate::stdx::format;
@@ -205,16 +205,16 @@ pub(crate) fn emit_changed_rows(
     applied: &AppliedEffects,
     mut emit: impl FnMut(RowChange),
 ) {
-    // Newest first, because only the last event of each key determines its row.
-    let mut newer = HashSet::with_capacity(applied.events.len());
-    for (keyspace, event_id, event) in applied.events.iter().rev() {
+    // Rows are emitted in key order, in which RocksDB inserts and flushes them with the fewest cache misses.
+    let mut last_events = BTreeMap::new();
+    for (keyspace, event_id, event) in &applied.events {
         if event_id.0 > state.keyspace_state(*keyspace).compacted {
             emit(event_row(*keyspace, *event_id, event));
         }
+        last_events.insert((keyspace, &event.entry.key[..]), event);
+    }
 
-        if !newer.insert((*keyspace, &event.entry.key)) {
-            continue;
-        }
+    for ((keyspace, _), event) in last_events {
         match event.kind {
             EventKind::Put => emit(entry_row(*keyspace, &event.entry)),
             EventKind::Delete => {
@@ -311,10 +311,9 @@ pub(crate) fn emit_row_page(
 
     if table <= Table::History as u8 {
         for keyspace in Keyspace::ALL.into_iter().filter(|keyspace| *keyspace >= first) {
-            let from = key.take().map(parse_event_id).transpose()?;
-            let from = from.map_or(Bound::Unbounded, Bound::Excluded);
-            let history = &state.keyspace_state(keyspace).history;
-            for (event_id, event) in history.range::<_, EventId>((from, Bound::Unbounded)) {
+            let last = key.take().map(parse_event_id).transpose()?;
+            let events = state.keyspace_state(keyspace).history.range(last.unwrap_or_default()..);
+            for (event_id, event) in events.skip_while(|(id, _)| Some(**id) == last) {
                 if let Some(cursor) = push(event_row(keyspace, *event_id, event)) {
                     return Ok(Some(cursor));
                 }
@@ -486,8 +485,9 @@ impl StateLoader {
 
         let mut newer: HashMap<(Keyspace, Bytes), Option<Arc<Entry>>> =
             HashMap::with_capacity(self.events.len());
+        let mut events = Vec::with_capacity(self.events.len());
         for (keyspace, event_id, raw) in std::mem::take(&mut self.events) {
-            let space = self.state.keyspace_state_mut(keyspace);
+            let space = self.state.keyspace_state(keyspace);
             let slot = (keyspace, raw.key.clone());
             let after = newer.insert(slot, raw.prev.clone()).unwrap_or_else(|| space.get(&raw.key));
 
@@ -500,7 +500,11 @@ impl StateLoader {
             })?;
 
             let event = Event { revision: event_id.0, kind: raw.kind, entry, prev: raw.prev };
-            space.push_event(event_id, event);
+            events.push((keyspace, event_id, event));
+        }
+
+        for (keyspace, event_id, event) in events.into_iter().rev() {
+            self.state.keyspace_state_mut(keyspace).push_event(event_id, event);
         }
         Ok(Some(self.state))
     }

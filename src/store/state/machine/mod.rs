@@ -11,6 +11,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 use super::condition::{first_key_failing_compare, validate_ops};
+use super::history::History;
 use super::lease::Leases;
 use crate::store::encoding::command::{Command, TxnBatchId};
 use crate::store::error::Error;
@@ -45,7 +46,7 @@ pub(crate) struct KeyspaceState {
     /// The current key-value pairs.
     pub(crate) map: Entries,
     /// The watch events with revisions above `compacted`.
-    pub(crate) history: OrdMap<EventId, Event>,
+    pub(crate) history: History,
     /// The estimated memory used by `history`.
     pub(crate) history_bytes: usize,
 }
@@ -165,14 +166,14 @@ impl KeyspaceState {
             compacted: FIRST_REVISION,
             logical_compacted: FIRST_REVISION,
             map: OrdMap::new(),
-            history: OrdMap::new(),
+            history: History::default(),
             history_bytes: 0,
         }
     }
 
     pub(crate) fn push_event(&mut self, event_id: EventId, event: Event) {
         self.history_bytes += event.estimated_size();
-        self.history.insert(event_id, event);
+        self.history.push(event_id, event);
     }
 
     /// Compacts history up to and including `revision`. Returns false if it was already compacted.
@@ -184,24 +185,20 @@ impl KeyspaceState {
         }
 
         self.compacted = revision;
-        while let Some((event_id, event)) = self.history.get_min() {
-            if event_id.0 > revision {
-                break;
-            }
-
+        for (_, event) in self.history.iter().take_while(|(id, _)| id.0 <= revision) {
             self.history_bytes -= event.estimated_size();
             if stored::pack_if_current(keyspace, &mut self.map, &event.entry) {
                 applied.packed.push((keyspace, event.entry.key.clone()));
             }
-            let event_id = *event_id;
-            self.history.remove(&event_id);
         }
+
+        self.history.remove_through(revision);
         true
     }
 
     /// Discards all history, and sets both `compacted` and `logical_compacted` to `revision`.
     pub(crate) fn reset_history(&mut self, revision: u64) {
-        self.history = OrdMap::new();
+        self.history = History::default();
         self.history_bytes = 0;
         self.compacted = revision;
         self.logical_compacted = revision;

@@ -184,7 +184,12 @@ fn every_uncompacted_revision_can_be_read() {
             "revision {revision}"
         );
     }
-    let kept: usize = state.keyspace_state(SPACE).history.values().map(Event::estimated_size).sum();
+    let kept: usize = state
+        .keyspace_state(SPACE)
+        .history
+        .iter()
+        .map(|(_, event)| Event::estimated_size(event))
+        .sum();
     assert_eq!(state.keyspace_state(SPACE).history_bytes, kept);
 }
 
