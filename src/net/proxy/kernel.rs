@@ -20,6 +20,11 @@ use crate::reconcile::ObjectKey;
 /// The table in which kernel features are probed. It exists only within a transaction.
 pub(crate) const PROBE_TABLE: &str = "clusterd-trial";
 
+/// The number of elements from which a table keeps unused endpoint selection chains.
+const LARGE_TABLE_ELEMENTS: usize = 20_000;
+/// Beyond this number, the unused chains are deleted.
+const UNUSED_CHAINS_MAX: usize = 256;
+
 /// Manages the nftables table in the network namespace of the thread that created it.
 pub struct Kernel {
     socket: Socket,
@@ -100,7 +105,7 @@ impl Kernel {
         let invalidates_affinity = affinity::write_timeouts(&mut transaction, delta);
         transaction.commit(&mut self.socket, "update service rules")?;
 
-        self.picks = table.picks();
+        self.picks = chains_to_keep(&self.picks, table);
         if invalidates_affinity {
             affinity::delete_invalid_entries(&mut self.socket, table)?;
         }
@@ -115,7 +120,7 @@ impl Kernel {
         table: &Table,
         delta: &Delta,
     ) {
-        let wanted = table.picks();
+        let wanted = chains_to_keep(existing, table);
         for pick in wanted.difference(existing) {
             self.add_pick_chain(transaction, *pick);
         }
@@ -245,6 +250,22 @@ impl Kernel {
     }
 }
 
+/// Returns the endpoint selection chains that the kernel should have. It checks every element of the map
+/// `endpoints` for each new chain, and a rolling update needs the same few chains again and again.
+fn chains_to_keep(
+    existing: &BTreeSet<EndpointSelectionChain>,
+    table: &Table,
+) -> BTreeSet<EndpointSelectionChain> {
+    let mut chains = table.picks();
+
+    let unused = existing.difference(&chains).count();
+    if table.element_count() >= LARGE_TABLE_ELEMENTS && unused <= UNUSED_CHAINS_MAX {
+        // Session affinity also has rules that every new connection passes.
+        chains.extend(existing.iter().copied().filter(|pick| pick.sticky.is_none()));
+    }
+    chains
+}
+
 /// Deletes the table. Returns whether it existed.
 pub fn remove() -> Result<bool> {
     let mut socket = Socket::open()?;
@@ -261,4 +282,27 @@ pub fn remove() -> Result<bool> {
 /// Returns whether the table exists.
 pub fn exists(socket: &mut Socket) -> Result<bool> {
     Ok(nft::tables(socket)?.iter().any(|table| table == TABLE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chains(count: usize) -> BTreeSet<EndpointSelectionChain> {
+        let plain = EndpointSelectionChain::default();
+        (0..count as u32).map(|slots| EndpointSelectionChain { slots, ..plain }).collect()
+    }
+
+    #[test]
+    fn only_a_large_table_keeps_unused_chains_up_to_a_limit() {
+        let mut table = Table::default();
+        assert_eq!(chains_to_keep(&chains(3), &table), chains(0));
+
+        for number in 0..LARGE_TABLE_ELEMENTS {
+            let element = (Set::Remote, number.to_be_bytes().to_vec());
+            table.set_element(&element, Some(Value::Member), &mut Delta::new());
+        }
+        assert_eq!(chains_to_keep(&chains(3), &table), chains(3));
+        assert_eq!(chains_to_keep(&chains(UNUSED_CHAINS_MAX + 1), &table), chains(0));
+    }
 }

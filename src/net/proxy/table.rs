@@ -193,6 +193,10 @@ impl Table {
             .map(|(element, claim)| (element, &claim.value))
     }
 
+    pub(super) fn element_count(&self) -> usize {
+        self.elements.len()
+    }
+
     /// Returns the endpoint selection chains that are in use.
     pub fn picks(&self) -> BTreeSet<EndpointSelectionChain> {
         self.picks.keys().copied().collect()
