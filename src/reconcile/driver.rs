@@ -29,8 +29,9 @@ const PERIOD: Duration = Duration::from_secs(10 * 60);
 /// After this many consecutive failures of a key (about 10 s of backoff), transient errors are logged as
 /// warnings.
 const PERSISTENT_FAILURES: u32 = 12;
-/// What a reconcile uses of the 128 units after which Tokio makes a task yield.
-const RECONCILE_BUDGET: usize = 8;
+/// What a reconcile uses of the 128 units after which Tokio makes a task yield. All controllers resync at the
+/// same time, and a request waits for one turn of each.
+const RECONCILE_BUDGET: usize = 32;
 
 /// Whether to requeue a key after a successful reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use crate::object::status::Result;
 use crate::object::time;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
-use crate::reconcile::informer::{CacheSync, Informer, Informers, Subscription};
+use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Object, ObjectKey};
 use crate::stdx::clock::SharedClock;
@@ -23,6 +23,10 @@ use crate::stdx::clock::SharedClock;
 /// How long a pod may have the DisruptionTarget condition without being deleted before the condition is
 /// reset.
 const TIMEOUT: Duration = Duration::from_secs(2 * 60);
+
+/// The pods whose condition may become stale, all under "".
+static DISRUPTED: IndexBy<CachedPod> =
+    IndexBy(|pod| Vec::from_iter(disruption_time(pod).map(|_| String::new())));
 
 /// The controller for stale DisruptionTarget conditions.
 pub struct StaleDisruptionController {
@@ -32,7 +36,9 @@ pub struct StaleDisruptionController {
 
 impl StaleDisruptionController {
     pub fn new(informers: &Informers, clock: SharedClock) -> Self {
-        Self { pods: informers.of(), clock }
+        let pods = informers.of::<CachedPod>();
+        pods.add_index(&DISRUPTED);
+        Self { pods, clock }
     }
 }
 
@@ -59,8 +65,7 @@ impl Controller for StaleDisruptionController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let pods = self.pods.list("");
-        pods.iter().filter(|pod| disruption_time(pod).is_some()).map(|pod| pod.key()).collect()
+        self.pods.indexed(&DISRUPTED).iter().map(|pod| pod.key()).collect()
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {

@@ -153,7 +153,7 @@ impl WorkloadController for JobController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let tracked = self.pods.list("").into_iter().filter(|pod| has_tracking_finalizer(pod));
+        let tracked = self.pods.indexed(&TRACKED_BY_JOB).into_iter();
         let of_pods = tracked.filter_map(|pod| owning_job_key(&pod));
         self.jobs.keys().into_iter().chain(of_pods).collect()
     }

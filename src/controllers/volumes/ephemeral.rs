@@ -7,12 +7,13 @@ use super::{
     ControllerDefinition, ReconcilePlan, VolumeControllerState, object_keys, warning_event,
 };
 use crate::model::storage::check_ephemeral_claim_owner;
+use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "ephemeral-volume-controller",
     account: "ephemeral-volume-controller",
-    keys: |state| state.pods.list("").iter().flat_map(|pod| key_if_ephemeral(state, pod)).collect(),
+    keys: |state| object_keys(&state.pods.indexed(&WITH_EPHEMERAL_VOLUME)),
     watch: |on| {
         on.enqueue_on_object_change(|state| &state.pods, key_if_ephemeral);
         on.enqueue_on_object_change(
@@ -23,8 +24,16 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     plan,
 };
 
+/// The pods with an ephemeral volume, all under "".
+static WITH_EPHEMERAL_VOLUME: IndexBy<CachedPod> =
+    IndexBy(|pod| Vec::from_iter(has_ephemeral_volume(pod).then(String::new)));
+
+fn has_ephemeral_volume(pod: &CachedPod) -> bool {
+    pod.claims.iter().any(|volume| volume.is_ephemeral)
+}
+
 fn key_if_ephemeral(_: &VolumeControllerState, pod: &CachedPod) -> Vec<ObjectKey> {
-    Vec::from_iter(pod.claims.iter().any(|volume| volume.is_ephemeral).then(|| pod.key()))
+    Vec::from_iter(has_ephemeral_volume(pod).then(|| pod.key()))
 }
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {

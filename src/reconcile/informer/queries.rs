@@ -46,6 +46,13 @@ impl<T: Object> Informer<T> {
         self.inner.contents.read().index_values(index.id())
     }
 
+    /// Returns the objects of an index, once for each of their values. Unlike a scan of all objects, this is
+    /// free while none uses the indexed feature.
+    pub(crate) fn indexed(&self, index: &'static IndexBy<T>) -> Vec<Arc<T>> {
+        self.add_index(index);
+        self.index_values(index).iter().flat_map(|value| self.by_index(index, value)).collect()
+    }
+
     /// Adds the index of owners, like [`Self::index_labels`].
     pub(crate) fn index_owners(&self) {
         self.ensure_index(IndexId::Owners, &|| Box::new(owner_uids));
