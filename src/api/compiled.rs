@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -25,11 +26,17 @@ struct CachedItems<T> {
     /// The store key and revision of the object behind each compiled item.
     sources: Vec<(Bytes, u64)>,
     items: Arc<[Arc<T>]>,
+    /// A store revision at which these are the objects. The requests between two commits share one check.
+    valid_at: AtomicU64,
 }
 
 impl<T> Default for CompileCache<T> {
     fn default() -> Self {
-        let empty = CachedItems { sources: Vec::new(), items: Vec::new().into() };
+        let empty = CachedItems {
+            sources: Vec::new(),
+            items: Vec::new().into(),
+            valid_at: AtomicU64::new(0),
+        };
         Self { current: ArcSwap::from_pointee(empty), compiling: Mutex::default() }
     }
 }
@@ -43,10 +50,15 @@ impl<T> CompileCache<T> {
         group: &str,
         compile: &dyn Fn(&Value) -> T,
     ) -> Arc<[Arc<T>]> {
-        let range = KeyRange::prefix(storage::prefix(resource, group));
         let current = self.current.load();
+        if current.valid_at.load(Ordering::Relaxed) == view.revision() {
+            return current.items.clone();
+        }
+
+        let range = KeyRange::prefix(storage::prefix(resource, group));
         let revisions = view.range(&range, None).map(|entry| entry.mod_revision);
         if revisions.eq(current.sources.iter().map(|(_, revision)| *revision)) {
+            current.valid_at.store(view.revision(), Ordering::Relaxed);
             return current.items.clone();
         }
 
@@ -66,7 +78,8 @@ impl<T> CompileCache<T> {
         }
 
         let items: Arc<[Arc<T>]> = items.into();
-        self.current.store(Arc::new(CachedItems { sources, items: items.clone() }));
+        let valid_at = AtomicU64::new(view.revision());
+        self.current.store(Arc::new(CachedItems { sources, items: items.clone(), valid_at }));
         items
     }
 }

@@ -40,7 +40,7 @@ use crate::api::flow_control::{RejectionDelay, Throttle};
 use crate::client::node::Connection;
 use crate::client::{REVISION, User};
 use crate::stdx::accept::{HANDSHAKE_TIMEOUT, accept, announce_handover, serve_until_shutdown};
-use crate::stdx::http2::omit_body;
+use crate::stdx::http2::{InlineExecutor, omit_body};
 
 /// How long a client may take to send the head of an HTTP/1 request.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -185,12 +185,15 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
 
     let service =
         service_fn(move |request| respond(api.clone(), peer.clone(), None, None, request));
-    let mut running = with_http2_limits!(http2::Builder::new(TokioExecutor::new()))
+    // A node's requests are small. In one task, they stay on one core and their responses share writes.
+    let streams = InlineExecutor::default();
+    let mut running = with_http2_limits!(http2::Builder::new(streams.clone()))
         // Each entry of the table would keep alive the 4 KiB buffer that it was decoded into.
         .header_table_size(0)
         .serve_connection(TokioIo::new(stream), service);
 
-    Box::pin(poll_fn(move |context| {
+    // Boxed, because `run` would reserve its size twice.
+    let connection: BoxFuture<'static, ()> = Box::pin(poll_fn(move |context| {
         if stopped.poll_unpin(context).is_ready() {
             Pin::new(&mut running).graceful_shutdown();
         }
@@ -198,7 +201,8 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
             tracing::debug!(?address, %error, "node connection failed");
         }
         Poll::Ready(())
-    }))
+    }));
+    Box::pin(streams.run(connection))
 }
 
 /// Serves HTTP on a connection that has completed its TLS handshake.
