@@ -9,6 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::stdx::systemd;
+use crate::stdx::tasks::Tasks;
 
 /// The limit of open files to ask for, as in the kubelet.
 const DESCRIPTORS: u64 = 1_000_000;
@@ -83,9 +84,13 @@ impl ShutdownSignals {
 }
 
 /// Tells systemd that the service is ready, and releases the memory that only start-up needed.
-pub(crate) fn finish_startup() {
+pub(crate) fn finish_startup(tasks: &Tasks) {
     notify_systemd("READY=1");
-    tokio::task::spawn_blocking(executable_pages::unmap);
+
+    let stop = tasks.stop_token();
+    tasks.spawn_once("executable pages", async move {
+        stop.run_until_cancelled(executable_pages::unmap_after_bursts()).await;
+    });
 }
 
 /// Sends `state` to systemd, if it supervises this process.
