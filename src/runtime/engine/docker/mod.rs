@@ -237,7 +237,7 @@ impl Engine for DockerEngine {
         let cgroup_parent = found.host_config.as_ref().and_then(|it| it.cgroup_parent.clone());
         let container = convert::to_engine_container(found)?;
 
-        // Every state that the kubelet sees comes from here, so it never replaces a container that still runs.
+        // The kubelet learns of every exit here, so it never replaces a container that still runs.
         if let State::Exited { code, .. } = container.state
             && code != 0
         {
