@@ -7,12 +7,12 @@
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::stream::{self, FuturesUnordered, Stream, StreamExt};
+use futures::future::{BoxFuture, Either, FutureExt};
+use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use prost::Message;
-use tokio::time::{Instant, Sleep};
 use tonic::{Status, Streaming};
 
 use super::kv::{compact_revision, key_range, key_value};
@@ -40,6 +40,8 @@ const RESPONSE_BYTES: usize = 1024 * 1024;
 /// The change notification futures of cancelled watches are purged once a stream has more futures than
 /// twice its number of watches plus this margin.
 const STALE_WAKEUPS_SLACK: usize = 64;
+/// The number of events that a watch reads before the stream's other watches get a turn.
+const BATCH_EVENTS: usize = 1_000;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -50,25 +52,45 @@ pub(super) fn watch(
     requests: Streaming<WatchRequest>,
     end: BoxFuture<'static, &'static str>,
 ) -> impl Stream<Item = Result<WatchResponse, Status>> + Send + 'static {
-    let session = WatchStream {
+    let stream = WatchStream {
         etcd,
-        requests,
-        half_closed: false,
-        end,
         watches: HashMap::new(),
         next_id: 0,
         next_token: 0,
         wakeups: FuturesUnordered::new(),
         poll_queue: VecDeque::new(),
         ready: VecDeque::new(),
-        progress_timer: None,
+        has_progress_timer: false,
     };
 
-    stream::try_unfold(session, |mut session| async move {
-        let response = session.next().await;
-        response.map(|response| Some((response, session)))
-    })
+    stream.wait_for_request(Box::new(requests));
+    stream.wait_for(end.map(Wakeup::End));
+    stream
 }
+
+type Requests = Box<Streaming<WatchRequest>>;
+
+/// What a stream has been waiting for.
+enum Wakeup {
+    /// A watch's range has changed.
+    Changed {
+        id: i64,
+        token: u64,
+    },
+    Request {
+        request: Box<WatchRequest>,
+        rest: Requests,
+    },
+    /// The client sends no more requests. Its watches continue until the stream is reset.
+    HalfClosed,
+    Failed(Status),
+    ProgressDue,
+    /// The server must close the stream with this message.
+    End(&'static str),
+}
+
+/// A future of one watch on the left, or of the whole stream on the right.
+type WakeupFuture = Either<BoxFuture<'static, Wakeup>, BoxFuture<'static, Wakeup>>;
 
 struct Watch {
     watcher: Watcher,
@@ -85,58 +107,80 @@ struct Watch {
 
 struct WatchStream {
     etcd: Arc<EtcdServerState>,
-    requests: Streaming<WatchRequest>,
-    /// Whether the client has half-closed the stream. Its watches continue until the stream is reset.
-    half_closed: bool,
-    /// Resolves with an error message when the server must close the stream.
-    end: BoxFuture<'static, &'static str>,
     watches: HashMap<i64, Watch>,
     next_id: i64,
     next_token: u64,
-    /// Each future resolves with a watch ID and wakeup token when that watch's range changes.
-    wakeups: FuturesUnordered<BoxFuture<'static, (i64, u64)>>,
+    /// One set for everything, so that an event does not poll the requests, the timer and the shutdown.
+    wakeups: FuturesUnordered<WakeupFuture>,
     /// The IDs of the watches to check for events once the client has consumed the pending responses.
     poll_queue: VecDeque<i64>,
     ready: VecDeque<WatchResponse>,
-    /// The timer for the next progress notifications, if any watch requested them.
-    progress_timer: Option<Pin<Box<Sleep>>>,
+    /// Whether any watch has requested progress notifications.
+    has_progress_timer: bool,
+}
+
+impl Stream for WatchStream {
+    type Item = Result<WatchResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(response) = self.ready.pop_front() {
+                return Poll::Ready(Some(Ok(response)));
+            }
+
+            // Wakeups and watches take turns, so that a busy watch cannot starve cancel requests.
+            match self.wakeups.poll_next_unpin(context) {
+                Poll::Ready(Some(wakeup)) => self.handle_wakeup(wakeup)?,
+                _ if self.poll_queue.is_empty() => return Poll::Pending,
+                _ => {}
+            }
+
+            if let Some(id) = self.poll_queue.pop_front() {
+                self.poll_watch(id);
+            }
+        }
+    }
 }
 
 impl WatchStream {
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
-        loop {
-            if let Some(response) = self.ready.pop_front() {
-                return Ok(response);
-            }
+    fn wait_for(&self, wakeup: impl Future<Output = Wakeup> + Send + 'static) {
+        self.wakeups.push(Either::Right(wakeup.boxed()));
+    }
 
-            let progress_timer = async {
-                match &mut self.progress_timer {
-                    Some(sleep) => sleep.await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                request = self.requests.message(), if !self.half_closed => match request? {
-                    Some(request) => self.handle_request(request),
-                    None => self.half_closed = true,
-                },
-                // Poll in a `select!` branch, so that a busy watch cannot starve cancel requests.
-                () = std::future::ready(()), if !self.poll_queue.is_empty() => {
-                    if let Some(id) = self.poll_queue.pop_front() {
-                        self.poll_watch(id);
-                    }
-                }
-                Some((id, token)) = self.wakeups.next(), if !self.wakeups.is_empty() => {
-                    let watch = self.watches.get_mut(&id);
-                    if let Some(watch) = watch.filter(|watch| watch.wakeup == Some(token)) {
-                        watch.wakeup = None;
-                        self.poll_watch(id);
-                    }
-                }
-                () = progress_timer => self.notify_idle_watches(),
-                reason = &mut self.end => return Err(Status::unavailable(reason)),
+    fn wait_for_request(&self, mut rest: Requests) {
+        self.wait_for(async move {
+            match rest.message().await {
+                Ok(Some(request)) => Wakeup::Request { request: Box::new(request), rest },
+                Ok(None) => Wakeup::HalfClosed,
+                Err(status) => Wakeup::Failed(status),
             }
+        });
+    }
+
+    fn start_progress_timer(&mut self) {
+        self.has_progress_timer = true;
+        self.wait_for(tokio::time::sleep(PROGRESS_INTERVAL).map(|()| Wakeup::ProgressDue));
+    }
+
+    fn handle_wakeup(&mut self, wakeup: Wakeup) -> Result<(), Status> {
+        match wakeup {
+            Wakeup::Changed { id, token } => {
+                let watch = self.watches.get_mut(&id);
+                if let Some(watch) = watch.filter(|watch| watch.wakeup == Some(token)) {
+                    watch.wakeup = None;
+                    self.poll_queue.push_back(id);
+                }
+            }
+            Wakeup::Request { request, rest } => {
+                self.handle_request(*request);
+                self.wait_for_request(rest);
+            }
+            Wakeup::HalfClosed => {}
+            Wakeup::ProgressDue => self.notify_idle_watches(),
+            Wakeup::Failed(status) => return Err(status),
+            Wakeup::End(reason) => return Err(Status::unavailable(reason)),
         }
+        Ok(())
     }
 
     fn handle_request(&mut self, request: WatchRequest) {
@@ -208,8 +252,8 @@ impl WatchStream {
                 };
                 self.watches.insert(id, watch);
                 self.poll_queue.push_back(id);
-                if request.progress_notify && self.progress_timer.is_none() {
-                    self.progress_timer = Some(Box::pin(tokio::time::sleep(PROGRESS_INTERVAL)));
+                if request.progress_notify && !self.has_progress_timer {
+                    self.start_progress_timer();
                 }
             }
             Err(error) => self.cancel_with_error(id, &error),
@@ -241,44 +285,44 @@ impl WatchStream {
         self.enqueue(response);
     }
 
-    /// Queues a watch's new events or, if there are none, registers for the next change to its key range.
+    /// Queues a watch's new events and, if it has caught up, registers for the next change to its key range.
     /// Returns whether there were events.
     fn poll_watch(&mut self, id: i64) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else { return false };
 
         // Subscribe to changes before reading events, so that a concurrent write is not missed.
         let changed = watch.watcher.changed();
-        match watch.watcher.take() {
-            Ok(events) if events.is_empty() => {
-                if watch.wakeup.is_none() {
-                    self.next_token += 1;
-                    let token = self.next_token;
-                    watch.wakeup = Some(token);
-                    self.wakeups.push(Box::pin(async move {
-                        changed.await;
-                        (id, token)
-                    }));
-                }
-                false
-            }
-            Ok(events) => {
-                let sent = self.ready.len();
-                watch.push_responses(&self.etcd, id, &events, &mut self.ready);
-                watch.idle &= self.ready.len() == sent;
-                self.poll_queue.push_back(id);
-                true
-            }
+        let events = match watch.watcher.take_up_to(BATCH_EVENTS) {
+            Ok(events) => events,
             Err(error) => {
                 self.cancel_with_error(id, &error);
-                false
+                return false;
             }
+        };
+
+        let sent = self.ready.len();
+        watch.push_responses(&self.etcd, id, &events, &mut self.ready);
+        watch.idle &= self.ready.len() == sent;
+
+        if events.len() >= BATCH_EVENTS {
+            self.poll_queue.push_back(id);
+        } else if watch.wakeup.is_none() {
+            self.next_token += 1;
+            let token = self.next_token;
+            watch.wakeup = Some(token);
+
+            let wakeup = changed.map(move |()| Wakeup::Changed { id, token });
+            self.wakeups.push(Either::Left(wakeup.boxed()));
         }
+        !events.is_empty()
     }
 
     /// Drops the change notification futures of cancelled watches once they outnumber the active watches.
     fn purge_stale_wakeups(&mut self) {
         if self.wakeups.len() > self.watches.len() * 2 + STALE_WAKEUPS_SLACK {
-            self.wakeups.clear();
+            let all = std::mem::take(&mut self.wakeups).into_iter();
+            self.wakeups = all.filter(|wakeup| matches!(wakeup, Either::Right(_))).collect();
+
             self.watches.values_mut().for_each(|watch| watch.wakeup = None);
             self.poll_queue = self.watches.keys().copied().collect();
         }
@@ -320,9 +364,7 @@ impl WatchStream {
             self.enqueue(WatchResponse { header, ..self.empty_response(id) });
         }
 
-        if let Some(progress_timer) = &mut self.progress_timer {
-            progress_timer.as_mut().reset(Instant::now() + PROGRESS_INTERVAL);
-        }
+        self.start_progress_timer();
     }
 }
 

@@ -11,6 +11,8 @@ use http::{Response, header};
 use http_body::Body;
 use parking_lot::Mutex;
 
+use super::subtasks::Subtasks;
+
 /// Removes the body of a response to HEAD, and keeps its length. hyper does that only for HTTP/1, and HTTP/2
 /// clients treat a body as a protocol error.
 pub(crate) fn omit_body<B: Body + Default>(response: &mut Response<B>) {
@@ -40,18 +42,16 @@ impl InlineExecutor {
     /// Polls `connection` and all of its streams until the connection ends.
     pub async fn run<C: Future>(self, connection: C) -> C::Output {
         let mut connection = pin!(connection);
-        let mut running = FuturesUnordered::new();
-        poll_fn(|context| {
-            if let Poll::Ready(output) = connection.as_mut().poll(context) {
-                return Poll::Ready(output);
+        let mut subtasks = Subtasks::new();
+
+        let running = subtasks.run(|subtasks, context| {
+            let polled = connection.as_mut().poll(context);
+            for stream in self.0.lock().drain(..) {
+                subtasks.spawn(stream);
             }
-            // Add newly spawned streams. Their responses wake the connection, which sends them in one
-            // batch.
-            running.extend(std::mem::take(&mut *self.0.lock()));
-            while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {}
-            Poll::Pending
-        })
-        .await
+            polled
+        });
+        running.await
     }
 
     /// Polls the futures until all have ended, including those that they add. For a client connection,

@@ -34,6 +34,7 @@ pub(crate) mod retry;
 pub(crate) mod sockets;
 pub(crate) mod sort;
 pub mod spdy;
+pub(crate) mod subtasks;
 pub(crate) mod systemd;
 pub mod tasks;
 pub(crate) mod text;

@@ -4,7 +4,6 @@
 //! which allocates twice per stream and negotiates flow control even for a body that is already complete.
 
 mod reply;
-mod subtasks;
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -13,9 +12,9 @@ use bytes::Bytes;
 use h2::server::{Builder, Connection};
 use tokio_util::sync::CancellationToken;
 
-use self::subtasks::Subtasks;
 use super::client_stream::ClientStream;
 use super::connection::{BUFFER_BYTES_MAX, Client, DRAIN_TIMEOUT, HEAD_BYTES_MAX, cancelled};
+use crate::stdx::subtasks::Subtasks;
 
 const STREAMS_MAX: u32 = 128;
 /// How much a client may send ahead of its backends, on one stream and on all of them together.

@@ -17,7 +17,7 @@ const ROUNDS_MAX: usize = 16;
 /// The slot of the connection. It has no future, because the caller polls the connection.
 const CONNECTION: usize = 0;
 
-pub(super) struct Subtasks {
+pub(crate) struct Subtasks {
     queue: Arc<Mutex<Queue>>,
     slots: Vec<Slot>,
     free_slots: Vec<usize>,
@@ -74,7 +74,7 @@ impl Signal {
 }
 
 impl Subtasks {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut subtasks = Self {
             queue: Arc::default(),
             slots: Vec::new(),
@@ -85,7 +85,7 @@ impl Subtasks {
         subtasks
     }
 
-    pub(super) fn spawn(&mut self, future: BoxFuture<'static, ()>) {
+    pub(crate) fn spawn(&mut self, future: BoxFuture<'static, ()>) {
         let index = self.free_slots.pop().unwrap_or_else(|| self.add_slot());
         self.slots[index].future = Some(future);
         self.slots[index].waker.wake_by_ref();
@@ -93,10 +93,10 @@ impl Subtasks {
 
     /// Polls a connection and what it spawns, until the connection ends. If this future is dropped, another
     /// call continues.
-    pub(super) async fn run(
+    pub(crate) async fn run<T>(
         &mut self,
-        mut poll_connection: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<()>,
-    ) {
+        mut poll_connection: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<T>,
+    ) -> T {
         let waker = self.slots[CONNECTION].waker.clone();
         waker.wake_by_ref();
 
@@ -110,8 +110,9 @@ impl Subtasks {
                 // The connection is last, so that it sends the output of all streams together.
                 if self.round.contains(&CONNECTION) {
                     self.slots[CONNECTION].signal.clear();
-                    if poll_connection(self, &mut Context::from_waker(&waker)).is_ready() {
-                        return Poll::Ready(());
+                    let polled = poll_connection(self, &mut Context::from_waker(&waker));
+                    if polled.is_ready() {
+                        return polled;
                     }
                 }
             }
@@ -119,7 +120,7 @@ impl Subtasks {
             context.waker().wake_by_ref();
             Poll::Pending
         })
-        .await;
+        .await
     }
 
     fn add_slot(&mut self) -> usize {
@@ -200,7 +201,7 @@ mod tests {
         let waker = Waker::from(task.clone());
 
         let mut subtasks = Subtasks::new();
-        let run = subtasks.run(|subtasks, context| {
+        let run = subtasks.run::<()>(|subtasks, context| {
             subtasks.spawn(Box::pin(async {}));
             context.waker().wake_by_ref();
             Poll::Pending
