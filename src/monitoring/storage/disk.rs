@@ -14,6 +14,7 @@ use std::time::Duration;
 use super::block::ReadError;
 use super::frame::TimeRange;
 use super::segments::Segment;
+use super::shared_log::{self, Appends};
 use super::wal::{self, Replay};
 use super::{HeadFrame, Shared, block};
 
@@ -54,6 +55,8 @@ impl Shared {
 
     fn load_directory(&self) -> io::Result<()> {
         self.create_directory()?;
+        let appends = self.load_shared_log();
+
         for entry in fs::read_dir(&self.config.dir)? {
             let entry = entry?;
             let path = entry.path();
@@ -67,18 +70,32 @@ impl Shared {
             if let Some(segment) = Segment::from_file_name(&name.to_string_lossy(), length) {
                 self.segments.insert(segment);
             } else if path.extension().is_some_and(|extension| extension == wal::EXTENSION) {
-                self.load_log(path, length);
+                self.load_log(path, &appends);
             }
         }
         Ok(())
     }
 
-    fn load_log(&self, path: PathBuf, length: u64) {
-        let bytes = match fs::read(&path) {
+    fn load_shared_log(&self) -> Appends {
+        let path = self.config.dir.join(shared_log::CURRENT_FILE);
+        let appends = self.shared_log.lock().recover().unwrap_or_else(|error| {
+            self.report_unread(&path, &ReadError::Io(error));
+            Appends::default()
+        });
+
+        if appends.is_damaged {
+            self.report_unread(&path, &ReadError::Damaged);
+        }
+        appends
+    }
+
+    fn load_log(&self, path: PathBuf, appends: &Appends) {
+        let mut bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             // The file stays, so that the next start can try again.
             Err(error) => return self.report_unread(&path, &ReadError::Io(error)),
         };
+        appends.apply(&path, &mut bytes);
 
         let frame = match wal::replay(&bytes) {
             Replay::Complete(frame) => frame,
@@ -91,6 +108,7 @@ impl Shared {
             }
         };
 
+        let length = bytes.len() as u64;
         let head = self.add_frame(frame, path);
         head.log_bytes.store(length, Relaxed);
         self.log_bytes.fetch_add(length, Relaxed);
@@ -122,9 +140,20 @@ impl Shared {
             self.had_space_at.store(second, Relaxed);
         }
 
-        head.log_bytes.fetch_add(length, Relaxed);
+        let offset = head.log_bytes.fetch_add(length, Relaxed);
         self.log_bytes.fetch_add(length, Relaxed);
-        wal::append(&head.log_path, is_new, bytes)
+
+        if is_new || bytes.len() > shared_log::APPEND_BYTES_MAX {
+            return wal::write_at(&head.log_path, offset, bytes);
+        }
+        self.shared_log.lock().append(&head.log_path, offset, bytes)
+    }
+
+    /// Copies the entries of the shared log into the logs of their frames.
+    pub(super) fn complete_logs(&self) {
+        if let Err(error) = self.shared_log.lock().copy_to_logs() {
+            self.report_write_failure(&error);
+        }
     }
 
     fn check_free_space(&self, needed: u64) -> io::Result<()> {
@@ -158,6 +187,10 @@ impl Shared {
                     break;
                 }
             }
+        }
+
+        if let Err(error) = self.shared_log.lock().checkpoint_if_due(self.clock.monotonic()) {
+            self.report_write_failure(&error);
         }
 
         if let Err(error) = self.delete_old_segments() {

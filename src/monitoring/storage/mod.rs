@@ -18,6 +18,7 @@ mod select;
 mod selection;
 mod series;
 mod series_limit;
+mod shared_log;
 #[cfg(test)]
 mod tests;
 mod wal;
@@ -31,6 +32,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use self::frame::Frame;
 pub(crate) use self::labels::{Labels, METRIC_NAME, NAMESPACE};
@@ -43,6 +45,7 @@ pub(crate) use self::series::{
     DecodeError, STALE_NAN, Sample, Series, decode_series, encode_series, merge_series,
 };
 use self::series_limit::ActiveSeries;
+use self::shared_log::SharedLog;
 pub(crate) use self::writer::{Batch, Slot, WriteError, Writer};
 /// Which series a caller may see, by their `namespace` label.
 pub(crate) use crate::client::service::Namespaces as Visibility;
@@ -91,6 +94,7 @@ struct Shared {
     /// The frames that are not yet blocks, oldest first.
     frames: Mutex<Vec<Arc<HeadFrame>>>,
     has_finished_frames: Notify,
+    shared_log: Mutex<SharedLog>,
     segments: Segments,
     open_segment: Mutex<Option<disk::OpenSegment>>,
     observer: OnceLock<Arc<dyn SampleObserver>>,
@@ -138,12 +142,13 @@ impl Storage {
     pub(crate) fn start(config: StorageConfig, clock: SharedClock, tasks: &Tasks) -> Self {
         let storage = Self::new(config, clock, disk::FREE_BYTES_MIN);
         let shared = storage.shared.clone();
-        tasks.spawn_loop("metrics storage", RESTART, move || run_maintenance(shared.clone()));
+        tasks.spawn("metrics storage", RESTART, move |stop| run(shared.clone(), stop));
         storage
     }
 
     fn new(config: StorageConfig, clock: SharedClock, free_bytes_min: u64) -> Self {
         let shared = Shared {
+            shared_log: Mutex::new(SharedLog::new(&config.dir, clock.monotonic())),
             segments: Segments::new(&config.dir),
             config,
             free_bytes_min,
@@ -225,6 +230,16 @@ impl Storage {
             write(name, help, number.load(Relaxed));
         }
     }
+}
+
+async fn run(shared: Arc<Shared>, stop: CancellationToken) -> anyhow::Result<()> {
+    if let Some(ended) = stop.run_until_cancelled(run_maintenance(shared.clone())).await {
+        return ended;
+    }
+
+    // After a rollback, the next process may not know the shared log.
+    tokio::task::spawn_blocking(move || shared.complete_logs()).await?;
+    Ok(())
 }
 
 async fn run_maintenance(shared: Arc<Shared>) -> anyhow::Result<()> {

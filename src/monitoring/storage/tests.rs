@@ -350,21 +350,88 @@ fn an_io_error_is_reported_with_its_cause_and_not_as_damage() {
     assert_eq!(fixture.select(&matching("")).len(), 2);
 }
 
+/// Restarts with each prefix of a file, and returns the distinct numbers of samples that are found.
+fn sample_counts_after_truncation(fixture: &mut Fixture, path: &std::path::Path) -> Vec<usize> {
+    let intact = fs::read(path).unwrap();
+    let mut counts = Vec::new();
+    for length in 0..=intact.len().min(300) {
+        fs::write(path, &intact[..length]).unwrap();
+        fixture.restart(0);
+        counts.push(fixture.select(&matching("")).first().map_or(0, |it| it.samples.len()));
+    }
+
+    counts.dedup();
+    counts
+}
+
 #[test]
 fn a_truncated_log_keeps_its_complete_rows() {
     let mut fixture = Fixture::new(|_| {});
     let mut writer = fixture.storage.writer(labels("job=a"));
     (0..3).for_each(|n| writer.write(START + n, [(labels("job=a n=1"), n as f64)]).unwrap());
-    let path = fixture.files("wal").remove(0);
-    let intact = fs::read(&path).unwrap();
-    let mut counts = Vec::new();
-    for length in 0..=intact.len() {
-        fs::write(&path, &intact[..length]).unwrap();
-        fixture.restart(0);
-        counts.push(fixture.select(&matching("")).first().map_or(0, |it| it.samples.len()));
+
+    let shared = fixture.config.dir.join(shared_log::CURRENT_FILE);
+    assert_eq!(sample_counts_after_truncation(&mut fixture, &shared), [0, 1, 2, 3]);
+
+    // This is what a release without the shared log reads and writes.
+    fixture.storage.shared.complete_logs();
+    fs::remove_file(shared).unwrap();
+    let own = fixture.files("wal").remove(0);
+    assert_eq!(sample_counts_after_truncation(&mut fixture, &own), [0, 1, 2, 3]);
+}
+
+#[test]
+fn small_rows_of_all_writers_change_one_file_and_survive_a_kill() {
+    let mut fixture = Fixture::new(|_| {});
+    let mut writers: Vec<_> = (0..10).map(|_| fixture.storage.writer(Labels::default())).collect();
+    let mut logs_after_each_round = Vec::new();
+    for round in 0..5 {
+        for (n, writer) in writers.iter_mut().enumerate() {
+            writer.write(START + round, [(labels(&format!("n={n}")), 1.0)]).unwrap();
+        }
+
+        let sizes = fixture.files("wal").into_iter().map(|path| path.metadata().unwrap().len());
+        logs_after_each_round.push(sizes.sum::<u64>());
     }
-    counts.dedup();
-    assert_eq!(counts, [0, 1, 2, 3]);
+    assert_eq!(logs_after_each_round, [logs_after_each_round[0]; 5]);
+
+    fixture.restart(0);
+    let counts: Vec<_> = fixture.select(&matching("")).iter().map(|it| it.samples.len()).collect();
+    assert_eq!(counts, [5; 10]);
+}
+
+#[test]
+fn rows_survive_the_loss_of_a_checkpoints_copies() {
+    let mut fixture = Fixture::new(|_| {});
+    let mut random = StdRng::seed_from_u64(1);
+    let mut writers = Vec::new();
+    for job in 0..8 {
+        let mut writer = fixture.storage.writer(Labels::default());
+        for row in 0..50 {
+            // One large row goes directly to the log, and leaves a gap before it.
+            let series = if row == 25 { 500 } else { 100 };
+            let samples =
+                (0..series).map(|n| (labels(&format!("job={job} n={n}")), random.random()));
+            writer.write(START + row, samples).unwrap();
+        }
+        writers.push(writer);
+    }
+
+    let logs = fixture.files("wal");
+    let before: Vec<_> = logs.iter().map(|path| fs::read(path).unwrap()).collect();
+    fixture.tick(HOUR);
+    fixture.storage.shared.maintain();
+    assert!(!fixture.config.dir.join(shared_log::CURRENT_FILE).exists());
+
+    writers[0].write(START + 50, [(labels("job=0 n=0"), 1.0)]).unwrap();
+    let expected = bits(fixture.select(&matching("")));
+
+    for (path, contents) in logs.iter().zip(before) {
+        assert!(matches!(wal::replay(&fs::read(path).unwrap()), wal::Replay::Complete(_)));
+        fs::write(path, contents).unwrap();
+    }
+    fixture.restart(0);
+    assert!(bits(fixture.select(&matching(""))) == expected);
 }
 
 #[test]

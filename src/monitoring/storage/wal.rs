@@ -2,10 +2,11 @@
 //!
 //! After the signature come records, each with its length and CRC-32. The first holds the common labels.
 //! The log is not synced: it protects against the end of the process, and a power failure may lose its end.
+//! Small records reach the file late, through `shared_log`.
 
 use std::fs::OpenOptions;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::encoding::Reader;
@@ -28,13 +29,14 @@ pub(super) fn put_record(out: &mut Vec<u8>, record: &[u8]) {
     out.extend_from_slice(&crc32fast::hash(record).to_le_bytes());
 }
 
-fn take_record<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+pub(super) fn take_record<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let record = reader.bytes()?;
     (u32::from_le_bytes(reader.array()?) == crc32fast::hash(record)).then_some(record)
 }
 
-pub(super) fn append(path: &Path, is_new: bool, bytes: &[u8]) -> io::Result<()> {
-    OpenOptions::new().append(true).create_new(is_new).mode(0o600).open(path)?.write_all(bytes)
+pub(super) fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).create_new(offset == 0).mode(0o600).open(path)?;
+    file.write_all_at(bytes, offset)
 }
 
 /// The result of reading a log.
