@@ -9,7 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use super::model::PodModel;
-use super::shims::{NodeShim, ShimGrouping};
+use super::shims::ShimGrouping;
 use crate::client::Target;
 use crate::object::{Status, meta};
 use crate::reconcile::Object;
@@ -82,7 +82,7 @@ impl Placement {
         let shim_group = match kubelet.options.shim_grouping {
             ShimGrouping::Pod => None,
             ShimGrouping::Node => {
-                NodeShim::group(&kubelet.config.name, &kubelet.engine_features.lock())
+                kubelet.node_shim.next_group(&kubelet.config.name, &kubelet.engine_features.lock())
             }
         };
 
