@@ -18,7 +18,7 @@ lint_scripts() {
     scripts/{install.sh,minimum-rust,package,release,soak,stack-test,tenant-test,test,up,upgrade-test,vm-test} \
     scripts/{public-api,public-api.d/rustdoc-json,stack-test.d/*.sh,tutorial-test,tutorial-test.d/entrypoint} \
     scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
-    scripts/dev-cluster{,.d/*} scripts/traffic.d/run scripts/volume-test benches/node/boot.sh \
+    scripts/dev-cluster{,.d/*} scripts/shim-test{,.d/*} scripts/traffic.d/run scripts/volume-test benches/node/boot.sh \
     scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh
 
   for program in scripts/soak.d/workload.rs embedded/sample/main.rs; do
