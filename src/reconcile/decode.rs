@@ -19,7 +19,7 @@ pub(super) fn from_json<T: Resource + DeserializeOwned>(bytes: &[u8]) -> serde_j
 }
 
 /// Replaces `managedFields` in an object's text by null. They take longer to decode than most objects.
-pub(super) fn without_managed_fields(object: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn without_managed_fields(object: &[u8]) -> Cow<'_, [u8]> {
     replace_by_null(object, member(object, "metadata").and_then(|it| member(it, "managedFields")))
 }
 

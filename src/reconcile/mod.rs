@@ -11,7 +11,7 @@ mod cached_pod;
 pub mod change;
 mod compat;
 pub(crate) mod counters;
-mod decode;
+pub(crate) mod decode;
 pub(crate) mod definitions;
 pub mod driver;
 mod encoded;

@@ -224,15 +224,15 @@ fn mount_token(pod: &mut Value) {
     }
 
     if mounted && !has_volume {
-        let field = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
-        let sources = json!([
+        // One literal, because `json!` copies the values that it is given.
+        let volume = json!({"name": volume, "projected": {"defaultMode": 0o644, "sources": [
             {"serviceAccountToken": {"path": "token", "expirationSeconds": TOKEN_EXPIRATION_SECONDS}},
             {"configMap": {"name": "kube-root-ca.crt",
                 "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
-            {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": field}]}},
-        ]);
-        let projected = json!({"defaultMode": 0o644, "sources": sources});
-        append_at_path(pod, &["spec", "volumes"], json!({"name": volume, "projected": projected}));
+            {"downwardAPI": {"items": [{"path": "namespace",
+                "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
+        ]}});
+        append_at_path(pod, &["spec", "volumes"], volume);
     }
 }
 

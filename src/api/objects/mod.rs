@@ -153,7 +153,7 @@ impl Objects for StoreObjects {
     ) -> Option<Arc<Value>> {
         let key = storage::key(resource, "", namespace, name);
         let entry = self.store.view(Keyspace::Kubernetes).get(&key)?;
-        Some(Arc::new(partial::decode_paths(&entry.value, paths).0))
+        Some(Arc::new(partial::decode_fields(&entry.value, paths)))
     }
 
     fn list(&self, resource: &str, group: &str, namespace: &str) -> Vec<Arc<Value>> {

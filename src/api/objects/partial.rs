@@ -23,24 +23,39 @@ pub(crate) fn count_decode() {
 /// Returns an object with only the fields at the dotted `paths`, and the depth of the whole object.
 pub(crate) fn decode_paths(json: &[u8], paths: &[&str]) -> (Value, usize) {
     count_decode();
-    decode_members(json, paths)
+
+    let mut members = raw_json::members(json);
+    let object = decode_members(&mut members, paths);
+    members.by_ref().for_each(drop);
+    (object, members.depth())
 }
 
-fn decode_members(json: &[u8], paths: &[&str]) -> (Value, usize) {
+/// Like [`decode_paths`], but reads the text only up to the last of the fields.
+pub(super) fn decode_fields(json: &[u8], paths: &[&str]) -> Value {
+    count_decode();
+    decode_members(&mut raw_json::members(json), paths)
+}
+
+fn decode_members(members: &mut raw_json::Members<'_>, paths: &[&str]) -> Value {
     let mut object = Map::new();
-    let mut members = raw_json::members(json);
-    for (key, text) in members.by_ref() {
+    let mut found = 0;
+    while found < paths.len()
+        && let Some((key, text)) = members.next()
+    {
         let Ok(key) = std::str::from_utf8(key) else { continue };
         let inner: Vec<&str> =
             paths.iter().filter_map(|path| path.strip_prefix(key)?.strip_prefix('.')).collect();
+        found += inner.len();
+
         if paths.contains(&key) {
+            found += 1;
             object.insert(key.to_owned(), serde_json::from_slice(text).unwrap_or_default());
         } else if !inner.is_empty() {
-            object.insert(key.to_owned(), decode_members(text, &inner).0);
+            object.insert(key.to_owned(), decode_members(&mut raw_json::members(text), &inner));
         }
     }
 
-    (Value::Object(object), members.depth())
+    Value::Object(object)
 }
 
 /// Returns the value of one label.
@@ -91,6 +106,8 @@ mod tests {
         let text = object.to_string();
         let paths = ["metadata.name", "type", "status.phase"];
         let expected = json!({"metadata": {"name": "a"}, "type": "t"});
+        assert_eq!(decode_fields(text.as_bytes(), &paths), expected);
+        assert_eq!(decode_paths(text.as_bytes(), &paths[..1]).1, 5);
         assert_eq!(decode_paths(text.as_bytes(), &paths), (expected, 5));
         assert_eq!(label(text.as_bytes(), "x.io/y").as_deref(), Some("z"));
         assert_eq!(label(text.as_bytes(), "name"), None);

@@ -17,6 +17,7 @@ use crate::logging::{NodeLogs, api};
 use crate::object::status::Result;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
+use crate::reconcile::decode::without_managed_fields;
 
 const PAGE_SIZE: u64 = 500;
 /// Maximum number of existing events that a new leader stores. The newest are kept.
@@ -98,7 +99,7 @@ impl NodeLogs {
 
 /// Returns the entry for the latest occurrence of an event.
 fn event_entry(json: &[u8], now: i64) -> Option<NewEntry> {
-    let event: Value = serde_json::from_slice(json).ok()?;
+    let event: Value = serde_json::from_slice(&without_managed_fields(json)).ok()?;
     let text = |path: &[&str]| meta::text(&event, path);
     let kind = text(&["involvedObject", "kind"]);
     let object = text(&["involvedObject", "name"]);

@@ -25,8 +25,9 @@ use self::json::Json;
 pub(crate) use self::metadata::PodMetadata;
 use self::shared::SharedPart;
 use super::counters::{Counter, count};
-use super::decode::{from_json, without_managed_fields};
+use super::decode::{from_json, replace_by_null, without_managed_fields};
 use super::{ObjectKey, reflector};
+use crate::object::raw_json::{items, member};
 use crate::object::{Gvr, Value};
 use crate::stdx::json_size::JsonSize;
 
@@ -93,9 +94,13 @@ impl CachedPod {
     /// Decodes the whole pod, without `managedFields`. A failure is logged. This is slow, so call it only
     /// for pods that are about to be acted on.
     pub(crate) fn decode(&self) -> Option<Pod> {
+        Self::decode_text(&without_managed_fields(&self.json.text()))
+    }
+
+    fn decode_text(text: &[u8]) -> Option<Pod> {
         count(Counter::WholePodsDecoded, 1);
 
-        let decoded = from_json(&without_managed_fields(&self.json.text()));
+        let decoded = from_json(text);
         let pods = || Gvr::new(Pod::GROUP, Pod::VERSION, Pod::URL_PATH_SEGMENT);
         decoded.map_err(|error| reflector::Error::Decode(error).log(&pods(), 1)).ok()
     }
@@ -103,7 +108,15 @@ impl CachedPod {
     /// Like [`Self::decode`], for callers that hold many pods at once. It leaves out what only a node needs:
     /// variables, mounts, and volumes other than claims and images. A decoded volume takes several kilobytes.
     pub(crate) fn decode_without_node_fields(&self) -> Option<Pod> {
-        let mut pod = self.decode()?;
+        let text = self.json.text();
+        let text = without_managed_fields(&text);
+
+        // Most pods keep none of their volumes, so these need not be decoded.
+        let volumes = member(&text, "spec").and_then(|spec| member(spec, "volumes"));
+        let has_image = items(volumes.unwrap_or_default()).any(|it| member(it, "image").is_some());
+        let unneeded = volumes.filter(|_| self.claims.is_empty() && !has_image);
+
+        let mut pod = Self::decode_text(&replace_by_null(&text, unneeded))?;
         if let Some(spec) = &mut pod.spec {
             if let Some(volumes) = &mut spec.volumes {
                 volumes.retain(is_claim_or_image);

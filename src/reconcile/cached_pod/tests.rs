@@ -116,3 +116,16 @@ fn without_node_fields_a_pod_keeps_what_the_scheduler_reads() {
     assert_eq!(names, ["claim", "ephemeral", "image"]);
     assert_eq!(json!(spec.containers), json!([{"name": "c", "image": "i"}]));
 }
+
+#[test]
+fn without_node_fields_a_sole_volume_is_kept_if_the_scheduler_reads_it() {
+    for (source, is_kept) in [("image", true), ("ephemeral", true), ("emptyDir", false)] {
+        let spec = json!({"containers": [], "volumes": [{"name": "v", source: {}}]});
+        let pod = json!({"metadata": {"name": "p"}, "spec": spec});
+        let cached = CachedPod::from_stored(pod.to_string().into()).unwrap();
+
+        let volumes = cached.decode_without_node_fields().unwrap().spec.unwrap().volumes;
+
+        assert_eq!(volumes.unwrap_or_default().len(), usize::from(is_kept), "{source}");
+    }
+}
