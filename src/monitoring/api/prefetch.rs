@@ -3,6 +3,7 @@
 //! The leader is left out and is asked again for each rule, because it stores the results of the rules before
 //! that one. It also has the series about API objects, which are too many to hold for all rules at once.
 
+use std::convert::identity;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -86,7 +87,7 @@ impl Prefetched {
             NodeResponses { gathered: Arc::new(own), positions: 0..positions.len() },
             NodeResponses { gathered: self.others.clone(), positions: positions.clone() },
         ];
-        querier.evaluate_responses(&running, query, steps, responses).await
+        querier.evaluate_responses(&running, query, steps, responses, identity).await
     }
 }
 

@@ -4,6 +4,7 @@
 //! threads of all queries together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -150,7 +151,7 @@ impl ClusterQuerier {
         steps: Steps,
         scope: &Scope,
     ) -> Result<Output> {
-        self.evaluate(&self.begin(scope).await?, query, steps).await
+        self.evaluate(&self.begin(scope).await?, query, steps, identity).await
     }
 
     /// Like [`Self::query`], for a query that is not parsed yet.
@@ -162,15 +163,17 @@ impl ClusterQuerier {
     ) -> Result<Output> {
         let running = self.begin(scope).await?;
         let query = running.parse(text.to_owned()).await?;
-        self.evaluate(&running, query, steps).await
+        self.evaluate(&running, query, steps, identity).await
     }
 
-    pub(super) async fn evaluate(
+    /// `finish` gets the output on the thread that has computed it, which saves two changes of thread.
+    pub(super) async fn evaluate<T: Send + 'static>(
         &self,
         running: &RunningQuery,
         query: Arc<Query>,
         steps: Steps,
-    ) -> Result<Output> {
+        finish: impl FnOnce(Output) -> T + Send + 'static,
+    ) -> Result<T> {
         let selections = query.selections(steps, &running.scope.visibility)?;
         let count = selections.len();
         let gathered = match count {
@@ -179,16 +182,17 @@ impl ClusterQuerier {
         };
 
         let responses = NodeResponses { gathered: Arc::new(gathered), positions: 0..count };
-        self.evaluate_responses(running, query, steps, vec![responses]).await
+        self.evaluate_responses(running, query, steps, vec![responses], finish).await
     }
 
-    pub(super) async fn evaluate_responses(
+    pub(super) async fn evaluate_responses<T: Send + 'static>(
         &self,
         running: &RunningQuery,
         query: Arc<Query>,
         steps: Steps,
         responses: Vec<NodeResponses>,
-    ) -> Result<Output> {
+        finish: impl FnOnce(Output) -> T + Send + 'static,
+    ) -> Result<T> {
         let samples_max = share_of(self.samples_max, &running.scope);
         let series_max = share_of(SERIES_MAX, &running.scope);
         let limits = Limits { samples_max, deadline: running.deadline };
@@ -198,7 +202,7 @@ impl ClusterQuerier {
             let mut output = query.evaluate(steps, data, &limits)?;
             warnings.append(&mut output.warnings);
             output.warnings = warnings;
-            Ok(output)
+            Ok(finish(output))
         };
         running.compute(evaluate).await
     }

@@ -156,8 +156,8 @@ impl ApiRequest {
 
         let running = self.querier.begin(&self.scope).await?;
         let query = running.parse(self.parameters.get("query").to_owned()).await?;
-        let output = self.querier.evaluate(&running, query, steps).await?;
-        running.compute(move || Ok(Success::query_result(output, steps.start, limit))).await
+        let render = move |output| Success::query_result(output, steps.start, limit);
+        self.querier.evaluate(&running, query, steps, render).await
     }
 
     async fn list<T>(&self, path: &'static str, label: &str) -> Result<Success>

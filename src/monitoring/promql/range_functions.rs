@@ -113,6 +113,11 @@ impl Window<'_> {
             change = resets.fold(change, |change, pair| change + pair[0].value);
         }
 
+        // Many counters stand still, and extrapolation takes several divisions.
+        if change == 0.0 {
+            return change;
+        }
+
         let covered = seconds(last.time - first.time);
         let interval = covered / (self.samples.len() - 1) as f64;
         let extension = |gap: i64| match seconds(gap) {

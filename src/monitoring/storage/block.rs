@@ -3,6 +3,7 @@
 //! A header of fixed size is followed by an index and by two zstd pages for each stripe, one with its
 //! labels and one with its rows. The header, the index and each page have a CRC-32.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -17,6 +18,8 @@ use crate::stdx::varint;
 /// The magic number and the format version.
 const SIGNATURE: [u8; 5] = *b"CDMB\x01";
 const HEADER_BYTES: usize = SIGNATURE.len() + 2 * 8 + 4 * 4;
+/// How much is read with a header. It includes the index of a block of up to about 3,000 series.
+const FIRST_READ_BYTES: usize = 2048;
 const COMPRESSION_LEVEL: i32 = 3;
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How much is read at a time in the search for the block that follows a damaged one.
@@ -89,6 +92,8 @@ pub(super) struct BlockHeader {
     index_position: u64,
     index_length: usize,
     index_checksum: u32,
+    /// The start of the block, which usually saves a system call for the index.
+    first_bytes: Vec<u8>,
 }
 
 pub(super) struct BlockIndex {
@@ -112,13 +117,17 @@ pub(super) struct Page {
 
 impl BlockHeader {
     pub(super) fn read(file: &File, position: u64) -> Result<Self, ReadError> {
-        let mut bytes = [0; HEADER_BYTES];
-        file.read_exact_at(&mut bytes, position)?;
-        Self::parse(&bytes, position).ok_or(ReadError::Damaged)
+        let mut bytes = vec![0; FIRST_READ_BYTES];
+        let length = file.read_at(&mut bytes, position)?;
+
+        // After a short read, the next one tells the end of the file from an I/O error.
+        bytes.truncate(length.max(HEADER_BYTES));
+        file.read_exact_at(&mut bytes[length..], position + length as u64)?;
+        Self::parse(bytes, position).ok_or(ReadError::Damaged)
     }
 
-    fn parse(bytes: &[u8], position: u64) -> Option<Self> {
-        let (fields, checksum) = bytes.split_last_chunk::<4>()?;
+    fn parse(first_bytes: Vec<u8>, position: u64) -> Option<Self> {
+        let (fields, checksum) = first_bytes.get(..HEADER_BYTES)?.split_last_chunk::<4>()?;
         if crc32fast::hash(fields) != u32::from_le_bytes(*checksum) {
             return None;
         }
@@ -135,6 +144,7 @@ impl BlockHeader {
             index_position,
             index_length: index_length as usize,
             index_checksum,
+            first_bytes,
         })
     }
 
@@ -145,8 +155,7 @@ impl BlockHeader {
         file: &File,
         excludes: impl FnOnce(&str) -> bool,
     ) -> Result<Option<BlockIndex>, ReadError> {
-        let bytes =
-            read_checked(file, self.index_position, self.index_length, self.index_checksum)?;
+        let bytes = self.index_bytes(file)?;
 
         let mut reader = Reader(&bytes);
         let common = reader.text().ok_or(ReadError::Damaged)?;
@@ -156,6 +165,15 @@ impl BlockHeader {
         }
 
         self.parse_index(&bytes).map(Some).ok_or(ReadError::Damaged)
+    }
+
+    fn index_bytes(&self, file: &File) -> Result<Cow<'_, [u8]>, ReadError> {
+        match self.first_bytes[HEADER_BYTES..].get(..self.index_length) {
+            Some(bytes) if crc32fast::hash(bytes) == self.index_checksum => Ok(bytes.into()),
+            Some(_) => Err(ReadError::Damaged),
+            None => read_checked(file, self.index_position, self.index_length, self.index_checksum)
+                .map(Cow::Owned),
+        }
     }
 
     fn parse_index(&self, bytes: &[u8]) -> Option<BlockIndex> {

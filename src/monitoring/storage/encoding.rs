@@ -18,12 +18,21 @@ impl<'a> Reader<'a> {
         Some(*first)
     }
 
+    #[inline]
     pub(super) fn unsigned(&mut self) -> Option<u64> {
-        varint::read(&mut self.0).ok()
+        // Most changes of a time or value have one byte. The general decoder is too large to be inlined.
+        match self.0.first()? {
+            ..0x80 => self.byte().map(u64::from),
+            _ => varint::read(&mut self.0).ok(),
+        }
     }
 
+    #[inline]
     pub(super) fn signed(&mut self) -> Option<i64> {
-        varint::read_signed(&mut self.0).ok()
+        match self.0.first()? {
+            ..0x80 => self.unsigned().map(varint::unzigzag),
+            _ => varint::read_signed(&mut self.0).ok(),
+        }
     }
 
     pub(super) fn size(&mut self) -> Option<usize> {

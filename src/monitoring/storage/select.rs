@@ -14,6 +14,9 @@ use super::selection::{SelectError, SelectLimits, Selected, Selection, Windows, 
 use super::series::{Sample, Series, sort_samples};
 use super::{BYTES_PER_COUNTED_SERIES, Storage};
 
+/// Room for the samples of a series in an ordinary block.
+const COLUMN_CAPACITY: usize = 128;
+
 impl Storage {
     /// Returns the selected series that have samples in the time range.
     pub(crate) fn select(
@@ -174,6 +177,11 @@ fn decode_columns(found: &Found<'_>, windows: Option<Windows>, columns: &mut [Ve
     for member in found.series {
         selected |= 1 << member.index;
         first_times[member.index] = member.first_time.max(found.range.min);
+    }
+
+    // An instant query takes few samples, and a range query most.
+    if windows.is_none_or(|windows| windows.step > 0) {
+        set_bits(selected).for_each(|index| columns[index].reserve(COLUMN_CAPACITY));
     }
 
     let mut state = StripeState::default();
