@@ -185,7 +185,7 @@ fn node_connection(api: Arc<Api>, stream: Connection, peer: Arc<Peer>) -> BoxFut
 
     let service =
         service_fn(move |request| respond(api.clone(), peer.clone(), None, None, request));
-    // A node's requests are small. In one task, they stay on one core and their responses share writes.
+    // A node's requests are small and most of its watches are idle, so they need no tasks of their own.
     let streams = InlineExecutor::default();
     let mut running = with_http2_limits!(http2::Builder::new(streams.clone()))
         // Each entry of the table would keep alive the 4 KiB buffer that it was decoded into.
