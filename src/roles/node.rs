@@ -140,6 +140,7 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
         node.listen(listener);
     }
 
+    super::process::pod_bursts::start(pods.clone(), tasks);
     node.with_log_links(runtime::node::log_links::LogLinks::for_data_dir(&base.data_dir)).start();
     Ok(Started { streams, pods, images, volumes, traffic })
 }

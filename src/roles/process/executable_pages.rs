@@ -1,4 +1,4 @@
-//! Unmaps the pages of the executable that start-up or a burst of work has read.
+//! Unmaps the pages of the executable that start-up has read.
 //!
 //! Relocation tables and the code that parses options or opens the store are used once. Unmapped, they are
 //! ordinary page cache, which the kernel reclaims first. A page that is needed again is mapped on demand.
@@ -6,28 +6,6 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::ops::Range;
-use std::time::Duration;
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The CPU time in one interval, in ticks of 10 ms, from which the process counts as busy.
-const BUSY_TICKS: u64 = 15;
-
-/// Finds the end of each burst of work. Neither rest nor a steady load has one, so the code that they need
-/// stays mapped.
-#[derive(Default)]
-struct Bursts {
-    /// The most ticks in one interval since the last burst.
-    peak: u64,
-}
-
-impl Bursts {
-    /// Records the CPU time of an interval, and returns whether a burst has ended.
-    fn record(&mut self, ticks: u64) -> bool {
-        let has_ended = self.peak >= BUSY_TICKS && ticks < BUSY_TICKS && 3 * ticks <= self.peak;
-        self.peak = if has_ended { 0 } else { self.peak.max(ticks) };
-        has_ended
-    }
-}
 
 /// An entry of `/proc/self/smaps`.
 struct Mapping {
@@ -98,31 +76,8 @@ fn unmap_unmodified_ranges() -> io::Result<usize> {
     Ok(ranges.iter().map(Range::len).sum())
 }
 
-/// Returns the user and system time of the process.
-fn cpu_ticks() -> Option<u64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let (_, after_name) = stat.rsplit_once(") ")?;
-    after_name.split(' ').skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum()
-}
-
-/// Unmaps the pages now, and again after each burst of work.
-pub(super) async fn unmap_after_bursts() {
-    tokio::task::spawn_blocking(unmap);
-
-    let mut bursts = Bursts::default();
-    let mut last = 0;
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let total = cpu_ticks().unwrap_or(last);
-        if bursts.record(total.saturating_sub(last)) {
-            tokio::task::spawn_blocking(unmap);
-        }
-        last = total;
-    }
-}
-
-/// Unmaps the executable's code and constants.
-fn unmap() {
+/// Unmaps the executable's code and constants. Call it when start-up or a burst of work has ended.
+pub(super) fn unmap() {
     match unmap_unmodified_ranges() {
         Ok(bytes) => tracing::debug!(bytes, "unmapped the executable's pages"),
         Err(error) => tracing::debug!(%error, "failed to unmap the executable's pages"),
@@ -158,22 +113,6 @@ VmFlags: rd ex mr mw me
         assert_eq!(find(0x6800), [0x2000..0x3000, 0x6000..0x7000]);
         assert!(find(0x8800).is_empty(), "anonymous code");
         assert!(find(0x9800).is_empty(), "no mapping");
-    }
-
-    #[test]
-    fn only_the_end_of_a_burst_unmaps() {
-        for (intervals, expected) in [
-            ([2, 9, 1, 2, 0, 2], 0),
-            ([400, 90, 400, 90, 400, 90], 0),
-            ([16, 14, 16, 14, 16, 14], 0),
-            ([2, 40, 20, 2, 2, 2], 1),
-            ([40, 2, 2, 40, 2, 2], 2),
-        ] {
-            let mut bursts = Bursts::default();
-            let ends = intervals.into_iter().filter(|ticks| bursts.record(*ticks));
-            assert_eq!(ends.count(), expected, "{intervals:?}");
-        }
-        assert!(cpu_ticks().is_some());
     }
 
     #[test]

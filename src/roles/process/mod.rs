@@ -1,6 +1,7 @@
 //! Signal handling, process limits and systemd notification, shared by servers and agents.
 
 mod executable_pages;
+pub(super) mod pod_bursts;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +10,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::stdx::systemd;
-use crate::stdx::tasks::Tasks;
 
 /// The limit of open files to ask for, as in the kubelet.
 const DESCRIPTORS: u64 = 1_000_000;
@@ -84,13 +84,9 @@ impl ShutdownSignals {
 }
 
 /// Tells systemd that the service is ready, and releases the memory that only start-up needed.
-pub(crate) fn finish_startup(tasks: &Tasks) {
+pub(crate) fn finish_startup() {
     notify_systemd("READY=1");
-
-    let stop = tasks.stop_token();
-    tasks.spawn_once("executable pages", async move {
-        stop.run_until_cancelled(executable_pages::unmap_after_bursts()).await;
-    });
+    tokio::task::spawn_blocking(executable_pages::unmap);
 }
 
 /// Sends `state` to systemd, if it supervises this process.

@@ -144,7 +144,7 @@ impl Service {
             }
             None => self.begin_serving(role.data_dir()),
         }
-        finish_startup(&self.data_plane.tasks);
+        finish_startup();
         Ok(Ok(()))
     }
 
