@@ -14,9 +14,12 @@ const LOG_TAIL_ENTRIES: u64 = 1_000;
 /// The factor by which the log may exceed its limits during a snapshot transfer. The receiver needs the
 /// entries that follow the snapshot.
 const SNAPSHOT_LOG_FACTOR: u64 = 4;
+/// The factor by which the log exceeds its size limit before a flush is forced. Each flush writes all changed
+/// keys, so fewer flushes save work on frequently written keys, at the price of a longer replay.
+const FLUSH_LOG_FACTOR: u64 = 3;
 /// The interval in Raft ticks between updates of the Raft log metrics while the log is within its size
 /// limits.
-const METRICS_TICKS: u64 = 10;
+pub(super) const METRICS_TICKS: u64 = 10;
 /// The interval in Raft ticks between checks whether the store is idle and can flush its memtables.
 const IDLE_CHECK_TICKS: u64 = 100;
 /// The store is idle if it applies fewer transactions than this between two idle checks.
@@ -41,13 +44,18 @@ impl Node {
         Ok(())
     }
 
+    pub(super) fn is_log_over_limit(&self) -> bool {
+        let store = self.raw.store();
+        let entries = store.last_log_index() + 1 - store.first_log_index();
+        entries > self.config.log_entries_max || store.size_bytes() > self.config.log_bytes_max
+    }
+
     /// Truncates the Raft log up to the last entry whose effects RocksDB has flushed. Requests a flush if
     /// that would leave the log too long.
     pub(super) fn truncate_log(&mut self) -> Result<(), Error> {
         let store = self.raw.store();
         let entries = store.last_log_index() + 1 - store.first_log_index();
-        let over_limit =
-            entries > self.config.log_entries_max || store.size_bytes() > self.config.log_bytes_max;
+        let over_limit = self.is_log_over_limit();
         if !over_limit && !self.ticks.is_multiple_of(METRICS_TICKS) {
             return Ok(());
         }
@@ -77,7 +85,7 @@ impl Node {
         // Full memtables flush automatically, but many small entries can fill the log first. Run one
         // flush at a time, or small files pile up faster than they are compacted.
         let needs_flush = entries > self.config.log_entries_max
-            || store.size_bytes() > self.config.log_bytes_max * 2;
+            || store.size_bytes() > self.config.log_bytes_max * FLUSH_LOG_FACTOR;
         if needs_flush && !self.shared.is_disk_critical() {
             self.request_flush(flushed, entries)?;
         }

@@ -24,6 +24,7 @@ mod consistency;
 mod election_timeout;
 mod full_disk;
 mod group_commit;
+mod idle;
 pub(super) mod inline_apply;
 pub(super) mod logger;
 mod maintenance;

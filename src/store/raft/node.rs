@@ -21,6 +21,7 @@ use super::conf_change::PendingRemoval;
 use super::consistency::HashChecks;
 use super::election_timeout::{self, AdaptiveTimeout};
 use super::group_commit::GroupCommit;
+use super::idle::TickTimer;
 use super::reads::PendingReads;
 use super::snapshot::IncomingSnapshot;
 use super::storage::{LogStore, encode_members, to_committed_entry, to_members};
@@ -214,26 +215,28 @@ impl Node {
 
     /// Runs until it receives [`RaftThreadInput::Stop`].
     pub(in crate::store) fn run(mut self, inputs: &Receiver<RaftThreadInput>) -> Result<(), Error> {
-        let mut next_tick = Instant::now() + self.config.tick;
+        let mut timer = TickTimer::new(self.config.tick, Instant::now());
         let mut is_running = self.run_once(None, inputs, false)?;
 
         while is_running {
-            let wait = next_tick.saturating_duration_since(Instant::now());
-            let input = match inputs.recv_timeout(wait) {
+            let input = match inputs.recv_timeout(timer.wait(Instant::now())) {
                 Ok(input) => self.wait_for_writers(input, inputs),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
 
-            let tick = Instant::now() >= next_tick;
-            if tick {
-                // After a stall (a slow disk, a paused machine), tick once instead of catching up. This
-                // member must not start an election because of its own delay.
-                next_tick = Instant::now() + self.config.tick;
-            }
+            let now = Instant::now();
+            self.count_skipped_ticks(timer.wake(now));
 
+            let tick = timer.take_tick(now);
+            let last_index = self.raw.store().last_log_index();
             is_running = self.run_once(input, inputs, tick)?;
             self.group_commit.end_round(Instant::now());
+
+            // A tick that has proposed something, such as one step of a compaction, may have more to do.
+            if tick && last_index == self.raw.store().last_log_index() {
+                timer.allow_skipping(self.skippable_ticks());
+            }
         }
         Ok(())
     }
@@ -567,6 +570,12 @@ impl Node {
         let encoded = encode_members(&members);
         self.raw.mut_store().set_members(members, entry.index)?;
         Ok(Some(encoded.into()))
+    }
+
+    /// Accounts for a deliberate sleep, which the next tick must not take for a stall.
+    fn count_skipped_ticks(&mut self, skipped: u32) {
+        self.ticks += u64::from(skipped);
+        self.last_tick += skipped * self.config.tick;
     }
 
     fn tick(&mut self) -> Result<(), Error> {

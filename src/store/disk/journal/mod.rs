@@ -40,7 +40,7 @@ const REWRITE_RECORD_BYTES: usize = 1024 * 1024;
 const SPARSE_SEGMENTS_MAX: u64 = 16;
 /// The number of obsolete segment files that are retained for reuse: about what one truncation of a busy
 /// log frees. It is small in tests, which write little.
-const SPARE_FILES_MAX: usize = if cfg!(test) { 2 } else { 24 };
+const SPARE_FILES_MAX: usize = if cfg!(test) { 2 } else { 40 };
 /// The alignment of WAL records in bytes, which lets recovery find the records after a corrupt one.
 const ALIGNMENT: usize = 64;
 const EXTENSION: &str = "rows";
@@ -142,6 +142,9 @@ impl ChangeBatch {
             Change::Delete(key) => (DELETE, key, None),
             Change::DeleteRange(from, to) => (DELETE_RANGE, from, Some(to)),
         };
+
+        // With room for the hard state and the padding that follow, a large entry is copied only once.
+        writer.0.reserve(key.len() + more.map_or(0, |more| more.len()) + 4 * ALIGNMENT);
 
         writer.write_byte(tag);
         writer.write_byte_string(key);
