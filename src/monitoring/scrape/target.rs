@@ -26,6 +26,9 @@ const FIRST_SCRAPE_DELAYS: std::ops::Range<u64> = 1000..5000;
 /// Phases are multiples of this many milliseconds, or of a tenth of a shorter interval. Targets with the
 /// same phase share the cost of waking threads and of filling the CPU's caches.
 const PHASE_STEP_MAX: u64 = 1000;
+/// The node's own targets are scraped within this many milliseconds. Their writes then share one commit of
+/// the file system's journal, which ext4 makes five seconds after a change.
+const LOCAL_PHASES: u64 = 3000;
 /// Storing a pod's response may take as long as its timeout, within these bounds. Others may wait that long.
 const INGEST_TIME_MIN: Duration = Duration::from_secs(10);
 const INGEST_TIME_MAX: Duration = Duration::from_secs(30);
@@ -87,6 +90,14 @@ impl TargetSpec {
         };
         let labels = self.labels.byte_len() + self.discovered_labels.byte_len();
         TARGET_BYTES + TEXT_COPIES * (self.pool.len() + labels + source)
+    }
+
+    fn phase(&self) -> u64 {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.labels);
+        match self.source {
+            Source::Local(_) => hash % LOCAL_PHASES,
+            _ => hash,
+        }
     }
 
     fn ingest_time_max(&self) -> Duration {
@@ -241,7 +252,7 @@ impl Target {
         let mut ingester =
             Ingester::new(&context.storage, account, spec.labels.clone(), spec.rules.clone());
 
-        let phase = BuildHasherDefault::<DefaultHasher>::default().hash_one(&spec.labels);
+        let phase = spec.phase();
         let mut delay =
             Duration::from_millis(rand::random_range(FIRST_SCRAPE_DELAYS)).min(spec.interval);
         while self.removed.run_until_cancelled(self.next_scrape(delay)).await.is_some() {
