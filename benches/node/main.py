@@ -15,11 +15,12 @@ from pathlib import Path
 from cgroup import IS_V2, temporary_cgroup
 from host import HostError, running_host
 from measure import FLUSH_SECONDS, Node, measure
-from on_docker import Clusterd, OneShim, Swarm
+from on_docker import ENGINE, Clusterd, OneShim, Swarm
+from page_cache import keep_cached
 from plot import svg
 from report import charts, print_latest
 from stack import PAUSE_IMAGE, SAMPLE_IMAGE, Stack
-from upstream import Upstream
+from upstream import CONTROL_PLANE, NODE, Upstream
 
 STACKS = ["clusterd", "one-shim", "upstream", "swarm"]
 RUNTIMES = ["stock", "tuned"]
@@ -110,6 +111,7 @@ def main() -> None:
         sys.exit("error: no stack can run")
 
     with ExitStack() as cleanup:
+        keep_cached(cleanup, [executable, "containerd-shim-runc-v2", *ENGINE, *CONTROL_PLANE, *NODE])
         nodes = start_nodes(cleanup, stacks, options.runtimes, export_images(executable, work), work)
         for pods in sorted(set(options.pods)):
             print(f"\n# {pods} pods: {options.settle} s to settle, then {options.rest} s at rest")

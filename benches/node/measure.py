@@ -27,6 +27,10 @@ class Reading:
         """MiB of all programs."""
         return sum(program.memory() for program in self.programs.values())
 
+    def anonymous(self) -> float:
+        """The part of that which the kernel cannot drop."""
+        return sum(program.anonymous for program in self.programs.values())
+
 
 @dataclass
 class Interval:

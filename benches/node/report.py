@@ -25,6 +25,8 @@ FIGURES = [
     Figure("Disk writes at rest", "MB an hour", 1, lambda cost: cost.rest.megabytes_an_hour()),
     Figure("CPU to start the pods", "seconds", 1, lambda cost: cost.start_cpu_seconds),
 ]
+# Printed, but not plotted.
+ANONYMOUS = Figure("Anonymous memory", "MiB", 0, lambda cost: cost.typical.anonymous())
 
 
 def print_latest(nodes: list[Node]) -> None:
@@ -35,7 +37,7 @@ def print_latest(nodes: list[Node]) -> None:
         cost = node.costs[-1]
         print_programs(node.name, cost)
 
-        for figure in FIGURES:
+        for figure in [*FIGURES, ANONYMOUS]:
             value = figure.of(cost)
             line = f"{figure.name}: {value:.{figure.decimals}f} {figure.unit}"
             for baseline in baselines:
