@@ -33,6 +33,7 @@ AGENT = "172.16.0.2"
 # The agent is quiet if it uses less than QUIET_SHARE of a core for QUIET_SECONDS.
 QUIET_SHARE = 0.01
 QUIET_SECONDS = 0.1
+ATTACH_SECONDS = 1
 TIMEOUT_SECONDS = 180
 
 
@@ -159,7 +160,11 @@ class Benchmark:
             if self.options.profile:
                 path = self.options.profile / f"{self.cluster.size}-{label.replace(' ', '-')}.data"
                 command = ["perf", "record", "-qgN", "-o", str(path), "-p", str(agent.process.pid)]
-                stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
+                # perf misses the threads that start while it attaches.
+                with agent.paused():
+                    stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
+                    time.sleep(ATTACH_SECONDS)
+                agent.started += ATTACH_SECONDS
             yield
 
     def verify(self) -> None:
