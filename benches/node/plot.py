@@ -95,7 +95,7 @@ def curves(chart: Chart, colours: dict[str, str]) -> Iterator[str]:
         yield text(RIGHT + 8, label_y, label, colour=colours[line.name])
 
 
-def legend(colours: dict[str, str]) -> Iterator[str]:
+def legend(chart: Chart, colours: dict[str, str]) -> Iterator[str]:
     """The names of the lines, in a row."""
     x = LEFT
     for name, colour in colours.items():
@@ -103,8 +103,9 @@ def legend(colours: dict[str, str]) -> Iterator[str]:
         yield text(x + 26, LEGEND_HEIGHT / 2, name)
         x += 44 + 7 * len(name)
 
-    yield f'<path d="M{x} {LEGEND_HEIGHT / 2}h23" stroke="#333" stroke-width="1.5"{DASHES}/>'
-    yield text(x + 28, LEGEND_HEIGHT / 2, "tuned runtime")
+    if any(line.is_tuned for line in chart.lines):
+        yield f'<path d="M{x} {LEGEND_HEIGHT / 2}h23" stroke="#333" stroke-width="1.5"{DASHES}/>'
+        yield text(x + 28, LEGEND_HEIGHT / 2, "tuned runtime")
 
 
 def svg(charts: list[Chart]) -> str:
@@ -119,7 +120,7 @@ def svg(charts: list[Chart]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="12">',
         "<title>The cost of a whole node against its number of pods</title>",
         '<rect width="100%" height="100%" fill="#fff"/>',
-        *legend(colours),
+        *legend(charts[0], colours),
     ]
     for index, chart in enumerate(charts):
         row, column = divmod(index, COLUMNS)
