@@ -343,7 +343,7 @@ mod tests {
 
             services.insert(service, wanted);
             kernel.clear();
-            kernel.extend(services.values().rev().cloned().flatten());
+            kernel.extend(services.values().rev().flatten().cloned());
             assert_eq!(table.difference(&kernel), Delta::new());
 
             let claims: usize = services.values().map(Elements::len).sum();
