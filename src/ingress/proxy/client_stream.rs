@@ -1,4 +1,4 @@
-//! The stream that hyper or h2 serves. It times out clients that are idle, send a head slowly, or do not read.
+//! The stream below hyper or h2. It times out clients that are idle, send a head slowly, or do not read.
 //!
 //! One coarse timer per connection does this, so an ordinary request sets no timer for its client.
 
@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::batch_delay::BatchDelay;
 use super::connection::Client;
 use super::framing::RequestScanner;
 use super::transport::Transport;
@@ -26,7 +27,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(25);
 const IDLE_CHECKS_MAX: u8 = 4;
 /// How much HTTP/2 output is collected before it must be written.
 const BATCH_BYTES_MAX: usize = 32 * 1024;
-/// Enough for several small responses.
+/// Enough for several small responses. A batch of this size does not wait for more.
 const BATCH_CAPACITY: usize = 12 * 1024;
 
 pub(super) struct ClientStream {
@@ -46,6 +47,9 @@ pub(super) struct ClientStream {
     /// HTTP/2 frames that are written before the next read. h2 flushes after each DATA frame, which would
     /// cost a TLS record and a system call per response.
     batch: Vec<u8>,
+    batch_delay: BatchDelay,
+    /// Whether the last HTTP/2 read was pending, so that TLS holds no input.
+    is_drained: bool,
 }
 
 impl ClientStream {
@@ -68,6 +72,8 @@ impl ClientStream {
             idle_filter: WakeFilter::default(),
             idle_checks: 0,
             batch: Vec::new(),
+            batch_delay: BatchDelay::default(),
+            is_drained: false,
         }
     }
 
@@ -108,6 +114,29 @@ impl ClientStream {
         Ok(())
     }
 
+    /// h2 tries to read once for each stream that it accepts. Asking the runtime is cheaper than asking TLS.
+    fn poll_read_frames(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_drained {
+            ready!(self.transport.socket().poll_read_ready(context))?;
+        }
+
+        let result = Pin::new(&mut self.transport).poll_read(context, buffer);
+        self.is_drained = result.is_pending();
+        result
+    }
+
+    fn poll_write_batch_when_due(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if (1..BATCH_CAPACITY).contains(&self.batch.len()) {
+            let expects_more = self.client.waiting_requests.load(Ordering::Relaxed) > 0;
+            ready!(self.batch_delay.poll(context, expects_more));
+        }
+        self.poll_write_batch(context)
+    }
+
     fn poll_write_batch(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.batch.is_empty() {
             let result = self.transport.poll_write_some(context, &self.batch);
@@ -141,7 +170,7 @@ impl AsyncRead for ClientStream {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.scanner.is_none()
-            && let Poll::Ready(Err(error)) = this.poll_write_batch(context)
+            && let Poll::Ready(Err(error)) = this.poll_write_batch_when_due(context)
         {
             return Poll::Ready(Err(error));
         }
@@ -152,6 +181,7 @@ impl AsyncRead for ClientStream {
                 buffer.put_slice(&[byte]);
                 Poll::Ready(Ok(()))
             }
+            None if this.scanner.is_none() => this.poll_read_frames(context, buffer),
             None => Pin::new(&mut this.transport).poll_read(context, buffer),
         };
 
@@ -202,6 +232,7 @@ impl AsyncWrite for ClientStream {
                 // The next poll of the connection reads, and so writes the batch.
                 context.waker().wake_by_ref();
                 self.batch.reserve(BATCH_CAPACITY);
+                self.batch_delay = BatchDelay::default();
             }
             slices.iter().for_each(|slice| self.batch.extend_from_slice(slice));
             return Poll::Ready(Ok(self.batch.len() - start));

@@ -10,6 +10,7 @@
 
 mod access_log;
 mod backend;
+mod batch_delay;
 mod client_body;
 mod client_hello;
 mod client_stream;

@@ -6,6 +6,7 @@
 mod reply;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -59,6 +60,8 @@ impl Acceptor<'_> {
     /// Reads and writes frames, and starts each new stream. It is ready when the connection has ended.
     fn poll(&mut self, streams: &mut Subtasks, context: &mut Context<'_>) -> Poll<()> {
         while let Some(Ok((request, sender))) = ready!(self.connection.poll_accept(context)) {
+            // The batch of output should wait for this request too. `answer` takes over the count.
+            self.client.waiting_requests.fetch_add(1, Ordering::Relaxed);
             streams.spawn(Box::pin(reply::answer(self.client.clone(), request, sender)));
         }
         Poll::Ready(())

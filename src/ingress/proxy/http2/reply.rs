@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -26,6 +27,9 @@ pub(super) async fn answer(
     request: Request<RecvStream>,
     mut sender: SendResponse<Bytes>,
 ) {
+    // The acceptor has counted the request so far. From here on, its record does.
+    client.waiting_requests.fetch_sub(1, Ordering::Relaxed);
+
     let response = {
         let (head, body) = request.into_parts();
         let body = ClientBody::http2(body, &head.headers);

@@ -203,6 +203,22 @@ async fn a_reset_stream_closes_its_backend_connection_in_every_phase() {
 }
 
 #[tokio::test]
+async fn a_response_does_not_wait_for_a_slow_one_on_its_connection() {
+    let server = Server::new().await;
+    let fixture = Fixture::new(&[&server]);
+    let mut client = start_client(&fixture, connect_tls(&fixture, "h2").await).await;
+    let slow = get(&mut client);
+    let mut slow_backend = server.accept().await;
+
+    let fast = get(&mut client);
+    server.accept().await.answer(OK).await;
+    assert_eq!(next_data(bounded(fast).await.unwrap().body_mut()).await, "ok");
+
+    slow_backend.answer(OK).await;
+    assert_eq!(bounded(slow).await.unwrap().status(), 200);
+}
+
+#[tokio::test]
 async fn a_truncated_response_resets_its_stream() {
     let server = Server::new().await;
     let fixture = Fixture::new(&[&server]);
