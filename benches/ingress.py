@@ -171,7 +171,7 @@ def measure(setup: peers.Setup, proxy: Proxy, protocol: str, seconds: int) -> fl
 
 def throughput(setup: peers.Setup, proxies: list[Proxy], options: argparse.Namespace) -> None:
     """Prints requests per CPU second. The proxies alternate, and the first round is a warm-up."""
-    for protocol in PROTOCOLS:
+    for protocol in options.protocol or PROTOCOLS:
         rounds = [
             [measure(setup, proxy, protocol, options.seconds) for proxy in proxies]
             for _ in range(options.rounds + 1)
@@ -288,6 +288,7 @@ def main() -> None:
     parser.add_argument("clusterd", help="the executable to measure")
     parser.add_argument("address", help="the node's address")
     parser.add_argument("--only", choices=("requests", "memory"), help="one part of the benchmark")
+    parser.add_argument("--protocol", choices=PROTOCOLS, action="append", help="default: all")
     parser.add_argument("--routes", type=int, default=5000, help="routes in the large table")
     parser.add_argument("--rounds", type=int, default=5, help="counted rounds")
     parser.add_argument("--seconds", type=int, default=2, help="seconds of load per round")

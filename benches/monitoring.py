@@ -5,7 +5,6 @@ the method.
 """
 
 import argparse
-import http.client
 import json
 import os
 import random
@@ -18,6 +17,7 @@ import threading
 import time
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from urllib.parse import urlencode
 
 from apiserver import admin_tls, retry, spawn
 from dns import NODE, prepare_namespace
+from ingress_peers import Setup
 
 FIRST_PORT = 20_000
 BUCKETS = ("0.005", "0.025", "0.1", "0.25", "1", "2.5", "10", "+Inf")
@@ -32,9 +33,10 @@ BUCKETS = ("0.005", "0.025", "0.1", "0.25", "1", "2.5", "10", "+Inf")
 ROUTE_SERIES = 20
 PODS = "/api/v1/namespaces/default/pods"
 QUERIES = {
-    "one target": 'sum by (le) (rate(app0_request_seconds_bucket{pod="app-0"}[1m]))',
-    "all targets": "sum by (pod) (rate(app0_requests_total[1m]))",
+    "one target": 'sum by (le) (rate(app0_request_seconds_bucket{pod="app-0"}[%ds]))',
+    "all targets": "sum by (pod) (rate(app0_requests_total[%ds]))",
 }
+QUERY_ROUNDS = 31
 
 
 class Application:
@@ -114,17 +116,18 @@ class Monitor:
     process: subprocess.Popen[bytes]
     port: int
     data: Path
+    tls: ssl.SSLContext
     prefix: str = ""
-    tls: ssl.SSLContext | None = None
     results: dict[str, float] = field(default_factory=dict)
+
+    def client(self) -> HTTPSConnection:
+        """A connection that opens with its first request."""
+        return HTTPSConnection("127.0.0.1", self.port, context=self.tls, timeout=90)
 
     def request(self, path: str, method: str = "GET", body: object = None) -> bytes:
         """Sends one request and returns the body of a successful response."""
-        client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=90)
-        if self.tls:
-            client = http.client.HTTPSConnection("127.0.0.1", self.port, context=self.tls)
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        with closing(client):
+        with closing(self.client()) as client:
             payload = None if body is None else json.dumps(body)
             client.request(method, path, payload, {"Content-Type": kind})
             response = client.getresponse()
@@ -132,6 +135,18 @@ class Monitor:
         if response.status >= 300:
             raise OSError(f"{self.name}: {path}: {response.status} {data[:300]!r}")
         return data
+
+    def time_range_query(self, client: HTTPSConnection, parameters: str, series: int) -> float:
+        """Milliseconds until the last byte of the response, which must have this many series."""
+        start = time.monotonic()
+        client.request("GET", f"{self.prefix}/api/v1/query_range?{parameters}")
+        response = client.getresponse()
+        data = response.read()
+        elapsed = time.monotonic() - start
+
+        if response.status != 200 or len(json.loads(data)["data"]["result"]) != series:
+            raise OSError(f"{self.name}: {parameters}: not {series} series: {data[:300]!r}")
+        return 1000 * elapsed
 
     def query(self, endpoint: str, **parameters: object) -> list[dict[str, Any]]:
         """Returns the series of a query."""
@@ -167,7 +182,7 @@ def start_clusterd(stack: ExitStack, work: Path, options: argparse.Namespace) ->
     process = spawn(stack, work / "clusterd.log", command)
     tls = admin_tls(process, work)
     prefix = "/clusterd/v1/prometheus"
-    server = Monitor("clusterd", process, 6443, work / "data/monitoring", prefix, tls)
+    server = Monitor("clusterd", process, 6443, work / "data/monitoring", tls, prefix)
     retry(process, lambda: server.request("/api/v1/namespaces/default/serviceaccounts/default"))
     return server
 
@@ -190,7 +205,7 @@ def create_pods(server: Monitor, count: int) -> None:
 
 
 def start_peers(stack: ExitStack, work: Path, options: argparse.Namespace) -> list[Monitor]:
-    """Starts Prometheus and VictoriaMetrics with their defaults, and the same targets and labels."""
+    """Starts Prometheus and VictoriaMetrics with TLS, and the same targets and labels."""
     common = {"namespace": "default", "node": "bench-monitoring"}
     targets = [
         {"targets": [f"{NODE}:{FIRST_PORT + number}"], "labels": common | {"pod": f"app-{number}"}}
@@ -200,15 +215,27 @@ def start_peers(stack: ExitStack, work: Path, options: argparse.Namespace) -> li
     config = work / "prometheus.yaml"
     settings = {"scrape_interval": f"{options.interval}s"}
     config.write_text(json.dumps({"global": settings, "scrape_configs": [job]}))
+
+    # clusterd serves only TLS, with a P-256 key like this one.
+    identity = Setup(work, NODE)
+    identity.create_certificate()
+    files = {"cert_file": str(identity.certificate), "key_file": str(identity.key)}
+    web_config = identity.write("web.yaml", json.dumps({"tls_server_config": files}))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.load_verify_locations(identity.certificate)
+    tls.check_hostname = False
+
     command = ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={work}/prometheus"]
     command += ["--web.listen-address=127.0.0.1:9090", "--web.enable-admin-api"]
+    command += [f"--web.config.file={web_config}"]
     prometheus = spawn(stack, work / "prometheus.log", command)
     command = ["victoria-metrics", f"-promscrape.config={config}", f"-storageDataPath={work}/vm"]
     command += ["-httpListenAddr=127.0.0.1:8428", "-search.disableCache"]
+    command += ["-tls", f"-tlsCertFile={identity.certificate}", f"-tlsKeyFile={identity.key}"]
     victoria = spawn(stack, work / "vm.log", command)
     return [
-        Monitor("Prometheus", prometheus, 9090, work / "prometheus"),
-        Monitor("VictoriaMetrics", victoria, 8428, work / "vm"),
+        Monitor("Prometheus", prometheus, 9090, work / "prometheus", tls),
+        Monitor("VictoriaMetrics", victoria, 8428, work / "vm", tls),
     ]
 
 
@@ -227,19 +254,30 @@ def measure_ingestion(servers: list[Monitor], seconds: int) -> None:
         server.results["peak memory, MB"] = max(history)
 
 
-def measure_queries(servers: list[Monitor], seconds: int) -> None:
-    """Records the median time of range queries over the run, which the servers answer in turn."""
-    end = int(time.time()) - 40
-    for label, query in QUERIES.items():
+def compare_query(servers: list[Monitor], label: str, parameters: str, series: int) -> None:
+    """Records the median time of a range query, which the servers answer in turn."""
+    for connection in ("new", "open"):
         times: list[list[float]] = [[] for _ in servers]
-        for _ in range(9):
-            for server, history in zip(servers, times, strict=True):
-                start = time.monotonic()
-                if not server.query("query_range", query=query, start=end - seconds, end=end, step=15):
-                    raise OSError(f"{server.name}: {query} has no result")
-                history.append(1000 * (time.monotonic() - start))
+        with ExitStack() as stack:
+            clients = [stack.enter_context(closing(server.client())) for server in servers]
+            for _ in range(QUERY_ROUNDS + 1):
+                for server, client, history in zip(servers, clients, times, strict=True):
+                    history.append(server.time_range_query(client, parameters, series))
+                    if connection == "new":
+                        client.close()
+
         for server, history in zip(servers, times, strict=True):
-            server.results[f"range query of {label}, ms"] = statistics.median(history)
+            name = f"range query of {label}, {connection} connection, ms"
+            server.results[name] = statistics.median(history[1:])
+
+
+def measure_queries(servers: list[Monitor], options: argparse.Namespace, end: int) -> None:
+    """Times queries over the run. Windows and steps follow the interval: 1m and 15s by default."""
+    steps = {"start": end - options.seconds, "end": end, "step": 1.5 * options.interval}
+    sizes = (len(BUCKETS), options.targets)
+    for (label, query), series in zip(QUERIES.items(), sizes, strict=True):
+        parameters = urlencode({"query": query % (6 * options.interval), **steps})
+        compare_query(servers, label, parameters, series)
 
 
 def directory_bytes(path: Path) -> int:
@@ -311,7 +349,7 @@ def main() -> None:
         for server in servers:
             server.expect('sum(scrape_samples_scraped{job="kubernetes-pods"})', expected)
             server.expect('min(min_over_time(up{job="kubernetes-pods"}[1m]))', 1)
-        measure_queries(servers, options.seconds)
+        measure_queries(servers, options, int(time.time()) - 4 * options.interval)
         measure_disk(own_stack, servers, options)
         report(servers)
 
