@@ -343,7 +343,7 @@ mod tests {
 
             services.insert(service, wanted);
             kernel.clear();
-            kernel.extend(services.values().rev().flatten().cloned());
+            kernel.extend(services.values().rev().flat_map(Clone::clone));
             assert_eq!(table.difference(&kernel), Delta::new());
 
             let claims: usize = services.values().map(Elements::len).sum();
