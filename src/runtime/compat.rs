@@ -309,6 +309,10 @@ impl StartPermit<'_> {
     }
 }
 
+// The first release derived these, before the type got a field with a lock.
+impl std::panic::UnwindSafe for super::worker::Mailbox {}
+impl std::panic::RefUnwindSafe for super::worker::Mailbox {}
+
 #[cfg(test)]
 mod tests {
     use super::*;
