@@ -29,6 +29,8 @@ const SEGMENT_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
 const APPEND_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// Smaller appends to logs share one check of the free space in each second.
 const UNCHECKED_APPEND_BYTES_MAX: u64 = 64 * 1024;
+/// The file that is written and removed to see whether the disk works again.
+const PROBE_FILE: &str = "probe.tmp";
 /// The least time between two warnings about the disk.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -125,10 +127,7 @@ impl Shared {
     fn try_append_to_log(&self, head: &HeadFrame, bytes: &[u8]) -> io::Result<()> {
         let length = bytes.len() as u64;
         let is_new = head.log_bytes.load(Relaxed) == 0;
-        if self.log_bytes.load(Relaxed) + length > self.config.max_bytes / 2 {
-            let message = "recent samples take half of --monitoring-max-size: raise it";
-            return Err(io::Error::other(message));
-        }
+        self.check_log_size(length)?;
 
         if is_new {
             self.create_directory()?;
@@ -147,6 +146,27 @@ impl Shared {
             return wal::write_at(&head.log_path, offset, bytes);
         }
         self.shared_log.lock().append(&head.log_path, offset, bytes)
+    }
+
+    /// Returns whether a new log of this length could be written now.
+    pub(super) fn can_write_log(&self, length: u64) -> bool {
+        // Free space says nothing about a file system that is read-only or out of inodes.
+        let probe = self.config.dir.join(PROBE_FILE);
+
+        self.check_log_size(length)
+            .and_then(|()| self.create_directory())
+            .and_then(|()| self.check_free_space(length))
+            .and_then(|()| fs::write(&probe, [0]))
+            .and_then(|()| fs::remove_file(&probe))
+            .is_ok()
+    }
+
+    fn check_log_size(&self, added: u64) -> io::Result<()> {
+        if self.log_bytes.load(Relaxed) + added > self.config.max_bytes / 2 {
+            let message = "recent samples take half of --monitoring-max-size: raise it";
+            return Err(io::Error::other(message));
+        }
+        Ok(())
     }
 
     /// Copies the entries of the shared log into the logs of their frames.

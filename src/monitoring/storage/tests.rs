@@ -454,6 +454,47 @@ fn samples_stay_in_memory_while_the_disk_is_full_or_unusable() {
 }
 
 #[test]
+fn samples_survive_a_kill_once_the_disk_works_again() {
+    let mut fixture = Fixture::new(|_| {});
+    let dir = fixture.config.dir.clone();
+    let moved = dir.with_extension("moved");
+    let mut writer = fixture.storage.writer(Labels::default());
+    let mut write_rows = |count: usize| {
+        for _ in 0..count {
+            writer.write(fixture.tick(Duration::from_secs(30)), [(labels("job=a"), 1.0)]).unwrap();
+        }
+    };
+    write_rows(2);
+
+    fs::rename(&dir, &moved).unwrap();
+    fs::write(&dir, "not a directory").unwrap();
+    write_rows(5);
+    assert_eq!(fixture.storage.shared.frames.lock().len(), 1);
+
+    fs::remove_file(&dir).unwrap();
+    fs::rename(&moved, &dir).unwrap();
+    write_rows(3);
+    assert_eq!(fixture.storage.shared.frames.lock().len(), 2);
+    fixture.storage.shared.maintain();
+
+    fixture.restart(0);
+    assert_eq!(fixture.select(&matching(""))[0].samples.len(), 10);
+}
+
+#[test]
+fn a_full_disk_does_not_split_a_frame() {
+    let mut fixture = Fixture::new(|_| {});
+    fixture.restart(u64::MAX);
+
+    let mut writer = fixture.storage.writer(Labels::default());
+    for row in 0..5 {
+        writer.write(START + row, [(labels("job=a"), 1.0)]).unwrap();
+    }
+
+    assert_eq!(fixture.storage.shared.frames.lock().len(), 1);
+}
+
+#[test]
 fn series_with_compressed_labels_continue_and_are_stored() {
     let fixture = Fixture::new(|_| {});
     let mut writer = fixture.storage.writer(labels("job=a"));

@@ -132,7 +132,7 @@ impl Writer {
     /// Starts a row. Nothing of it is written unless it is committed.
     pub(crate) fn begin(&mut self, time: i64) -> Batch<'_> {
         self.shared.recover();
-        if self.is_frame_full(time) {
+        if self.is_frame_full(time) || self.can_resume_logging() {
             self.start_next_frame();
         }
 
@@ -159,6 +159,18 @@ impl Writer {
                 || row_bytes >= FRAME_ROW_BYTES_MAX
                 || surplus > ENDED_SERIES_MAX
                 || surplus_bytes > ENDED_LABEL_BYTES_MAX)
+    }
+
+    /// A log cannot continue after a failed append, and its frame may stay open for two hours. Finishing
+    /// the frame saves its samples as a block, and gives later ones a new log. That waits for the disk to
+    /// work again, because each frame in memory repeats the labels.
+    fn can_resume_logging(&self) -> bool {
+        if self.is_logged || self.progress.rows == 0 {
+            return false;
+        }
+
+        let length = self.progress.label_bytes + self.progress.row_bytes;
+        self.shared.can_write_log(length as u64)
     }
 
     /// Finishes the frame and carries its active series over. Their slots change if a series has ended.
