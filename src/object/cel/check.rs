@@ -17,7 +17,7 @@ const TYPE_NAMES: &str = "bool int uint double string bytes list map null_type t
                           google.protobuf.Duration google.protobuf.Timestamp net.IP net.CIDR";
 
 pub(super) struct TypeChecker<'a> {
-    env: Env<'a>,
+    pub env: Env<'a>,
     pub locals: Vec<(&'a str, Type)>,
     /// The type errors found so far, each with the id of its syntax tree node.
     issues: Vec<(u64, String)>,

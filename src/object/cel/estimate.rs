@@ -113,6 +113,11 @@ impl<'a> CostEstimator<'a> {
             (ValueSchemaOrigin::At(Type::Map(map)), SchemaPathStep::Key) => {
                 ValueSchemaOrigin::At(&map.key)
             }
+            (ValueSchemaOrigin::At(Type::Map(map)), SchemaPathStep::Field(_))
+                if self.root.is_device() =>
+            {
+                ValueSchemaOrigin::At(&map.value)
+            }
             _ => ValueSchemaOrigin::Unknown,
         }
     }
@@ -188,6 +193,13 @@ impl<'a> CostEstimator<'a> {
         let range = self.estimate_node(&it.range);
         let (once, each) = it.kind.macro_expansion_cost();
         let outer = self.locals.len();
+
+        if it.kind == ComprehensionKind::Bind {
+            self.locals.push(CostEstimate { cost: 1, ..range });
+            let body = self.estimate_node(&it.body);
+            self.locals.pop();
+            return CostEstimate { cost: saturating_sum([range.cost, once, body.cost]), ..body };
+        }
 
         if matches!(it.kind, ComprehensionKind::OptMap | ComprehensionKind::OptFlatMap) {
             self.locals.push(CostEstimate::new(1, None));

@@ -26,6 +26,8 @@ pub(crate) struct Evaluator<'a> {
     pub authorize: Option<&'a dyn Fn(AuthorizationAttributes) -> AuthorizationDecision>,
     /// The values of the global variables, followed by those of the enclosing comprehensions' variables.
     stack: Vec<Val<'a>>,
+    /// By position in `stack`: the errors of `cel.bind` variables, which count only if they are read.
+    failed_bindings: BTreeMap<usize, EvalError>,
     /// The arguments of the calls in progress.
     arguments: Vec<Val<'a>>,
     evaluated: BTreeMap<&'a str, Result<Val<'a>>>,
@@ -40,11 +42,17 @@ impl<'a> Evaluator<'a> {
             variables: None,
             authorize: None,
             stack: globals,
+            failed_bindings: BTreeMap::new(),
             arguments: Vec::new(),
             evaluated: BTreeMap::new(),
             meter: CostMeter::default(),
             depth: 0,
         }
+    }
+
+    /// Stops an expression as soon as it exceeds the budget. Otherwise that is checked after it has run.
+    pub(super) fn stop_at_budget(&mut self) {
+        self.meter.withheld = super::CALL_COST_LIMIT.saturating_sub(self.budget);
     }
 
     /// Evaluates one expression and subtracts its cost from the budget.
@@ -100,6 +108,7 @@ impl<'a> Evaluator<'a> {
             },
             ExpressionKind::List(entries) => self.eval_list_literal(entries),
             ExpressionKind::Map(entries) => self.eval_map_literal(entries, &node.ty),
+            ExpressionKind::Loop(it) if it.kind == ComprehensionKind::Bind => self.eval_bind(it),
             ExpressionKind::Loop(it) => {
                 self.eval(&it.range).and_then(|range| self.eval_comprehension(it, &range))
             }
@@ -110,7 +119,27 @@ impl<'a> Evaluator<'a> {
 
     fn read_stack_variable(&mut self, at: usize) -> Result<Val<'a>> {
         self.meter.charge(1)?;
-        Ok(self.stack[at].clone())
+        match self.failed_bindings.get(&at) {
+            Some(error) => Err(error.clone()),
+            None => Ok(self.stack[at].clone()),
+        }
+    }
+
+    fn eval_bind(&mut self, it: &'a Comprehension) -> Result<Val<'a>> {
+        let at = self.stack.len();
+        let value = match self.eval(&it.range) {
+            Err(error @ EvalError::Failed(_)) => {
+                self.failed_bindings.insert(at, error);
+                Val::Null
+            }
+            value => value?,
+        };
+
+        self.stack.push(value);
+        let result = self.eval(&it.body);
+        self.stack.pop();
+        self.failed_bindings.remove(&at);
+        result
     }
 
     /// Counts the size of a CEL `bytes` value against the cost limit. It is the only input type that is
@@ -133,8 +162,8 @@ impl<'a> Evaluator<'a> {
         let key = Val::Str(StringValue::Borrowed(field));
         let found = match of {
             Val::Variables => self.eval_composited_variable(field),
-            Val::Optional(Some(inner)) => inner.get(&key),
-            _ => of.get(&key),
+            Val::Optional(Some(inner)) => inner.get_or_default(&key),
+            _ => of.get_or_default(&key),
         };
 
         let found = found?.map(|value| self.charge_if_bytes(value)).transpose()?;

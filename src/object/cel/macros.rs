@@ -1,4 +1,4 @@
-//! Type-checks CEL macros: `has`, `.?` and the comprehensions.
+//! Type-checks CEL macros: `has`, `.?`, `cel.bind` and the comprehensions.
 
 use ::cel::common::ast::{CallExpr, Expr, IdedExpr, LiteralValue};
 
@@ -39,6 +39,13 @@ impl<'a> TypeChecker<'a> {
             ("_?._", None, [of, field]) => {
                 let Expr::Literal(LiteralValue::String(name)) = &field.expr else { return None };
                 self.check_field_selection(of.id, of, name.inner(), FieldSelectionKind::Optional)
+            }
+            ("bind", Some(target), [_, value, body])
+                if matches!(&target.expr, Expr::Ident(name) if name == "cel")
+                    && self.env.has_bind_macro() =>
+            {
+                let variable = &call.args[..1];
+                self.check_comprehension(ComprehensionKind::Bind, value, variable, None, body)
             }
             (name, Some(range), args) => {
                 let (kind, variables) = macro_kind_and_arity(name, args.len())?;
@@ -94,6 +101,7 @@ impl<'a> TypeChecker<'a> {
         variables: &'a [IdedExpr],
     ) -> Type {
         let types = match range {
+            _ if kind == ComprehensionKind::Bind => [range.clone(), Type::DYN],
             _ if matches!(kind, ComprehensionKind::OptMap | ComprehensionKind::OptFlatMap) => {
                 [self.optional_inner_type(id, range), Type::DYN]
             }
@@ -132,6 +140,7 @@ impl<'a> TypeChecker<'a> {
             ComprehensionKind::SortBy => (Type::DYN, key.list()),
             ComprehensionKind::OptMap => (Type::DYN, body.optional()),
             ComprehensionKind::OptFlatMap => (Type::DYN.optional(), body),
+            ComprehensionKind::Bind => (Type::DYN, body),
         };
 
         self.require_compatible_type(body_id, &expected, &it.body.ty);

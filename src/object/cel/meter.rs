@@ -11,6 +11,8 @@ pub(super) const WORK_PER_COST: u64 = 100;
 pub(crate) struct CostMeter {
     /// The runtime cost of the current expression, as cel-go counts it.
     pub(super) cost: u64,
+    /// By how much the limit is below [`CALL_COST_LIMIT`].
+    pub(super) withheld: u64,
     /// Bytes allocated or compared. Upstream charges little for some large operations (nested
     /// equality, list concatenation, `replace`), so cost alone bounds neither time nor memory.
     pub(super) work: u64,
@@ -19,14 +21,18 @@ pub(crate) struct CostMeter {
 }
 
 impl CostMeter {
+    fn limit(&self) -> u64 {
+        CALL_COST_LIMIT - self.withheld
+    }
+
     pub(super) fn charge(&mut self, cost: u64) -> Result<()> {
         self.cost = self.cost.saturating_add(cost);
-        if self.cost > CALL_COST_LIMIT { Err(EvalError::CostLimit) } else { Ok(()) }
+        if self.cost > self.limit() { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
     pub(super) fn charge_bytes(&mut self, bytes: usize) -> Result<()> {
         self.work = self.work.saturating_add(bytes as u64);
-        if self.work > CALL_COST_LIMIT * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
+        if self.work > self.limit() * WORK_PER_COST { Err(EvalError::CostLimit) } else { Ok(()) }
     }
 
     /// Charges the evaluation for the memory of `count` CEL values before they are allocated.

@@ -1,4 +1,4 @@
-//! The Common Expression Language as Kubernetes has it, for CRD rules and admission.
+//! The Common Expression Language as Kubernetes has it, for CRD rules, admission and device selectors.
 //!
 //! `parse` reads the text, `check` turns it into a typed `tree`, `estimate` bounds its cost and
 //! `eval` runs it. Every function, with its signatures and cost, is one entry in `library`.
@@ -12,12 +12,14 @@
 
 mod check;
 mod compare;
+mod device;
 mod estimate;
 mod eval;
 mod library;
 mod macros;
 mod meter;
 mod parse;
+mod selections;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -26,6 +28,7 @@ mod value;
 
 use std::collections::BTreeMap;
 
+pub(crate) use device::DeviceSelector;
 pub(crate) use eval::Evaluator;
 pub(crate) use library::authorizer::{
     AUTHORIZER, AuthorizationAttributes, AuthorizationDecision, RESOURCE_CHECK,
@@ -88,6 +91,13 @@ pub(crate) struct Env<'a> {
     pub variables: Option<&'a Variables>,
     /// Whether expressions can use `Object`, `JSONPatch` and `jsonpatch.escapeKey`.
     pub patch_types: bool,
+}
+
+impl Env<'_> {
+    /// Whether expressions can use `cel.bind`. Upstream has it only in device selectors.
+    fn has_bind_macro(&self) -> bool {
+        self.globals.iter().any(|(_, ty)| ty.as_ref().is_some_and(Type::is_device))
+    }
 }
 
 /// A parsed and type-checked expression.

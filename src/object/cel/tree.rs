@@ -87,6 +87,8 @@ pub(super) enum ComprehensionKind {
     SortBy,
     OptMap,
     OptFlatMap,
+    /// `cel.bind`, whose one variable is the whole range.
+    Bind,
 }
 
 impl ComprehensionKind {
@@ -102,6 +104,7 @@ impl ComprehensionKind {
             Self::MapEntry => (31, 2),
             Self::OptMap => (13, 0),
             Self::OptFlatMap => (12, 0),
+            Self::Bind => (10, 0),
         }
     }
 }

@@ -65,6 +65,10 @@ pub(crate) struct ObjectType {
 }
 
 pub(super) static DYN: Type = Type::DYN;
+/// The run-time type of a device's `attributes` and `capacity`.
+pub(super) static DEVICE_DOMAINS: Type = Type::Opaque("domains");
+/// The name of the type of a device selector's variable.
+pub(super) const DEVICE: &str = "kubernetes.DRADevice";
 
 impl ObjectType {
     fn property(&self, name: &str) -> Option<(&str, &Type)> {
@@ -88,7 +92,7 @@ pub(crate) fn is_identifier(name: &str) -> bool {
 }
 
 /// Converts an escaped CEL identifier such as `a__dash__b` or `__namespace__` to its property name.
-fn unescape(identifier: &str) -> Option<String> {
+pub(super) fn unescape(identifier: &str) -> Option<String> {
     const ESCAPES: [(&str, &str); 4] =
         [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
 
@@ -129,6 +133,14 @@ impl Type {
             value: value.limit_type_complexity(),
             max: UNBOUNDED,
         }))
+    }
+
+    pub(super) fn bounded_map(key: Self, value: Self, max: u64) -> Self {
+        Self::Map(Arc::new(MapType { key, value, max }))
+    }
+
+    pub(super) fn is_device(&self) -> bool {
+        matches!(self, Self::Object(object) if &*object.name == DEVICE)
     }
 
     pub(crate) fn optional(self) -> Self {

@@ -12,7 +12,7 @@ use super::check::{VARIABLES, is_apply_type};
 use super::library::{self, time};
 use super::meter::CostMeter;
 use super::tree::RegexLiteral;
-use super::types::DYN;
+use super::types::{DEVICE_DOMAINS, DYN};
 use super::{
     AuthorizationAttributes, AuthorizationDecision, Result, Type, evaluation_error,
     no_such_overload_error,
@@ -229,7 +229,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    pub(super) fn items(
+    pub(crate) fn items(
         &self,
     ) -> Result<impl DoubleEndedIterator<Item = Result<Self>> + ExactSizeIterator> {
         if !self.is_list() {
@@ -267,6 +267,16 @@ impl<'a> Val<'a> {
             _ => None,
         };
         found.map(|(value, ty)| Self::from_typed_json(value, ty)).transpose()
+    }
+
+    /// Like [`Self::get`], but a device has an empty map for each domain that it does not mention.
+    pub(super) fn get_or_default(&self, key: &Self) -> Result<Option<Self>> {
+        match (self.get(key)?, self) {
+            (None, Self::Map(map)) if std::ptr::eq(map.ty, &DEVICE_DOMAINS) => {
+                Self::map(BTreeMap::new(), &DYN).map(Some)
+            }
+            (found, _) => Ok(found),
+        }
     }
 
     /// Returns the name of the value's type, as CEL's `type()` reports it.

@@ -173,7 +173,7 @@ fn lookup_index_or_key<'a>(of: &Val<'a>, key: &Val<'a>) -> Result<Option<Val<'a>
         return lookup_index_or_key(inner, key);
     }
     if !of.is_list() {
-        return of.get(key);
+        return of.get_or_default(key);
     }
     let Some(at) = super::compare::numeric_value(key).filter(|at| at.fract() == 0.0) else {
         return Err(evaluation_error(format!(
