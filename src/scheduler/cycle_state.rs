@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::class::{EquivalenceClass, PluginFailure};
 use super::cluster::Cluster;
+use super::devices::filter::DeviceFilter;
 use super::framework::{Plugin, PreFilterState};
 use super::pod::PodInfo;
 
@@ -18,6 +19,8 @@ pub struct CycleState<'a> {
     pub cluster: &'a mut Cluster,
     plugins: &'a [Box<dyn Plugin>],
     states: Vec<(&'static str, Box<dyn PreFilterState>)>,
+    /// The last filter, for a pod that needs devices.
+    pub(super) devices: Option<&'a dyn DeviceFilter>,
 }
 
 impl<'a> CycleState<'a> {
@@ -34,7 +37,7 @@ impl<'a> CycleState<'a> {
                 states.push((plugin.name(), state));
             }
         }
-        Self { pod, cluster, plugins, states }
+        Self { pod, cluster, plugins, states, devices: None }
     }
 
     /// Simulates adding another pod to a node, for a dry run of the filters.
@@ -59,7 +62,7 @@ impl<'a> CycleState<'a> {
         for (plugin, state) in &self.states {
             state.filter(self.cluster, row).map_err(|refusal| PluginFailure { plugin, refusal })?;
         }
-        Ok(())
+        self.devices.map_or(Ok(()), |devices| devices.filter(&self.cluster.table.row(row)))
     }
 
     /// Runs the filters that remain for a node that passed the cached ones.

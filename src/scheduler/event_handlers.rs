@@ -9,12 +9,13 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
+use super::advice::EXTENDER;
 use super::cluster::Cluster;
 use super::cluster::podset::selector_of;
 use super::cluster::workloads::Budget;
 use super::framework::ClusterEvent;
 use super::pod::PodInfo;
-use super::run::{ClusterAndQueue, NAME, Scheduler};
+use super::run::{ClusterAndQueue, Scheduler};
 use crate::object::queue::GANG;
 use crate::object::selector::Selector;
 use crate::reconcile::informer::{CacheSync, InformerEvent, Subscription};
@@ -36,10 +37,11 @@ impl EventHandlers {
     }
 }
 
-fn is_responsible_for(pod: &CachedPod) -> bool {
-    let spec = pod.shared().spec.as_ref();
-    let scheduler = spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(NAME);
-    scheduler == NAME && !pod.is_deleting()
+/// Whether an update of a pending pod changed a field that plugins read.
+fn affects_pod_scheduling(old: &PodInfo, new: &PodInfo) -> bool {
+    let was = old.pod.status.as_ref().and_then(|it| it.resource_claim_statuses.as_ref());
+    let is = new.pod.status.as_ref().and_then(|it| it.resource_claim_statuses.as_ref());
+    old.pod.spec != new.pod.spec || old.labels() != new.labels() || was != is
 }
 
 /// Whether a node update changed a field that plugins read. Heartbeats do not.
@@ -50,6 +52,7 @@ fn affects_scheduling(old: &Node, new: &Node) -> bool {
         || old.metadata.labels != new.metadata.labels
         || was.map(|was| &was.allocatable) != is.map(|is| &is.allocatable)
         || was.map(|was| &was.images) != is.map(|is| &is.images)
+        || was.map(|was| &was.declared_features) != is.map(|is| &is.declared_features)
 }
 
 impl Scheduler {
@@ -107,6 +110,10 @@ impl Scheduler {
         if let (Some(old), Some(new)) = (old, new)
             && !affects_scheduling(old, new)
         {
+            // Extenders often keep their state in annotations.
+            if !self.extenders.is_empty() && old.metadata.annotations != new.metadata.annotations {
+                self.requeue_rejected_by(EXTENDER);
+            }
             return;
         }
 
@@ -117,7 +124,7 @@ impl Scheduler {
             (None, None) => return,
         }
 
-        state.on_cluster_event(&ClusterEvent::Node { old, new }, &self.plugins, now);
+        state.on_cluster_event(&ClusterEvent::Node { old, new }, &self.profiles, now);
         drop(state);
         self.wake.notify_one();
     }
@@ -141,7 +148,7 @@ impl Scheduler {
             self.remove_pod(newest.uid());
         } else if !newest.node_name.is_empty() {
             self.add_assigned_pod(newest);
-        } else if !is_responsible_for(newest) {
+        } else if newest.is_deleting() || self.profiles.find(newest.shared()).is_none() {
             self.remove_pod(newest.uid());
         } else if let Some(pod) = newest.decode_without_node_fields() {
             self.enqueue_pod(Arc::new(PodInfo::new(Arc::new(pod))));
@@ -191,13 +198,13 @@ impl Scheduler {
 
     fn requeue_after(&self, state: &mut ClusterAndQueue, event: &ClusterEvent<'_>) {
         if !state.queue.is_empty() {
-            state.on_cluster_event(event, &self.plugins, self.context.clock.monotonic());
+            state.on_cluster_event(event, &self.profiles, self.context.clock.monotonic());
             self.wake.notify_one();
         }
     }
 
     fn enqueue_pod(&self, info: Arc<PodInfo>) {
-        let gated = self.plugins.iter().any(|plugin| plugin.pre_enqueue(&info).is_some());
+        let gated = self.profiles.of(&info).is_gated(&info);
         let mut state = self.state.lock();
         // An assumed pod is already being bound.
         if state.cluster.table.pod(&info.uid).is_some() {
@@ -214,7 +221,7 @@ impl Scheduler {
 
         // A pod status update, such as the scheduler's own PodScheduled condition, does not trigger
         // another scheduling attempt.
-        if old.is_none_or(|old| old.pod.spec != info.pod.spec || old.labels() != info.labels()) {
+        if old.is_none_or(|old| affects_pod_scheduling(&old, &info)) {
             state.queue.put(info, gated);
         } else {
             state.queue.update(info);

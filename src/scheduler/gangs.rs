@@ -4,13 +4,15 @@
 //! not fit, so a gang never holds a part of the room that another needs. Once a member has had a node, the
 //! others are scheduled like any pod: they are replacements, or their binding failed.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures::StreamExt;
+use k8s_openapi::api::resource::v1::ResourceClaim;
 
-use super::cluster::Cluster;
+use super::advice::Advice;
 use super::cycle::{Decision, Nomination, Unschedulable};
+use super::devices::claims::ClaimChoice;
 use super::metrics::Attempt;
 use super::pod::PodInfo;
 use super::run::{ClusterAndQueue, PostCycleAction, Scheduler, WRITES_MAX};
@@ -33,6 +35,19 @@ struct Members {
     bound: HashSet<String>,
     /// The smallest size that a member has stated.
     size: Option<usize>,
+}
+
+/// What an assumed member gets.
+struct Seat {
+    node: String,
+    claims: Vec<ClaimChoice>,
+}
+
+/// The first member that does not fit.
+struct Misfit {
+    pod: Arc<PodInfo>,
+    why: Unschedulable,
+    obstacle: Option<Arc<ResourceClaim>>,
 }
 
 fn gang_of(pod: &impl Object) -> Option<(String, String)> {
@@ -81,17 +96,19 @@ impl Scheduler {
             return None;
         }
 
-        let is_gated = |pod: &PodInfo| self.plugins.iter().any(|it| it.pre_enqueue(pod).is_some());
         let queued = members.unbound.iter().filter_map(|uid| state.queue.get(uid));
-        let ready: Vec<_> = queued.filter(|pod| !is_gated(pod)).cloned().collect();
+        let ready: Vec<_> =
+            queued.filter(|pod| !self.profiles.of(pod).is_gated(pod)).cloned().collect();
         Some(if ready.len() < size { Vec::new() } else { ready })
     }
 
+    /// `advice` is by uid.
     pub(super) fn schedule_gang(
         self: &Arc<Self>,
         state: &mut ClusterAndQueue,
         popped: &PodInfo,
         members: Vec<Arc<PodInfo>>,
+        advice: &BTreeMap<String, Advice>,
         attempt: Attempt,
         tie_break: u64,
     ) -> Option<PostCycleAction> {
@@ -101,17 +118,17 @@ impl Scheduler {
             return None;
         }
 
-        let placed = self.assume_all(&mut state.cluster, &members, tie_break);
+        let placed = self.assume_all(state, &members, advice, tie_break);
         members.iter().for_each(|pod| self.volumes.unreserve(pod));
         let decided = self.context.clock.monotonic();
         attempt.record_decision(decided);
-        let why = match placed {
-            Ok(nodes) => return Some(self.start_gang_binding(state, members, nodes, attempt)),
-            Err(why) => why,
+        let Misfit { pod: misfit, why, obstacle } = match placed {
+            Ok(seats) => return Some(self.start_gang_binding(state, members, seats, attempt)),
+            Err(misfit) => misfit,
         };
 
         attempt.record_unschedulable(0, decided);
-        let events = self.requeue_event_kinds(&why);
+        let events = self.requeue_event_kinds(&misfit, &why);
         for pod in &members {
             let by = why.refused_by.clone();
             state.queue.mark_unschedulable(&pod.uid, by, events.clone(), attempt.started);
@@ -122,6 +139,9 @@ impl Scheduler {
             for pod in members.into_iter().take(REPORTED_PODS_MAX) {
                 this.handle_unschedulable(pod, why.clone(), Vec::new()).await;
             }
+            if let Some(claim) = obstacle {
+                this.release_claim(&misfit, &claim).await;
+            }
         })))
     }
 
@@ -130,14 +150,14 @@ impl Scheduler {
         self: &Arc<Self>,
         state: &mut ClusterAndQueue,
         members: Vec<Arc<PodInfo>>,
-        nodes: Vec<String>,
+        seats: Vec<Seat>,
         attempt: Attempt,
     ) -> PostCycleAction {
         let mut bindings = Vec::with_capacity(members.len());
-        for (pod, node) in members.into_iter().zip(nodes) {
+        for (pod, Seat { node, claims }) in members.into_iter().zip(seats) {
             state.queue.mark_in_flight(&pod.uid);
             let (PostCycleAction::Write(work) | PostCycleAction::Wait(work)) =
-                self.clone().start_binding(pod, node, attempt, tracing::Span::none());
+                self.clone().start_binding(pod, node, claims, attempt, tracing::Span::none());
             bindings.push(work);
         }
 
@@ -145,41 +165,47 @@ impl Scheduler {
         PostCycleAction::Wait(Box::pin(all.collect::<()>()))
     }
 
-    /// Assumes all pods and returns their nodes, or leaves the cluster as it was. Preempts nothing.
+    /// Assumes all pods and their devices, or leaves the state as it was. Preempts nothing.
     fn assume_all(
         &self,
-        cluster: &mut Cluster,
+        state: &mut ClusterAndQueue,
         pods: &[Arc<PodInfo>],
+        advice: &BTreeMap<String, Advice>,
         tie_break: u64,
-    ) -> Result<Vec<String>, Unschedulable> {
-        let mut nodes = Vec::with_capacity(pods.len());
+    ) -> Result<Vec<Seat>, Misfit> {
+        let mut seats: Vec<Seat> = Vec::with_capacity(pods.len());
         for pod in pods {
-            match self.decide(pod, cluster, tie_break.wrapping_add(nodes.len() as u64)) {
+            let tie_break = tie_break.wrapping_add(seats.len() as u64);
+            let placement = self.decide(pod, state, advice.get(&pod.uid), tie_break);
+            match placement.decision {
                 Decision::Bind(node) => {
-                    cluster.add_pod(pod.clone(), &node);
+                    state.cluster.add_pod(pod.clone(), &node);
+                    state.devices.claims.assume(&placement.claims);
                     // Pods that share an unbound claim must agree on its volume.
                     self.volumes.reserve(pod, &node);
-                    nodes.push(node);
+                    seats.push(Seat { node, claims: placement.claims });
                 }
                 Decision::Unschedulable(why) => {
-                    for assumed in &pods[..nodes.len()] {
-                        cluster.remove_pod(&assumed.uid);
+                    for (assumed, seat) in pods.iter().zip(&seats) {
+                        state.cluster.remove_pod(&assumed.uid);
+                        state.devices.claims.forget(&seat.claims);
                     }
 
                     let cause = why.message.split(" preemption: ").next().unwrap_or_default();
-                    let fitting = nodes.len();
+                    let fitting = seats.len();
                     let all = pods.len();
-                    return Err(Unschedulable {
+                    let why = Unschedulable {
                         message: format!("only {fitting} of the gang's {all} pods fit: {cause}"),
                         refused_by: why.refused_by,
                         nominate: Nomination::Keep,
                         victims: Vec::new(),
-                    });
+                    };
+                    return Err(Misfit { pod: pod.clone(), why, obstacle: placement.obstacle });
                 }
             }
         }
 
-        Ok(nodes)
+        Ok(seats)
     }
 }
 

@@ -10,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::queue::AttemptHistory;
-use super::run::{NAME, Scheduler};
+use super::run::Scheduler;
 use crate::stdx::metrics::{
     Histograms, ScrapeTimeFamily, duration_histogram, duration_histograms, write_metric,
 };
@@ -49,6 +49,7 @@ pub(super) fn set_running(scheduler: &Arc<Scheduler>) {
 /// One attempt to schedule a pod. Times are monotonic clock readings.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
+    pub(super) profile: &'static str,
     pub(super) started: Duration,
     pub(super) history: AttemptHistory,
 }
@@ -78,7 +79,7 @@ impl Attempt {
     }
 
     fn record_result(self, result: &'static str, now: Duration) {
-        let labels = [("profile", NAME), ("result", result)];
+        let labels = [("profile", self.profile), ("result", result)];
         METRICS.attempts.get_or_create(&labels).inc();
         let seconds = now.saturating_sub(self.started).as_secs_f64();
         METRICS.attempt_durations.get_or_create(&labels).observe(seconds);

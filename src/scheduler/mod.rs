@@ -4,7 +4,8 @@
 //! cache. The pod is *assumed* on the selected node at once and bound asynchronously, so the next cycle
 //! never waits for the store. [`plugins`] filter and score nodes and report failures with upstream's
 //! messages. If no node fits, [`preemption`] looks for lower-priority victims. The pods of a queued Job
-//! are placed all together or not at all (`gangs`).
+//! are placed all together or not at all (`gangs`). `devices` allocates ResourceClaims. A `config` file can
+//! add `extenders`, and a `profile` for each scheduler name.
 //!
 //! # Performance
 //! - In a large cluster, a pod without preferences is scored on a sample of the nodes (`cycle::sample`).
@@ -16,30 +17,42 @@
 //!   (`cluster::domain_counts`).
 //!
 //! # Adding a plugin
-//! Add a file in `plugins/` that implements [`framework::Plugin`], and a line in `plugins::all`.
+//! Add a file in `plugins/` that implements [`framework::Plugin`], and a line in `plugins/mod.rs` and in
+//! `config/plugin_sets.rs`.
 //!
 //! # Failure handling
 //! - If a binding fails, the assumed pod is forgotten and requeued with backoff.
-//! - A crash loses nothing: the durable state is `spec.nodeName` and `status.nominatedNodeName`.
+//! - A crash loses nothing: the durable state is `spec.nodeName`, `status.nominatedNodeName` and the
+//!   status of claims.
 //! - An unschedulable pod is retried after an event that matters to a plugin that rejected it, or after
 //!   [`queue::UNSCHEDULABLE_MAX`].
 //! - While victims terminate, their resources stay reserved for the nominated pod
 //!   ([`cluster::nominated`]).
 
+mod advice;
 mod affinity;
 pub mod class;
 pub mod cluster;
 mod compat;
+pub(crate) mod config;
+mod consultation;
 pub mod cycle;
 pub mod cycle_state;
+mod device_binding;
+mod device_events;
+mod devices;
 mod diagnosis;
 mod event_handlers;
+mod extenders;
 pub mod framework;
 mod gangs;
 pub(crate) mod metrics;
+pub(crate) mod options;
+mod placement;
 pub mod plugins;
 pub mod pod;
 pub mod preemption;
+mod profile;
 pub mod queue;
 pub(crate) mod rebalance;
 pub mod run;

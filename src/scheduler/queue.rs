@@ -71,6 +71,8 @@ pub struct Queue {
     /// Unschedulable pods by the event kinds that they wait for.
     by_event_kind: HashMap<EventKind, HashSet<String>>,
     arrivals: u64,
+    /// Replaces [`POD_BACKOFF`].
+    pub(super) backoff: Option<Backoff>,
 }
 
 impl Queue {
@@ -171,8 +173,22 @@ impl Queue {
         let Some(queued) = self.pods.get_mut(uid) else { return };
         queued.failures += 1;
         queued.failed_bindings += 1;
-        let until = now + POD_BACKOFF.exact(queued.failures);
+        let until = now + self.backoff.unwrap_or(POD_BACKOFF).exact(queued.failures);
         self.set_pod_state(uid, QueuedPodState::Backoff { until, early: None });
+    }
+
+    /// Keeps a pod in backoff until the given time, whatever happens meanwhile.
+    pub(super) fn postpone(&mut self, uid: &str, until: Duration) {
+        self.set_pod_state(uid, QueuedPodState::Backoff { until, early: None });
+    }
+
+    /// Like [`Self::wake`], but the pod waits for its backoff even if no other is active.
+    pub(super) fn retry_after_backoff(&mut self, uid: &str, now: Duration) {
+        let Some(queued) = self.pods.get(uid) else { return };
+        if let QueuedPodState::Unschedulable { .. } = queued.state {
+            let until = now + self.backoff.unwrap_or(POD_BACKOFF).exact(queued.failures);
+            self.postpone(uid, until);
+        }
     }
 
     /// The number of times that binding a queued pod has failed.
@@ -203,7 +219,7 @@ impl Queue {
     pub fn wake(&mut self, uid: &str, now: Duration) {
         let Some(queued) = self.pods.get(uid) else { return };
         if let QueuedPodState::Unschedulable { .. } = queued.state {
-            let until = now + POD_BACKOFF.exact(queued.failures);
+            let until = now + self.backoff.unwrap_or(POD_BACKOFF).exact(queued.failures);
             let early = Some(queued.priority_sort_key());
             self.set_pod_state(uid, QueuedPodState::Backoff { until, early });
         }

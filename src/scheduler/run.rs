@@ -4,25 +4,32 @@
 //! Scheduling cycles are serial, because each depends on the previous one. Writes wait for the disk, so
 //! up to [`WRITES_MAX`] run concurrently and the store commits them in batches.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::advice::EXTENDER;
 use super::cluster::Cluster;
-use super::cycle::{Decision, Nomination, Unschedulable, schedule};
-use super::framework::{ClusterEvent, EventKind, Plugin};
+use super::config::{DEFAULT_NAME, SchedulerConfig};
+use super::cycle::{Decision, Nomination, Unschedulable};
+use super::devices::claims::ClaimChoice;
+use super::devices::{self, DeviceCache};
+use super::extenders::Extender;
+use super::framework::{ClusterEvent, EventKind};
 use super::gangs::Gangs;
 use super::metrics::{self, Attempt};
-use super::plugins;
+use super::placement::Placement;
 use super::pod::PodInfo;
+use super::profile::{Profile, Profiles};
 use super::queue::Queue;
 use super::volumes::VolumePluginState;
 use super::writes::StatusWrites;
@@ -33,8 +40,8 @@ use crate::reconcile::recorder::Recorder;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// The scheduler's name. Pods with another `spec.schedulerName` are ignored.
-pub const NAME: &str = "default-scheduler";
+/// The scheduler's name. Pods with another `spec.schedulerName` are ignored, unless it names a profile.
+pub const NAME: &str = DEFAULT_NAME;
 /// The user the scheduler acts as.
 pub const USER: &str = "system:kube-scheduler";
 /// Maximum number of in-flight API writes. At the limit, the next scheduling cycle waits for one to
@@ -59,14 +66,17 @@ pub(super) struct ClusterAndQueue {
     pub(super) cluster: Cluster,
     pub(super) queue: Queue,
     pub(super) gangs: Gangs,
+    pub(super) devices: DeviceCache,
 }
 
 pub(super) struct Scheduler {
     pub(super) context: Context,
-    pub(super) plugins: Vec<Box<dyn Plugin>>,
+    pub(super) profiles: Profiles,
+    pub(super) extenders: Vec<Extender>,
     pub(super) state: Mutex<ClusterAndQueue>,
     pub(super) wake: Notify,
-    pub(super) recorder: Recorder,
+    /// Starts the informers of the device cache.
+    pub(super) devices_needed: Notify,
     pub(super) volumes: Arc<VolumePluginState>,
     pub(super) status_writes: StatusWrites,
 }
@@ -78,29 +88,73 @@ pub(super) type SchedulerSlot = Arc<Mutex<Weak<Scheduler>>>;
 pub(super) enum PostCycleAction {
     /// API writes, which count towards [`WRITES_MAX`].
     Write(BoxFuture<'static, ()>),
-    /// Waiting for a pod's PVCs to be bound. This may take minutes, so it does not count towards
+    /// Waiting for a pod's volumes or devices. This may take minutes, so it does not count towards
     /// [`WRITES_MAX`]; node capacity limits the number of waiting pods.
     Wait(BoxFuture<'static, ()>),
 }
 
-/// Runs the scheduler until `tasks` shut down.
-pub fn start(context: Context, tasks: &Tasks) {
-    start_in_slot(context, SchedulerSlot::default(), tasks);
+/// A scheduling attempt that has begun.
+enum Started {
+    Decided(PostCycleAction),
+    /// It waits for extenders, and no other attempt may begin.
+    Consulting(BoxFuture<'static, Option<PostCycleAction>>),
 }
 
-pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks) {
-    let recorder = Recorder::new(context.client.clone(), context.clock.clone(), tasks, NAME, "");
+/// The work that follows from earlier cycles.
+#[derive(Default)]
+struct InFlight {
+    writes: FuturesUnordered<BoxFuture<'static, ()>>,
+    waits: FuturesUnordered<BoxFuture<'static, ()>>,
+    consultation: Option<BoxFuture<'static, Option<PostCycleAction>>>,
+}
+
+impl InFlight {
+    fn allows_cycle(&self) -> bool {
+        self.writes.len() < WRITES_MAX && self.consultation.is_none()
+    }
+
+    fn start(&mut self, action: PostCycleAction) {
+        match action {
+            // Start the write now. `writes` would start hundreds of them in one long poll.
+            PostCycleAction::Write(mut write) => {
+                if write.as_mut().now_or_never().is_none() {
+                    self.writes.push(write);
+                }
+            }
+            PostCycleAction::Wait(wait) => self.waits.push(wait),
+        }
+    }
+}
+
+/// Runs the scheduler until `tasks` shut down.
+pub fn start(context: Context, tasks: &Tasks) {
+    start_in_slot(context, SchedulerConfig::default(), SchedulerSlot::default(), tasks);
+}
+
+/// Starts a recorder for each profile.
+pub(super) fn recorders(
+    context: &Context,
+    config: &SchedulerConfig,
+    tasks: &Tasks,
+) -> Vec<Recorder> {
+    let Context { client, clock, .. } = context;
+    let names = config.profiles.iter().map(|profile| profile.name);
+    names.map(|name| Recorder::new(client.clone(), clock.clone(), tasks, name, "")).collect()
+}
+
+pub(super) fn start_in_slot(
+    context: Context,
+    config: SchedulerConfig,
+    slot: SchedulerSlot,
+    tasks: &Tasks,
+) {
+    if config.profiles.iter().all(|profile| profile.name != NAME) {
+        tracing::warn!("--scheduler-config has no profile {NAME}, so ordinary pods stay pending");
+    }
+
+    let recorders = recorders(&context, &config, tasks);
     tasks.spawn("scheduler", RESTART, move |stop| {
-        let volumes = VolumePluginState::new(&context.informers, WRITES_MAX);
-        let scheduler = Arc::new(Scheduler {
-            context: context.clone(),
-            plugins: plugins::all().into_iter().chain(volumes.plugins()).collect(),
-            volumes,
-            state: Mutex::default(),
-            wake: Notify::new(),
-            recorder: recorder.clone(),
-            status_writes: StatusWrites::default(),
-        });
+        let scheduler = Arc::new(Scheduler::new(context.clone(), &config, &recorders));
         metrics::set_running(&scheduler);
 
         let slot = slot.clone();
@@ -112,39 +166,61 @@ pub(super) fn start_in_slot(context: Context, slot: SchedulerSlot, tasks: &Tasks
 }
 
 impl Scheduler {
+    pub(super) fn new(context: Context, config: &SchedulerConfig, recorders: &[Recorder]) -> Self {
+        let volumes = VolumePluginState::new(&context.informers, WRITES_MAX);
+        let profiles = (config.profiles.iter().zip(recorders))
+            .map(|(profile, recorder)| Profile::new(profile, &volumes, recorder.clone()))
+            .collect();
+
+        let mut state = ClusterAndQueue::default();
+        let affinity = &config.profiles[0].arguments.plugins.pod_affinity;
+        state.cluster.terms.required_weight = Some(affinity.hard_pod_affinity_weight);
+        state.queue.backoff = Some(config.backoff);
+
+        Self {
+            context,
+            profiles: Profiles(profiles),
+            extenders: config.extenders.clone(),
+            state: Mutex::new(state),
+            wake: Notify::new(),
+            devices_needed: Notify::new(),
+            volumes,
+            status_writes: StatusWrites::default(),
+        }
+    }
+
     async fn run(self: Arc<Self>, slot: SchedulerSlot, stop: CancellationToken) {
         let handlers = self.add_event_handlers();
         // Scheduling before the caches have synced would overcommit nodes.
         handlers.wait_for_cache_sync().await;
         *slot.lock() = Arc::downgrade(&self);
 
-        let mut writes: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
-        let mut waits = FuturesUnordered::new();
+        let mut work = InFlight::default();
+        work.waits.push(Box::pin(self.clone().follow_devices()));
         let mut tie_break = 0_u64;
         let mut slice_start = Instant::now();
 
         loop {
-            if writes.len() < WRITES_MAX
-                && let Some(work) = self.clone().schedule_one(tie_break)
+            if work.allows_cycle()
+                && let Some(started) = self.schedule_one(tie_break)
             {
                 tie_break = tie_break.wrapping_add(1);
-                match work {
-                    // Start the write now. `writes` would start hundreds of them in one long poll.
-                    PostCycleAction::Write(mut write) => {
-                        if write.as_mut().now_or_never().is_none() {
-                            writes.push(write);
-                        }
-                    }
-                    PostCycleAction::Wait(wait) => waits.push(wait),
+                match started {
+                    Started::Decided(action) => work.start(action),
+                    Started::Consulting(consultation) => work.consultation = Some(consultation),
                 }
             }
 
-            let timer = self.time_to_wait(writes.len() < WRITES_MAX);
+            let timer = self.time_to_wait(work.allows_cycle());
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(()) = waits.next(), if !waits.is_empty() => {}
-                Some(()) = writes.next(), if !writes.is_empty() => {}
+                Some(()) = work.waits.next() => {}
+                Some(()) = work.writes.next(), if !work.writes.is_empty() => {}
+                Some(action) = OptionFuture::from(work.consultation.as_mut()) => {
+                    work.consultation = None;
+                    action.into_iter().for_each(|action| work.start(action));
+                }
                 () = std::future::ready(()), if timer.is_zero() => {}
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(timer) => {}
@@ -165,20 +241,55 @@ impl Scheduler {
     }
 
     /// Runs one scheduling cycle, if a pod is ready, and returns the work that follows from it.
-    fn schedule_one(self: Arc<Self>, tie_break: u64) -> Option<PostCycleAction> {
+    fn schedule_one(self: &Arc<Self>, tie_break: u64) -> Option<Started> {
         let now = self.context.clock.monotonic();
         let mut state = self.state.lock();
         let (pod, history) = state.queue.pop_with_history(now)?;
-        let attempt = Attempt { started: now, history };
+        let attempt =
+            Attempt { profile: self.profiles.of(&pod).config.name, started: now, history };
+        if self.defer_for_devices(&pod, &mut state, now) {
+            return None;
+        }
 
-        if let Some(members) = self.gang_members(&state, &pod) {
-            return self.schedule_gang(&mut state, &pod, members, attempt, tie_break);
+        if let Some(mut members) = self.gang_members(&state, &pod) {
+            // A deferred member has a cycle of its own later, as if it had not arrived yet.
+            if members.iter().any(|member| self.defer_for_devices(member, &mut state, now)) {
+                members.clear();
+            }
+
+            if members.iter().any(|member| !self.extenders_of(member).is_empty()) {
+                let work =
+                    self.clone().schedule_gang_with_extenders(pod, members, attempt, tie_break);
+                return Some(Started::Consulting(Box::pin(work)));
+            }
+
+            let advice = BTreeMap::new();
+            let action = self.schedule_gang(&mut state, &pod, members, &advice, attempt, tie_break);
+            return action.map(Started::Decided);
+        }
+
+        if !self.extenders_of(&pod).is_empty() {
+            let work = self.clone().schedule_with_extenders(pod, attempt, tie_break);
+            return Some(Started::Consulting(Box::pin(work)));
         }
 
         // The tracing span is at debug level, so it is off by default: scheduling cycles run tens of
         // thousands of times a second.
         let span = tracing::debug_span!("schedule", pod = %pod.pod.key());
-        let decision = span.in_scope(|| self.decide(&pod, &mut state.cluster, tie_break));
+        let placement = span.in_scope(|| self.decide(&pod, &mut state, None, tie_break));
+        Some(Started::Decided(self.conclude(state, pod, placement, attempt, span)))
+    }
+
+    /// Records a placement in the state that it was made from, and returns the work that follows.
+    pub(super) fn conclude(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, ClusterAndQueue>,
+        pod: Arc<PodInfo>,
+        placement: Placement,
+        attempt: Attempt,
+        span: tracing::Span,
+    ) -> PostCycleAction {
+        let Placement { decision, claims, obstacle } = placement;
         let decided = self.context.clock.monotonic();
         attempt.record_decision(decided);
 
@@ -187,31 +298,28 @@ impl Scheduler {
                 tracing::debug!(parent: &span, node, "selected a node");
                 state.cluster.nominated.remove(&pod.uid);
                 state.cluster.add_pod(pod.clone(), &node);
+                state.devices.claims.assume(&claims);
                 drop(state);
-                Some(self.start_binding(pod, node, attempt, span))
+                self.clone().start_binding(pod, node, claims, attempt, span)
             }
             Decision::Unschedulable(why) => {
                 tracing::debug!(parent: &span, reason = why.message, "pod is unschedulable");
                 attempt.record_unschedulable(why.victims.len(), decided);
-                let events = self.requeue_event_kinds(&why);
-                state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, now);
-                let displaced = state.nominate(&pod, &why, now);
+                let events = self.requeue_event_kinds(&pod, &why);
+                state.queue.mark_unschedulable(&pod.uid, why.refused_by.clone(), events, decided);
+                let displaced = state.nominate(&pod, &why, decided);
                 drop(state);
 
-                let report = async move { self.handle_unschedulable(pod, why, displaced).await };
-                Some(PostCycleAction::Write(Box::pin(report.instrument(span))))
+                let this = self.clone();
+                let report = async move {
+                    this.handle_unschedulable(pod.clone(), why, displaced).await;
+                    if let Some(claim) = obstacle {
+                        this.release_claim(&pod, &claim).await;
+                    }
+                };
+                PostCycleAction::Write(Box::pin(report.instrument(span)))
             }
         }
-    }
-
-    pub(super) fn decide(
-        &self,
-        pod: &Arc<PodInfo>,
-        cluster: &mut Cluster,
-        tie_break: u64,
-    ) -> Decision {
-        let rejected = self.volumes.pre_filter(pod, cluster);
-        rejected.unwrap_or_else(|| schedule(pod, cluster, &self.plugins, tie_break))
     }
 
     /// Reserves the volumes of an assumed pod, and returns the work that binds it.
@@ -219,32 +327,46 @@ impl Scheduler {
         self: Arc<Self>,
         pod: Arc<PodInfo>,
         node: String,
+        claims: Vec<ClaimChoice>,
         attempt: Attempt,
         span: tracing::Span,
     ) -> PostCycleAction {
-        let Some(reserved) = self.volumes.reserve(&pod, &node) else {
+        let volumes = self.volumes.reserve(&pod, &node);
+        if volumes.is_none() && claims.is_empty() {
             let bind = async move {
                 let is_bound = self.bind(pod, node).await;
                 attempt.record_binding(is_bound, self.context.clock.monotonic());
             };
             return PostCycleAction::Write(Box::pin(bind.instrument(span)));
-        };
+        }
 
         let bind = async move {
-            let is_bound = self.bind_with_volumes(pod, &reserved).await;
+            let has_devices = claims.is_empty() || self.bind_devices(&pod, &node, &claims).await;
+            let is_bound = match &volumes {
+                _ if !has_devices => false,
+                Some(volumes) => self.bind_with_volumes(pod, volumes).await,
+                None => {
+                    let _permit = self.volumes.writes.acquire().await;
+                    self.bind(pod, node).await
+                }
+            };
             attempt.record_binding(is_bound, self.context.clock.monotonic());
         };
         PostCycleAction::Wait(Box::pin(bind.instrument(span)))
     }
 
     /// The kinds of events that may make the pod schedulable.
-    pub(super) fn requeue_event_kinds(&self, why: &Unschedulable) -> Vec<EventKind> {
-        let rejecting =
-            self.plugins.iter().filter(|plugin| why.refused_by.contains(&plugin.name()));
+    pub(super) fn requeue_event_kinds(&self, pod: &PodInfo, why: &Unschedulable) -> Vec<EventKind> {
+        if why.refused_by.contains(&EXTENDER) {
+            return vec![EventKind::Node, EventKind::PodCame, EventKind::PodLeft];
+        }
+
+        let plugins = self.profiles.of(pod).plugins.iter();
+        let rejecting = plugins.filter(|plugin| why.refused_by.contains(&plugin.name()));
         let mut wakes: Vec<EventKind> =
             rejecting.flat_map(|plugin| plugin.wakes_on()).copied().collect();
 
-        if why.refused_by.is_empty() {
+        if why.refused_by.is_empty() || why.refused_by.contains(&devices::NAME) {
             wakes.push(EventKind::Node);
         }
         wakes.dedup();
@@ -257,13 +379,17 @@ impl ClusterAndQueue {
     pub(super) fn on_cluster_event(
         &mut self,
         event: &ClusterEvent<'_>,
-        plugins: &[Box<dyn Plugin>],
+        profiles: &Profiles,
         now: Duration,
     ) {
         let cluster = &self.cluster;
         self.queue.on_cluster_event(event.kinds(), now, |pod, by| {
-            let mut rejecting = plugins.iter().filter(|plugin| by.contains(&plugin.name()));
-            by.is_empty() || rejecting.any(|plugin| plugin.helps(pod, event, cluster))
+            let plugins = profiles.of(pod).plugins.iter();
+            let mut rejecting = plugins.filter(|plugin| by.contains(&plugin.name()));
+            by.is_empty()
+                || by.contains(&EXTENDER)
+                || (by.contains(&devices::NAME) && matches!(event, ClusterEvent::Node { .. }))
+                || rejecting.any(|plugin| plugin.helps(pod, event, cluster))
         });
     }
 

@@ -2,21 +2,21 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
-use parking_lot::Mutex;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
-use tokio::sync::Notify;
 
 use super::cluster::Cluster;
+use super::config::SchedulerConfig;
 use super::cycle::{Decision, Unschedulable, schedule};
 use super::framework::Plugin;
 use super::plugins;
 use super::pod::PodInfo;
-use super::run::{Context, NAME, Scheduler};
+use super::run::{Context, Scheduler, recorders, start_in_slot};
 use crate::client::fake::FakeServer;
-use crate::reconcile::{CachedPod, Informers, Recorder};
-use crate::stdx::clock::SystemClock;
+use crate::reconcile::{CachedPod, Informers, Object};
+use crate::stdx::clock::{SystemClock, TokioClock};
 use crate::stdx::tasks::Tasks;
 
 thread_local! {
@@ -75,14 +75,71 @@ pub(super) fn idle_scheduler(tasks: &Tasks) -> Scheduler {
     let clock = SystemClock::shared();
     let client = FakeServer::new(clock.clone()).client();
     let informers = Informers::new(client.clone(), tasks);
-    Scheduler {
-        status_writes: Default::default(),
-        volumes: super::volumes::VolumePluginState::new(&informers, super::run::WRITES_MAX),
-        recorder: Recorder::new(client.clone(), clock.clone(), tasks, NAME, ""),
-        context: Context { informers, client, clock },
-        plugins: plugins::all(),
-        state: Mutex::default(),
-        wake: Notify::new(),
+    let context = Context { informers, client, clock };
+    let config = SchedulerConfig::default();
+    Scheduler::new(context.clone(), &config, &recorders(&context, &config, tasks))
+}
+
+/// Parses a KubeSchedulerConfiguration that lacks its first two lines.
+pub(super) fn config(body: &str) -> anyhow::Result<SchedulerConfig> {
+    let head = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
+    SchedulerConfig::parse(&format!("{head}{body}"))
+}
+
+/// A running scheduler on a fake server with the 4-CPU nodes "a" and "b".
+pub(super) struct LiveScheduler {
+    pub server: FakeServer,
+    pub context: Context,
+    pub tasks: Tasks,
+}
+
+impl LiveScheduler {
+    pub fn start(configuration: &str) -> Self {
+        let clock = TokioClock::from(jiff::Timestamp::now());
+        let server = FakeServer::new(clock.clone());
+        for name in ["a", "b"] {
+            server.put(&Node::gvr(), node(name, "4", json!({})).to_value());
+        }
+
+        let tasks = Tasks::new();
+        let informers = Informers::new(server.client(), &tasks);
+        let context = Context { client: server.client(), informers, clock };
+        start_in_slot(context.clone(), config(configuration).unwrap(), Arc::default(), &tasks);
+        Self { server, context, tasks }
+    }
+
+    pub fn add_pod(&self, name: &str, cpu: &str, spec: Value) -> Value {
+        self.server.put(&Pod::gvr(), pod(name, cpu, spec).pod.to_value())
+    }
+
+    /// Returns null if the object does not exist.
+    pub fn get<T: Object>(&self, name: &str) -> Value {
+        let mut all = self.server.all(&T::gvr()).into_iter();
+        all.find(|object| object["metadata"]["name"] == name).unwrap_or_default()
+    }
+
+    /// The pod's node, or else the scheduler's message, or else "".
+    pub fn outcome(&self, name: &str) -> String {
+        let pod = self.get::<Pod>(name);
+        let message = pod["status"]["conditions"][0]["message"].as_str();
+        pod["spec"]["nodeName"].as_str().or(message).unwrap_or_default().to_owned()
+    }
+
+    /// Adds a pod and waits for its first outcome.
+    pub async fn place(&self, name: &str, cpu: &str, spec: Value) -> String {
+        self.add_pod(name, cpu, spec);
+        self.wait_until(|| !self.outcome(name).is_empty()).await;
+        self.outcome(name)
+    }
+
+    pub async fn wait_until(&self, is_done: impl Fn() -> bool) {
+        let wait = async {
+            while !is_done() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        let waited = tokio::time::timeout(Duration::from_secs(60), wait).await;
+        assert!(waited.is_ok(), "timed out: {}", json!(self.server.all(&Pod::gvr())));
     }
 }
 

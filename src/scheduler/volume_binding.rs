@@ -21,11 +21,8 @@ use crate::client::{PatchKind, WriteOptions};
 use crate::model::storage::{SELECTED_NODE, claim_key, claim_uid, with_claim_ref};
 use crate::object::meta;
 use crate::object::status::Result as ApiResult;
-use crate::reconcile::change::reference_to;
 use crate::reconcile::{EventType, Object, ObjectKey};
 
-/// How long a pod waits for its volumes before it is rescheduled (upstream's default).
-const BIND_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a pod waits before an event reports its unbound PVC. Also the interval for rechecking the
 /// selected node.
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
@@ -46,12 +43,7 @@ impl Scheduler {
 
         if self.is_assumed(&pod) {
             let message = format!("running PreBind plugin {BINDING:?}: binding volumes: {error}");
-            self.recorder.event(
-                &reference_to(&*pod.pod),
-                EventType::Warning,
-                "FailedScheduling",
-                message,
-            );
+            self.event(&pod, EventType::Warning, "FailedScheduling", message);
         }
 
         self.forget_assumed(&pod, false);
@@ -59,7 +51,7 @@ impl Scheduler {
         false
     }
 
-    fn is_assumed(&self, pod: &PodInfo) -> bool {
+    pub(super) fn is_assumed(&self, pod: &PodInfo) -> bool {
         self.state.lock().cluster.table.is_assumed(&pod.uid)
     }
 
@@ -78,7 +70,7 @@ impl Scheduler {
             };
 
             let waited = self.context.clock.monotonic().saturating_sub(start);
-            if waited >= BIND_TIMEOUT {
+            if waited >= self.profiles.of(pod).config.arguments.volume_timeout {
                 return Err(BindError::TimedOut { claim });
             }
 
@@ -87,12 +79,7 @@ impl Scheduler {
                     "persistentvolumeclaim {claim:?} has no volume on node {node} yet: see the \
                      events of the claim"
                 );
-                self.recorder.event(
-                    &reference_to(&*pod.pod),
-                    EventType::Normal,
-                    "WaitingForVolume",
-                    message,
-                );
+                self.event(pod, EventType::Normal, "WaitingForVolume", message);
             }
 
             let _ = tokio::time::timeout(CHECK_PERIOD, reservation.changed.notified()).await;
@@ -163,14 +150,13 @@ impl Scheduler {
         }
     }
 
-    fn requeue_rejected_by(&self, plugin: &'static str) {
+    pub(super) fn requeue_rejected_by(&self, plugin: &'static str) {
         let now = self.context.clock.monotonic();
         let queue = &mut self.state.lock().queue;
         if queue.is_empty() {
             return;
         }
-        // Every volume plugin registers for node events, so a node event reaches all pods that a volume
-        // plugin rejected.
+        // These plugins all register for node events, so a node event reaches all pods that they rejected.
         queue.on_cluster_event(&[EventKind::Node], now, |_, by| by.contains(&plugin));
         self.wake.notify_one();
     }

@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cycle::{Nomination, Unschedulable};
+use super::extenders::Extender;
 use super::framework::ClusterEvent;
 use super::pod::PodInfo;
-use super::run::{NAME, Scheduler};
+use super::run::Scheduler;
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::status::{Result, Status};
 use crate::object::{Gvr, time};
@@ -64,8 +65,42 @@ fn truncate_message(message: &str) -> String {
 }
 
 impl Scheduler {
+    pub(super) fn event(&self, pod: &PodInfo, kind: EventType, reason: &str, message: String) {
+        self.profiles.of(pod).recorder.event(&reference_to(&*pod.pod), kind, reason, message);
+    }
+
     /// Returns whether the pod is bound.
     pub(super) async fn bind(&self, pod: Arc<PodInfo>, node: String) -> bool {
+        let binder = self.extenders_of(&pod).into_iter().find(|extender| extender.binds());
+        let is_bound = match binder {
+            // Boxed, so that it does not enlarge the future of every binding.
+            Some(extender) => Box::pin(self.bind_by_extender(extender, &pod, &node)).await,
+            None => self.create_binding(&pod, &node).await,
+        };
+
+        if is_bound {
+            let (namespace, name) = &pod.key;
+            let message = format!("Successfully assigned {namespace}/{name} to {node}");
+            self.event(&pod, EventType::Normal, "Scheduled", message);
+        }
+        is_bound
+    }
+
+    async fn bind_by_extender(&self, extender: &Extender, pod: &PodInfo, node: &str) -> bool {
+        let Err(error) = extender.bind(pod, node).await else { return true };
+
+        // No condition is written, because the extender may have bound the pod before it failed.
+        self.event(
+            pod,
+            EventType::Warning,
+            "FailedScheduling",
+            truncate_message(&error.to_string()),
+        );
+        self.forget_assumed(pod, false);
+        false
+    }
+
+    async fn create_binding(&self, pod: &PodInfo, node: &str) -> bool {
         let (namespace, name) = &pod.key;
         let body = json!({
             "apiVersion": "v1",
@@ -74,19 +109,9 @@ impl Scheduler {
             "target": {"kind": "Node", "name": node},
         });
 
-        let target = pod_api_target(&pod).sub("binding");
-        match self.context.client.create(&target, body, &WriteOptions::default()).await {
-            Ok(_) => {
-                let message = format!("Successfully assigned {namespace}/{name} to {node}");
-                let regarding = reference_to(&*pod.pod);
-                self.recorder.event(&regarding, EventType::Normal, "Scheduled", message);
-                true
-            }
-            Err(status) => {
-                self.handle_bind_failure(&pod, &node, &status);
-                false
-            }
-        }
+        let target = pod_api_target(pod).sub("binding");
+        let created = self.context.client.create(&target, body, &WriteOptions::default()).await;
+        created.inspect_err(|status| self.handle_bind_failure(pod, node, status)).is_ok()
     }
 
     fn handle_bind_failure(&self, pod: &PodInfo, node: &str, status: &Status) {
@@ -114,7 +139,7 @@ impl Scheduler {
         // No informer event will announce the freed resources, so notify the queue here.
         if removed.is_some() {
             let event = ClusterEvent::Pod { old: removed.as_deref(), new: None };
-            state.on_cluster_event(&event, &self.plugins, now);
+            state.on_cluster_event(&event, &self.profiles, now);
         }
         drop(state);
         self.wake.notify_one();
@@ -128,10 +153,7 @@ impl Scheduler {
         why: Unschedulable,
         displaced: Vec<Arc<PodInfo>>,
     ) {
-        let regarding = reference_to(&*pod.pod);
-        let message = truncate_message(&why.message);
-        self.recorder.event(&regarding, EventType::Warning, "FailedScheduling", message);
-        self.write_unschedulable_status(&pod, &why).await;
+        self.report(&pod, "Unschedulable", &why.message, &why.nominate).await;
 
         let Nomination::Node(node) = &why.nominate else { return };
         for other in displaced {
@@ -147,16 +169,23 @@ impl Scheduler {
         }
     }
 
-    async fn write_unschedulable_status(&self, pod: &PodInfo, why: &Unschedulable) {
+    /// Reports a failure that more nodes would not cure, so that autoscalers add none.
+    pub(super) async fn report_error(&self, pod: &PodInfo, message: String) {
+        self.report(pod, "SchedulerError", &message, &Nomination::Keep).await;
+    }
+
+    async fn report(&self, pod: &PodInfo, reason: &str, message: &str, nominate: &Nomination) {
+        self.event(pod, EventType::Warning, "FailedScheduling", truncate_message(message));
+
         let status = pod.pod.status.as_ref();
         let conditions = status.and_then(|status| status.conditions.as_ref());
         let is_current = |condition: &PodCondition| {
             condition.type_ == "PodScheduled"
-                && condition.reason.as_deref() == Some("Unschedulable")
-                && condition.message.as_deref() == Some(why.message.as_str())
+                && condition.reason.as_deref() == Some(reason)
+                && condition.message.as_deref() == Some(message)
         };
 
-        let nominated = match &why.nominate {
+        let nominated = match nominate {
             Nomination::Keep => None,
             Nomination::Node(node) => Some(node.as_str()),
             Nomination::Nowhere => Some(""),
@@ -167,7 +196,7 @@ impl Scheduler {
         }
 
         let mut status = json!({"conditions": [self.build_pod_condition(
-            pod, "PodScheduled", "False", "Unschedulable", &why.message,
+            pod, "PodScheduled", "False", reason, message,
         )]});
         if let Some(node) = nominated {
             status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { json!(node) };
@@ -197,7 +226,7 @@ impl Scheduler {
         condition
     }
 
-    async fn patch_status(&self, pod: &PodInfo, status: Value) -> Result<Value> {
+    pub(super) async fn patch_status(&self, pod: &PodInfo, status: Value) -> Result<Value> {
         let _permit = self.status_writes.admit(pod).await;
 
         let body = json!({"metadata": {"uid": pod.uid}, "status": status});
@@ -220,7 +249,10 @@ impl Scheduler {
         if victim.terminating {
             return true;
         }
-        let message = format!("{NAME}: preempting to accommodate a higher priority pod");
+
+        let profile = self.profiles.of(preemptor);
+        let scheduler = profile.config.name;
+        let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
         let reason = "PreemptionByScheduler";
         let condition =
             self.build_pod_condition(victim, "DisruptionTarget", "True", reason, &message);
@@ -236,7 +268,7 @@ impl Scheduler {
             Ok(_) => {
                 let message = format!("Preempted by pod {} on node {node}", preemptor.uid);
                 let regarding = reference_to(&*victim.pod);
-                self.recorder.event(&regarding, EventType::Normal, "Preempted", message);
+                profile.recorder.event(&regarding, EventType::Normal, "Preempted", message);
                 true
             }
             Err(status) if status.is_not_found() => true,

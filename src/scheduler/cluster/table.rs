@@ -74,6 +74,8 @@ pub struct NodeTable {
     pod_index: PodIndex,
     images: HashMap<String, Image>,
     topology: Topology,
+    /// The extended resources that DeviceClasses provide.
+    device_resources: HashSet<String>,
 }
 
 fn node_images(node: Option<&Node>) -> Option<&Vec<ContainerImage>> {
@@ -105,6 +107,11 @@ impl<'a> NodeRow<'a> {
             Some(column) => self.table.allocatable[column][self.index],
             None => self.table.details[self.index].scalars.get(resource).copied().unwrap_or(0),
         }
+    }
+
+    /// Whether a resource is allocated from ResourceSlices on this node, instead of being counted.
+    pub(crate) fn leaves_to_devices(&self, resource: &str) -> bool {
+        self.table.is_device_resource(resource) && self.allocatable(resource) == 0
     }
 
     /// The sum of the requests of the node's pods for a resource.
@@ -217,6 +224,15 @@ impl NodeTable {
     fn bump_generation(&mut self, row: usize) {
         self.generation += 1;
         self.generations[row] = self.generation;
+    }
+
+    pub(crate) fn is_device_resource(&self, resource: &str) -> bool {
+        self.device_resources.contains(resource)
+    }
+
+    pub(crate) fn set_device_resources(&mut self, resources: HashSet<String>) {
+        self.device_resources = resources;
+        (0..self.rows_end()).for_each(|row| self.bump_generation(row));
     }
 
     /// Adds or updates a node.

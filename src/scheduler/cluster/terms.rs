@@ -14,7 +14,7 @@ use crate::scheduler::pod::PodInfo;
 use crate::scheduler::sparse::shrink_if_sparse;
 
 /// The score weight of an existing pod's required affinity term (upstream's `hardPodAffinityWeight`).
-const REQUIRED_AFFINITY_WEIGHT: i64 = 1;
+pub(crate) const REQUIRED_AFFINITY_WEIGHT: i64 = 1;
 
 /// The effect of an existing pod's term on an incoming pod that it selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,6 +44,8 @@ pub struct Terms {
     free: Vec<usize>,
     ids: HashMap<(Term, Effect), usize>,
     index: SetIndex,
+    /// Replaces [`REQUIRED_AFFINITY_WEIGHT`]. It must be set before a pod is counted.
+    pub(crate) required_weight: Option<i64>,
 }
 
 impl Terms {
@@ -54,7 +56,8 @@ impl Terms {
             self.adjust_term_weight(row, term, Effect::Forbids, 1, sign);
         }
         for term in &affinity.required {
-            self.adjust_term_weight(row, term, Effect::Weighs, REQUIRED_AFFINITY_WEIGHT, sign);
+            let weight = self.required_weight.unwrap_or(REQUIRED_AFFINITY_WEIGHT);
+            self.adjust_term_weight(row, term, Effect::Weighs, weight, sign);
         }
         for (weight, term) in &affinity.preferred {
             self.adjust_term_weight(row, term, Effect::Weighs, *weight, sign);

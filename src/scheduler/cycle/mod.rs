@@ -8,13 +8,15 @@ mod sample;
 
 use std::sync::Arc;
 
+use super::advice::Advice;
 use super::class::EquivalenceClass;
 use super::cluster::Cluster;
 use super::cycle_state::CycleState;
+use super::devices::filter::DeviceFilter;
 pub use super::diagnosis::Diagnosis;
 use super::framework::Plugin;
 use super::pod::PodInfo;
-use super::preemption::{self, Preemption};
+use super::preemption::{self, Candidate, CandidateLimits, Preemption};
 
 /// The result of a scheduling cycle.
 #[derive(Clone, Debug)]
@@ -49,11 +51,56 @@ pub enum Nomination {
     Nowhere,
 }
 
+/// The settings of a profile that are no plugin's own.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CycleSettings {
+    /// The profile's position in the configuration.
+    pub(super) profile: usize,
+    /// `percentageOfNodesToScore`.
+    pub(super) nodes_percentage: usize,
+    /// `None` turns preemption off.
+    pub(super) preemption: Option<CandidateLimits>,
+    pub(super) devices_weight: i64,
+}
+
+impl Default for CycleSettings {
+    fn default() -> Self {
+        let preemption = Some(CandidateLimits::default());
+        Self { profile: 0, nodes_percentage: 0, preemption, devices_weight: 2 }
+    }
+}
+
+/// Everything that filters and scores the nodes in one cycle.
+#[derive(Clone, Copy)]
+pub(super) struct Rules<'a> {
+    pub(super) plugins: &'a [Box<dyn Plugin>],
+    pub(super) settings: CycleSettings,
+    pub(super) devices: Option<&'a dyn DeviceFilter>,
+    pub(super) advice: Option<&'a Advice>,
+}
+
+impl Rules<'_> {
+    /// Whether a sample might miss the only node that an extender accepts, or the one with the best devices.
+    fn needs_all_nodes(&self) -> bool {
+        self.advice.is_some() || self.devices.is_some_and(|devices| devices.has_preferences())
+    }
+}
+
 /// Finds a node for `pod`.
 pub fn schedule(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
     plugins: &[Box<dyn Plugin>],
+    tie_break: u64,
+) -> Decision {
+    let rules = Rules { plugins, settings: CycleSettings::default(), devices: None, advice: None };
+    schedule_with(pod, cluster, &rules, tie_break)
+}
+
+pub(super) fn schedule_with(
+    pod: &Arc<PodInfo>,
+    cluster: &mut Cluster,
+    rules: &Rules<'_>,
     tie_break: u64,
 ) -> Decision {
     if cluster.table.is_empty() {
@@ -66,8 +113,8 @@ pub fn schedule(
     }
 
     cluster.table.begin_decision();
-    let mut class = cluster.classes.take(pod);
-    let decision = run_scheduling_cycle(pod, cluster, plugins, &mut class, tie_break);
+    let mut class = cluster.classes.take_for_profile(pod, rules.settings.profile);
+    let decision = run_scheduling_cycle(pod, cluster, rules, &mut class, tie_break);
     cluster.classes.return_to_cache(class);
     decision
 }
@@ -75,31 +122,36 @@ pub fn schedule(
 fn run_scheduling_cycle(
     pod: &Arc<PodInfo>,
     cluster: &mut Cluster,
-    plugins: &[Box<dyn Plugin>],
+    rules: &Rules<'_>,
     class: &mut EquivalenceClass,
     tie_break: u64,
 ) -> Decision {
-    let search_order = sample::search_order(pod, cluster, tie_break);
+    let plugins = rules.plugins;
+    let search_order =
+        sample::search_order(pod, cluster, tie_break).filter(|_| !rules.needs_all_nodes());
     match search_order {
         Some(_) => class.resize(&cluster.table, plugins),
         None => class.refresh(pod, &cluster.table, plugins),
     }
 
     let mut state = CycleState::new(pod, cluster, plugins, class);
+    state.devices = rules.devices;
 
     // Try the nominated node first, and use it without scoring if it is feasible.
     let nominated = state.cluster.nominated.node_of(&pod.uid);
     if let Some(row) = nominated.and_then(|node| state.cluster.table.find(node))
         && state.fits(row).is_ok()
+        && rules.advice.is_none_or(|it| it.score(state.cluster.table.row(row).name()).is_some())
     {
         return Decision::Bind(state.cluster.table.row(row).name().to_owned());
     }
 
     if let Some(rows) = search_order {
-        let feasible = sample::find_feasible_sample(&mut state, class, plugins, rows);
+        let size = sample::size(state.cluster.table.len(), rules.settings.nodes_percentage);
+        let feasible = sample::find_feasible_sample(&mut state, class, plugins, rows, size);
         if !feasible.is_empty() {
             drop(state);
-            return Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break));
+            return Decision::Bind(select_node(pod, cluster, rules, class, &feasible, tie_break));
         }
 
         // The message and preemption need the failure of every node.
@@ -107,13 +159,20 @@ fn run_scheduling_cycle(
     }
 
     let mut diagnosis = Diagnosis::with_failures(class.failures().to_vec());
-    let feasible = find_feasible_nodes(&mut state, class, &mut diagnosis);
+    let mut feasible = find_feasible_nodes(&mut state, class, &mut diagnosis);
+    if let Some(advice) = rules.advice {
+        feasible.retain(|row| {
+            let verdict = advice.filter(state.cluster.table.row(*row).name());
+            verdict.map_err(|failure| diagnosis.push(*row, failure)).is_ok()
+        });
+    }
     if feasible.is_empty() {
-        return Decision::Unschedulable(build_unschedulable_result(state, &diagnosis, tie_break));
+        let why = build_unschedulable_result(state, rules, &diagnosis, tie_break);
+        return Decision::Unschedulable(why);
     }
 
     drop(state);
-    Decision::Bind(select_node(pod, cluster, plugins, class, &feasible, tie_break))
+    Decision::Bind(select_node(pod, cluster, rules, class, &feasible, tie_break))
 }
 
 /// Returns the indexes of the feasible nodes, and records why each other node was rejected.
@@ -139,13 +198,26 @@ fn find_feasible_nodes(
 
 fn build_unschedulable_result(
     mut state: CycleState<'_>,
+    rules: &Rules<'_>,
     diagnosis: &Diagnosis,
     tie_break: u64,
 ) -> Unschedulable {
     let nodes = state.cluster.table.len();
     let mut message = diagnosis.explain(nodes, "");
+    let refused_by = diagnosis.rejecting_plugins();
 
-    let (nominate, victims) = match preemption::preempt(&mut state, diagnosis, tie_break) {
+    let may_still_fit = rules.advice.is_some_and(Advice::has_open_nodes);
+    let Some(limits) = rules.settings.preemption.filter(|_| !may_still_fit) else {
+        let nominate = Nomination::Keep;
+        return Unschedulable { message, refused_by, nominate, victims: Vec::new() };
+    };
+
+    let review = |cluster: &Cluster, candidate: Candidate| match rules.advice {
+        Some(advice) => advice.review(cluster, candidate),
+        None => Some(candidate),
+    };
+    let preemption = preemption::preempt_with(&mut state, diagnosis, limits, &review, tie_break);
+    let (nominate, victims) = match preemption {
         Preemption::Possible { node, victims } => (Nomination::Node(node), victims),
         Preemption::Useless(why) => {
             message += &format!(" preemption: {why}");
@@ -157,25 +229,37 @@ fn build_unschedulable_result(
         }
     };
 
-    Unschedulable { message, refused_by: diagnosis.rejecting_plugins(), nominate, victims }
+    Unschedulable { message, refused_by, nominate, victims }
 }
 
 fn select_node(
     pod: &PodInfo,
     cluster: &mut Cluster,
-    plugins: &[Box<dyn Plugin>],
+    rules: &Rules<'_>,
     class: &EquivalenceClass,
     feasible: &[usize],
     tie_break: u64,
 ) -> String {
-    let mut totals = vec![0; feasible.len()];
+    let mut totals = vec![0_i64; feasible.len()];
     if feasible.len() > 1 {
         totals = class.scores(feasible);
-        for plugin in plugins.iter().filter(|plugin| plugin.weight() > 0) {
+        for plugin in rules.plugins.iter().filter(|plugin| plugin.weight() > 0) {
             let ranks = plugin.rank(pod, cluster, class, feasible);
             for (total, rank) in totals.iter_mut().zip(ranks.into_iter().flatten()) {
                 *total += plugin.weight() * rank;
             }
+        }
+    }
+
+    if let Some(devices) = rules.devices {
+        for (total, rank) in totals.iter_mut().zip(devices.rank(feasible)) {
+            *total += rules.settings.devices_weight * rank;
+        }
+    }
+    if let Some(advice) = rules.advice {
+        for (total, row) in totals.iter_mut().zip(feasible) {
+            let score = advice.score(cluster.table.row(*row).name());
+            *total = total.saturating_add(score.unwrap_or(0));
         }
     }
 

@@ -15,6 +15,11 @@ use crate::scheduler::pod::PodInfo;
 /// The number of feasible nodes at which the search stops (upstream's `minFeasibleNodesToFind`).
 pub(super) const SAMPLE_SIZE: usize = 100;
 
+/// The size of the sample for a profile's `percentageOfNodesToScore`.
+pub(super) fn size(nodes: usize, percentage: usize) -> usize {
+    (nodes * percentage / 100).max(SAMPLE_SIZE)
+}
+
 /// The nodes to search, in order, if not all have to be scored.
 pub(super) fn search_order(
     pod: &PodInfo,
@@ -72,9 +77,10 @@ pub(super) fn find_feasible_sample(
     class: &mut EquivalenceClass,
     plugins: &[Box<dyn Plugin>],
     rows: impl Iterator<Item = usize>,
+    size: usize,
 ) -> Vec<usize> {
-    let mut feasible = Vec::with_capacity(SAMPLE_SIZE);
-    let mut wanted = SAMPLE_SIZE;
+    let mut feasible = Vec::with_capacity(size);
+    let mut wanted = size;
     for row in rows {
         if !state.cluster.table.is_present(row) {
             continue;

@@ -4,17 +4,33 @@
 //! later.
 
 use k8s_openapi::api::core::v1::Node;
+use serde::Deserialize;
 
 use crate::scheduler::class::EquivalenceClass;
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::domain_counts::DomainCounts;
-use crate::scheduler::cluster::terms::{Affinity, Effect, Term};
+use crate::scheduler::cluster::terms::{Affinity, Effect, REQUIRED_AFFINITY_WEIGHT, Term};
 use crate::scheduler::framework::{
     ClusterEvent, EventKind, FilterFailure, Plugin, PreFilterState, SCORE_MAX,
 };
 use crate::scheduler::pod::PodInfo;
 
-pub struct InterPodAffinity;
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct InterPodAffinity {
+    /// Takes effect in `cluster::terms`.
+    pub hard_pod_affinity_weight: i64,
+    ignore_preferred_terms_of_existing_pods: bool,
+}
+
+impl Default for InterPodAffinity {
+    fn default() -> Self {
+        Self {
+            hard_pod_affinity_weight: REQUIRED_AFFINITY_WEIGHT,
+            ignore_preferred_terms_of_existing_pods: false,
+        }
+    }
+}
 
 struct AffinityState {
     pod: PodInfo,
@@ -188,6 +204,11 @@ impl Plugin for InterPodAffinity {
         _class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
+        let has_preferences = pod.affinity.as_ref().is_some_and(|own| !own.preferred.is_empty());
+        if self.ignore_preferred_terms_of_existing_pods && !has_preferences {
+            return None;
+        }
+
         let mut sums = existing_pod_weights(pod, cluster, Effect::Weighs);
         let preferred = pod.affinity.iter().flat_map(|affinity| &affinity.preferred);
         for (weight, term) in preferred {

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm};
+use k8s_openapi::api::core::v1::{
+    Node, NodeAffinity as AffinitySpec, NodeSelectorRequirement, NodeSelectorTerm,
+};
+use serde::Deserialize;
 
 use crate::model::predicates::{node_affinity_matches, term_matches};
 use crate::scheduler::cluster::Cluster;
@@ -13,7 +16,24 @@ use crate::scheduler::framework::{
 };
 use crate::scheduler::pod::PodInfo;
 
-pub struct NodeAffinity;
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct NodeAffinity {
+    /// Applies to all pods of the profile, in addition to their own.
+    pub added_affinity: AffinitySpec,
+}
+
+impl NodeAffinity {
+    pub fn has_added_preferences(&self) -> bool {
+        self.added_affinity.preferred_during_scheduling_ignored_during_execution.is_some()
+    }
+
+    fn allows(&self, node: &Node) -> bool {
+        let required = &self.added_affinity.required_during_scheduling_ignored_during_execution;
+        (required.as_ref())
+            .is_none_or(|it| it.node_selector_terms.iter().any(|term| term_matches(term, node)))
+    }
+}
 
 /// Returns the node names that the pod is restricted to, if every term selects by `metadata.name`, as for
 /// DaemonSet pods. Upstream excludes all other nodes in PreFilter, with a different message.
@@ -41,6 +61,11 @@ impl Plugin for NodeAffinity {
     }
 
     fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
+        if node.node().is_some_and(|node| !self.allows(node)) {
+            let reason = "node(s) didn't match scheduler-enforced node affinity";
+            return Err(FilterFailure::unresolvable(reason));
+        }
+
         if node.node().is_some_and(|node| node_affinity_matches(&pod.pod, node)) {
             return Ok(());
         }
@@ -62,8 +87,11 @@ impl Plugin for NodeAffinity {
         let terms = affinity
             .and_then(|all| all.preferred_during_scheduling_ignored_during_execution.as_deref())
             .unwrap_or_default();
+        let added = &self.added_affinity.preferred_during_scheduling_ignored_during_execution;
+        let terms = terms.iter().chain(added.as_deref().unwrap_or_default());
+
         let Some(node) = node.node() else { return 0 };
-        let matching = terms.iter().filter(|term| term_matches(&term.preference, node));
+        let matching = terms.filter(|term| term_matches(&term.preference, node));
         matching.map(|term| i64::from(term.weight)).sum()
     }
 
@@ -72,6 +100,8 @@ impl Plugin for NodeAffinity {
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
-        node_became_feasible(event, |node| node_affinity_matches(&pod.pod, node))
+        node_became_feasible(event, |node| {
+            self.allows(node) && node_affinity_matches(&pod.pod, node)
+        })
     }
 }

@@ -3,7 +3,9 @@
 //! All insufficient resources are reported, so that `kubectl describe` shows every one.
 
 use k8s_openapi::api::core::v1::Node;
+use serde::Deserialize;
 
+use super::resource_scoring::ScoringStrategy;
 use crate::model::predicates::{Amounts, amounts};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::cluster::table::NodeRow;
@@ -12,7 +14,35 @@ use crate::scheduler::framework::{
 };
 use crate::scheduler::pod::PodInfo;
 
-pub struct Fit;
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Fit {
+    pub ignored_resources: Vec<String>,
+    pub ignored_resource_groups: Vec<String>,
+    pub scoring_strategy: Option<ScoringStrategy>,
+}
+
+impl Fit {
+    fn ignores(&self, resource: &str) -> bool {
+        self.ignored_resources.iter().any(|name| name == resource)
+            || self
+                .ignored_resource_groups
+                .iter()
+                .any(|group| resource.split_once('/').is_some_and(|(domain, _)| domain == group))
+    }
+
+    /// Whether the pod could fit on the node if the node were empty.
+    fn fits_empty_node(&self, pod: &PodInfo, node: &Node, cluster: &Cluster) -> bool {
+        let have = allocatable(node);
+        let enough = |(resource, requested): (&String, &i64)| {
+            *requested == 0
+                || have.get(resource).is_some_and(|have| have >= requested)
+                || self.ignores(resource)
+                || cluster.table.is_device_resource(resource)
+        };
+        have.get("pods").is_some_and(|pods| *pods > 0) && pod.requests.iter().all(enough)
+    }
+}
 
 fn allocatable(node: &Node) -> Amounts {
     amounts(node.status.as_ref().and_then(|status| status.allocatable.as_ref()))
@@ -21,15 +51,6 @@ fn allocatable(node: &Node) -> Amounts {
 /// The free fraction of a resource, scaled to [`SCORE_MAX`].
 fn free_share(used: i64, all: i64) -> i64 {
     if all == 0 || used > all { 0 } else { (all - used) * SCORE_MAX / all }
-}
-
-/// Whether the pod would fit on the node if the node were empty.
-fn fits_empty_node(pod: &PodInfo, node: &Node) -> bool {
-    let have = allocatable(node);
-    let enough = |(resource, requested): (&String, &i64)| {
-        *requested == 0 || have.get(resource).is_some_and(|have| have >= requested)
-    };
-    have.get("pods").is_some_and(|pods| *pods > 0) && pod.requests.iter().all(enough)
 }
 
 /// Whether the node's allocatable amount of a requested resource has increased.
@@ -49,7 +70,10 @@ impl Plugin for Fit {
     fn filter(&self, pod: &PodInfo, node: &NodeRow<'_>) -> Result<(), FilterFailure> {
         let is_full = node.pod_count() + 1 > node.pods_max();
         let is_insufficient = |&(resource, requested): &(&String, &i64)| {
-            *requested > 0 && *requested > node.allocatable(resource) - node.requested(resource)
+            *requested > 0
+                && *requested > node.allocatable(resource) - node.requested(resource)
+                && !self.ignores(resource)
+                && !node.leaves_to_devices(resource)
         };
         let insufficient = || pod.requests.iter().filter(is_insufficient);
         let mut names = insufficient().map(|(resource, _)| resource.as_str());
@@ -75,8 +99,12 @@ impl Plugin for Fit {
         1
     }
 
-    /// `LeastAllocated`: the mean of the free fractions of CPU and memory.
+    /// By default `LeastAllocated`: the mean of the free fractions of CPU and memory.
     fn score(&self, pod: &PodInfo, node: &NodeRow<'_>) -> i64 {
+        if let Some(strategy) = &self.scoring_strategy {
+            return strategy.score(pod, node);
+        }
+
         let (used_cpu, used_memory) = node.non_zero_requested();
         let (own_cpu, own_memory) = pod.weighed;
         let cpu = node.allocatable("cpu");
@@ -92,11 +120,13 @@ impl Plugin for Fit {
         &[EventKind::Node, EventKind::PodLeft]
     }
 
-    fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
+    fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, cluster: &Cluster) -> bool {
         match event {
-            ClusterEvent::Node { old: None, new: Some(new) } => fits_empty_node(pod, new),
+            ClusterEvent::Node { old: None, new: Some(new) } => {
+                self.fits_empty_node(pod, new, cluster)
+            }
             ClusterEvent::Node { old: Some(old), new: Some(new) } => {
-                fits_empty_node(pod, new) && allocatable_increased(pod, old, new)
+                self.fits_empty_node(pod, new, cluster) && allocatable_increased(pod, old, new)
             }
             ClusterEvent::Node { .. } => false,
             // A deleted pod frees at least one pod slot.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, TopologySpreadConstraint};
+use serde::Deserialize;
 
 use super::taint_toleration::tolerates_node_taints;
 use crate::model::predicates::node_affinity_matches;
@@ -23,7 +24,54 @@ use crate::scheduler::pod::PodInfo;
 /// Topology key and `maxSkew` of the default constraints.
 const DEFAULTS: [(&str, i64); 2] = [(label::HOSTNAME, 3), (label::ZONE, 5)];
 
-pub struct PodTopologySpread;
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+pub enum DefaultingType {
+    #[default]
+    System,
+    List,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct PodTopologySpread {
+    pub defaulting_type: DefaultingType,
+    /// Replaces [`DEFAULTS`] if the type is `List`.
+    pub default_constraints: Vec<TopologySpreadConstraint>,
+}
+
+impl PodTopologySpread {
+    fn uses_system_defaults(&self, pod: &PodInfo) -> bool {
+        self.defaulting_type == DefaultingType::System && pod_spread_constraints(pod).is_empty()
+    }
+
+    /// The constraints with this `whenUnsatisfiable`: the pod's, or the defaults if it has none at all.
+    fn constraints(&self, when: &str, pod: &PodInfo, cluster: &mut Cluster) -> Vec<Constraint> {
+        let own = pod_spread_constraints(pod);
+        if !own.is_empty() {
+            return (own.iter().filter(|one| one.when_unsatisfiable == when))
+                .map(|one| Constraint::from_spec(one, constraint_selector(one, pod), pod, cluster))
+                .collect();
+        }
+
+        let is_system = self.defaulting_type == DefaultingType::System;
+        if is_system && when == "DoNotSchedule" {
+            return Vec::new();
+        }
+
+        let labels = cluster.workloads.selector_for(pod);
+        if labels.is_everything() {
+            return Vec::new();
+        }
+
+        if is_system {
+            let prepare = |(key, skew)| Constraint::new(key, skew, labels.clone(), pod, cluster);
+            return DEFAULTS.map(prepare).into();
+        }
+        (self.default_constraints.iter().filter(|one| one.when_unsatisfiable == when))
+            .map(|one| Constraint::from_spec(one, labels.clone(), pod, cluster))
+            .collect()
+    }
+}
 
 /// A topology spread constraint, prepared for one scheduling cycle.
 struct Constraint {
@@ -96,34 +144,19 @@ impl Constraint {
 
     fn from_spec(
         constraint: &TopologySpreadConstraint,
+        labels: Selector,
         pod: &PodInfo,
         cluster: &mut Cluster,
     ) -> Self {
         let key = constraint.topology_key.as_str();
         let skew = i64::from(constraint.max_skew);
-        let base = Self::new(key, skew, constraint_selector(constraint, pod), pod, cluster);
+        let base = Self::new(key, skew, labels, pod, cluster);
         Self {
             min_domains: constraint.min_domains.unwrap_or(1).max(1) as usize,
             honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
             honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
             ..base
         }
-    }
-
-    /// The pod's `ScheduleAnyway` constraints, or the defaults if it has no constraints at all.
-    fn soft_constraints(pod: &PodInfo, cluster: &mut Cluster) -> Vec<Self> {
-        let own = pod_spread_constraints(pod);
-        if !own.is_empty() {
-            let soft = own.iter().filter(|one| one.when_unsatisfiable == "ScheduleAnyway");
-            return soft.map(|one| Self::from_spec(one, pod, cluster)).collect();
-        }
-
-        let labels = cluster.workloads.selector_for(pod);
-        if labels.is_everything() {
-            return Vec::new();
-        }
-        let base = DEFAULTS.map(|(key, skew)| Self::new(key, skew, labels.clone(), pod, cluster));
-        base.into()
     }
 
     /// Whether the node passes the constraint's `nodeAffinityPolicy` and `nodeTaintsPolicy`. A feasible
@@ -291,8 +324,7 @@ impl Plugin for PodTopologySpread {
         cluster: &mut Cluster,
         class: &EquivalenceClass,
     ) -> Option<Box<dyn PreFilterState>> {
-        let all: Vec<_> =
-            hard_constraints(pod).map(|one| Constraint::from_spec(one, pod, cluster)).collect();
+        let all = self.constraints("DoNotSchedule", pod, cluster);
         if all.is_empty() {
             return None;
         }
@@ -319,15 +351,15 @@ impl Plugin for PodTopologySpread {
         class: &EquivalenceClass,
         rows: &[usize],
     ) -> Option<Vec<i64>> {
-        let constraints = Constraint::soft_constraints(pod, cluster);
+        let constraints = self.constraints("ScheduleAnyway", pod, cluster);
         if constraints.is_empty() {
             return None;
         }
 
         // With explicit spread constraints, nodes that lack a topology label are ignored in scoring; with
-        // the default constraints they are scored.
+        // the system defaults they are scored.
         let required: &[Constraint] =
-            if pod_spread_constraints(pod).is_empty() { &[] } else { &constraints };
+            if self.uses_system_defaults(pod) { &[] } else { &constraints };
         let topology = cluster.table.topology();
         let scored: Vec<bool> =
             rows.iter().map(|row| has_all_keys(topology, required, *row)).collect();
@@ -367,6 +399,11 @@ impl Plugin for PodTopologySpread {
     }
 
     fn helps(&self, pod: &PodInfo, event: &ClusterEvent<'_>, _cluster: &Cluster) -> bool {
+        // A pod without constraints was rejected by the profile's, for which there is no finer hint.
+        if pod_spread_constraints(pod).is_empty() {
+            return true;
+        }
+
         match event {
             ClusterEvent::Node { old, new } => node_event_may_help(pod, *old, *new),
             ClusterEvent::Pod { old, new } => hard_constraints(pod).any(|constraint| {

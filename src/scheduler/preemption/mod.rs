@@ -8,8 +8,10 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use serde::Deserialize;
 
 use super::class::PluginFailure;
+use super::cluster::Cluster;
 use super::cluster::assigned::AssignedPod;
 use super::cluster::workloads::Budget;
 use super::cycle_state::CycleState;
@@ -17,12 +19,22 @@ use super::diagnosis::Diagnosis;
 use super::framework::FilterFailure;
 use super::pod::PodInfo;
 
-/// The search for preemption candidates may stop at this percentage of the nodes where preemption might
-/// help (upstream's `minCandidateNodesPercentage`).
-const CANDIDATES_PERCENT: usize = 10;
-/// The minimum number of candidate nodes to collect for preemption (upstream's
-/// `minCandidateNodesAbsolute`).
-const CANDIDATES_MIN: usize = 100;
+/// The search for candidate nodes may stop when it has reached both numbers.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct CandidateLimits {
+    /// Of the nodes where preemption might help.
+    #[serde(rename = "minCandidateNodesPercentage")]
+    pub(super) percentage: usize,
+    #[serde(rename = "minCandidateNodesAbsolute")]
+    pub(super) absolute: usize,
+}
+
+impl Default for CandidateLimits {
+    fn default() -> Self {
+        Self { percentage: 10, absolute: 100 }
+    }
+}
 
 /// The upstream plugin name.
 const NAME: &str = "DefaultPreemption";
@@ -45,14 +57,26 @@ pub enum Preemption {
     NotAllowed(String),
 }
 
-struct Candidate {
-    row: usize,
-    victims: Vec<AssignedPod>,
-    violations: usize,
+pub(super) struct Candidate {
+    pub(super) row: usize,
+    pub(super) victims: Vec<AssignedPod>,
+    pub(super) violations: usize,
 }
 
 /// Looks for lower-priority pods whose removal makes the pod schedulable.
 pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64) -> Preemption {
+    let limits = CandidateLimits::default();
+    preempt_with(state, diagnosis, limits, &|_, candidate| Some(candidate), tie_break)
+}
+
+/// Like [`preempt`]. `review` may change or drop each candidate before the best is chosen.
+pub(super) fn preempt_with(
+    state: &mut CycleState<'_>,
+    diagnosis: &Diagnosis,
+    limits: CandidateLimits,
+    review: &dyn Fn(&Cluster, Candidate) -> Option<Candidate>,
+    tie_break: u64,
+) -> Preemption {
     let potential = diagnosis.resolvable();
     if let Some(reason) = ineligibility_reason(state, &potential) {
         return Preemption::NotAllowed(reason.to_owned());
@@ -64,7 +88,7 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
         return Preemption::Useless(failed.explain(state.cluster.table.len(), NOT_HELPFUL));
     }
 
-    let enough = (potential.len() * CANDIDATES_PERCENT / 100).max(CANDIDATES_MIN);
+    let enough = (potential.len() * limits.percentage / 100).max(limits.absolute);
     let budgets: Vec<Budget> = state.cluster.budgets.values().cloned().collect();
     let mut candidates: Vec<Candidate> = Vec::new();
     let mut without_violation = false;
@@ -86,7 +110,8 @@ pub fn preempt(state: &mut CycleState<'_>, diagnosis: &Diagnosis, tie_break: u64
         }
     }
 
-    match candidates.into_iter().min_by_key(Candidate::preemption_cost) {
+    let reviewed = candidates.into_iter().filter_map(|candidate| review(state.cluster, candidate));
+    match reviewed.min_by_key(Candidate::preemption_cost) {
         Some(best) => {
             let node = state.cluster.table.row(best.row).name().to_owned();
             let victims = best.victims.iter().map(AssignedPod::with_identity).collect();

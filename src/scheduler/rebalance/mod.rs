@@ -17,9 +17,10 @@ use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::cycle::{Decision, schedule};
+use super::config::SchedulerConfig;
+use super::cycle::{Decision, schedule_with};
 use super::pod::PodInfo;
-use super::run::{self, Context, NAME, Scheduler, SchedulerSlot};
+use super::run::{self, Context, Scheduler, SchedulerSlot};
 use crate::client::SharedClient;
 use crate::model::hub_view::running_copy;
 use crate::object::rollout::REBALANCE;
@@ -51,7 +52,12 @@ static ENABLED: IndexBy<Deployment> =
     IndexBy(|deployment| if is_enabled(deployment) { vec![String::new()] } else { Vec::new() });
 
 /// Runs the scheduler and the rebalancer. `client` is authenticated as [`USER`].
-pub(crate) fn start_with_scheduler(context: Context, client: SharedClient, tasks: &Tasks) {
+pub(crate) fn start_with_config(
+    context: Context,
+    config: SchedulerConfig,
+    client: SharedClient,
+    tasks: &Tasks,
+) {
     let informers = &context.informers;
     let rebalancer = Rebalancer {
         deployments: informers.of(),
@@ -66,7 +72,7 @@ pub(crate) fn start_with_scheduler(context: Context, client: SharedClient, tasks
     let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, "rebalancer", "");
     let executor = Executor::new(client, informers.clone(), recorder);
 
-    run::start_in_slot(context, rebalancer.scheduler.clone(), tasks);
+    run::start_in_slot(context, config, rebalancer.scheduler.clone(), tasks);
     driver::start(tasks, Arc::new(rebalancer), executor);
 }
 
@@ -147,7 +153,7 @@ fn is_ready(pod: &CachedPod) -> bool {
 }
 
 /// The pod as its ReplicaSet would create it again. `None` if it should not move: a claim may be
-/// attachable to only one node, and another scheduler's choice is unknown.
+/// attachable to only one node.
 fn replacement(pod: &CachedPod) -> Option<Arc<PodInfo>> {
     if !pod.claims.is_empty() {
         return None;
@@ -157,20 +163,26 @@ fn replacement(pod: &CachedPod) -> Option<Arc<PodInfo>> {
     pod.status = None;
     let spec = pod.spec.as_mut()?;
     spec.node_name = None;
-    let is_ours = spec.scheduler_name.as_deref().unwrap_or(NAME) == NAME;
-    is_ours.then(|| Arc::new(PodInfo::new(Arc::new(pod))))
+    Some(Arc::new(PodInfo::new(Arc::new(pod))))
 }
 
 impl Scheduler {
     /// The node that `replacement` would get if the pod with its uid were gone. Changes nothing.
     fn dry_run(&self, replacement: &Arc<PodInfo>, tie_break: u64) -> Option<String> {
         let mut state = self.state.lock();
+
+        // The choice of another scheduler or an extender is unknown, and so is when devices become free.
+        let profile = self.profiles.find(&replacement.pod)?;
+        if state.devices.is_needed_by(replacement) || !self.extenders_of(replacement).is_empty() {
+            return None;
+        }
+
         let cluster = &mut state.cluster;
         let bound = cluster.table.assigned_pod(&replacement.uid)?.object()?.clone();
         cluster.table.find(&bound.node_name)?;
 
         cluster.remove_pod(&replacement.uid);
-        let decision = schedule(replacement, cluster, &self.plugins, tie_break);
+        let decision = schedule_with(replacement, cluster, &profile.rules(), tie_break);
         cluster.add_bound_pod(&bound);
 
         match decision {

@@ -31,7 +31,7 @@ impl World {
         let server = FakeServer::new(clock.clone());
         let informers = Informers::new(server.client(), &tasks);
         let context = Context { client: server.client(), informers, clock };
-        start_with_scheduler(context, server.client(), &tasks);
+        start_with_config(context, SchedulerConfig::default(), server.client(), &tasks);
         let selector = json!({"matchLabels": {"app": "web"}});
         let spec = json!({"replicas": REPLICAS, "selector": selector, "template": {}});
         let status = json!({"replicas": REPLICAS, "updatedReplicas": REPLICAS,

@@ -35,7 +35,7 @@ pub(super) struct VolumePluginState {
     capacities: Informer<CSIStorageCapacity>,
     /// By pod uid: assumed volume bindings that the caches may not contain yet.
     reservations: Mutex<HashMap<String, Arc<Reservation>>>,
-    /// Limits the concurrent API writes for pods that wait for volume binding.
+    /// Limits the concurrent API writes for pods that wait for volumes or devices.
     pub(super) writes: Semaphore,
 }
 

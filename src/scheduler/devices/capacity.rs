@@ -1,0 +1,59 @@
+//! How much of a device's capacity a request consumes.
+
+use k8s_openapi::api::resource::v1::{
+    CapacityRequestPolicyRange, Device, DeviceCapacity, DeviceSubRequest,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+
+use crate::object::quantity::Quantity;
+
+pub(super) fn quantity(text: &ApiQuantity) -> Quantity {
+    Quantity::parse(&text.0).unwrap_or(Quantity::ZERO)
+}
+
+/// Returns an amount for each of the device's capacities, in their order. Returns `None` if the device
+/// could not serve the request even if it were unused.
+pub(super) fn consumption(request: &DeviceSubRequest, device: &Device) -> Option<Vec<Quantity>> {
+    let requested = request.capacity.as_ref().and_then(|capacity| capacity.requests.as_ref());
+    for (name, _) in requested.into_iter().flatten() {
+        device.capacity.as_ref()?.get(name)?;
+    }
+
+    let amounts = device.capacity.iter().flatten().map(|(name, capacity)| {
+        let requested = requested.and_then(|all| all.get(name)).map(quantity);
+        apply_policy(requested, capacity).filter(|amount| *amount <= quantity(&capacity.value))
+    });
+    amounts.collect()
+}
+
+/// Rounds a request up to the next amount that the driver allows.
+fn apply_policy(requested: Option<Quantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
+    let policy = capacity.request_policy.as_ref();
+    let Some(requested) = requested else {
+        let default = policy.and_then(|policy| policy.default.as_ref());
+        return Some(quantity(default.unwrap_or(&capacity.value)));
+    };
+
+    if let Some(range) = policy.and_then(|policy| policy.valid_range.as_ref()) {
+        return round_into_range(requested, range);
+    }
+    match policy.and_then(|policy| policy.valid_values.as_deref()) {
+        None | Some([]) => Some(requested),
+        Some(values) => values.iter().map(quantity).find(|value| *value >= requested),
+    }
+}
+
+fn round_into_range(requested: Quantity, range: &CapacityRequestPolicyRange) -> Option<Quantity> {
+    let min = quantity(&range.min);
+    let step = range.step.as_ref().map(|step| quantity(step).units().unsigned_abs());
+
+    let rounded = match step {
+        _ if requested < min => min,
+        None => requested,
+        Some(step) => {
+            let above = requested.units().abs_diff(min.units()).checked_next_multiple_of(step)?;
+            Quantity::from_bytes(min.units().checked_add_unsigned(above)?)
+        }
+    };
+    range.max.as_ref().is_none_or(|max| rounded <= quantity(max)).then_some(rounded)
+}

@@ -1,0 +1,110 @@
+//! Compiles and evaluates the CEL selectors of classes and requests.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use k8s_openapi::api::resource::v1::{Device, DeviceSelector as SelectorSpec};
+use parking_lot::Mutex;
+
+use super::budget::Steps;
+use super::error::DeviceError;
+use crate::object::cel::DeviceSelector;
+
+/// The cache is emptied when its expressions are longer than this together.
+const SOURCE_BYTES_MAX: usize = 128 * 1024;
+const STEPS_PER_COMPILATION: usize = 4_000;
+const STEPS_PER_SOURCE_BYTE: usize = 100;
+/// For converting the device to a CEL value.
+const STEPS_PER_EVALUATION: usize = 30;
+
+pub(super) struct Selector {
+    compiled: Arc<DeviceSelector>,
+    /// Where it is written, for errors.
+    place: String,
+}
+
+#[derive(Default)]
+pub(super) struct CompiledSelectors(Mutex<BySource>);
+
+#[derive(Default)]
+struct BySource {
+    selectors: HashMap<String, Arc<DeviceSelector>>,
+    bytes: usize,
+}
+
+impl CompiledSelectors {
+    /// `owner` names the class or claim that has the selectors.
+    pub(super) fn compile(
+        &self,
+        owner: &str,
+        specs: Option<&[SelectorSpec]>,
+        steps: &Steps,
+    ) -> Result<Vec<Selector>, DeviceError> {
+        let mut cache = self.0.lock();
+        if cache.bytes > SOURCE_BYTES_MAX {
+            *cache = BySource::default();
+        }
+
+        let mut selectors = Vec::new();
+        for (index, spec) in specs.unwrap_or_default().iter().enumerate() {
+            let source = spec.cel.as_ref().map_or("", |cel| cel.expression.as_str());
+            let place = format!("{owner}: selector #{index}");
+            steps.spend(place.len() + source.len())?;
+
+            if !cache.selectors.contains_key(source) {
+                steps.spend(STEPS_PER_COMPILATION + STEPS_PER_SOURCE_BYTE * source.len())?;
+                let compiled = DeviceSelector::compile(source).map_err(|cause| {
+                    DeviceError::InvalidSelector { selector: place.clone(), cause }
+                })?;
+                cache.selectors.insert(source.to_owned(), Arc::new(compiled));
+                cache.bytes += source.len();
+            }
+            selectors.push(Selector { compiled: cache.selectors[source].clone(), place });
+        }
+        Ok(selectors)
+    }
+}
+
+/// The results of one cycle, by the addresses of the selector and the device, which outlive it. Requests
+/// often share a class, and nodes may share devices.
+#[derive(Default)]
+pub(super) struct Matches(RefCell<HashMap<[usize; 2], bool>>);
+
+impl Matches {
+    pub(super) fn all(
+        &self,
+        selectors: &[Selector],
+        driver: &str,
+        device: &Device,
+        steps: &Steps,
+    ) -> Result<bool, DeviceError> {
+        let mut known = self.0.borrow_mut();
+        for selector in selectors {
+            let key = [Arc::as_ptr(&selector.compiled).addr(), std::ptr::from_ref(device).addr()];
+            let matches = match known.get(&key) {
+                Some(matches) => *matches,
+                None => selector.evaluate(driver, device, steps)?,
+            };
+
+            known.insert(key, matches);
+            if !matches {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Selector {
+    fn evaluate(&self, driver: &str, device: &Device, steps: &Steps) -> Result<bool, DeviceError> {
+        let mut left = steps.left();
+        let result = self.compiled.matches(driver, device, &mut left);
+        steps.spend(STEPS_PER_EVALUATION + (steps.left() - left) as usize)?;
+
+        result.map_err(|error| DeviceError::FailedSelector {
+            selector: self.place.clone(),
+            cause: error.to_string(),
+        })
+    }
+}
