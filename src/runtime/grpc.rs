@@ -1,4 +1,4 @@
-//! The kubelet's gRPC client, for CSI drivers, device plugins, containerd and gRPC probes.
+//! The kubelet's gRPC client, for CSI and DRA drivers, device plugins, containerd and gRPC probes.
 //!
 //! Each call has its own connection, so a server may restart at any time and an idle node keeps no
 //! connection open.
@@ -203,6 +203,11 @@ async fn exchange<T, F: Future<Output = Result<T>>>(
         result = response => result,
         Err(error) = connection => Err(error.into()),
     }
+}
+
+/// Whether a server listens on a Unix socket. One with a full backlog does.
+pub(crate) async fn is_listening(socket: &Path) -> bool {
+    connect(socket).await.err().is_none_or(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }
 
 /// Connects to a Unix socket through `/proc/self/fd`, because its path may exceed the length limit of a

@@ -1,4 +1,4 @@
-//! Plugin registration: a CSI driver or a device plugin is registered while its socket is in
+//! Plugin registration: a CSI driver, a DRA driver or a device plugin is registered while its socket is in
 //! `plugins_registry`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ const SOCKETS_MAX: usize = 256;
 /// The number of failed scans after which one warning is logged.
 const WARNING_FAILURES: u32 = 7;
 
-/// The device plugins of the registry. Each stays registered until its entry is removed.
+/// The device and DRA plugins of the registry. Each stays registered until its entry is removed.
 type DevicePlugins = Mutex<BTreeMap<RegistrationSocket, DropGuard>>;
 
 /// A plugin that has been accepted.
@@ -211,6 +211,8 @@ async fn accept(kubelet: &SharedKubelet, socket: &Path, plugin: PluginInfo) -> R
             .await
             .map(Registered::Driver),
         "DevicePlugin" => devices::register_discovered(kubelet, name, &versions, endpoint)
+            .map(Registered::DevicePlugin),
+        "DRAPlugin" => devices::register_dra_plugin(kubelet, name, &versions, endpoint)
             .map(Registered::DevicePlugin),
         _ => bail!("plugin type {kind:?} is not supported"),
     }

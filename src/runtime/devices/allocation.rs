@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::client::Plugin;
 use super::container::ContainerDevices;
+use super::dra::{container_claims, is_backed_by_claim};
 use super::manager::{Allocation, DeviceState};
 use super::messages::{
     AllocateResponse, DeviceAccess, DeviceCandidates, DeviceIds, DeviceIdsByContainer,
@@ -44,6 +45,10 @@ pub(in crate::runtime) async fn prepare_container(
     let mut all = ContainerDevices::default();
     let limits = amounts(unit.spec.resources.as_ref().and_then(|all| all.limits.as_ref()));
     for (resource, count) in limits {
+        if is_backed_by_claim(&model.pod, &resource) {
+            continue;
+        }
+
         // Extended resources without a plugin are only counted by the scheduler.
         if count > 0 && kubelet.devices.state.lock().resources.contains_key(&resource) {
             let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -56,7 +61,31 @@ pub(in crate::runtime) async fn prepare_container(
             added.map_err(|cause| AllocationError { resource, cause })?;
         }
     }
+
+    add_claimed_devices(&mut all, kubelet, model, unit).await.map_err(|cause| AllocationError {
+        resource: "the devices of the container's claims".to_owned(),
+        cause,
+    })?;
     Ok(all)
+}
+
+async fn add_claimed_devices(
+    all: &mut ContainerDevices,
+    kubelet: &Kubelet,
+    model: &PodModel,
+    unit: &PodContainer,
+) -> Result<()> {
+    let claims = container_claims(&kubelet.devices.claims, &model.pod, &unit.spec)?;
+
+    let mut names = Vec::new();
+    for claimed in claims.into_iter().flat_map(|claim| claim.devices) {
+        for name in claimed.device.cdi_names {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+    }
+    all.add_cdi_devices(kubelet, names).await
 }
 
 async fn prepare_devices(
@@ -201,7 +230,7 @@ pub(in crate::runtime) fn check_admission(
         let count = usize::try_from(count).ok()?;
 
         let is_known = state.allocations.iter().any(|one| one.pod == pod.uid());
-        (available < count && !is_known).then(|| {
+        (available < count && !is_known && !is_backed_by_claim(pod, &resource)).then(|| {
             let cause = unavailable_message(&resource, count, available);
             let message = format!("Allocate failed due to {cause}, which is unexpected");
             ("UnexpectedAdmissionError".to_owned(), message)

@@ -32,8 +32,9 @@ pub(super) enum CdiError {
     #[error("both {} and {} define the CDI device {name}; remove one", first.display(), second.display())]
     Conflict { name: String, first: PathBuf, second: PathBuf },
     #[error(
-        "the CDI spec {} has {feature}, which only Docker itself can apply: use Docker 28.2 or later, \
-         or Docker 25 with \"features\": {{\"cdi\": true}} in daemon.json",
+        "the CDI spec {} has {feature}, which only Docker itself can apply, because its API has no \
+         field for that: use Docker 28.2 or later, or Docker 25 with \
+         \"features\": {{\"cdi\": true}} in daemon.json",
         spec.display()
     )]
     NeedsEngine { spec: PathBuf, feature: String },

@@ -67,7 +67,11 @@ impl ContainerDevices {
     }
 
     /// Applies the specs here if it can, so that all releases of Docker behave alike.
-    async fn add_cdi_devices(&mut self, kubelet: &Kubelet, names: Vec<String>) -> Result<()> {
+    pub(super) async fn add_cdi_devices(
+        &mut self,
+        kubelet: &Kubelet,
+        names: Vec<String>,
+    ) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::client::Plugin;
+use super::dra::ClaimManager;
 use super::messages::{DeviceAccess, DeviceList};
 use crate::runtime::Host;
 use crate::runtime::volumes::system::run_on_blocking_thread;
@@ -23,10 +24,11 @@ const RESOURCES_MAX: usize = 256;
 /// How long a resource keeps its capacity after its plugin has disconnected (as upstream).
 const DISCONNECTED_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
-/// The node's device plugins and device allocations.
+/// The node's device plugins and their allocations, and its prepared claims.
 #[derive(Default)]
 pub(crate) struct DeviceManager {
     pub(super) state: Mutex<DeviceState>,
+    pub(in crate::runtime) claims: ClaimManager,
     /// The content of the checkpoint file. It is locked while the file is written.
     checkpoint: tokio::sync::Mutex<Vec<u8>>,
     /// Triggers a node status update.

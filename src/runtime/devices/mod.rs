@@ -3,17 +3,20 @@
 //! [`plugin`] registers plugins and follows their device lists, and [`allocation`] assigns devices. A
 //! checkpoint file keeps the assignments across restarts of the kubelet. [`container`] gives a container its
 //! devices, with [`cdi`] for those that a spec file describes. [`pod_resources`] reports who has which.
+//! [`dra`] has the devices of ResourceClaims, and [`status`] reports the health of both kinds.
 
 mod allocation;
 mod cdi;
 mod client;
 mod container;
+mod dra;
 mod http2;
 mod manager;
 pub(crate) mod messages;
 mod plugin;
 pub(crate) mod pod_resources;
 mod registration;
+mod status;
 
 use self::manager::{CHECKPOINT_FILE, DeviceState};
 use super::{Host, SharedKubelet, node};
@@ -22,8 +25,13 @@ use crate::stdx::tasks::RESTART;
 pub(super) use allocation::check_admission;
 pub(super) use allocation::prepare_container;
 pub(super) use container::take_host_devices;
+pub(super) use dra::{
+    ClaimError, is_backed_by_claim, prepare_claims, register_dra_plugin, release_orphaned_claims,
+    unprepare_claims,
+};
 pub(crate) use manager::DeviceManager;
 pub(super) use plugin::register_discovered;
+pub(super) use status::complete_status;
 
 fn read_checkpoint(host: &Host) -> DeviceState {
     let path = host.config.data_dir.join(CHECKPOINT_FILE);
@@ -50,6 +58,8 @@ fn read_checkpoint(host: &Host) -> DeviceState {
 /// Reads the checkpoint and opens the sockets for registration and for the pod resources API.
 pub(super) fn start(kubelet: &SharedKubelet) {
     *kubelet.devices.state.lock() = read_checkpoint(kubelet);
+    dra::start(kubelet);
+
     let shared = kubelet.clone();
     kubelet.tasks.spawn_loop("device plugin registration", RESTART, move || {
         plugin::accept_registrations(shared.clone())

@@ -131,6 +131,7 @@ fn start_following(
     kubelet.tasks.spawn_once(format!("device plugin {resource}"), async move {
         ended.run_until_cancelled(follow_plugin(&shared, &resource, socket, &replaced)).await;
         shared.devices.disconnect(&shared, &resource, &replaced);
+        update_pod_statuses(&shared, &resource);
     });
     Ok(handle)
 }
@@ -145,7 +146,7 @@ async fn follow_plugin(
     match connect_to_plugin(socket).await {
         Ok(plugin) => {
             tracing::info!(resource, "device plugin registered");
-            let result = watch_devices(kubelet, resource, Arc::new(plugin), replaced).await;
+            let result = watch_devices(kubelet, resource, &Arc::new(plugin), replaced).await;
             let cause = result.err().map(|error| format!("{error:#}"));
             tracing::info!(resource, cause, "device plugin disconnected");
         }
@@ -170,12 +171,26 @@ async fn connect_to_plugin(socket: PathBuf) -> Result<Plugin> {
 async fn watch_devices(
     kubelet: &Kubelet,
     resource: &str,
-    plugin: Arc<Plugin>,
+    plugin: &Arc<Plugin>,
     replaced: &CancellationToken,
 ) -> Result<()> {
     let method = format!("{VERSION}.DevicePlugin/ListAndWatch");
-    grpc::watch(&plugin.socket, &method, &(), |list: DeviceList| {
-        kubelet.devices.update_devices(kubelet, resource, &plugin, list, replaced)
+    grpc::watch(&plugin.socket, &method, &(), |list: DeviceList| async move {
+        kubelet.devices.update_devices(kubelet, resource, plugin, list, replaced).await;
+        update_pod_statuses(kubelet, resource);
     })
     .await
+}
+
+/// Has the pods with devices of a resource report their health.
+fn update_pod_statuses(kubelet: &Kubelet, resource: &str) {
+    let pods: Vec<String> = {
+        let state = kubelet.devices.state.lock();
+        let own = state.allocations.iter().filter(|one| one.resource == resource);
+        own.map(|one| one.pod.clone()).collect()
+    };
+
+    for uid in pods {
+        kubelet.workers.wake_pod(&uid);
+    }
 }

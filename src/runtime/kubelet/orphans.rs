@@ -1,4 +1,4 @@
-//! Removes the containers, networks, directories and cgroups of pods that no longer exist.
+//! Removes the containers, networks, directories, cgroups and claims of pods that no longer exist.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,9 @@ use crate::client::{ListOptions, Target};
 use crate::object::{Status, Value, meta};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, EngineError};
-use crate::runtime::{Host, Kubelet, labels, orphan_span, pod_span, volumes};
+use crate::runtime::{
+    Host, Kubelet, SharedKubelet, devices, labels, orphan_span, pod_span, volumes,
+};
 
 /// Lists the uids of this node's pods directly from a master. The informer cannot prove that a pod is
 /// gone, because its cache may be stale after a start without a master.
@@ -38,6 +40,8 @@ pub(super) struct CleanupCandidates {
     directories: Vec<String>,
     /// Uids of pods that have a cgroup.
     cgroups: Vec<String>,
+    /// Uids of pods that hold a ResourceClaim.
+    claims: BTreeSet<String>,
 }
 
 impl CleanupCandidates {
@@ -49,7 +53,9 @@ impl CleanupCandidates {
                 Vec::new()
             });
 
-        Self { containers, networks, directories, cgroups: kubelet.cgroups.pod_uids().await }
+        let cgroups = kubelet.cgroups.pod_uids().await;
+        let claims = kubelet.devices.claims.pod_uids();
+        Self { containers, networks, directories, cgroups, claims }
     }
 
     /// Removes the resources of the pods in `alive` from the cleanup candidates.
@@ -59,9 +65,10 @@ impl CleanupCandidates {
         self.networks.retain(gone);
         self.directories.retain(gone);
         self.cgroups.retain(gone);
+        self.claims.retain(gone);
     }
 
-    pub(super) async fn remove(self, kubelet: &Kubelet) {
+    pub(super) async fn remove(self, kubelet: &SharedKubelet) {
         let removals = self.containers.iter().map(|container| {
             let label = |name: &str| container.labels.get(name).map_or("", String::as_str);
             let span = pod_span(label(labels::POD_NAMESPACE), label(labels::POD_NAME));
@@ -69,6 +76,9 @@ impl CleanupCandidates {
         });
         futures::future::join_all(removals).await;
 
+        for uid in &self.claims {
+            devices::release_orphaned_claims(kubelet, uid.clone());
+        }
         for uid in &self.networks {
             detach_orphaned_network(kubelet, uid).instrument(orphan_span(uid)).await;
         }

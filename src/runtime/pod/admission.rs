@@ -12,6 +12,7 @@ use crate::model::predicates::{
 };
 use crate::object::well_known::label;
 use crate::reconcile::Object;
+use crate::runtime::devices::is_backed_by_claim;
 use crate::runtime::static_pods::is_static;
 use crate::stdx::sort::StableSort;
 
@@ -117,9 +118,10 @@ fn failed_predicate(
         .then_some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))
 }
 
-/// Returns a pod's resource requests, plus a request of 1 for the `pods` resource.
+/// Returns a pod's requests that no claim satisfies, plus a request of 1 for the `pods` resource.
 pub(super) fn requests_with_count(pod: &core::Pod) -> Amounts {
     let mut requests = pod_requests(pod);
+    requests.retain(|resource, _| !is_backed_by_claim(pod, resource));
     requests.insert("pods".to_owned(), 1);
     requests
 }

@@ -2,19 +2,15 @@
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use k8s_openapi::api::core::v1::LifecycleHandler;
-use rustix::fs::{Mode, OFlags};
 use tokio_util::sync::CancellationToken;
 
-use super::plan::{self, FailedProbe, POD_KEY};
+use super::plan::{self, FailedProbe, POD_KEY, Round};
 use super::probe_types::ProbeKind;
 use super::setup::{
     SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
@@ -24,13 +20,14 @@ use super::status::Waiting;
 use super::{OperationResult, RETRY, StartError, Worker, hooks};
 use crate::reconcile::informer::CacheSync;
 use crate::reconcile::{EventType, Object};
-use crate::runtime::engine::{
-    Container, ContainerOptions, ContainerSpec, EngineError, LogQuery, Output, State,
-};
+use crate::runtime::cgroups::HugePageLimits;
+use crate::runtime::engine::{Container, ContainerOptions, ContainerSpec, EngineError, State};
 use crate::runtime::node::cri_logs;
+use crate::runtime::optional_io::or_log;
 use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::container_spec::{self, ContainerInputs};
 use crate::runtime::pod::env::Snapshot;
+use crate::runtime::pod::env_files::EnvFiles;
 use crate::runtime::pod::model::{PodContainer, PodModel};
 use crate::runtime::pod::placement::Placement;
 use crate::runtime::pod::resources::ContainerResources;
@@ -40,12 +37,6 @@ use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
 
-/// Maximum size of a termination message (as upstream).
-const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
-/// Maximum bytes of log used for `FallbackToLogsOnError`.
-const FALLBACK_LOG_BYTES_MAX: usize = 2048;
-/// Maximum lines of log used for `FallbackToLogsOnError`.
-const FALLBACK_LOG_LINES_MAX: u64 = 80;
 /// The minimum grace period that remains after a preStop hook.
 const GRACE_MIN: Duration = Duration::from_secs(2);
 /// Timeout for the initial sync of the Service informer.
@@ -69,6 +60,8 @@ enum TeardownError {
     Network(anyhow::Error),
     #[error(transparent)]
     Sandbox(#[from] EngineError),
+    #[error(transparent)]
+    Claims(#[from] devices::ClaimError),
     #[error(transparent)]
     Unmount(volumes::manager::UnmountError),
     #[error(transparent)]
@@ -108,6 +101,7 @@ impl Worker {
             model: self.model.clone(),
             unit: unit.clone(),
             attempt,
+            round: Round::current(&self.model, &self.attempts).number,
             sandbox,
             placement: self.sandbox.as_ref().map(Placement::from_sandbox).unwrap_or_default(),
             target,
@@ -152,12 +146,19 @@ impl Worker {
             message,
         );
 
+        // A restart of all containers has no grace period, and so no preStop hooks.
+        let round = Round::current(&self.model, &self.attempts);
+        let grace = match round.is_pending && !self.is_stopping() {
+            true => Duration::ZERO,
+            false => termination_grace_period(&self.model, unit, because, self.grace),
+        };
+
         let kill = KillContainerOperation {
             host: self.kubelet.host.clone(),
             model: self.model.clone(),
             unit: unit.clone(),
             id: id.to_owned(),
-            grace: termination_grace_period(&self.model, unit, because, self.grace),
+            grace,
             address: self.probe_pod_ip(),
         };
 
@@ -214,6 +215,7 @@ struct StartContainerOperation {
     model: Arc<PodModel>,
     unit: PodContainer,
     attempt: u32,
+    round: u32,
     sandbox: String,
     placement: Placement,
     target: Option<String>,
@@ -296,8 +298,7 @@ impl StartContainerOperation {
             volumes: &volumes,
             target: self.target.as_deref(),
         };
-        let spec = container_spec::build_container(kubelet, &kubelet.volumes, model, unit, &inputs);
-        let mut spec = spec.map_err(|error| self.config_error(error))?;
+        let mut spec = self.build_base_spec(&inputs).await?;
 
         Box::pin(volumes::selinux::relabel(kubelet, model, &volumes, &spec.mounts)).await;
         let user = Box::pin(user::apply(kubelet, model, unit, &image, &mut spec)).await;
@@ -327,6 +328,58 @@ impl StartContainerOperation {
         Ok((spec, options))
     }
 
+    /// Builds the part of the container's spec that follows from the pod and its env files.
+    async fn build_base_spec(
+        &self,
+        inputs: &ContainerInputs<'_>,
+    ) -> Result<ContainerSpec, StartError> {
+        let Self { kubelet, model, unit, .. } = self;
+        let files = self.read_env_files().await?;
+        let mut spec =
+            container_spec::build_container(kubelet, &kubelet.volumes, model, unit, inputs, &files)
+                .map_err(|error| self.config_error(error))?;
+
+        if self.round > 0 {
+            spec.labels.insert(labels::ROUND.to_owned(), self.round.to_string());
+        }
+        Ok(spec)
+    }
+
+    async fn read_env_files(&self) -> Result<EnvFiles, StartError> {
+        if !EnvFiles::are_used_by(&self.unit) {
+            return Ok(EnvFiles::default());
+        }
+
+        let model = self.model.clone();
+        let unit = Box::new(self.unit.clone());
+        let volumes = self.volumes.clone();
+        let read = tokio::task::spawn_blocking(move || EnvFiles::read(&model, &unit, &volumes));
+        let files = read.await.map_err(|error| self.config_error(error))?;
+        files.map_err(|error| self.config_error(error))
+    }
+
+    /// Returns the cgroup that it has created. As with other pod cgroups, a failure stops no container.
+    async fn limit_huge_pages(&self, id: &str) -> Option<PathBuf> {
+        let Self { kubelet, model, unit, .. } = self;
+        if self.placement.cgroup_parent().is_empty() {
+            return None;
+        }
+
+        let limits = HugePageLimits::new(model, unit)?;
+        let are_requested = limits.are_requested();
+        let error = match kubelet.cgroups.limit_huge_pages(&model.pod, id, limits).await {
+            Ok(cgroup) => return Some(cgroup),
+            Err(error) => error.context("huge pages are not limited"),
+        };
+
+        kubelet.cgroups.warn_once(&error);
+        if are_requested {
+            let message = format!("{error:#}");
+            kubelet.pod_event(model, EventType::Warning, "HugePagesNotLimited", message);
+        }
+        None
+    }
+
     async fn inspect_container(&self, id: &str) -> Result<Container, StartError> {
         self.kubelet.engine.inspect(id).await.map_err(|error| {
             self.retryable_start_error("ContainerStatusUnknown", &error.to_string())
@@ -342,10 +395,16 @@ impl StartContainerOperation {
         let created = self.create_container(spec, options).await;
         let id = created.map_err(|error| self.create_error(error))?;
         self.record_event("Created", "Container created");
+        let cgroup = self.limit_huge_pages(&id).await;
 
         // A start in a frozen cgroup fails, which would count as an exit.
         let _thawed = self.kubelet.volumes.readers.thawed(self.model.pod.uid()).await;
         if let Err(error) = self.kubelet.engine.start(&id).await {
+            // The OCI runtime, which removes the cgroup otherwise, may not have run.
+            if let Some(cgroup) = cgroup {
+                or_log(tokio::fs::remove_dir(&cgroup).await, &cgroup);
+            }
+
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
             failed.container = try_inspect(&self.kubelet, &id).await.map(Box::new);
@@ -532,79 +591,7 @@ impl KillContainerOperation {
     }
 }
 
-/// Reads a container's termination message.
-pub(super) async fn read_termination_message(
-    host: SharedHost,
-    model: Arc<PodModel>,
-    unit: PodContainer,
-    container: Container,
-) -> OperationResult {
-    let pod_dir = host.config.pod_dir(model.pod.uid());
-    let attempt = plan::attempt_of(&container);
-    let file = container_spec::termination_file(&pod_dir, unit.name(), attempt);
-
-    let read =
-        tokio::task::spawn_blocking(move || read_file_tail(&file, TERMINATION_MESSAGE_BYTES_MAX))
-            .await;
-    let bytes = read.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
-// A missing file means an empty message. Other errors are no fault of the node either, because
-// the container controls the file.
-if error.kind() != std::io::ErrorKind::NotFound {
-tracing::debug!(container = %container.id, %error, "failed to read the termination message");
-}
-Vec::new()
-});
-    let mut text = String::from_utf8_lossy(&bytes).into_owned();
-
-    let failed = !matches!(container.state, State::Exited { code: 0, .. });
-    let fall_back =
-        unit.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
-    if text.is_empty() && failed && fall_back {
-        text = read_log_tail(&host, &container.id).await;
-    }
-    OperationResult::Words { id: container.id, text }
-}
-
-/// Reads the last bytes of a file. The container controls its size, which may exceed memory.
-fn read_file_tail(path: &Path, limit: u64) -> std::io::Result<Vec<u8>> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    let found = file.metadata()?;
-    if !found.is_file() {
-        return Err(std::io::ErrorKind::InvalidInput.into());
-    }
-
-    file.seek(SeekFrom::Start(found.len().saturating_sub(limit)))?;
-    let mut end = Vec::new();
-    file.take(limit).read_to_end(&mut end)?;
-    Ok(end)
-}
-
-async fn read_log_tail(host: &Host, id: &str) -> String {
-    let query = LogQuery {
-        tail: Some(FALLBACK_LOG_LINES_MAX),
-        stdout: true,
-        stderr: true,
-        ..LogQuery::default()
-    };
-    let mut stream = match host.engine.logs(id, &query).await {
-        Ok(stream) => stream,
-        Err(error) => {
-            tracing::debug!(container = %id, %error, "failed to read the log for a termination message");
-            return String::new();
-        }
-    };
-
-    let mut bytes = Vec::new();
-    while let Some(Ok(Output::Stdout(chunk) | Output::Stderr(chunk))) = stream.next().await {
-        bytes.extend_from_slice(&chunk);
-        let excess = bytes.len().saturating_sub(FALLBACK_LOG_BYTES_MAX);
-        bytes.drain(..excess);
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Releases the pod's sandbox, network and volumes. Containers are retained for their logs.
+/// Releases the pod's sandbox, network, claims and volumes. Containers are retained for their logs.
 async fn teardown(
     kubelet: &Kubelet,
     model: &PodModel,
@@ -620,6 +607,9 @@ async fn teardown(
     }
     kubelet.cgroups.remove_pod(uid).await;
 
+    // A failing driver must not keep the volumes, which an eviction may need to free.
+    let unprepared = devices::unprepare_claims(kubelet, model).await;
+
     if let Err(error) = volumes::manager::unmount_pod_volumes(kubelet, uid).await {
         kubelet.pod_event(model, EventType::Warning, "FailedUnMount", error.to_string());
         return Err(TeardownError::Unmount(error));
@@ -631,7 +621,8 @@ async fn teardown(
         volumes::clean(&pod_dir.join("volume-subpaths"))?;
         volumes::clean(&pod_dir.join("volumes"))
     });
-    Ok(cleaned.await??)
+    cleaned.await??;
+    Ok(unprepared?)
 }
 
 /// Removes all containers and files of a deleted pod.
@@ -651,27 +642,5 @@ pub(super) async fn remove_pod_resources(host: SharedHost, uid: String) {
     let cleaned = tokio::task::spawn_blocking(move || volumes::clean(&pod_dir)).await;
     if let Ok(Err(error)) = cleaned {
         tracing::warn!(%error, "failed to remove pod directory");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::Write;
-
-    #[test]
-    fn only_the_tail_of_a_huge_termination_message_is_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("words");
-        assert!(read_file_tail(&path, 4).is_err());
-        std::fs::write(&path, "no").unwrap();
-        assert_eq!(read_file_tail(&path, 4).unwrap(), b"no");
-        let mut file = File::options().append(true).open(&path).unwrap();
-        file.set_len(1 << 40).unwrap();
-        file.write_all(b"disk full").unwrap();
-        assert_eq!(read_file_tail(&path, 4).unwrap(), b"full");
-        let link = dir.path().join("link");
-        std::os::unix::fs::symlink(&path, &link).unwrap();
-        assert!(read_file_tail(&link, 4).is_err() && read_file_tail(dir.path(), 4).is_err());
     }
 }

@@ -96,6 +96,13 @@ impl PodRegistry {
         self.states.lock().contains_key(pod.uid())
     }
 
+    /// Has a pod's worker compute its status again.
+    pub(crate) fn wake_pod(&self, uid: &str) {
+        if let Some(state) = self.states.lock().get(uid) {
+            state.wake.notify_one();
+        }
+    }
+
     /// Updates the stop request for a pod's worker. Returns the pod's stop progress, or `None` if it has
     /// no worker.
     fn change_stop_request(
@@ -220,7 +227,7 @@ impl Registration {
             .send_if_modified(|known| std::mem::replace(known, activity) != activity);
     }
 
-    /// Waits for a new stop request, or until another pod frees resources that a deferred resize may use.
+    /// Waits for a new stop request, a change of a device's health, or resources for a deferred resize.
     pub(super) async fn woken(&self) {
         self.state.wake.notified().await;
     }

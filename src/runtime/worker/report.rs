@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::plan::POD_KEY;
-use super::status::{self, StatusInputs, TrueCondition};
+use super::plan::{POD_KEY, Round};
+use super::status::{self, StatusInputs, TrueCondition, restart_all};
 use super::{OperationResult, Termination, WRITE_RETRY, Worker, ops, plan};
 use crate::client::{DeleteOptions, PatchKind, Target, WriteOptions};
 use crate::object::{Gvr, Status};
 use crate::reconcile::{CacheEntry, Object};
+use crate::runtime::devices;
 
 fn pods_gvr() -> Gvr {
     Gvr::new("", "v1", "pods")
@@ -26,6 +27,7 @@ impl Worker {
             .unwrap_or_else(|| self.status_with_failure(self.failure.as_ref()));
 
         self.add_resize_status(&mut status);
+        devices::complete_status(&self.kubelet, &self.model, &mut status);
         if let Some(Termination { disruption_reason: Some(reason), message, .. }) =
             &self.termination
         {
@@ -39,15 +41,26 @@ impl Worker {
     fn status_with_failure(&self, failure: Option<&(String, String)>) -> core::PodStatus {
         let running = self.has_running_containers();
         let completed = plan::is_pod_completed(&self.model, &self.attempts);
-        let ended =
-            !running && self.busy.is_empty() && (self.termination_reason().is_some() || completed);
+        let ended = !running
+            && self.busy.is_empty()
+            && !self.kubelet.devices.claims.is_held_by(self.model.pod.uid())
+            && (self.termination_reason().is_some() || completed);
 
+        // The containers of a stopping pod may exit with a code that matches a restart rule.
+        let round = match self.is_stopping() {
+            true => Round::default(),
+            false => Round::current(&self.model, &self.attempts),
+        };
+        let mut waiting = self.waiting.clone();
+        restart_all::add_waiting_reasons(&self.model, &self.attempts, &round, &mut waiting);
+
+        let now = self.kubelet.clock.now();
         let sandbox = self.sandbox.as_ref();
-        status::status(&StatusInputs {
+        let mut status = status::status(&StatusInputs {
             model: &self.model,
             attempts: &self.attempts,
             health: &self.health,
-            waiting: &self.waiting,
+            waiting: &waiting,
             messages: &self.termination_messages,
             sandbox: plan::is_running(sandbox)
                 && (self.sandbox_id.is_some() || self.addresses.is_empty()),
@@ -56,8 +69,13 @@ impl Worker {
             failure,
             ended,
             first_seen: self.first_seen,
-            now: self.kubelet.clock.now(),
-        })
+            now,
+        });
+
+        if self.model.may_restart_all() {
+            restart_all::set_condition(&mut status, &round, now);
+        }
+        status
     }
 
     /// Starts a status update if the status has changed. Returns true if there is nothing to write.

@@ -1,6 +1,11 @@
-//! The subset of the pod resources API (v1) that clusterd fills. A node assigns no exclusive CPUs or memory.
+//! The subset of the pod resources API (v1) that clusterd fills.
+//!
+//! Its fields for CPUs and memory hold only exclusive assignments. They stay empty, as they do under
+//! upstream's default policies.
 
 use prost::Message;
+
+use crate::runtime::devices::messages::CdiDevice;
 
 /// The response of `List`.
 #[derive(Clone, PartialEq, Message)]
@@ -46,6 +51,32 @@ pub(crate) struct ContainerResources {
     pub name: String,
     #[prost(message, repeated, tag = "2")]
     pub devices: Vec<ResourceDevices>,
+    #[prost(message, repeated, tag = "5")]
+    pub claims: Vec<ClaimDevices>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ClaimDevices {
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(string, tag = "3")]
+    pub namespace: String,
+    #[prost(message, repeated, tag = "4")]
+    pub devices: Vec<ClaimDevice>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ClaimDevice {
+    #[prost(message, repeated, tag = "1")]
+    pub cdi_devices: Vec<CdiDevice>,
+    #[prost(string, tag = "2")]
+    pub driver: String,
+    #[prost(string, tag = "3")]
+    pub pool: String,
+    #[prost(string, tag = "4")]
+    pub name: String,
+    #[prost(string, optional, tag = "5")]
+    pub share_id: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -20,9 +20,11 @@ use prost::Message;
 use tokio::net::UnixStream;
 
 use self::messages::{
-    Allocatable, ContainerResources, GetRequest, GetResponse, PodList, PodResources,
-    ResourceDevices,
+    Allocatable, ClaimDevice, ClaimDevices, ContainerResources, GetRequest, GetResponse, PodList,
+    PodResources, ResourceDevices,
 };
+use super::dra::{ClaimedDevice, container_claims};
+use super::messages::CdiDevice;
 use super::plugin::listen;
 use crate::reconcile::Object;
 use crate::reconcile::informer::CacheSync;
@@ -164,9 +166,39 @@ fn pod_resources(kubelet: &Kubelet, pod: &core::Pod) -> PodResources {
         let allocations = state.allocations.iter();
         let own = allocations.filter(|one| one.pod == pod.uid() && one.container == container.name);
         let devices = own.flat_map(|one| one.ids.iter().map(|id| device(&one.resource, id)));
-        containers
-            .push(ContainerResources { name: container.name.clone(), devices: devices.collect() });
+        containers.push(ContainerResources {
+            name: container.name.clone(),
+            devices: devices.collect(),
+            claims: claims_of(kubelet, pod, container),
+        });
     }
 
     PodResources { name: pod.name().to_owned(), namespace: pod.namespace().to_owned(), containers }
+}
+
+/// Lists each claim and device once, although a container may refer to several requests of a claim.
+fn claims_of(kubelet: &Kubelet, pod: &core::Pod, container: &core::Container) -> Vec<ClaimDevices> {
+    let mut claims = Vec::<ClaimDevices>::new();
+    for used in container_claims(&kubelet.devices.claims, pod, container).unwrap_or_default() {
+        let mut devices: Vec<_> = used.devices.into_iter().map(claim_device).collect();
+
+        if let Some(known) = claims.iter_mut().find(|known| known.name == used.claim) {
+            devices.retain(|device| !known.devices.contains(device));
+            known.devices.append(&mut devices);
+        } else {
+            let namespace = pod.namespace().to_owned();
+            claims.push(ClaimDevices { name: used.claim, namespace, devices });
+        }
+    }
+    claims
+}
+
+fn claim_device(ClaimedDevice { driver, device }: ClaimedDevice) -> ClaimDevice {
+    ClaimDevice {
+        cdi_devices: device.cdi_names.into_iter().map(|name| CdiDevice { name }).collect(),
+        driver,
+        pool: device.pool,
+        name: device.name,
+        share_id: device.share_id,
+    }
 }

@@ -149,6 +149,15 @@ impl Fixture {
         .await;
     }
 
+    /// Waits until a pod's first device has this health, and returns its `allocatedResourcesStatus`.
+    pub(super) async fn wait_for_device_health(&self, pod: &str, health: &str) -> Value {
+        const FIELD: &str = "allocatedResourcesStatus";
+        let pod = self.wait_for_pod(pod, |pod| {
+            first_container_status(pod)[FIELD][0]["resources"][0]["health"] == health
+        });
+        first_container_status(&pod.await)[FIELD].clone()
+    }
+
     /// Returns the devices of the newest container with this name.
     fn widgets_of(&self, name: &str) -> String {
         let prefix = format!("k8s_{name}_");
@@ -197,6 +206,25 @@ async fn devices_stay_exclusive_across_restarts_of_containers_the_plugin_and_the
 }
 
 #[tokio::test]
+async fn a_pod_reports_the_health_of_its_device() {
+    let fixture = Fixture::new();
+    let host = fixture.start_node_with_flags("");
+    let plugin = MockPlugin::start(fixture.dir.path()).await;
+    fixture.wait_for_widgets(&host, "3", "3").await;
+    fixture.start_pod("web", request_widget).await;
+    assert_eq!(
+        fixture.wait_for_device_health("web", "Healthy").await,
+        json!([{"name": RESOURCE, "resources": [{"resourceID": "c", "health": "Healthy"}]}])
+    );
+
+    plugin.unhealthy.send_replace("c");
+    fixture.wait_for_device_health("web", "Unhealthy").await;
+    plugin.tasks.shutdown().await;
+    fixture.wait_for_device_health("web", "Unknown").await;
+    host.tasks.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_container_reuses_the_device_of_its_init_container() {
     let fixture = Fixture::new();
     let host = fixture.start_node_with_flags("");
@@ -231,7 +259,7 @@ async fn a_plugin_in_the_registry_is_used_while_its_socket_exists() {
     host.tasks.shutdown().await;
 }
 
-async fn call_pod_resources<R: Message + Default>(
+pub(super) async fn call_pod_resources<R: Message + Default>(
     fixture: &Fixture,
     method: &str,
     request: &impl Message,

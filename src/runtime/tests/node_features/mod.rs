@@ -1,11 +1,14 @@
 //! Tests of eviction, node shutdown, static pods, device plugins and image checks in the whole kubelet.
 
+mod claims;
 mod devices;
 mod docker_support;
 mod ended_pods;
+mod env_files;
 mod eviction;
 mod image_healthcheck;
 mod kubelet_api;
+mod restart_all;
 mod shims;
 mod shutdown;
 mod static_pods;
