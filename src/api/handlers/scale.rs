@@ -12,9 +12,11 @@ use crate::api::body::Reply;
 use crate::api::kind::Subresource;
 use crate::api::state::Call;
 use crate::client::{PatchKind, WriteOptions};
+use crate::object::patch::apply::{self, Manager};
+use crate::object::patch::scale::ReplicasOwnership;
 use crate::object::selector::Selector;
 use crate::object::status::{FieldError, Result, Status};
-use crate::object::{Gvk, Value, meta};
+use crate::object::{Gvk, Value, meta, schema};
 
 /// Returns the group, version and kind of Scale.
 pub fn gvk() -> Gvk {
@@ -84,20 +86,59 @@ pub async fn write(
 
     let scaled = |old: Option<&Value>| {
         let old = old.ok_or_else(|| Status::not_found(&call.kind.gvr(), &call.attributes.name))?;
-        let scale = next(&of(call, old)?)?;
-
-        let mut new = old.clone();
-        set_replicas(call, &mut new, &scale)?;
-        for field in ["resourceVersion", "uid"] {
-            let given = meta::text(&scale, &["metadata", field]);
-            if !given.is_empty() {
-                meta::set(&mut new, &["metadata", field], given);
-            }
-        }
-        Ok(new)
+        scaled_object(call, old, &next(&of(call, old)?)?)
     };
 
     let written: Written = write::update(call, &rules, &scaled).await?;
+    of(call, &written.value)
+}
+
+/// Returns the object with the replicas and the preconditions of a Scale.
+fn scaled_object(call: &Call, old: &Value, scale: &Value) -> Result<Value> {
+    let mut new = old.clone();
+    set_replicas(call, &mut new, scale)?;
+
+    for field in ["resourceVersion", "uid"] {
+        let given = meta::text(scale, &["metadata", field]);
+        if !given.is_empty() {
+            meta::set(&mut new, &["metadata", field], given);
+        }
+    }
+    Ok(new)
+}
+
+/// Performs a server-side apply on the Scale, and records who owns the replicas in the parent object.
+async fn apply_scale(call: &Call, config: &Value, options: &WriteOptions) -> Result<Value> {
+    let root = schema::builtin().root(&gvk()).ok_or_else(Status::no_such_path)?;
+    let [replicas_path, _, _] = scale_field_paths(call)?;
+    let ownership = ReplicasOwnership::new(call.kind.gvk.api_version(), &replicas_path);
+    let manager = Manager {
+        api_version: gvk().api_version(),
+        ..fields::request_field_manager(call, options)
+    };
+
+    let applied = |old: Option<&Value>| {
+        let old = old.ok_or_else(|| Status::not_found(&call.kind.gvr(), &call.attributes.name))?;
+        let mut scale = of(call, old)?;
+        ownership.copy_to_scale(old, &mut scale)?;
+        let scale = apply::apply(root, Some(&scale), config, &manager, options.force)?;
+
+        // A custom resource may have no replicas, which need not mean 0 to its controller.
+        if meta::at(old, &replicas_path).is_none() && scale["spec"]["replicas"].is_null() {
+            return Err(Status::bad_request(format!(
+                "the spec replicas field \".{}\" cannot be empty",
+                replicas_path.join(".")
+            )));
+        }
+
+        let mut new = scaled_object(call, old, &scale)?;
+        ownership.copy_to_parent(&scale, &mut new)?;
+        Ok(new)
+    };
+
+    let track = |_: Option<&Value>, new: Value| Ok(new);
+    let rules = Rules { create: false, track: &track, options };
+    let written = write::update(call, &rules, &applied).await?;
     of(call, &written.value)
 }
 
@@ -151,7 +192,7 @@ pub async fn http(call: &Call, request: &mut Request) -> Result<Reply> {
     encode::value(&request.query, &negotiated, StatusCode::OK, &gvk(), scale)
 }
 
-/// Applies a patch to the Scale. Server-side apply is not supported.
+/// Applies a patch to the Scale.
 pub async fn patch_scale(
     call: &Call,
     kind: PatchKind,
@@ -159,8 +200,7 @@ pub async fn patch_scale(
     options: &WriteOptions,
 ) -> Result<Value> {
     if kind == PatchKind::Apply {
-        let known = [PatchKind::Json, PatchKind::Merge, PatchKind::Strategic];
-        return Err(crate::api::negotiate::unsupported(&known.map(PatchKind::content_type)));
+        return Box::pin(apply_scale(call, body, options)).await;
     }
     write(call, options, &|scale| patch::changed(call, &gvk(), kind, scale, body, options)).await
 }

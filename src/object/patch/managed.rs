@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::fields::{self, Set};
-use crate::object::{Map, Value, meta};
+use crate::object::{Map, Status, Value, meta};
 
 /// Maximum number of `Update` entries (upstream's limit). Beyond it, the oldest are merged.
 pub const UPDATE_MANAGERS_MAX: usize = 10;
@@ -123,6 +123,13 @@ impl Entry {
 pub fn read(object: &Value) -> Option<Vec<Entry>> {
     let entries = meta::at(object, &PATH);
     entries.and_then(Value::as_array).into_iter().flatten().map(Entry::from_json).collect()
+}
+
+/// Like [`read`], with the response to an apply on an object that has a malformed entry.
+pub(super) fn read_valid(object: &Value) -> Result<Vec<Entry>, Status> {
+    read(object).ok_or_else(|| {
+        Status::failure(500, "", "failed to decode managed fields: an entry is malformed")
+    })
 }
 
 /// Returns whether the client asked to reset managed fields, with `[]` or `[{}]`.

@@ -9,6 +9,7 @@ pub mod fields;
 pub mod json;
 pub mod managed;
 pub mod merge;
+pub(crate) mod scale;
 pub mod strategic;
 mod typed;
 

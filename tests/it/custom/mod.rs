@@ -2,6 +2,7 @@
 
 mod cluster;
 mod conversion;
+mod scale;
 
 use std::time::Duration;
 
@@ -172,7 +173,7 @@ async fn apply_merges_keyed_lists_and_undeclared_maps() {
 }
 
 #[tokio::test]
-async fn apply_of_a_built_in_kind_needs_a_name_and_known_fields_and_every_write_warns() {
+async fn apply_of_a_built_in_kind_needs_a_name_and_known_fields() {
     let server = Server::start().await;
     let path = "/apis/resource.k8s.io/v1/deviceclasses/a?fieldManager=x";
     let class = |metadata: Value| {
@@ -188,7 +189,7 @@ async fn apply_of_a_built_in_kind_needs_a_name_and_known_fields_and_every_write_
         server.patch(path, MERGE, valid()).await,
         server.put(path, valid()).await,
     ] {
-        assert_eq!(warnings(&response).len(), 1, "{response:?}");
+        assert!(warnings(&response).is_empty(), "{response:?}");
         ok(response);
     }
     server.stop().await;
