@@ -1,4 +1,4 @@
-# Dry-run creates with the response of kube-apiserver 1.34: the causes of a 422, or the warnings and
+# Dry-run creates with the response of kube-apiserver: the causes of a 422, or the warnings and
 # some values of the object. Warnings that a field "is not supported" are clusterd's own.
 # Read by src/api/handlers/prepare/tests/writes.rs.
 - kind: Pod
@@ -61,7 +61,8 @@
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, iscsi: {targetPortal: a, iqn: "iqn.2001-04.com.example:a"}}]}}
   warnings:
-  - 'spec.volumes[v].iscsi is not supported: the pod will fail with UnsupportedField'
+  - 'spec.volumes[v].iscsi is not supported: the pod will fail with UnsupportedField
+    (clusterd does not have this driver; use a CSI driver)'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, fc: {targetWWNs: [a]}}]}}
@@ -71,7 +72,8 @@
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, gitRepo: {repository: a}}]}}
   warnings:
-  - 'spec.volumes[v].gitRepo is not supported: the pod will fail with UnsupportedField'
+  - 'spec.volumes[v].gitRepo is not supported: the pod will fail with UnsupportedField
+    (Kubernetes 1.36 has disabled it; clone in an init container)'
   - 'spec.volumes[0].gitRepo: deprecated in v1.11, and disabled by default in v1.33+'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
@@ -153,10 +155,6 @@
   object: {spec: {clusterIP: None, externalName: a}}
   warnings:
   - spec.externalName is ignored when spec.type is not "ExternalName"
-- kind: Endpoints
-  object: {}
-  warnings:
-  - v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice
 - kind: ResourceQuota
   object: {spec: {scopes: [BestEffort], hard: {cpu: "1"}}}
   causes:
@@ -240,3 +238,55 @@
   object: {spec: {selectors: [{cel: {expression: No Such!}}]}}
   causes:
   - spec.selectors[0].cel.expression Invalid
+- kind: Pod
+  object: {spec: {containers: [{name: c, image: i}], dnsConfig: {nameservers: ["2001:DB8::1"]},
+    hostAliases: [{ip: "2001:db8:0::1"}, {ip: "2001:db8::2"}]}}
+  warnings:
+  - 'spec.dnsConfig.nameservers[0]: IPv6 address "2001:DB8::1" should be in RFC 5952
+    canonical format ("2001:db8::1")'
+  - 'spec.hostAliases[0].ip: IPv6 address "2001:db8:0::1" should be in RFC 5952 canonical
+    format ("2001:db8::1")'
+- kind: Pod
+  object: {spec: {resources: {limits: {memory: 1Gi, hugepages-2Mi: 4Mi}}, containers: [
+    {name: c, image: i, resources: {limits: {cpu: "1", hugepages-2Mi: 4Mi}}},
+    {name: d, image: i, resources: {limits: {cpu: "1", hugepages-2Mi: 4Mi}}}]}}
+  causes:
+  - spec.resources.limits[hugepages-2Mi] Invalid
+  - spec.resources.requests[hugepages-2Mi] Invalid
+- kind: Service
+  object: {spec: {type: ExternalName, externalName: a, loadBalancerIP: 192.0.2.01}}
+  warnings:
+  - 'spec.loadBalancerIP: non-standard IP address "192.0.2.01" is invalid: use "192.0.2.1"'
+- kind: Endpoints
+  object: {subsets: [{notReadyAddresses: [{ip: "2001:0db8::2"}]}]}
+  warnings:
+  - 'subsets[0].notReadyAddresses[0].ip: IPv6 address "2001:0db8::2" should be in RFC
+    5952 canonical format ("2001:db8::2")'
+- kind: EndpointSlice
+  object: {addressType: IPv6, endpoints: [{addresses: ["2001:db8::1", "2001:DB8::2"]}]}
+  causes:
+  - endpoints[0].addresses[1] Invalid
+- kind: EndpointSlice
+  object: {addressType: FQDN, endpoints: [{addresses: [a.example.com., "", a.]}]}
+  causes:
+  - endpoints[0].addresses[1] Required
+  - endpoints[0].addresses[2] Invalid
+- kind: NetworkPolicy
+  object: {spec: {egress: [{to: [{ipBlock: {cidr: "::/0", except: ["2001:DB8::/32"]}}]}]}}
+  warnings:
+  - 'spec.egress[0].to[0].ipBlock.except[0]: IPv6 CIDR value "2001:DB8::/32" should
+    be in RFC 5952 canonical format ("2001:db8::/32")'
+- kind: NetworkPolicy
+  object: {spec: {ingress: [{from: [{ipBlock: {cidr: "::ffff:192.0.2.0/120"}},
+    {ipBlock: {cidr: 192.0.2.0/024}}]}]}}
+  causes:
+  - spec.ingress[0].from[0].ipBlock.cidr Invalid
+  - spec.ingress[0].from[1].ipBlock.cidr Invalid
+- kind: ServiceCIDR
+  object: {spec: {cidrs: ["2001:DB8::/64"]}}
+  causes:
+  - spec.cidrs[0] Invalid
+- kind: RuntimeClass
+  object: {handler: a, scheduling: {nodeSelector: {beta.kubernetes.io/os: linux}}}
+  warnings:
+  - 'scheduling.nodeSelector: deprecated since v1.14; use "kubernetes.io/os" instead'

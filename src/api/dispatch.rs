@@ -11,6 +11,7 @@ use super::state::{Api, Call, endpoint};
 use super::{
     custom, discovery, member_proxy, openapi, server_info, subresources, virtual_resources,
 };
+use crate::object::Gvr;
 use crate::object::status::{Result, Status};
 
 /// Passes a request to a federation member, to its extension API server, or else to this server's handlers.
@@ -56,13 +57,16 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
         return Ok(server_info::handle(api, incoming.parts).await);
     };
 
+    let deprecation = built_in_deprecation(gvr).map(str::to_owned);
     let Some(kind) = custom::find_stored_kind(api, gvr).await else {
-        return virtual_resources::handle(api, incoming).await;
+        let mut reply = virtual_resources::handle(api, incoming).await?;
+        handlers::add_warnings(&mut reply, deprecation.as_slice());
+        return Ok(reply);
     };
 
     let Incoming { parts, body, query, route, attributes, context } = incoming;
     let call = Call::new(api.clone(), kind, attributes, context)?;
-    if let Some(text) = call.kind.crd_version().and_then(|version| version.deprecation.as_ref()) {
+    if let Some(text) = deprecation.or_else(|| call.kind.crd_version()?.deprecation.clone()) {
         call.warn(text);
     }
 
@@ -73,6 +77,17 @@ pub async fn handle_locally(api: &Arc<Api>, incoming: Incoming) -> Result<Reply>
     };
     handlers::add_warnings(&mut reply, &call.warnings.into_inner());
     Ok(reply)
+}
+
+/// Returns the warning for every request to a deprecated built-in resource.
+fn built_in_deprecation(gvr: &Gvr) -> Option<&'static str> {
+    match (gvr.group.as_str(), gvr.resource.as_str()) {
+        ("", "endpoints") => {
+            Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice")
+        }
+        ("", "componentstatuses") => Some("v1 ComponentStatus is deprecated in v1.19+"),
+        _ => None,
+    }
 }
 
 async fn handle_resource(call: &Call, request: &mut Request) -> Result<Reply> {

@@ -4,7 +4,7 @@
 //! They avoid regular expressions because they run for every label of every write. The expressions appear
 //! only in the messages.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::object::selector::{is_dns_label, is_dns_subdomain, is_label_value};
 
@@ -306,7 +306,19 @@ pub(crate) fn validate_ip_address(text: &str) -> Vec<String> {
     }
 }
 
-fn without_leading_zeros(text: &str) -> String {
+/// Like [`validate_ip_address`], for the newer fields that allow only one spelling of an address.
+pub(crate) fn validate_canonical_ip(text: &str) -> Vec<String> {
+    let messages = validate_ip_address(text);
+    match text.parse::<Ipv6Addr>() {
+        Ok(address) if messages.is_empty() && address.to_string() != text => {
+            vec![format!("must be in canonical form ({:?})", address.to_string())]
+        }
+        _ => messages,
+    }
+}
+
+/// Removes the leading zeros from the octets of an IPv4 address.
+pub(crate) fn without_leading_zeros(text: &str) -> String {
     let octet = |part: &str| match part.trim_start_matches('0') {
         "" if !part.is_empty() => "0".to_owned(),
         rest => rest.to_owned(),
@@ -342,6 +354,13 @@ pub(crate) fn validate_cidr(text: &str) -> Vec<String> {
     let Some((address, length)) = parse_cidr(text) else {
         return vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()];
     };
+    if text.contains("/0") && !text.ends_with("/0") {
+        return vec!["must not have leading 0s in IP or prefix length".to_owned()];
+    }
+    if address.to_canonical() != address {
+        return vec!["must not have an IPv4-mapped IPv6 address".to_owned()];
+    }
+
     let network = clear_host_bits(address, length);
     if network == address {
         return Vec::new();

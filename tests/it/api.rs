@@ -493,3 +493,42 @@ async fn node_metrics_are_fetched_from_kubelets() {
     assert!(server.local("nobody").list(&target, &ListOptions::default()).await.is_err());
     server.stop().await;
 }
+
+#[tokio::test]
+async fn reads_of_deprecated_resources_get_a_warning() {
+    let server = Server::start().await;
+    for (path, expected) in [
+        ("/api/v1/endpoints", "v1 Endpoints is deprecated in v1.33+"),
+        ("/api/v1/namespaces/default/endpoints/missing", "v1 Endpoints is deprecated in v1.33+"),
+        ("/api/v1/componentstatuses", "v1 ComponentStatus is deprecated in v1.19+"),
+    ] {
+        let response = server.get(path).await;
+        assert!(response.headers["warning"].to_str().unwrap().contains(expected), "{path}");
+    }
+
+    assert!(!server.get(MAPS).await.headers.contains_key("warning"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_limit_range_without_a_name_is_stored_under_a_generated_one() {
+    let server = Server::start().await;
+    let ranges = "/api/v1/namespaces/default/limitranges";
+    let created = server.post(ranges, json!({})).await.value;
+
+    let name = created["metadata"]["name"].as_str().unwrap();
+    assert_eq!(server.get(&format!("{ranges}/{name}")).await.value, created);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_dry_run_shows_the_default_target_of_a_v1_autoscaler() {
+    let server = Server::start().await;
+    let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers?dryRun=All";
+    let autoscaler = json!({"metadata": {"name": "a"}, "spec": {"maxReplicas": 2,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}}});
+
+    let created = server.post(path, autoscaler).await.value;
+    assert_eq!(created["spec"]["targetCPUUtilizationPercentage"], 80);
+    server.stop().await;
+}

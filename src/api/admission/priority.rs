@@ -54,8 +54,9 @@ impl Priority {
                  priority admission controller computed {value} from the given PriorityClass name"
             )));
         }
-        let given = meta::text(pod, &["spec", "preemptionPolicy"]);
-        if !given.is_empty() && given != policy {
+        if let Some(given) = pod["spec"]["preemptionPolicy"].as_str()
+            && given != policy
+        {
             return Err(request.forbidden(format!(
                 "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
                  priority admission controller computed {policy} from the given PriorityClass name"

@@ -4,6 +4,7 @@
 //! defaults, immutability, validation and table cells. Field paths and messages copy upstream
 //! (`pkg/apis/*/validation`), because clients and tests match on them.
 
+pub(super) mod address_warnings;
 mod admissionregistration;
 mod apps;
 mod autoscaling;
@@ -64,7 +65,6 @@ struct BuiltInKindRow {
     subresources: &'static [Subresource],
     storage: (&'static str, &'static str),
     strategy: fn() -> Arc<dyn Strategy>,
-    inert: Option<&'static str>,
 }
 
 impl BuiltInKindRow {
@@ -86,7 +86,6 @@ impl BuiltInKindRow {
             subresources: &[],
             storage: (group, version),
             strategy,
-            inert: None,
         }
     }
 
@@ -127,10 +126,6 @@ impl BuiltInKindRow {
         Self { storage: ("", "v1"), ..self }
     }
 
-    fn with_no_effect_warning(self, detail: &'static str) -> Self {
-        Self { inert: Some(detail), ..self }
-    }
-
     fn into_kind(self) -> Kind {
         let (group, version, kind) = self.gvk;
         let split_names = |text: &str| {
@@ -150,7 +145,7 @@ impl BuiltInKindRow {
             storage: (self.resource.to_owned(), self.storage.0.to_owned()),
             storage_version: Gvk::new(self.storage.0, self.storage.1, kind),
             strategy: (self.strategy)(),
-            inert: self.inert,
+            inert: None,
         }
     }
 }

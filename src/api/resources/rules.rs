@@ -49,20 +49,21 @@ pub(super) fn validate_object(object: &Value, rules: Rules) -> Errors {
 /// Validates a nested field against rules whose paths are relative to that field.
 pub(super) fn validate_relative_to(field: &Field, rules: Rules, out: &mut Errors) {
     for (path, rule) in rules {
-        apply_rule_at_path(field, path, rule, out);
+        visit_path(field, path, &mut |found| apply_rule_to_field(found, rule, out));
     }
 }
 
-fn apply_rule_at_path(field: &Field, path: &str, rule: &FieldValidationRule, out: &mut Errors) {
+/// Calls `visit` with each field at a path in the syntax of [`Rules`].
+pub(super) fn visit_path(field: &Field, path: &str, visit: &mut dyn FnMut(&Field)) {
     if path.is_empty() {
-        return apply_rule_to_field(field, rule, out);
+        return visit(field);
     }
 
     let (step, rest) = path.split_once('.').unwrap_or((path, ""));
     match step.strip_suffix("[]") {
         Some(name) => {
             let list = field.get(name);
-            list.items().for_each(|item| apply_rule_at_path(&item, rest, rule, out));
+            list.items().for_each(|item| visit_path(&item, rest, visit));
         }
         None => {
             let member = field.get(step);
@@ -70,7 +71,7 @@ fn apply_rule_at_path(field: &Field, path: &str, rule: &FieldValidationRule, out
             if !rest.is_empty() && !member.is_set() {
                 return;
             }
-            apply_rule_at_path(&member, rest, rule, out);
+            visit_path(&member, rest, visit);
         }
     }
 }

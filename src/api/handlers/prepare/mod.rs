@@ -8,6 +8,7 @@ use std::collections::HashSet;
 
 use crate::api::kind::Kind;
 use crate::api::metadata;
+use crate::api::resources::address_warnings;
 use crate::api::state::Call;
 use crate::object::schema::zeros;
 use crate::object::status::{FieldError, Result, Status};
@@ -94,6 +95,19 @@ fn ratchet_key(error: &FieldError) -> String {
         true => error.value.to_string(),
         false => error.to_string(),
     }
+}
+
+/// Warns the client about what is valid in an object, but probably not what its author meant.
+pub(super) fn report_warnings(call: &Call, new: &Value, old: Option<&Value>) {
+    for text in warnings(&call.kind, &call.attributes.subresource, new, old) {
+        call.warn(text);
+    }
+}
+
+fn warnings(kind: &Kind, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
+    let mut all = kind.strategy.warnings(new, old);
+    all.extend(address_warnings::of_object(&kind.gvk, subresource, new));
+    all
 }
 
 fn is_builtin(kind: &Kind) -> bool {

@@ -127,12 +127,12 @@ async fn try_create_once(
         Admission::new(call, Operation::Create, &name, None, options.dry_run).with_options(options);
     let mut object = admission.mutate(object).await?;
 
-    let name = meta::name(&object).to_owned();
     // Upstream's storage makes this check, so its result is used only after admission.
     let version_check = check_has_no_version(&object);
     dedup_owner_references(call, &mut object, "after mutating admission");
     prepare_new_object(call, &mut object);
 
+    let name = meta::name(&object).to_owned();
     let key = call.key(&name);
     for _ in 0..ALLOCATIONS_MAX {
         // A retry needs the object as it was before allocation and conversion.
@@ -213,9 +213,7 @@ fn prepare_new_object(call: &Call, object: &mut Value) {
         meta::set(object, &["metadata", "generation"], 1);
     }
 
-    for text in kind.strategy.warnings(object, None) {
-        call.warn(text);
-    }
+    prepare::report_warnings(call, object, None);
 }
 
 /// Returns a transaction precondition that the new object's Namespace is unchanged since `snapshot`. The
@@ -452,9 +450,7 @@ async fn plan_update(
     let mut companions = kind.strategy.companions(&write, Some(&mut new), Some(&old), &view)?;
 
     reject_invalid(call, name, &prepare::validate_update(call, &new, &old))?;
-    for text in kind.strategy.warnings(&new, Some(&old)) {
-        call.warn(text);
-    }
+    prepare::report_warnings(call, &new, Some(&old));
     prepare::keep_times_of_unchanged(&mut new, &old);
 
     let new = admission.validate(new).await?;

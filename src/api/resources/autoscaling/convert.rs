@@ -181,6 +181,11 @@ pub(super) fn to_v1(mut object: Value) -> Value {
     object
 }
 
+/// Returns whether a v1 object has metrics besides its CPU target.
+pub(super) fn has_annotated_metrics(object: &Value) -> bool {
+    !annotated_metrics(object, METRICS, false).is_empty()
+}
+
 pub(super) fn to_v2(mut object: Value) -> Value {
     object["apiVersion"] = "autoscaling/v2".into();
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::convert::{DEFAULT_UTILIZATION, cpu_metric, to_v1, to_v2};
+use super::convert::{DEFAULT_UTILIZATION, cpu_metric, has_annotated_metrics, to_v1, to_v2};
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::api::resources::columns::{AGE, integer_at, list_at, string_column};
 use crate::api::resources::defaulting::{existing_map_mut, set_default};
@@ -44,8 +44,12 @@ fn as_v2(object: &Value) -> Cow<'_, Value> {
 impl Strategy for HorizontalPodAutoscaler {
     fn default(&self, object: &mut Value) {
         let v1 = is_v1(object);
+        let needs_cpu_target = v1 && !has_annotated_metrics(object);
         let Some(spec) = existing_map_mut(object, &["spec"]) else { return };
         set_default(spec, "minReplicas", 1);
+        if needs_cpu_target {
+            set_default(spec, "targetCPUUtilizationPercentage", DEFAULT_UTILIZATION);
+        }
         if v1 {
             return;
         }

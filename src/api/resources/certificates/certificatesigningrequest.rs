@@ -9,7 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::json;
-use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest};
+use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest, X509Error};
+use x509_parser::public_key::PublicKey;
 
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::api::resources::columns::{AGE, integer_at, list_at, or_placeholder, string_column};
@@ -320,19 +321,34 @@ enum PemError {
     #[error("only CERTIFICATE PEM blocks are allowed, found {label:?}")]
     OtherBlock { label: String },
     #[error(transparent)]
-    Der(#[from] x509_parser::nom::Err<x509_parser::error::X509Error>),
+    Der(#[from] x509_parser::nom::Err<X509Error>),
+    #[error("the signature does not match the request and its public key")]
+    Signature,
 }
 
-/// Validates the encoding of a CSR's `spec.request` (base64 PEM). Its signature is verified later, by the
-/// signer.
+/// Validates the encoding and the signature of a CSR's `spec.request` (base64 PEM).
 fn check_request(encoded: &str) -> Result<(), PemError> {
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let block = Pem::iter_from_buffer(&bytes).next().and_then(Result::ok);
     let block = block.filter(|block| block.label == "CERTIFICATE REQUEST");
     let block = block.ok_or(PemError::NoRequest)?;
 
-    X509CertificationRequest::from_der(&block.contents)?;
-    Ok(())
+    let (_, request) = X509CertificationRequest::from_der(&block.contents)?;
+    if has_wrong_signature(&request) { Err(PemError::Signature) } else { Ok(()) }
+}
+
+/// Returns false also if ring cannot tell, as for P-521 keys. The built-in signers refuse such a request,
+/// but another signer may support it.
+fn has_wrong_signature(request: &X509CertificationRequest<'_>) -> bool {
+    // The moduli of 2048 to 8192 bits, with the leading zero of DER. ring fails all others.
+    const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 257..=1025;
+
+    if let Ok(PublicKey::RSA(key)) = request.certification_request_info.subject_pki.parsed()
+        && !MODULUS_BYTES.contains(&key.modulus.len())
+    {
+        return false;
+    }
+    matches!(request.verify_signature(), Err(X509Error::SignatureVerificationError))
 }
 
 /// Validates a base64-encoded PEM certificate chain.
@@ -395,5 +411,23 @@ mod tests {
             "spec.request: Invalid value: PEM block type must be CERTIFICATE REQUEST"
         );
         assert!(texts[1].starts_with("spec.usages[0]: Unsupported value: \"flying\""));
+    }
+
+    #[test]
+    fn a_request_with_a_wrong_signature_is_rejected() {
+        let check_der = |der: &[u8]| {
+            let label = "CERTIFICATE REQUEST";
+            let body = STANDARD.encode(der);
+            let pem = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+            check_request(&STANDARD.encode(pem))
+        };
+        let key = rcgen::KeyPair::generate().unwrap();
+        let request = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
+
+        let mut der = request.der().to_vec();
+        check_der(&der).unwrap();
+
+        *der.last_mut().unwrap() ^= 1;
+        assert!(matches!(check_der(&der), Err(PemError::Signature)));
     }
 }

@@ -16,13 +16,10 @@ use crate::object::{Value, meta};
 
 /// Maximum number of addresses in the Endpoints column.
 const DISPLAYED_MAX: usize = 3;
-const DEPRECATED: &str =
-    "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice";
 
 pub(in crate::api::resources) const ENDPOINTS: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[("subsets[]", FieldValidationRule::Check(validate_subset))],
-    warnings: |_, _| vec![DEPRECATED.to_owned()],
     create_on_update: true,
     columns: &[string_column("Endpoints"), AGE],
     cells: &[CellSource::Computed(|object| format_endpoints(object).into()), CellSource::Age],

@@ -14,11 +14,13 @@ use crate::api::resources::podspec::resources::{
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
 use crate::object::quantity::Quantity;
-use crate::object::{Map, Value};
+use crate::object::{Map, Value, meta};
+use crate::stdx::ids;
 
 pub(in crate::api::resources) const LIMIT_RANGE: DeclarativeStrategy = DeclarativeStrategy {
     defaults: set_defaults,
     rules: &[("spec", FieldValidationRule::Check(validate_limit_range))],
+    prepare: |object, _| name_if_unnamed(object),
     create_on_update: true,
     columns: &[CREATED_AT],
     cells: &[CellSource::CREATED_AT],
@@ -50,6 +52,13 @@ const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
     ("min", "default", "default", "min value {} is greater than default value {}"),
     ("default", "max", "default", "default value {} is greater than max value {}"),
 ];
+
+/// LimitRange is the only kind for which upstream needs neither `name` nor `generateName`.
+fn name_if_unnamed(object: &mut Value) {
+    if meta::name(object).is_empty() {
+        meta::set(object, &["metadata", "name"], ids::uid());
+    }
+}
 
 fn set_defaults(object: &mut Value) {
     let Some(spec) = existing_map_mut(object, &["spec"]) else { return };

@@ -3,6 +3,7 @@
 pub(super) mod configmap;
 pub(super) mod endpoints;
 pub(super) mod event;
+mod key_pair;
 pub(super) mod limitrange;
 pub(super) mod namespace;
 pub(super) mod node;

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 
 use super::configmap::{DATA_BYTES_MAX, decoded_len, validate_immutable_data};
+use super::key_pair;
 use crate::api::kind::{Column, Strategy, Write, age};
 use crate::api::resources::columns::{AGE, length_at, string_column};
 use crate::api::resources::defaulting::{get_or_create_map, set_default};
@@ -62,16 +63,10 @@ impl Strategy for Secret {
             return Vec::new();
         }
 
-        let has_pem = |key: &str| {
-            let bytes = STANDARD.decode(meta::text(new, &["data", key])).unwrap_or_default();
-            String::from_utf8_lossy(&bytes).contains("-----BEGIN ")
-        };
-        let missing = [("tls.crt", "certificate"), ("tls.key", "key")]
-            .into_iter()
-            .find(|(key, _)| !has_pem(key));
-        Vec::from_iter(
-            missing.map(|(_, what)| format!("tls: failed to find any PEM data in {what} input")),
-        )
+        let certificate =
+            STANDARD.decode(meta::text(new, &["data", "tls.crt"])).unwrap_or_default();
+        let key = STANDARD.decode(meta::text(new, &["data", "tls.key"])).unwrap_or_default();
+        Vec::from_iter(key_pair::check(&certificate, &key).err().map(|error| error.to_string()))
     }
 
     fn selectable_names(&self) -> &'static [&'static str] {

@@ -136,15 +136,18 @@ fn validate_endpoints(root: &Field, out: &mut Errors) {
     }
 }
 
+fn domain_name_errors(text: &str) -> Vec<String> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let mut messages = names::validate_dns_subdomain(name);
+    if !name.contains('.') {
+        messages.push("should be a domain with at least two segments separated by dots".to_owned());
+    }
+    messages
+}
+
 fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) {
     if family == "FQDN" {
-        let text = address.str_or_empty();
-        validate::string_format(address, names::validate_dns_subdomain, out);
-        if !text.trim_end_matches('.').contains('.') {
-            let detail = "should be a domain with at least two segments separated by dots";
-            out.push(address.invalid(detail));
-        }
-        return;
+        return validate::required_format(address, domain_name_errors, out);
     }
 
     if !matches!(family, "IPv4" | "IPv6") {
@@ -152,7 +155,7 @@ fn check_address(list: &Field, address: &Field, family: &str, out: &mut Errors) 
     }
 
     let before = out.len();
-    validate::string_format(address, names::validate_ip_address, out);
+    validate::string_format(address, names::validate_canonical_ip, out);
     if out.len() > before {
         return;
     }

@@ -129,7 +129,7 @@ fn validate_api_service(root: &Field, out: &mut Errors) {
     let version = spec.get("version");
     let name = meta::name(root.value());
     let expected = format!("{}.{}", version.str_or_empty(), group.str_or_empty());
-    if name != expected {
+    if !name.is_empty() && name != expected {
         let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         out.push(FieldError::invalid("metadata.name", name, detail));
     }

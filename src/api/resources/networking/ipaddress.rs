@@ -1,7 +1,5 @@
 //! IPAddress validation. The object's name is the address, which makes each address unique.
 
-use std::net::IpAddr;
-
 use crate::api::resources::columns::{AGE, CellSource, string_column};
 use crate::api::resources::declarative::DeclarativeStrategy;
 use crate::api::resources::field::{Errors, Field};
@@ -10,23 +8,13 @@ use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
 
 pub(in crate::api::resources) const IP_ADDRESS: DeclarativeStrategy = DeclarativeStrategy {
-    name: canonical_ip_errors,
+    name: names::validate_canonical_ip,
     rules: &[("spec", FieldValidationRule::Check(validate_ip_address_spec))],
     immutable: &["spec.parentRef"],
     columns: &[string_column("ParentRef"), AGE],
     cells: &[CellSource::Computed(parent_ref_cell), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
-
-fn canonical_ip_errors(text: &str) -> Vec<String> {
-    let messages = names::validate_ip_address(text);
-    match text.parse::<IpAddr>() {
-        Ok(address) if messages.is_empty() && address.to_string() != text => {
-            vec![format!("must be in canonical form ({:?})", address.to_string())]
-        }
-        _ => messages,
-    }
-}
 
 fn validate_ip_address_spec(spec: &Field, out: &mut Errors) {
     let parent = spec.get("parentRef");
@@ -60,8 +48,11 @@ mod tests {
 
     #[test]
     fn names_are_canonical_addresses() {
-        assert_eq!(canonical_ip_errors("10.0.0.1"), Vec::<String>::new());
-        assert_eq!(canonical_ip_errors("fd00:0::1"), ["must be in canonical form (\"fd00::1\")"]);
-        assert!(canonical_ip_errors("x")[0].starts_with("must be a valid IP address"));
+        assert_eq!(names::validate_canonical_ip("10.0.0.1"), Vec::<String>::new());
+        assert_eq!(
+            names::validate_canonical_ip("fd00:0::1"),
+            ["must be in canonical form (\"fd00::1\")"]
+        );
+        assert!(names::validate_canonical_ip("x")[0].starts_with("must be a valid IP address"));
     }
 }

@@ -87,7 +87,7 @@ fn validate_cidrs(cidrs: &Field, out: &mut Errors) {
         return;
     }
 
-    cidrs.items().for_each(|cidr| validate::string_format(&cidr, names::validate_cidr, out));
+    cidrs.items().for_each(|cidr| validate::string_format(&cidr, canonical_cidr_errors, out));
     let families: BTreeSet<bool> = cidrs
         .items()
         .filter_map(|cidr| Some(names::parse_cidr(cidr.str_or_empty())?.0.is_ipv4()))
@@ -97,5 +97,15 @@ fn validate_cidrs(cidrs: &Field, out: &mut Errors) {
             "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
              2001:db8::/64",
         ));
+    }
+}
+
+fn canonical_cidr_errors(text: &str) -> Vec<String> {
+    let messages = names::validate_cidr(text);
+    match names::parse_cidr(text).map(|(address, length)| format!("{address}/{length}")) {
+        Some(canonical) if messages.is_empty() && canonical != text => {
+            vec![format!("must be in canonical form ({canonical:?})")]
+        }
+        _ => messages,
     }
 }

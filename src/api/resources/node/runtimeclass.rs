@@ -6,8 +6,9 @@ use crate::api::resources::columns::{AGE, CellSource, string_column};
 use crate::api::resources::declarative::DeclarativeStrategy;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::names;
-use crate::api::resources::podspec::{resources, scheduling};
+use crate::api::resources::podspec::{resources, scheduling, warnings};
 use crate::api::resources::rules::FieldValidationRule;
+use crate::object::Value;
 
 pub(in crate::api::resources) const RUNTIME_CLASS: DeclarativeStrategy = DeclarativeStrategy {
     rules: &[
@@ -24,6 +25,7 @@ pub(in crate::api::resources) const RUNTIME_CLASS: DeclarativeStrategy = Declara
             }),
         ),
     ],
+    warnings: deprecated_labels,
     immutable: &["handler"],
     create_on_update: true,
     unconditional: false,
@@ -31,6 +33,12 @@ pub(in crate::api::resources) const RUNTIME_CLASS: DeclarativeStrategy = Declara
     cells: &[CellSource::Text(&["handler"]), CellSource::Age],
     ..DeclarativeStrategy::DEFAULT
 };
+
+fn deprecated_labels(class: &Value, _old: Option<&Value>) -> Vec<String> {
+    let labels = class["scheduling"]["nodeSelector"].as_object().into_iter().flatten();
+    let notices = labels.filter_map(|(key, _)| warnings::label_deprecation_notice(key));
+    notices.map(|notice| format!("scheduling.nodeSelector: {notice}")).collect()
+}
 
 fn validate_tolerations(list: &Field, out: &mut Errors) {
     scheduling::validate_tolerations(list, out);

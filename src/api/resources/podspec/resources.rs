@@ -67,19 +67,13 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
 
     let requests = field.get("requests");
     let limits = field.get("limits");
-    let sums = aggregate_containers(spec.value(), ResourceField::Requests);
-    for (name, amount) in requests.entries() {
-        let value = validate::parse_quantity(amount.value());
-        if let Some(sum) = sums.get(name)
-            && let Some(value) = value
-            && *sum > value
-        {
-            out.push(amount.invalid_with_value(
-                value.to_string(),
-                format!("must be greater than or equal to aggregate container requests of {sum}"),
-            ));
-        }
-    }
+    let requested = aggregate_containers(spec.value(), ResourceField::Requests);
+    validate_covers_containers(&requests, "requests", &requested, out);
+
+    // Only huge pages cannot be overcommitted within a pod.
+    let mut huge_pages = aggregate_containers(spec.value(), ResourceField::Limits);
+    huge_pages.retain(|name, _| name.starts_with(HUGE_PAGES));
+    validate_covers_containers(&limits, "limits", &huge_pages, out);
 
     for container in field.named_child("containers", spec.get("containers").value()).items() {
         for (name, amount) in container.get("resources").get("limits").entries() {
@@ -96,6 +90,21 @@ pub(super) fn validate_pod_level(spec: &Field, out: &mut Errors) {
                         .invalid_with_value(value.to_string(), detail),
                 );
             }
+        }
+    }
+}
+
+/// Requires the pod-level requests or limits to be at least the containers' `sums`.
+fn validate_covers_containers(amounts: &Field, side: &str, sums: &Amounts, out: &mut Errors) {
+    for (name, amount) in amounts.entries() {
+        if let Some(sum) = sums.get(name)
+            && let Some(value) = validate::parse_quantity(amount.value())
+            && *sum > value
+        {
+            out.push(amount.invalid_with_value(
+                value.to_string(),
+                format!("must be greater than or equal to aggregate container {side} of {sum}"),
+            ));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{PodSpecOwner, each_container, profiles};
 use crate::api::resources::field::Field;
-use crate::api::resources::{names, validate};
+use crate::api::resources::{address_warnings, names, validate};
 use crate::object::well_known::label;
 use crate::object::{Value, meta, pod_support};
 
@@ -33,7 +33,7 @@ pub(in crate::api::resources) fn pod_update_warnings(new: &Value, old: &Value) -
     let known: HashSet<&str> = known.iter().map(|field| field.path.as_str()).collect();
     let mut added = pod_support::unsupported_fields(&new["spec"]);
     added.retain(|field| !known.contains(field.path.as_str()));
-    truncate_warnings(added.iter().map(|field| field.container_warning("spec")).collect())
+    truncate_warnings(added.iter().map(|field| field.warning("spec")).collect())
 }
 
 /// Returns the warnings for a new or changed workload whose pod template is at `path`.
@@ -144,6 +144,7 @@ fn warn_pod_template(template: &Field, owner: PodSpecOwner, out: &mut Vec<String
         warn_duplicate_env(container, out);
     });
     warn_port_conflicts(&spec, out);
+    address_warnings::warn_at(&spec, &["dnsConfig.nameservers[]", "hostAliases[].ip"], out);
 
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.as_integer().is_some_and(|seconds| seconds < 0) {
@@ -165,7 +166,7 @@ pub(in crate::api::resources) fn label_deprecation_notice(key: &str) -> Option<S
         label::BETA_ZONE => (17, "\"topology.kubernetes.io/zone\""),
         "scheduler.alpha.kubernetes.io/preferAvoidPods" => (22, "Taints and Tolerations"),
         "app.kubernetes.io/created-by" => return Some("deprecated since v1.9".to_owned()),
-        "node-role.kubernetes.io/master" => {
+        label::LEGACY_MASTER => {
             return Some("use \"node-role.kubernetes.io/control-plane\" instead".to_owned());
         }
         _ => return None,
@@ -230,7 +231,8 @@ fn warn_null_selector(term: &Field, out: &mut Vec<String>) {
     }
 }
 
-fn warn_removed_plugins(volume: &Field, out: &mut Vec<String>) {
+/// Warns about the drivers that upstream has removed, in a pod's volume or a PersistentVolume's spec.
+pub(in crate::api::resources) fn warn_removed_plugins(volume: &Field, out: &mut Vec<String>) {
     for (name, _) in volume.entries() {
         let text = match name {
             "photonPersistentDisk" => "v1.11, non-functional in v1.16+",
@@ -410,7 +412,8 @@ mod tests {
     #[test]
     fn unsupported_fields_are_reported_in_pods_and_templates() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"hostUsers": false}});
-        let text = "hostUsers: false is not supported: the pod will fail with UnsupportedField";
+        let text = "hostUsers: false is not supported: the pod will fail with UnsupportedField \
+                    (Docker cannot give a pod its own user namespace)";
         assert_eq!(pod_warnings(&pod), [format!("spec.{text}")]);
 
         let workload = json!({"metadata": {"name": "w"}, "spec": {"template": pod}});
@@ -419,8 +422,9 @@ mod tests {
 
         let mut debugged = pod.clone();
         debugged["spec"]["ephemeralContainers"] =
-            json!([{"name": "d", "env": [{"valueFrom": {"fileKeyRef": {}}}]}]);
-        let expected = "spec.ephemeralContainers[d].env.valueFrom.fileKeyRef is not supported: the \
+            json!([{"name": "d", "volumeMounts": [{"recursiveReadOnly": "Enabled"}]}]);
+        let expected = "spec.ephemeralContainers[d].volumeMounts.recursiveReadOnly: Enabled needs \
+                        Docker 25 and Linux 5.12 or later: on other nodes the \
                         container will not start";
         assert_eq!(pod_update_warnings(&debugged, &pod), [expected]);
         assert!(pod_update_warnings(&debugged, &debugged).is_empty());

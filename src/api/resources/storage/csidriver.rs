@@ -126,12 +126,28 @@ fn validate_update(new: &Field, old: &Field, out: &mut Errors) {
     }
 }
 
-fn warnings(driver: &Value, _old: Option<&Value>) -> Vec<String> {
+fn warnings(driver: &Value, old: Option<&Value>) -> Vec<String> {
+    let requests = list_at(driver, &["spec", "tokenRequests"]);
     let unset = driver["spec"]["serviceAccountTokenInSecrets"].is_null()
-        && !list_at(driver, &["spec", "tokenRequests"]).is_empty();
+        && !requests.is_empty()
+        && old.is_none_or(|old| list_at(old, &["spec", "tokenRequests"]) != requests);
+
     let text = "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set \
                 to true to prevent possible logging of tokens in volume attributes";
     let selinux = "spec.seLinuxMount: nodes do not pass SELinux mount options yet";
     let selinux = (driver["spec"]["seLinuxMount"] == true).then_some(selinux);
     unset.then_some(text).into_iter().chain(selinux).map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_token_requests_get_the_advice_about_secrets() {
+        let driver = json!({"spec": {"tokenRequests": [{"audience": "a"}]}});
+        assert_eq!(warnings(&driver, None).len(), 1);
+        assert_eq!(warnings(&driver, Some(&json!({"spec": {}}))).len(), 1);
+        assert!(warnings(&driver, Some(&driver)).is_empty());
+    }
 }

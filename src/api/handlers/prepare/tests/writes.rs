@@ -3,6 +3,7 @@
 
 use serde_json::json;
 
+use crate::api::handlers::prepare;
 use crate::api::handlers::tests::{make_namespace, new_local_client};
 use crate::api::kind::{Kind, Subresource};
 use crate::api::local::LocalClient;
@@ -321,7 +322,7 @@ async fn create_responses_match_upstream() {
             Ok(object) => {
                 assert_eq!(expected("causes"), json!([]), "{case}");
                 assert_eq!(
-                    json!(kind.strategy.warnings(&object, None)),
+                    json!(prepare::warnings(&kind, "", &object, None)),
                     expected("warnings"),
                     "{case}"
                 );

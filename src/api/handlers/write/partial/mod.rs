@@ -18,6 +18,7 @@ use crate::api::body::to_bytes;
 use crate::api::handlers::admit::Admission;
 use crate::api::handlers::{fields, patch, prepare};
 use crate::api::object_store::{self, Change, Outcome};
+use crate::api::resources::address_warnings;
 use crate::api::state::Call;
 use crate::api::storage;
 use crate::client::{PatchKind, WriteOptions};
@@ -156,6 +157,7 @@ async fn plan_section(
     }
     if new[section] == old[section]
         || !kind.strategy.validate_update(&call.write(), &new, &old).is_empty()
+        || !address_warnings::of_object(&kind.gvk, &call.attributes.subresource, &new).is_empty()
     {
         return None;
     }

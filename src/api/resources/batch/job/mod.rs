@@ -299,4 +299,16 @@ mod tests {
         assert_eq!(status_cell(&old), "Failed");
         assert_eq!(completions_cell(&old), "0/1");
     }
+
+    #[test]
+    fn a_suspended_job_may_change_its_placement_but_not_its_image() {
+        let old = job_with_spec(json!({"suspend": true}));
+        let mut new = old.clone();
+        new["spec"]["template"]["spec"]["nodeSelector"] = json!({"a": "b"});
+        assert_eq!(update_errors(&Job, "", &new, &old), Vec::<String>::new());
+
+        new["spec"]["template"]["spec"]["containers"][0]["image"] = "x".into();
+        let texts = update_errors(&Job, "", &new, &old);
+        assert!(texts[0].starts_with("spec.template.spec: Invalid value: {"), "{texts:?}");
+    }
 }

@@ -421,7 +421,8 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
     let has_suspended_condition =
         crate::api::resources::columns::condition_status(old, "Suspended") == "True";
     let active = meta::at(old, &["status", "active"]).and_then(Value::as_i64).unwrap_or(0);
-    if suspended && (!started || has_suspended_condition) && active == 0 {
+    let is_adjustable = suspended && (!started || has_suspended_condition) && active == 0;
+    if is_adjustable {
         let mut allow_change = |path: &[&str]| match meta::at(&template, path) {
             Some(value) => meta::set(&mut allowed, path, value.clone()),
             None => drop(meta::remove(&mut allowed, path)),
@@ -445,11 +446,12 @@ fn validate_template_update(new: &Value, old: &Value, out: &mut Errors) {
         }
     }
 
-    if !validate::semantic_eq(&template, &allowed) {
-        out.push(crate::object::status::FieldError::invalid(
-            "spec.template",
-            template,
-            validate::IMMUTABLE,
-        ));
+    let root = Field::root(new);
+    let template = root.named_child("spec.template", &template);
+    let allowed = Field::root(&allowed);
+    if is_adjustable {
+        validate::immutable(&template.get("spec"), &allowed.get("spec"), out);
+    } else {
+        validate::immutable(&template, &allowed, out);
     }
 }

@@ -114,9 +114,12 @@ impl Strategy for PersistentVolume {
         }
 
         if new["spec"]["persistentVolumeReclaimPolicy"] == "Recycle" {
+            let deprecation = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is \
+                               deprecated. Instead, the recommended approach is to use dynamic \
+                               provisioning.";
             let text = "spec.persistentVolumeReclaimPolicy: Recycle is deprecated and has no \
                         effect: a released volume becomes Failed and keeps its data";
-            out.push(text.to_owned());
+            out.extend([text, deprecation].map(str::to_owned));
         }
 
         let root = Field::root(new);
@@ -126,6 +129,7 @@ impl Strategy for PersistentVolume {
             warnings::node_selector_term(&term, &mut out);
         }
 
+        warnings::warn_removed_plugins(&root.get("spec"), &mut out);
         for name in
             SOURCES.iter().filter(|it| !MOUNTED.contains(it) && new["spec"][**it].is_object())
         {

@@ -7,6 +7,7 @@ use crate::api::resources::core::endpoints::validate_endpoint_ip;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::{names, validate};
 use crate::object::status::FieldError;
+use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
@@ -17,8 +18,8 @@ const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameNode", "PreferSameZon
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 /// The maximum session affinity timeout: one day.
 const AFFINITY_SECONDS_MAX: i64 = 86_400;
-pub(super) const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-const MODE: &str = "service.kubernetes.io/topology-mode";
+pub(super) const HINTS: &str = annotation::TOPOLOGY_AWARE_HINTS;
+const MODE: &str = annotation::TOPOLOGY_MODE;
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 fn is_headless(service: &Value) -> bool {
@@ -195,7 +196,9 @@ fn validate_cluster_ips(spec: &Field, service: &Value, old: Option<&Value>, out:
         out.push(ips.invalid("may specify no more than one IP for each IP family"));
     }
     for ((at, item), family) in ips.items().enumerate().zip(families.items()) {
-        if (family.str_or_empty() == "IPv6") != is_v6(&item) {
+        if FAMILIES.contains(&family.str_or_empty())
+            && (family.str_or_empty() == "IPv6") != is_v6(&item)
+        {
             let family = family.str_or_empty();
             out.push(
                 item.invalid(format!(
