@@ -20,8 +20,8 @@ use crate::stdx::text;
 #[derive(Clone)]
 pub(super) struct Login {
     pub credentials: Credentials,
-    /// The uid of the pull secret that holds the credentials; `None` if they are the node's.
-    pub secret_uid: Option<String>,
+    /// The uid of the pull secret or service account that has the credentials; `None` for the node's.
+    pub owner_uid: Option<String>,
 }
 
 /// Splits a registry key of a Docker configuration, such as "https://*.example.com/v2/team", into host and
@@ -94,11 +94,11 @@ pub(super) fn read_node_logins(node_dir: &Path) -> Vec<Login> {
     Vec::new()
 }
 
-fn parse_logins(entries: &Value, secret_uid: Option<&str>) -> Vec<Login> {
+fn parse_logins(entries: &Value, owner_uid: Option<&str>) -> Vec<Login> {
     let entries = entries.as_object().into_iter().flatten();
     let credentials = entries.filter_map(|(server, entry)| parse_credentials(server, entry));
-    let secret_uid = secret_uid.map(str::to_owned);
-    credentials.map(|credentials| Login { credentials, secret_uid: secret_uid.clone() }).collect()
+    let owner_uid = owner_uid.map(str::to_owned);
+    credentials.map(|credentials| Login { credentials, owner_uid: owner_uid.clone() }).collect()
 }
 
 /// Parses an entry of a Docker configuration, or the `auth` of a registries file.

@@ -47,6 +47,7 @@ use k8s_openapi::api::core::v1 as core;
 
 use self::credentials::Login;
 use self::manager::PULL_DELAY;
+use self::providers::Requester;
 use self::shared::PushedImage;
 use super::engine::Image;
 use super::pod::model::{PodContainer, PodModel};
@@ -198,8 +199,18 @@ impl<'a> ImageRequest<'a> {
 
         let Some(image) = found else { return Ok(None) };
         let records = host.images.records.load(&host.config.data_dir).await?;
-        let is_allowed = records.lock().authorize_use(&image, name, &self.logins, host.clock.now());
+        if records.lock().authorize_use(&image, name, &self.logins, host.clock.now()) {
+            return Ok(Some(image));
+        }
+
+        // These come last, because they take API requests and perhaps a provider's run.
+        let logins = Box::pin(pull::account_logins(host, name, self.requester())).await?;
+        let is_allowed = records.lock().authorize_use(&image, name, &logins, host.clock.now());
         Ok(is_allowed.then_some(image))
+    }
+
+    fn requester(&self) -> Option<Requester<'a>> {
+        Requester::new(&self.host.client, &self.model.pod)
     }
 
     async fn pull(&self, name: &str, origin: Origin<'_>) -> Result<Image, ImageError> {
@@ -263,7 +274,7 @@ impl<'a> ImageRequest<'a> {
         if embedded::ensure_sample_image(&*self.host.engine, name).await? {
             return pull::inspect_pulled_image(self.host, name).await;
         }
-        pull::pull_for_pod(self.host, name, &self.logins).await
+        pull::pull_for_pod(self.host, name, &self.logins, self.requester()).await
     }
 
     fn report_missing_secrets(&self) {

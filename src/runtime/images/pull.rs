@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use tokio::time::timeout;
 
 use super::credentials::{self, Login};
-use super::providers::Providers;
+use super::providers::{Providers, Requester};
 use super::records::CompletedPull;
 use super::reference::Reference;
 use super::registries::Registries;
@@ -75,8 +75,13 @@ pub(super) async fn inspect_pulled_image(host: &Host, name: &str) -> Result<Imag
 
 /// Pulls an image with the pod's or the node's registry credentials, and records which credentials grant
 /// access.
-pub(super) async fn pull_for_pod(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Image> {
-    let sources = pull_sources(host, name, pod_logins).await?;
+pub(super) async fn pull_for_pod(
+    host: &Host,
+    name: &str,
+    pod_logins: &[Login],
+    requester: Option<Requester<'_>>,
+) -> Result<Image> {
+    let sources = pull_sources(host, name, pod_logins, requester).await?;
 
     let staged = Box::pin(stage_from_other_node(host, name, &sources)).await;
     let staged = staged.unwrap_or_else(|error| {
@@ -141,7 +146,7 @@ async fn pull_and_record(host: &Host, name: &str, sources: &[PullSource]) -> Res
 
     let mut logins = sources.iter().flat_map(|source| source.logins.iter().flatten());
     let mut intent = None;
-    if logins.any(|login| login.secret_uid.is_some()) {
+    if logins.any(|login| login.owner_uid.is_some()) {
         let names = sources.iter().map(|source| source.name.as_str());
         intent = Some(records.lock().add_intent(names, &images_before));
         records.save().await?;
@@ -162,11 +167,16 @@ async fn pull_and_record(host: &Host, name: &str, sources: &[PullSource]) -> Res
 
 /// Pulls an image with the node's registry credentials, without creating a pull record.
 pub(super) async fn pull_for_node(host: &Host, name: &str) -> Result<Image> {
-    let sources = pull_sources(host, name, &[]).await?;
+    let sources = pull_sources(host, name, &[], None).await?;
     Ok(pull_from_sources(host, name, &sources).await?.image)
 }
 
-async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<Vec<PullSource>> {
+async fn pull_sources(
+    host: &Host,
+    name: &str,
+    pod_logins: &[Login],
+    requester: Option<Requester<'_>>,
+) -> Result<Vec<PullSource>> {
     // Docker would treat an image id as the repository "sha256" on Docker Hub.
     ensure!(!name.starts_with("sha256:"), "an image id cannot be pulled: use a tag or a digest");
 
@@ -195,7 +205,7 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
         let anonymous = logins.is_empty().then_some(None);
         logins.extend(registries.login(&reference.registry));
         logins.extend(credentials::matching_logins(&node_logins, &reference));
-        logins.extend(providers.logins(&reference, &host.clock).await);
+        logins.extend(Box::pin(providers.logins(&reference, requester, &host.clock)).await);
 
         let tls = registries.tls_of(&reference.registry);
         sources.push(PullSource {
@@ -205,6 +215,29 @@ async fn pull_sources(host: &Host, name: &str, pod_logins: &[Login]) -> Result<V
         });
     }
     Ok(sources)
+}
+
+/// Returns the logins that credential providers give a pod's service account for an image.
+pub(super) async fn account_logins(
+    host: &Host,
+    name: &str,
+    requester: Option<Requester<'_>>,
+) -> Result<Vec<Login>> {
+    let providers = load_providers(host).await?;
+    if requester.is_none() || !providers.use_service_accounts() {
+        return Ok(Vec::new());
+    }
+
+    let image = Reference::parse(name);
+    let mut references = read_registries(host).await?.mirrored_names(&image);
+    references.push(image);
+
+    let mut logins = Vec::new();
+    for reference in references {
+        logins.extend(providers.logins(&reference, requester, &host.clock).await);
+    }
+    logins.retain(|login| login.owner_uid.is_some());
+    Ok(logins)
 }
 
 async fn load_providers(host: &Host) -> Result<&Providers> {

@@ -155,7 +155,7 @@ struct Grant {
     login_hashes: Vec<String>,
 }
 
-/// A marker saved before a pull that uses a pull secret. It keeps other pods from using the image until
+/// A marker saved before a pull that uses a pod's login. It keeps other pods from using the image until
 /// the pull is recorded, even if the pull is cancelled or the process dies.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -269,7 +269,7 @@ impl Records {
         record.last_used = Some(now);
 
         let grant = record.grant_for_pull(Reference::parse(pull.names[0]).repository());
-        let Some(login) = pull.login.filter(|login| login.secret_uid.is_some()) else {
+        let Some(login) = pull.login.filter(|login| login.owner_uid.is_some()) else {
             grant.is_open_to_all_pods = true;
             grant.login_hashes.clear();
             return;
@@ -321,11 +321,11 @@ impl Records {
     }
 }
 
-/// Hashes a login's credentials and its pull secret's uid. As upstream, either gives access, so that the
+/// Hashes a login's credentials and its owner's uid. As upstream, either gives access, so that the
 /// same credentials work in another namespace, and a rotated secret needs no new pull.
 fn login_hashes(salt: &str, login: &Login) -> Vec<String> {
     let hash = |parts: &[&str]| ids::hex(&Sha256::digest(format!("{salt}\0{}", parts.join("\0"))));
     let credentials = hash(&["login", &login.credentials.username, &login.credentials.password]);
-    let uid = login.secret_uid.as_deref().filter(|uid| !uid.is_empty());
+    let uid = login.owner_uid.as_deref().filter(|uid| !uid.is_empty());
     std::iter::once(credentials).chain(uid.map(|uid| hash(&["secret", uid]))).collect()
 }

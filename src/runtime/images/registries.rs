@@ -161,7 +161,7 @@ impl Registries {
         let found =
             self.credentials.get(registry).or_else(|| self.credentials.get(ANY_REGISTRY))?;
         let credentials = Credentials { server: registry.to_owned(), ..found.clone() };
-        Some(Login { credentials, secret_uid: None })
+        Some(Login { credentials, owner_uid: None })
     }
 }
 

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use super::options::ImageOptions;
 use super::*;
+use crate::client::SharedClient;
 use crate::client::fake::FakeServer;
+use crate::client::fake::flaky::FlakyClient;
 use crate::reconcile::Informers;
 use crate::runtime::engine::fake::{FakeEngine, FakeNetwork};
 use crate::runtime::engine::{ContainerSpec, Engine};
@@ -50,7 +52,8 @@ impl Fixture {
             port: 0,
             version: String::new(),
         };
-        let (client, tasks) = (FakeServer::new(self.clock.clone()).client(), &self.tasks);
+        let client: SharedClient = FlakyClient::new(FakeServer::new(self.clock.clone()).client());
+        let tasks = &self.tasks;
         let (informers, network) = (Informers::new(client.clone(), tasks), FakeNetwork::default());
         let (engine, clock) = (self.engine.clone(), self.clock.clone());
         let dependencies = Dependencies {

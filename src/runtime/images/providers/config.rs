@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use serde::de::{Error as _, IgnoredAny};
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
+use super::identity::TokenAttributes;
 use crate::object::schema::decode;
 use crate::stdx::{duration, text};
 
@@ -34,7 +35,7 @@ pub(super) struct ProviderConfig {
     pub args: Vec<String>,
     #[serde(default)]
     pub env: Vec<Variable>,
-    token_attributes: Option<IgnoredAny>,
+    pub token_attributes: Option<TokenAttributes>,
     #[serde(skip)]
     pub program: PathBuf,
 }
@@ -117,10 +118,10 @@ fn validate(provider: &ProviderConfig) -> Result<()> {
         is_version_of("credentialprovider.kubelet.k8s.io", &provider.api_version),
         "use apiVersion credentialprovider.kubelet.k8s.io/v1"
     );
-    ensure!(
-        provider.token_attributes.is_none(),
-        "tokenAttributes is not supported: give pods a pull secret instead"
-    );
+    if let Some(attributes) = &provider.token_attributes {
+        ensure!(provider.api_version.ends_with("/v1"), "tokenAttributes needs the apiVersion v1");
+        attributes.validate().context("tokenAttributes")?;
+    }
 
     let program = provider.program.display();
     let metadata = fs::metadata(&provider.program).with_context(|| program.to_string())?;

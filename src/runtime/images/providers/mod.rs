@@ -1,6 +1,7 @@
-//! Kubelet credential providers: programs that give the node short-lived logins for registries.
+//! Kubelet credential providers: programs that give the node or a pod short-lived logins for registries.
 
 mod config;
+mod identity;
 #[cfg(test)]
 mod tests;
 
@@ -10,14 +11,17 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
-use tokio::sync::Mutex;
 
 use self::config::{GoDuration, ProviderConfig};
+pub(super) use self::identity::Requester;
+use self::identity::{CacheType, Identity, TOKEN_USE_MAX};
 use super::credentials::{Login, key_matches, matching_logins};
+use super::manager::NamedLocks;
 use super::options::ImageOptions;
 use super::reference::Reference;
 use crate::runtime::engine::Credentials;
@@ -34,12 +38,20 @@ pub(super) struct Providers(Vec<Provider>);
 
 struct Provider {
     config: ProviderConfig,
-    /// It stays locked while the program runs, so that pulls that start together run it once.
+    /// A cache scope stays locked while the program runs, so that pulls that start together run it once.
+    running: NamedLocks,
     cache: Mutex<BTreeMap<CacheKey, Cached>>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum CacheKey {
+struct CacheKey {
+    /// Empty for the node's own logins.
+    scope: String,
+    images: CachedImages,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum CachedImages {
     Image(String),
     Registry(String),
     Global,
@@ -76,12 +88,13 @@ struct Auth {
 }
 
 impl CacheKeyType {
-    fn key(self, image: &Reference) -> CacheKey {
-        match self {
-            Self::Image => CacheKey::Image(image.repository()),
-            Self::Registry => CacheKey::Registry(image.registry.clone()),
-            Self::Global => CacheKey::Global,
-        }
+    fn key(self, image: &Reference, scope: &str) -> CacheKey {
+        let images = match self {
+            Self::Image => CachedImages::Image(image.repository()),
+            Self::Registry => CachedImages::Registry(image.registry.clone()),
+            Self::Global => CachedImages::Global,
+        };
+        CacheKey { scope: scope.to_owned(), images }
     }
 }
 
@@ -100,13 +113,26 @@ impl Providers {
         )?;
 
         let configs = config::load(path, bin_dir).context("--image-credential-provider-config")?;
-        let providers =
-            configs.into_iter().map(|config| Provider { config, cache: Mutex::default() });
+        let providers = configs.into_iter().map(|config| Provider {
+            config,
+            running: NamedLocks::default(),
+            cache: Mutex::default(),
+        });
         Ok(Self(providers.collect()))
     }
 
+    /// Returns whether any provider's logins depend on the pod.
+    pub(super) fn use_service_accounts(&self) -> bool {
+        self.0.iter().any(|provider| provider.config.token_attributes.is_some())
+    }
+
     /// Returns the logins of all providers that match. As upstream, a pull goes on without one that fails.
-    pub(super) async fn logins(&self, image: &Reference, clock: &SharedClock) -> Vec<Login> {
+    pub(super) async fn logins(
+        &self,
+        image: &Reference,
+        requester: Option<Requester<'_>>,
+        clock: &SharedClock,
+    ) -> Vec<Login> {
         let mut logins = Vec::new();
         for provider in &self.0 {
             let ProviderConfig { name, match_images, .. } = &provider.config;
@@ -114,7 +140,7 @@ impl Providers {
                 continue;
             }
 
-            match provider.logins(image, clock).await {
+            match provider.logins(image, requester, clock).await {
                 Ok(found) => logins.extend(matching_logins(&found, image)),
                 Err(error) => tracing::warn!(name, "image credential provider failed: {error:#}"),
             }
@@ -124,45 +150,92 @@ impl Providers {
 }
 
 impl Provider {
-    async fn logins(&self, image: &Reference, clock: &SharedClock) -> Result<Vec<Login>> {
-        let mut cache = self.cache.lock().await;
-        cache.retain(|_, cached| cached.expires > clock.monotonic());
+    async fn logins(
+        &self,
+        image: &Reference,
+        requester: Option<Requester<'_>>,
+        clock: &SharedClock,
+    ) -> Result<Vec<Login>> {
+        match (&self.config.token_attributes, requester) {
+            (Some(attributes), Some(requester)) => match attributes.identify(requester).await? {
+                Some(identity) => self.logins_as(Some(&identity), image, clock).await,
+                None => Ok(Vec::new()),
+            },
+            (Some(attributes), None) if attributes.require_service_account => Ok(Vec::new()),
+            _ => self.logins_as(None, image, clock).await,
+        }
+    }
 
-        let key_types = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
-        if let Some(cached) = key_types.iter().find_map(|kind| cache.get(&kind.key(image))) {
-            return Ok(cached.logins.clone());
+    /// Returns the logins of a pod, or without `identity` those of the node.
+    async fn logins_as(
+        &self,
+        identity: Option<&Identity>,
+        image: &Reference,
+        clock: &SharedClock,
+    ) -> Result<Vec<Login>> {
+        let scope = identity.map_or("", |identity| identity.cache_scope.as_str());
+        let _running = self.running.lock(scope).await;
+        if let Some(logins) = self.cached(image, scope, clock) {
+            return Ok(logins);
         }
 
-        let response = tokio::time::timeout(TIMEOUT, self.run(image)).await;
+        let response = tokio::time::timeout(TIMEOUT, self.run(image, identity)).await;
         let response = response.context("it did not respond within a minute")??;
 
         let entries = response.auth.unwrap_or_default().into_iter();
         let logins = entries.map(|(server, Auth { username, password })| Login {
             credentials: Credentials { username, password, server },
-            secret_uid: None,
+            owner_uid: identity.map(|identity| identity.account_uid.clone()),
         });
         let logins: Vec<Login> = logins.collect();
 
-        let lifetime = response.cache_duration.unwrap_or(self.config.default_cache_duration).0;
+        let mut lifetime = response.cache_duration.unwrap_or(self.config.default_cache_duration).0;
+        match identity {
+            Some(Identity { cache_type: CacheType::Token, .. }) => {
+                lifetime = lifetime.min(TOKEN_USE_MAX);
+            }
+            // Other pods would get this pod's token from the cache.
+            Some(Identity { token, .. }) => ensure!(
+                logins.iter().all(|login| login.credentials.password != *token),
+                "it returned the pod's token as the password, which needs cacheType: Token"
+            ),
+            None => {}
+        }
+
+        let mut cache = self.cache.lock();
         if !lifetime.is_zero() && cache.len() < CACHED_RESPONSES_MAX {
             let cached = Cached { logins: logins.clone(), expires: clock.monotonic() + lifetime };
-            cache.insert(response.cache_key_type.key(image), cached);
+            cache.insert(response.cache_key_type.key(image, scope), cached);
         }
         Ok(logins)
     }
 
-    async fn run(&self, image: &Reference) -> Result<Response> {
+    fn cached(&self, image: &Reference, scope: &str, clock: &SharedClock) -> Option<Vec<Login>> {
+        let mut cache = self.cache.lock();
+        cache.retain(|_, cached| cached.expires > clock.monotonic());
+
+        let key_types = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
+        let cached = key_types.iter().find_map(|kind| cache.get(&kind.key(image, scope)))?;
+        Some(cached.logins.clone())
+    }
+
+    async fn run(&self, image: &Reference, identity: Option<&Identity>) -> Result<Response> {
         let config = &self.config;
         let mut command = Command::new(&config.program);
         command.args(&config.args).envs(config.env.iter().map(|it| (&it.name, &it.value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().context("cannot run it")?;
 
-        let request = json!({
+        let mut request = json!({
             "apiVersion": config.api_version,
             "kind": "CredentialProviderRequest",
             "image": image.repository(),
         });
+        if let Some(identity) = identity {
+            request["serviceAccountToken"] = json!(identity.token);
+            request["serviceAccountAnnotations"] = json!(identity.annotations);
+        }
+
         let mut stdin = child.stdin.take().context("it has no input")?;
         match stdin.write_all(format!("{request}\n").as_bytes()).await {
             // A provider with one answer need not read the request.
