@@ -86,11 +86,18 @@ pub(crate) struct KubeconfigFiles {
 }
 
 /// A cluster, context or user, with the file that defines it.
-struct NamedEntry<'a> {
-    fields: &'a Value,
+pub(super) struct NamedEntry<'a> {
+    pub(super) fields: &'a Value,
     path: &'a Path,
     /// How error messages name this kubeconfig entry, such as `user "admin"`.
     label: String,
+}
+
+/// A context with the entries that it names.
+pub(super) struct ContextEntries<'a> {
+    context: NamedEntry<'a>,
+    pub(super) cluster: NamedEntry<'a>,
+    pub(super) user: NamedEntry<'a>,
 }
 
 impl KubeconfigFiles {
@@ -163,11 +170,8 @@ impl KubeconfigFiles {
         Err(Error::Content(self.first().0.clone(), reason))
     }
 
-    /// Returns the address and credentials of a context, and where to get new credentials.
-    pub(crate) fn resolve(
-        &self,
-        context: Option<&str>,
-    ) -> Result<(Access, Option<CredentialSource>), Error> {
+    /// Finds a context, by default the current one.
+    pub(super) fn entries(&self, context: Option<&str>) -> Result<ContextEntries<'_>, Error> {
         let mut current = self.files.iter().map(|(_, config)| text(config, &["current-context"]));
         let context = context.or_else(|| current.find(|name| !name.is_empty()));
         let context = self.find("context", context.unwrap_or_default())?;
@@ -176,7 +180,15 @@ impl KubeconfigFiles {
             Some(name) => self.find("user", name)?,
             None => NamedEntry { fields: &Value::Null, path: context.path, label: "user".into() },
         };
+        Ok(ContextEntries { context, cluster, user })
+    }
 
+    /// Returns the address and credentials of a context, and where to get new credentials.
+    pub(crate) fn resolve(
+        &self,
+        context: Option<&str>,
+    ) -> Result<(Access, Option<CredentialSource>), Error> {
+        let ContextEntries { context, cluster, user } = self.entries(context)?;
         cluster.refuse_unsupported_fields()?;
         user.refuse_unsupported_fields()?;
 
@@ -185,12 +197,7 @@ impl KubeconfigFiles {
             return Err(cluster.error("a server URL with a path is not supported: use kubectl"));
         }
 
-        let identity = match (user.pem("client-certificate")?, user.pem("client-key")?) {
-            (Some(certificate), Some(key)) => Some((certificate, key)),
-            (None, None) => None,
-            _ => return Err(user.error("needs both client-certificate and client-key")),
-        };
-
+        let identity = user.identity()?;
         let mut access = Access {
             server: server.to_owned(),
             others: master_urls(cluster.fields),
@@ -207,29 +214,42 @@ impl KubeconfigFiles {
 }
 
 impl NamedEntry<'_> {
-    fn error(&self, reason: impl std::fmt::Display) -> Error {
+    pub(super) fn error(&self, reason: impl std::fmt::Display) -> Error {
         Error::Content(self.path.to_owned(), format!("{}: {reason}", self.label))
     }
 
-    fn text(&self, field: &str) -> Option<&str> {
+    pub(super) fn text(&self, field: &str) -> Option<&str> {
         self.fields[field].as_str().filter(|text| !text.is_empty())
     }
 
     /// Returns the directory that relative paths start from.
-    fn directory(&self) -> &Path {
+    pub(super) fn directory(&self) -> &Path {
         self.path.parent().unwrap_or(Path::new("."))
     }
 
+    pub(super) fn has(&self, field: &str) -> bool {
+        let value = &self.fields[field];
+        !value.is_null() && *value != false && *value != ""
+    }
+
+    /// Returns a user's certificate chain and key.
+    pub(super) fn identity(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
+        match (self.pem("client-certificate")?, self.pem("client-key")?) {
+            (Some(certificate), Some(key)) => Ok(Some((certificate, key))),
+            (None, None) => Ok(None),
+            _ => Err(self.error("needs both client-certificate and client-key")),
+        }
+    }
+
     fn refuse_unsupported_fields(&self) -> Result<(), Error> {
-        let is_set = |value: &Value| !value.is_null() && *value != false && *value != "";
-        match UNSUPPORTED.iter().find(|(field, _)| is_set(&self.fields[field])) {
+        match UNSUPPORTED.iter().find(|(field, _)| self.has(field)) {
             Some((field, advice)) => Err(self.error(format!("{field} is not supported: {advice}"))),
             None => Ok(()),
         }
     }
 
     /// Returns the PEM text in `FIELD-data`, or in the file that `FIELD` names.
-    fn pem(&self, field: &str) -> Result<Option<Vec<u8>>, Error> {
+    pub(super) fn pem(&self, field: &str) -> Result<Option<Vec<u8>>, Error> {
         let bytes = if let Some(inline) = self.text(&format!("{field}-data")) {
             let decoded = STANDARD.decode(inline.split_whitespace().collect::<String>());
             decoded.map_err(|_| self.error(format!("{field}-data is not valid base64")))?

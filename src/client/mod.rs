@@ -23,6 +23,7 @@ pub(crate) mod service_routes;
 pub(crate) mod session;
 pub(crate) mod telemetry;
 pub mod watch_cache;
+pub(crate) mod webhook;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

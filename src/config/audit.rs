@@ -1,18 +1,22 @@
 //! The flags of the audit log.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use super::Error;
-use crate::api::audit::{AuditPolicy, LogFile, Rotation};
+use crate::api::audit::{
+    AuditConfig, AuditPolicy, AuditWebhookOptions, LogFile, Rotation, WebhookConfig,
+};
+use crate::client::webhook::WebhookClient;
 use crate::stdx::text;
 
 /// The flags of the audit log, with kube-apiserver's names and defaults.
 #[derive(Args, Clone, Debug)]
+#[command(group(backends()))]
 pub(crate) struct AuditOptions {
     /// File with the audit.k8s.io/v1 Policy that selects the requests to log
-    #[arg(long, value_name = "FILE", requires = "audit_log_path", help_heading = HEADING)]
+    #[arg(long, value_name = "FILE", requires = BACKENDS, help_heading = HEADING)]
     audit_policy_file: Option<PathBuf>,
     /// File to write the audit log to, or - for standard output
     #[arg(long, value_name = "FILE", requires = "audit_policy_file", help_heading = HEADING)]
@@ -29,17 +33,21 @@ pub(crate) struct AuditOptions {
     #[arg(long, value_name = "MB", default_value_t = 100)]
     #[arg(requires = "audit_log_path", help_heading = HEADING)]
     audit_log_maxsize: u32,
+    #[command(flatten)]
+    webhook: AuditWebhookOptions,
 }
 
 const HEADING: &str = "Audit log";
+const BACKENDS: &str = "audit_backends";
+
+fn backends() -> ArgGroup {
+    ArgGroup::new(BACKENDS).args(["audit_log_path", "audit_webhook_config_file"]).multiple(true)
+}
 
 impl AuditOptions {
-    /// Reads the policy and opens the log file, if the audit log is enabled.
-    pub(crate) fn open(&self) -> Result<Option<(AuditPolicy, LogFile)>, Error> {
-        let (Some(policy_path), Some(log_path)) = (&self.audit_policy_file, &self.audit_log_path)
-        else {
-            return Ok(None);
-        };
+    /// Reads the policy and the webhook's file, and opens the log file, if auditing is enabled.
+    pub(crate) fn open(&self) -> Result<Option<AuditConfig>, Error> {
+        let Some(policy_path) = &self.audit_policy_file else { return Ok(None) };
 
         let invalid_policy = |error: &dyn std::fmt::Display| {
             Error::Value(format!("--audit-policy-file {}: {error}", policy_path.display()))
@@ -47,14 +55,36 @@ impl AuditOptions {
         let policy = text::read(policy_path).map_err(|error| invalid_policy(&error))?;
         let policy = AuditPolicy::parse(&policy).map_err(|error| invalid_policy(&error))?;
 
+        let webhook = self.load_webhook()?;
+        let file = self.audit_log_path.as_deref().map(|path| self.open_log(path)).transpose()?;
+        Ok(Some(AuditConfig { policy, file, webhook }))
+    }
+
+    fn load_webhook(&self) -> Result<Option<WebhookConfig>, Error> {
+        let options = &self.webhook;
+        let Some(path) = &options.audit_webhook_config_file else { return Ok(None) };
+
+        if options.audit_webhook_truncate_max_batch_size
+            < options.audit_webhook_truncate_max_event_size
+        {
+            let text = "--audit-webhook-truncate-max-batch-size must be at least \
+                        --audit-webhook-truncate-max-event-size";
+            return Err(Error::Value(text.to_owned()));
+        }
+
+        let client = WebhookClient::load(path)
+            .map_err(|error| Error::Value(format!("--audit-webhook-config-file: {error:#}")))?;
+        Ok(Some(WebhookConfig::new(options.clone(), client)))
+    }
+
+    fn open_log(&self, log_path: &Path) -> Result<LogFile, Error> {
         let rotation = Rotation {
             bytes_max: u64::from(self.audit_log_maxsize) * 1024 * 1024,
             backups_max: self.audit_log_maxbackup,
             age_days_max: self.audit_log_maxage,
         };
-        let file = LogFile::open(log_path, rotation).map_err(|error| {
+        LogFile::open(log_path, rotation).map_err(|error| {
             Error::Value(format!("--audit-log-path {}: {error}", log_path.display()))
-        })?;
-        Ok(Some((policy, file)))
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! The flags of OpenID Connect login.
+//! The flags of OpenID Connect login, and `--authentication-config`, which can replace them.
 
 use std::path::{Path, PathBuf};
 
@@ -8,13 +8,17 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::Error;
-use crate::api::authn::oidc::{Algorithm, OidcConfig};
-use crate::api::backend::JsonFetcher;
+use crate::api::authn::config::{AuthenticationConfig, URL_FORM, is_issuer_url};
+use crate::api::authn::oidc::{Algorithm, ClaimRules, KeySource, Mapping, OidcConfig};
 use crate::stdx::text;
 
 /// The flags of OpenID Connect login, with kube-apiserver's names and defaults.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct OidcOptions {
+    /// File with an AuthenticationConfiguration, in place of the --oidc flags: several issuers, CEL
+    /// rules, and limits on anonymous requests. It is read again when it changes
+    #[arg(long, value_name = "FILE", conflicts_with_all = ISSUER_FLAGS, help_heading = HEADING)]
+    authentication_config: Option<PathBuf>,
     /// URL of the OpenID Connect issuer whose ID tokens are accepted
     #[arg(long, value_name = "URL", value_parser = parse_issuer_url)]
     #[arg(requires = "oidc_client_id", help_heading = HEADING)]
@@ -52,18 +56,22 @@ pub(crate) struct OidcOptions {
 
 const HEADING: &str = "OpenID Connect";
 const ISSUER_URL: &str = "oidc_issuer_url";
+/// All are listed, because clap waives `requires` when the required flag is in a conflict.
+const ISSUER_FLAGS: [&str; 9] = [
+    ISSUER_URL,
+    "oidc_client_id",
+    "oidc_ca_file",
+    "oidc_username_claim",
+    "oidc_username_prefix",
+    "oidc_groups_claim",
+    "oidc_groups_prefix",
+    "oidc_required_claim",
+    "oidc_signing_algs",
+];
 
 fn parse_issuer_url(text: &str) -> Result<String, String> {
-    let is_valid = |url: url::Url| {
-        url.username().is_empty()
-            && url.password().is_none()
-            && url.query().is_none()
-            && url.fragment().is_none()
-    };
-    if !text.starts_with("https://") || text.trim() != text || !text.parse().is_ok_and(is_valid) {
-        return Err(
-            "must look like https://HOST[/PATH], without user, query or fragment".to_owned()
-        );
+    if !is_issuer_url(text) {
+        return Err(URL_FORM.to_owned());
     }
     if text.contains("/.well-known/openid-configuration") {
         return Err("leave out /.well-known/openid-configuration".to_owned());
@@ -86,16 +94,25 @@ fn read_ca_file(path: &Path) -> Result<String, Error> {
 }
 
 impl OidcOptions {
-    /// Returns the token settings and the client for the issuer, if OIDC login is enabled.
-    pub(crate) fn load(
-        &self,
-        cluster_domain: &str,
-    ) -> Result<Option<(OidcConfig, JsonFetcher)>, Error> {
+    /// Reads the authentication file, or builds the same configuration from the flags.
+    pub(crate) fn load(&self, cluster_domain: &str) -> Result<AuthenticationConfig, Error> {
+        let own_issuer = format!("https://kubernetes.default.svc.{cluster_domain}");
+        if let Some(path) = &self.authentication_config {
+            return AuthenticationConfig::load(path, &own_issuer).map_err(|error| {
+                Error::Value(format!("--authentication-config {}: {error}", path.display()))
+            });
+        }
+
+        let issuers = self.issuer_of_flags(&own_issuer)?.into_iter().collect();
+        Ok(AuthenticationConfig { issuers, ..AuthenticationConfig::default() })
+    }
+
+    fn issuer_of_flags(&self, own_issuer: &str) -> Result<Option<OidcConfig>, Error> {
         let (Some(issuer), Some(client_id)) = (&self.oidc_issuer_url, &self.oidc_client_id) else {
             return Ok(None);
         };
 
-        if *issuer == format!("https://kubernetes.default.svc.{cluster_domain}") {
+        if issuer == own_issuer {
             let text = "--oidc-issuer-url must not be the issuer of service account tokens";
             return Err(Error::Value(text.to_owned()));
         }
@@ -105,18 +122,27 @@ impl OidcOptions {
             "-" => String::new(),
             prefix => prefix.to_owned(),
         };
-        let config = OidcConfig {
-            issuer: issuer.clone(),
-            client_id: client_id.clone(),
-            username_claim: self.oidc_username_claim.clone(),
-            username_prefix,
-            groups_claim: self.oidc_groups_claim.clone().filter(|claim| !claim.is_empty()),
-            groups_prefix: self.oidc_groups_prefix.clone().unwrap_or_default(),
+        let groups = match self.oidc_groups_claim.as_deref() {
+            None | Some("") => Mapping::Unset,
+            Some(name) => Mapping::Claim {
+                name: name.to_owned(),
+                prefix: self.oidc_groups_prefix.clone().unwrap_or_default(),
+            },
+        };
+        let rules = ClaimRules {
+            audiences: vec![client_id.clone()],
             required_claims: self.oidc_required_claim.clone(),
-            algorithms: self.oidc_signing_algs.clone(),
+            username: Mapping::Claim {
+                name: self.oidc_username_claim.clone(),
+                prefix: username_prefix,
+            },
+            groups,
+            ..ClaimRules::default()
         };
 
-        let ca_pem = self.oidc_ca_file.as_deref().map(read_ca_file).transpose()?;
-        Ok(Some((config, JsonFetcher::new(&ca_pem.unwrap_or_default(), cluster_domain))))
+        let ca_pem =
+            self.oidc_ca_file.as_deref().map(read_ca_file).transpose()?.unwrap_or_default();
+        let source = KeySource { issuer: issuer.clone(), discovery_url: None, ca_pem };
+        Ok(Some(OidcConfig { source, algorithms: self.oidc_signing_algs.clone(), rules }))
     }
 }

@@ -8,6 +8,10 @@ use super::well_known::secret_type;
 pub(crate) const SECRET_TYPE: &str = secret_type::SERVICE_ACCOUNT_TOKEN;
 /// The issuer of all such tokens, in every cluster.
 pub(crate) const ISSUER: &str = "kubernetes/serviceaccount";
+/// The label of such a Secret with the UTC date on which its token was last presented.
+pub(crate) const LAST_USED_LABEL: &str = "kubernetes.io/legacy-token-last-used";
+/// The label that suspends a Secret's token, with the UTC date on which that began.
+pub(crate) const INVALID_SINCE_LABEL: &str = "kubernetes.io/legacy-token-invalid-since";
 
 /// The claims of such a token. It has no expiry and no audience.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -114,6 +114,7 @@ impl Details {
 }
 
 /// An audit event: one request at one audit stage, such as `ResponseComplete`.
+#[derive(Clone)]
 pub(super) struct Event {
     pub(super) request: Arc<AuditedRequest>,
     pub(super) level: Level,
@@ -160,7 +161,7 @@ struct SerializedEvent<'a> {
 
 impl Event {
     /// Serializes the event, without Secret data and tokens.
-    pub(super) fn into_json_line(mut self) -> Vec<u8> {
+    pub(super) fn redacted_json(&mut self) -> Vec<u8> {
         self.details.redact_status();
 
         let request = &*self.request;
@@ -187,9 +188,7 @@ impl Event {
         };
 
         // This cannot fail: all map keys are strings.
-        let mut line = serde_json::to_vec(&serialized).unwrap_or_default();
-        line.push(b'\n');
-        line
+        serde_json::to_vec(&serialized).unwrap_or_default()
     }
 
     fn object_ref(&self) -> Option<Map> {

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::AuditLog;
+use super::blocking::Delivery;
 use super::event::{AuditedRequest, Details, Event, RequestBody};
 use super::policy::{Level, RecordingOptions, Stage};
 use super::redact::{self, REDACTED};
@@ -42,11 +43,15 @@ pub(crate) struct AuditRecord {
     /// The stage of the last event, unless it is `ResponseComplete`.
     final_stage: OnceLock<Stage>,
     details: Mutex<Details>,
+    /// Set in the webhook's blocking modes.
+    delivery: Option<Arc<Delivery>>,
 }
 
 impl AuditRecord {
     pub(crate) fn new(log: &Arc<AuditLog>, request: AuditedRequest) -> Arc<Self> {
         let handles_secrets = redact::handles_secrets(&request.route);
+        let is_blocking = log.webhook.as_ref().is_some_and(|webhook| webhook.is_blocking());
+
         Arc::new(Self {
             log: log.clone(),
             request: Arc::new(request),
@@ -54,6 +59,7 @@ impl AuditRecord {
             options: OnceLock::new(),
             final_stage: OnceLock::new(),
             details: Mutex::new(Details { handles_secrets, ..Details::default() }),
+            delivery: is_blocking.then(Arc::default),
         })
     }
 
@@ -69,6 +75,18 @@ impl AuditRecord {
             }
             Some(_) => {}
         }
+    }
+
+    /// Waits for the `RequestReceived` event, if the webhook's mode asks for that. In-process clients do not
+    /// call it: the master has to start, and to report the failure, while the receiver is down.
+    pub(crate) async fn wait_for_first_event(&self) -> Result<(), Status> {
+        if let (Some(delivery), Some(webhook)) = (&self.delivery, &self.log.webhook)
+            && !delivery.wait().await
+            && webhook.rejects_unaudited_request()
+        {
+            return Err(Status::internal("failed to store audit event"));
+        }
+        Ok(())
     }
 
     /// Records the impersonated user, if the request uses impersonation.
@@ -97,8 +115,25 @@ impl AuditRecord {
         }
     }
 
+    /// Records an HTTP response, and waits for its event if the webhook's mode asks for that.
+    pub(crate) async fn finish(self: Arc<Self>, reply: &mut Reply, is_api_object: bool) {
+        let Some(delivery) = self.delivery.clone() else {
+            return self.record_reply(reply, is_api_object);
+        };
+
+        let is_stream = self.request.long_running || reply.status().is_informational();
+        let record = Arc::downgrade(&self);
+        self.record_reply(reply, is_api_object);
+
+        if is_stream || record.strong_count() == 0 {
+            delivery.wait().await;
+        } else {
+            delivery.wait_at_end_of(reply);
+        }
+    }
+
     /// Records an HTTP response. Its body is recorded while it is sent, if it is an API object.
-    pub(crate) fn record_reply(self: Arc<Self>, reply: &mut Reply, is_api_object: bool) {
+    fn record_reply(self: Arc<Self>, reply: &mut Reply, is_api_object: bool) {
         if !self.records(Level::Metadata) {
             return;
         }
@@ -161,7 +196,8 @@ impl AuditRecord {
         if options.level == Level::None || options.omit_stages.contains(&stage) {
             return;
         }
-        self.log.enqueue(Box::new(Event {
+
+        let receipt = self.log.enqueue(Box::new(Event {
             request: self.request.clone(),
             level: options.level,
             stage,
@@ -170,6 +206,9 @@ impl AuditRecord {
             stage_at: self.log.clock.now(),
             details: details(),
         }));
+        if let (Some(delivery), Some(receipt)) = (&self.delivery, receipt) {
+            delivery.expect(receipt);
+        }
     }
 
     fn add_annotation(&self, key: &str, value: String) {

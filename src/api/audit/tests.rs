@@ -3,6 +3,7 @@
 use http::Method;
 use serde_json::json;
 
+use super::log_writer::QUEUED_EVENTS_MAX;
 use super::policy::Level;
 use super::*;
 use crate::api::authz::tests::user;
@@ -100,7 +101,8 @@ async fn written_events(requests: impl FnOnce(&Arc<AuditLog>)) -> (Vec<Value>, S
     let path = dir.path().join("audit.log");
     let file = LogFile::open(&path, Rotation::default()).unwrap();
     let policy = parse_rules("[{level: RequestResponse, omitStages: [RequestReceived]}]").unwrap();
-    let log = AuditLog::start(policy, file, SystemClock::shared(), &tasks);
+    let config = AuditConfig { policy, file: Some(file), webhook: None };
+    let log = AuditLog::start(config, SystemClock::shared(), &tasks);
     requests(&log);
     tasks.shutdown().await;
     let mut metrics = String::new();

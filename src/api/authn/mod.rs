@@ -5,12 +5,16 @@
 //! result is 401 only if credentials were presented and none was accepted. A request without credentials
 //! is anonymous, and may only read health and version.
 
+pub(crate) mod anonymous_access;
 pub mod bootstrap_token;
+pub(crate) mod config;
+pub(crate) mod issuers;
 pub mod jwt;
 pub(crate) mod oidc;
 pub mod review;
 mod secret_token;
 pub mod service_account;
+pub(crate) mod token_use;
 pub mod x509;
 
 use std::sync::Arc;
@@ -19,7 +23,7 @@ use async_trait::async_trait;
 use rustls::pki_types::CertificateDer;
 
 use self::bootstrap_token::BootstrapTokens;
-use self::oidc::OidcAuthenticator;
+use self::issuers::Issuers;
 use self::service_account::ServiceAccounts;
 use self::x509::Certificates;
 use super::objects::SharedObjects;
@@ -94,7 +98,7 @@ pub struct Authentication {
     certificates: Certificates,
     service_accounts: Arc<ServiceAccounts>,
     bootstrap_tokens: BootstrapTokens,
-    oidc: Option<OidcAuthenticator>,
+    issuers: Option<Arc<Issuers>>,
 }
 
 impl Authentication {
@@ -110,13 +114,13 @@ impl Authentication {
             certificates: Certificates::new(pki.ca(), clock.clone())?,
             service_accounts: Arc::new(service_accounts),
             bootstrap_tokens: BootstrapTokens::new(objects, clock),
-            oidc: None,
+            issuers: None,
         })
     }
 
-    /// Also accepts the ID tokens of an OpenID Connect issuer.
-    pub(crate) fn with_oidc(self, oidc: Option<OidcAuthenticator>) -> Self {
-        Self { oidc, ..self }
+    /// Also accepts the ID tokens of OpenID Connect issuers.
+    pub(crate) fn with_issuers(self, issuers: Arc<Issuers>) -> Self {
+        Self { issuers: Some(issuers), ..self }
     }
 
     /// Like [`Self::token`], but also for ID tokens, which may have to wait for their issuer's keys.
@@ -127,8 +131,8 @@ impl Authentication {
     ) -> std::result::Result<Accepted, AuthnError> {
         let result = self.token(token, audiences);
         let token = token.trim();
-        let oidc = self.oidc.as_ref().filter(|oidc| result.is_err() && oidc.is_issuer_of(token));
-        let Some(oidc) = oidc else { return result };
+        let issuers = self.issuers.as_ref().filter(|_| result.is_err());
+        let Some(oidc) = issuers.and_then(|issuers| issuers.of_token(token)) else { return result };
 
         // An ID token is valid for the API server only.
         if !audiences.is_empty() && !audiences.iter().any(|it| it == self.service_accounts.issuer())

@@ -3,9 +3,12 @@
 //! The service account and any bound pod, Secret or node are looked up on every request, so deleting one
 //! revokes the token immediately. Only the signature check is cached, because its result cannot change.
 
+use std::sync::OnceLock;
+
 use serde_json::json;
 
 use super::jwt::{Bindings, Claims, Reference, Signer, VerifiedTokens, VerifyError};
+use super::token_use::TokenUse;
 use super::{Accepted, AuthnError, TokenAuthenticator, secret_token};
 use crate::api::objects::SharedObjects;
 use crate::api::pki::Pki;
@@ -76,6 +79,7 @@ pub struct ServiceAccounts {
     clock: SharedClock,
     verified: VerifiedTokens<Claims>,
     verified_secret_tokens: VerifiedTokens<SecretTokenClaims>,
+    token_use: OnceLock<TokenUse>,
 }
 
 impl ServiceAccounts {
@@ -98,7 +102,13 @@ impl ServiceAccounts {
             clock,
             verified: VerifiedTokens::new(),
             verified_secret_tokens: VerifiedTokens::new(),
+            token_use: OnceLock::new(),
         })
+    }
+
+    /// From now on, labels token Secrets with the day of their last use.
+    pub(crate) fn track_secret_tokens(&self, token_use: TokenUse) {
+        self.token_use.get_or_init(|| token_use);
     }
 
     /// Returns the issuer URL, which is also the default audience.
@@ -302,7 +312,7 @@ impl ServiceAccounts {
     ) -> std::result::Result<Accepted, TokenError> {
         let claims = self.verified_secret_tokens.verify(&self.signer, token)?;
         let audiences = self.shared_audiences(&[], audiences)?;
-        secret_token::check_in_force(&*self.objects, token, &claims)?;
+        secret_token::check_in_force(&*self.objects, token, &claims, self.token_use.get())?;
 
         let user = user(&claims.namespace, &claims.account, &claims.account_uid);
         Ok(Accepted { user, audiences })

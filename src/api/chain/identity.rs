@@ -1,7 +1,7 @@
 //! Authenticates a request by its client certificate, bearer token or dashboard session.
 //!
 //! An invalid credential is a 401. A request without credentials runs as `system:anonymous`, which the
-//! default roles allow to read only health and version.
+//! default roles allow to read only health and version. `--authentication-config` can make it a 401 too.
 
 use http::{HeaderMap, HeaderValue, header};
 
@@ -28,7 +28,7 @@ const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 const OPEN_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// Returns the user who sent the request.
-pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) -> Result<User> {
+pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, path: &str) -> Result<User> {
     let credentials = Credentials {
         certificates: peer.certificates.clone(),
         bearer: extract_bearer_token(headers),
@@ -36,6 +36,9 @@ pub async fn identify(api: &Api, peer: &Peer, headers: &HeaderMap, _path: &str) 
     let has_credentials = credentials.bearer.is_some() || !credentials.certificates.is_empty();
     if has_credentials {
         return authenticate(api, &credentials).await;
+    }
+    if api.anonymous_access.get().is_some_and(|access| !access.allows(path)) {
+        return Err(Status::unauthorized());
     }
 
     Ok(User {

@@ -122,8 +122,8 @@ async fn serve(api: Arc<Api>, peer: Arc<Peer>, request: Request<Body>, query: Qu
     };
 
     if let Some(record) = record {
-        record
-            .record_reply(&mut reply, audit::responds_with_api_object(&api, &route, long_running));
+        let is_api_object = audit::responds_with_api_object(&api, &route, long_running);
+        record.finish(&mut reply, is_api_object).await;
     }
     if needs_protobuf {
         body::failure_to_protobuf(&mut reply);
@@ -309,6 +309,7 @@ async fn effective_user(
     };
     if let Some(record) = record {
         record.record_authentication(user.as_ref().ok());
+        record.wait_for_first_event().await?;
     }
 
     let mut user = user?;

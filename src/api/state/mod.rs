@@ -35,6 +35,7 @@ use super::admission::policy::Policies;
 use super::admission::webhook::Webhooks;
 use super::audit::AuditLog;
 use super::authn::Authenticator;
+use super::authn::anonymous_access::AnonymousAccess;
 use super::authz::Authorizer;
 use super::backend::Backends;
 use super::built_in::Virtual;
@@ -167,6 +168,7 @@ pub struct Api {
     pub(super) health_metrics: HealthMetrics,
 
     // Set after construction, while the server starts.
+    pub(super) anonymous_access: OnceLock<AnonymousAccess>,
     pub(super) audit_log: OnceLock<Arc<AuditLog>>,
     pub(super) services: OnceLock<Services>,
 
@@ -205,6 +207,7 @@ impl Api {
             openapi: OpenApi::default(),
             health_metrics: HealthMetrics::default(),
             request_metrics: RequestMetrics::default(),
+            anonymous_access: OnceLock::new(),
             audit_log: OnceLock::new(),
             services: OnceLock::new(),
             draining: AtomicBool::new(false),
@@ -224,6 +227,11 @@ impl Api {
             webhooks: &self.webhooks,
             options: RequestOptions::Default,
         }
+    }
+
+    /// Limits requests without credentials. Call it before the server accepts connections.
+    pub(crate) fn set_anonymous_access(&self, access: AnonymousAccess) {
+        self.anonymous_access.get_or_init(|| access);
     }
 
     /// Writes all later requests to `log`, as its policy selects.

@@ -115,8 +115,13 @@ pub(super) fn tls_config_with_roots(
     roots: TrustedCertificates,
     identity: Option<&(Vec<u8>, Vec<u8>)>,
 ) -> anyhow::Result<rustls::ClientConfig> {
-    let builder = roots.client_builder()?;
+    tls_config_with_identity(roots.client_builder()?, identity)
+}
 
+pub(super) fn tls_config_with_identity(
+    builder: rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::WantsClientCert>,
+    identity: Option<&(Vec<u8>, Vec<u8>)>,
+) -> anyhow::Result<rustls::ClientConfig> {
     let mut config = match identity {
         Some((chain, key)) => {
             let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();

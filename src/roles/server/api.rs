@@ -1,16 +1,15 @@
 //! Assembles the API server and the in-process clients of it.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 
 use super::host_claims::HostClaims;
 use super::warnings::NetworkingWarnings;
-use super::{Master, backup_source, components};
-use crate::api::authn::oidc::{FetchJson, OidcAuthenticator, OidcConfig};
-use crate::api::authn::{Authentication, MASTERS};
+use super::{Master, authentication, backup_source, components};
+use crate::api::authn::MASTERS;
+use crate::api::authn::config::AuthenticationConfig;
 use crate::api::authz::{Authorization, Authorizer};
-use crate::api::backend::JsonFetcher;
 use crate::api::local::LocalClient;
 use crate::api::object_store::ObjectStore;
 use crate::api::server::Endpoint;
@@ -31,19 +30,15 @@ use crate::store::{self, Store};
 
 pub(super) fn build_api(
     master: &Master,
-    oidc: Option<(OidcConfig, JsonFetcher)>,
+    login: AuthenticationConfig,
     tasks: &Tasks,
 ) -> anyhow::Result<(Arc<Api>, Arc<Authorization>)> {
-    let Master { options, clock, store, objects, pki, .. } = master;
+    let Master { options, clock, store, objects, .. } = master;
     let node_rules = bootstrap::rules_of_default("system:node").map_err(anyhow::Error::msg)?;
 
-    let authentication =
-        Authentication::new(pki, &options.cluster_domain, objects.clone(), clock.clone());
     let built_api = Arc::new(OnceLock::new());
-    let oidc = oidc.map(|(config, fetcher)| {
-        OidcAuthenticator::new(config, fetch_through(&built_api, fetcher), clock.clone(), tasks)
-    });
-    let authentication = Arc::new(authentication.map_err(anyhow::Error::msg)?.with_oidc(oidc));
+    let anonymous_access = login.anonymous.clone();
+    let authentication = authentication::build(master, login, &built_api, tasks)?;
 
     let mut virtuals = resources::VIRTUAL.to_vec();
     if options.disable.contains(disable::METRICS_SERVER) {
@@ -87,6 +82,7 @@ pub(super) fn build_api(
         tasks: tasks.clone(),
     });
 
+    api.set_anonymous_access(anonymous_access);
     authorization.use_pod_index(&api);
     built_api.get_or_init(|| Arc::downgrade(&api));
     Ok((api, authorization))
@@ -127,21 +123,6 @@ fn stored_snapshots(master: &Master) -> backup::stored::StoredSnapshots {
         passphrase_file: options.snapshot_passphrase_file.clone(),
     };
     backup::stored::StoredSnapshots::new(backup_source(master), settings)
-}
-
-/// Returns a function that fetches through the API server's backend connections. The server is built
-/// after its authenticators, so it is looked up at each call.
-fn fetch_through(api: &Arc<OnceLock<Weak<Api>>>, fetcher: JsonFetcher) -> FetchJson {
-    let api = api.clone();
-    let fetcher = Arc::new(fetcher);
-    Arc::new(move |url: String| {
-        let api = api.get().and_then(Weak::upgrade);
-        let fetcher = fetcher.clone();
-        Box::pin(async move {
-            let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
-            Ok(fetcher.get(&api, &url).await?)
-        })
-    })
 }
 
 /// Readiness check that passes while the store can serve linearizable reads, which needs a leader.

@@ -4,6 +4,7 @@
 //! component starts. `/readyz` succeeds only after the default objects exist.
 
 mod api;
+mod authentication;
 mod ca_rotation;
 pub(super) mod components;
 mod etcd;
@@ -195,7 +196,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let tasks = &groups.components;
 
     let snapshot_schedule = options.schedule_config()?;
-    let oidc = options.oidc.load(&options.cluster_domain)?;
+    let login = options.oidc.load(&options.cluster_domain)?;
     let audit = options.audit.open()?;
 
     let socket = listen(&options, Purpose::Api, options.https_port, "--https-port")?;
@@ -209,11 +210,11 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let Master { options, store, pki, peers, .. } = &master;
     reload::record_process(&options.data_dir);
 
-    let (api, access) = build_api(&master, oidc, tasks)?;
+    let (api, access) = build_api(&master, login, tasks)?;
     let telemetry = Telemetry::start(&master, &api, access, tasks)?;
-    if let Some((policy, file)) = audit {
+    if let Some(config) = audit {
         // The audit log writer stops after the components, so that it logs their last requests.
-        api.enable_audit_log(AuditLog::start(policy, file, master.clock.clone(), &groups.storage));
+        api.enable_audit_log(AuditLog::start(config, master.clock.clone(), &groups.storage));
     }
 
     pki.spawn_renewal(tasks);
@@ -305,6 +306,7 @@ fn component_dependencies(
         settings: master.settings.clone(),
         clients,
         term: None,
+        scheduler: options.scheduler.load()?,
         acme: options
             .acme
             .load()

@@ -25,11 +25,15 @@ impl JobKind {
     pub(crate) const ACME: Self = Self::new("acme", "CertificateFailed");
     pub(crate) const KEY_ROTATION: Self = Self::new("key-rotation", "KeyRotationFailed");
     pub(crate) const MANIFESTS: Self = Self::new("manifests", "ManifestSyncFailed");
+    pub(crate) const MANIFEST_URL: Self = Self::new("manifest-url", "ManifestDownloadFailed");
     pub(crate) const IMAGE_GC: Self = Self::new("image-gc", "ImageGCFailed");
     pub(crate) const IMAGE_IMPORT: Self = Self::new("image-import", "ImageImportFailed");
     pub(crate) const IMAGE_COPIES: Self = Self::new("image-copies", "ImageCopyFailed");
     pub(crate) const HELM: Self = Self::new("helm", "HelmChartFailed");
     pub(crate) const AUDIT_LOG: Self = Self::new("audit-log", "AuditLogFailed");
+    pub(crate) const AUDIT_WEBHOOK: Self = Self::new("audit-webhook", "AuditWebhookFailed");
+    pub(crate) const AUTHENTICATION_CONFIG: Self =
+        Self::new("authentication-config", "AuthenticationConfigFailed");
     pub(crate) const LOG_STORAGE: Self = Self::new("log-storage", "LogStorageFailed");
     pub(crate) const METRICS_STORAGE: Self = Self::new("metrics-storage", "MetricsStorageFailed");
     pub(crate) const OFFLINE_CACHE: Self = Self::new("offline-cache", "OfflineCacheFailed");

@@ -1,8 +1,10 @@
 //! Auto-applied manifests, the audit log, OIDC and `--disable`, on real masters without nodes.
 
 mod audit;
+mod audit_webhook;
 mod manifests;
 mod oidc;
+mod token_labels;
 
 use clusterd::client::http::Http;
 use clusterd::client::kubeconfig::Access;

@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use clusterd::client::http::Http;
+use clusterd::client::kubeconfig::Access;
 use clusterd::object::Value;
+use clusterd::stdx::tasks::Tasks;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{stopped_master, who_am_i, write};
+use super::{stopped_master, wait_for_log, who_am_i, write};
 use crate::extensions::backend::{Backend, json_reply};
 use crate::extensions::eventually;
 use crate::support::installed;
@@ -114,4 +117,69 @@ async fn id_tokens_work_once_the_issuer_is_up_and_after_rotation() {
     eventually("the new key is accepted", async || accepts(&new_token).await).await;
     assert_eq!(backend.take().len(), 2, "one refresh fetches discovery and the key set");
     assert!(!accepts(&token).await);
+}
+
+/// Returns an AuthenticationConfiguration for the issuers `https://NAME.test`, whose keys `backend` has.
+fn authentication_file(backend: &Backend, names: &[&str]) -> String {
+    let ca = String::from_utf8(STANDARD.decode(&backend.ca_bundle).unwrap()).unwrap();
+    let issuers = names.iter().map(|name| {
+        json!({
+            "issuer": {"url": format!("https://{name}.test"), "audiences": ["kubectl"],
+                "discoveryURL": format!("https://127.0.0.1:{}/{name}", backend.port),
+                "certificateAuthority": ca},
+            "claimMappings": {"username": {"expression": format!("'{name}:' + claims.sub")}},
+        })
+    });
+
+    let file = json!({"apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "AuthenticationConfiguration", "jwt": Vec::from_iter(issuers),
+        "anonymous": {"enabled": true, "conditions": [{"path": "/livez"}]}});
+    file.to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_authentication_file_sets_issuers_and_anonymous_paths_and_is_reloaded() {
+    if !installed("openssl") {
+        return;
+    }
+
+    let mut master = stopped_master();
+    let key_a = write(&master, "a.key", "");
+    let key_b = write(&master, "b.key", "");
+    let documents = json!({"/a": generate_key(&key_a), "/b": generate_key(&key_b)});
+    // One document serves for both discovery and keys.
+    let backend = Backend::start(move |request| {
+        let host = request.headers["host"].to_str().unwrap();
+        let mut document = documents[&request.path].clone();
+        document["issuer"] = format!("https:/{}.test", request.path).into();
+        document["jwks_uri"] = format!("https://{host}{}", request.path).into();
+        json_reply(200, &document)
+    })
+    .await;
+
+    let path = write(&master, "authn.yaml", &authentication_file(&backend, &["a"]));
+    master.flags.push(format!("--authentication-config={path}"));
+    master.restart().await;
+
+    let access = Access { identity: None, ..master.access() };
+    let anonymous = Http::new(&access, "test", Tasks::new()).unwrap();
+    for (path, code) in [("/livez", 200), ("/version", 401)] {
+        let request = http::Request::get(path).body(http_body_util::Full::default()).unwrap();
+        assert_eq!(anonymous.send(request).await.unwrap().status().as_u16(), code, "{path}");
+    }
+
+    let name = async |token: &str| {
+        who_am_i(&master, token).await["status"]["userInfo"]["username"].clone()
+    };
+    let token_a = sign(&key_a, "RS256", "https://a.test");
+    let token_b = sign(&key_b, "PS512", "https://b.test");
+    write(&master, "authn.yaml", "jwt: [");
+    wait_for_log(&master, "keeping the last good version").await;
+    assert_eq!(name(&token_a).await, "a:ada");
+    assert_eq!(name(&token_b).await, Value::Null);
+
+    write(&master, "authn.yaml", &authentication_file(&backend, &["a", "b"]));
+    eventually("the second issuer is known", async || name(&token_b).await == "b:ada").await;
+    assert_eq!(name(&token_a).await, "a:ada");
+    assert_eq!(name(&sign(&key_a, "RS256", "https://b.test")).await, Value::Null);
 }

@@ -23,9 +23,9 @@ const KEYS_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 100;
 
-/// Fetches the JSON document at an HTTPS URL.
+/// Fetches the JSON document at an HTTPS URL, trusting the CAs of a [`KeySource`].
 pub(crate) type FetchJson =
-    Arc<dyn Fn(String) -> BoxFuture<'static, Result<Value, FetchError>> + Send + Sync>;
+    Arc<dyn Fn(String, &str) -> BoxFuture<'static, Result<Value, FetchError>> + Send + Sync>;
 
 /// The error of whichever HTTP client is behind [`FetchJson`].
 type FetchError = Box<dyn std::error::Error + Send + Sync>;
@@ -39,7 +39,7 @@ enum RefreshError {
     Timeout,
     #[error("the server is shutting down")]
     ShuttingDown,
-    #[error("the issuer calls itself {0:?}; --oidc-issuer-url must be exactly that")]
+    #[error("the issuer calls itself {0:?}; the configured issuer URL must be exactly that")]
     OtherIssuer(String),
     #[error("the document at jwks_uri has no keys")]
     NoKeys,
@@ -50,9 +50,27 @@ enum RefreshError {
 #[error("failed to fetch the OIDC issuer's keys: {0}")]
 pub(in crate::api::authn) struct KeysUnavailable(#[source] Arc<RefreshError>);
 
+/// Where an issuer's keys come from.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeySource {
+    pub(crate) issuer: String,
+    /// The URL of the discovery document, if that is not below the issuer's URL.
+    pub(crate) discovery_url: Option<String>,
+    /// If empty, the host's CAs are trusted.
+    pub(crate) ca_pem: String,
+}
+
+impl KeySource {
+    /// Google sends some of its tokens with an issuer that lacks the scheme. No other issuer may.
+    pub(crate) fn is_issuer(&self, claimed: &str) -> bool {
+        claimed == self.issuer
+            || (self.issuer == "https://accounts.google.com" && claimed == "accounts.google.com")
+    }
+}
+
 /// The signing keys of one issuer.
-pub(super) struct KeyCache {
-    issuer: String,
+pub(in crate::api::authn) struct KeyCache {
+    pub source: KeySource,
     fetch: FetchJson,
     clock: SharedClock,
     tasks: Tasks,
@@ -70,13 +88,8 @@ struct State {
 }
 
 impl KeyCache {
-    pub(super) fn new(
-        issuer: String,
-        fetch: FetchJson,
-        clock: SharedClock,
-        tasks: Tasks,
-    ) -> Arc<Self> {
-        Arc::new(Self { issuer, fetch, clock, tasks, state: watch::Sender::default() })
+    pub fn new(source: KeySource, fetch: FetchJson, clock: SharedClock, tasks: Tasks) -> Arc<Self> {
+        Arc::new(Self { source, fetch, clock, tasks, state: watch::Sender::default() })
     }
 
     /// Returns the known keys without waiting.
@@ -94,6 +107,10 @@ impl KeyCache {
         let state = changes.wait_for(|state| !state.is_refreshing).await;
         let state = state.map_err(|_| KeysUnavailable(Arc::new(RefreshError::ShuttingDown)))?;
         state.error.clone().map_or_else(|| Ok(state.keys.clone()), Err)
+    }
+
+    pub async fn check_available(self: &Arc<Self>) -> Result<(), KeysUnavailable> {
+        self.refreshed().await.map(drop)
     }
 
     /// Refreshes the signing keys in a separate task, so that cancelling one request does not abort a
@@ -120,7 +137,7 @@ impl KeyCache {
             None => Err(RefreshError::ShuttingDown),
         };
 
-        let issuer = self.issuer.as_str();
+        let issuer = self.source.issuer.as_str();
         self.state.send_modify(|state| {
             let last_error = state.error.take();
             match result {
@@ -142,15 +159,19 @@ impl KeyCache {
     }
 
     async fn fetch_keys(&self) -> Result<Arc<[PublicKey]>, RefreshError> {
-        let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
-        let discovery = (self.fetch)(url).await.map_err(RefreshError::Fetch)?;
+        let KeySource { issuer, discovery_url, ca_pem } = &self.source;
+        let url = discovery_url.clone().unwrap_or_else(|| {
+            format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))
+        });
+
+        let discovery = (self.fetch)(url, ca_pem).await.map_err(RefreshError::Fetch)?;
         let declared = meta::text(&discovery, &["issuer"]);
-        if declared != self.issuer {
+        if declared != issuer.as_str() {
             return Err(RefreshError::OtherIssuer(declared.to_owned()));
         }
 
         let url = meta::text(&discovery, &["jwks_uri"]).to_owned();
-        let key_set = (self.fetch)(url).await.map_err(RefreshError::Fetch)?;
+        let key_set = (self.fetch)(url, ca_pem).await.map_err(RefreshError::Fetch)?;
         let keys = key_set["keys"].as_array().ok_or(RefreshError::NoKeys)?;
         Ok(keys.iter().filter_map(PublicKey::parse).take(KEYS_MAX).collect())
     }

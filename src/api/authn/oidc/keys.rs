@@ -25,7 +25,7 @@ pub(crate) enum Algorithm {
 pub(crate) struct UnsupportedAlgorithm;
 
 impl Algorithm {
-    const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Rs256,
         Self::Rs384,
         Self::Rs512,

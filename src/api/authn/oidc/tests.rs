@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
@@ -10,6 +11,7 @@ use serde_json::json;
 
 use super::*;
 use crate::stdx::clock::TokioClock;
+use crate::stdx::tasks::Tasks;
 
 const ISSUER: &str = "https://issuer.test/";
 
@@ -49,7 +51,7 @@ struct Issuer {
 fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer>>) {
     let issuer = Arc::new(Mutex::new(Issuer { key_set, refreshes: 0 }));
     let served = issuer.clone();
-    let fetch: FetchJson = Arc::new(move |url: String| {
+    let fetch: FetchJson = Arc::new(move |url: String, _: &str| {
         let mut issuer = served.lock();
         let document = if url == "https://issuer.test/.well-known/openid-configuration" {
             issuer.refreshes += 1;
@@ -59,18 +61,19 @@ fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer
         };
         std::future::ready(document.ok_or_else(|| "connection refused".into())).boxed()
     });
-    let config = OidcConfig {
-        issuer: ISSUER.to_owned(),
-        client_id: "kubectl".to_owned(),
-        username_claim: "email".to_owned(),
-        username_prefix: "u:".to_owned(),
-        groups_claim: Some("groups".to_owned()),
-        groups_prefix: "g:".to_owned(),
+    let rules = ClaimRules {
+        audiences: vec!["kubectl".to_owned()],
+        username: Mapping::Claim { name: "email".to_owned(), prefix: "u:".to_owned() },
+        groups: Mapping::Claim { name: "groups".to_owned(), prefix: "g:".to_owned() },
         required_claims: vec![("hd".to_owned(), "b".to_owned())],
-        algorithms: vec![Algorithm::Es256, Algorithm::Rs256],
+        ..ClaimRules::default()
     };
-    let clock = TokioClock::from(Timestamp::from_second(1000).unwrap());
-    (OidcAuthenticator::new(config, fetch, clock, &Tasks::new()), issuer)
+
+    let clock: SharedClock = TokioClock::from(Timestamp::from_second(1000).unwrap());
+    let source = KeySource { issuer: ISSUER.to_owned(), ..KeySource::default() };
+    let keys = KeyCache::new(source, fetch, clock.clone(), Tasks::new());
+    let algorithms = vec![Algorithm::Es256, Algorithm::Rs256];
+    (OidcAuthenticator { keys, algorithms, rules, clock }, issuer)
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +102,7 @@ async fn claims_become_a_user_or_an_error() {
         let found = oidc.authenticate(&key.token(algorithm, claims)).await.unwrap_err().to_string();
         assert!(found.contains(error), "{error}: {found}");
     }
-    assert!(!oidc.is_issuer_of(&key.token("ES256", json!({"iss": "https://issuer.test"}))));
+    assert!(!oidc.keys.source.is_issuer("https://issuer.test"));
     assert_eq!(issuer.lock().refreshes, 1);
 }
 
@@ -139,11 +142,11 @@ async fn keys_follow_the_issuer_at_a_limited_rate() {
 
 #[test]
 fn only_google_may_omit_the_scheme_of_its_issuer() {
-    let google = OidcConfig { issuer: "https://accounts.google.com".into(), ..Default::default() };
+    let google = KeySource { issuer: "https://accounts.google.com".into(), ..Default::default() };
     assert!(google.is_issuer("https://accounts.google.com"));
     assert!(google.is_issuer("accounts.google.com"));
 
-    let other = OidcConfig { issuer: ISSUER.to_owned(), ..Default::default() };
+    let other = KeySource { issuer: ISSUER.to_owned(), ..Default::default() };
     assert!(!other.is_issuer("issuer.test"));
     assert!(!other.is_issuer("accounts.google.com"));
 }

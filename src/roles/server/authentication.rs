@@ -1,0 +1,60 @@
+//! Assembles the authenticators, some of which call the API server that is built after them.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use super::Master;
+use crate::api::authn::Authentication;
+use crate::api::authn::config::{AuthenticationConfig, reload};
+use crate::api::authn::issuers::Issuers;
+use crate::api::authn::oidc::FetchJson;
+use crate::api::authn::token_use::{GetClient, TokenUse};
+use crate::api::backend::JsonFetcher;
+use crate::api::bootstrap;
+use crate::api::local::LocalClient;
+use crate::api::server::Api;
+use crate::client::SharedClient;
+use crate::stdx::tasks::Tasks;
+
+type BuiltApi = Arc<OnceLock<Weak<Api>>>;
+
+pub(super) fn build(
+    master: &Master,
+    config: AuthenticationConfig,
+    api: &BuiltApi,
+    tasks: &Tasks,
+) -> anyhow::Result<Arc<Authentication>> {
+    let Master { options, clock, objects, pki, .. } = master;
+    let domain = &options.cluster_domain;
+    let authentication = Authentication::new(pki, domain, objects.clone(), clock.clone())
+        .map_err(anyhow::Error::msg)?;
+
+    let token_use = TokenUse::new(client_of(api.clone()), clock.clone(), tasks);
+    authentication.service_accounts().track_secret_tokens(token_use);
+
+    let fetch = fetch_through(api.clone(), domain.clone());
+    let issuers = Issuers::new(config.issuers, fetch, clock.clone(), tasks);
+    if let Some(file) = config.file {
+        reload::start(file, issuers.clone(), tasks);
+    }
+    Ok(Arc::new(authentication.with_issuers(issuers)))
+}
+
+fn client_of(api: BuiltApi) -> GetClient {
+    Box::new(move || {
+        let api = api.get()?.upgrade()?;
+        let client = LocalClient::new(api, bootstrap::apiserver_user(), "kube-apiserver");
+        Some(Arc::new(client) as SharedClient)
+    })
+}
+
+/// Returns a function that fetches through the API server's backend connections.
+fn fetch_through(api: BuiltApi, cluster_domain: String) -> FetchJson {
+    Arc::new(move |url: String, ca_pem: &str| {
+        let api = api.get().and_then(Weak::upgrade);
+        let fetcher = JsonFetcher::new(ca_pem, &cluster_domain);
+        Box::pin(async move {
+            let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
+            Ok(fetcher.get(&api, &url).await?)
+        })
+    })
+}
