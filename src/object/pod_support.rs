@@ -22,6 +22,20 @@ const VOLUME_MEMBERS: [&str; 12] = [
     "secret",
 ];
 
+/// The volume types for which upstream's nodes no longer have a driver either.
+const REMOVED_DRIVERS: [&str; 8] = [
+    "cephfs",
+    "flocker",
+    "glusterfs",
+    "photonPersistentDisk",
+    "quobyte",
+    "rbd",
+    "scaleIO",
+    "storageos",
+];
+
+const OFF_BY_DEFAULT: &str = "Kubernetes 1.36 has it off by default";
+
 /// What happens to a pod that has an unsupported field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -29,8 +43,6 @@ pub(crate) enum Effect {
     Rejected,
     /// The pod runs as if the field were not set.
     Ignored,
-    /// No node offers the resource.
-    Unschedulable,
     /// The field works only on hosts with this software.
     Needs(&'static str),
 }
@@ -43,15 +55,20 @@ pub(crate) struct UnsupportedField {
     /// The value, if the field's other values are supported.
     pub value: Option<String>,
     pub effect: Effect,
+    reason: Option<&'static str>,
 }
 
 impl UnsupportedField {
     fn new(path: impl Into<String>, effect: Effect) -> Self {
-        Self { path: path.into(), value: None, effect }
+        Self { path: path.into(), value: None, effect, reason: None }
     }
 
     fn with_value(self, value: &str) -> Self {
         Self { value: Some(value.to_owned()), ..self }
+    }
+
+    fn because(self, reason: &'static str) -> Self {
+        Self { reason: Some(reason), ..self }
     }
 
     /// Names the field, and its value if that matters, for a pod spec at `spec_path`.
@@ -65,28 +82,19 @@ impl UnsupportedField {
     /// Returns the API's warning for a pod spec at `spec_path`.
     pub(crate) fn warning(&self, spec_path: &str) -> String {
         let field = self.describe(spec_path);
-        match self.effect {
+        let warning = match self.effect {
             Effect::Rejected => {
                 format!("{field} is not supported: the pod will fail with UnsupportedField")
             }
-            Effect::Ignored => format!("{field} has no effect yet"),
-            Effect::Unschedulable => {
-                format!("{field} is not supported: no node offers it, so the pod will not run")
-            }
+            Effect::Ignored => format!("{field} has no effect"),
             Effect::Needs(software) => {
                 format!("{field} needs {software}: on other nodes the container will not start")
             }
-        }
-    }
+        };
 
-    /// Like [`Self::warning`], for a container that is added to a pod that a node has already admitted.
-    pub(crate) fn container_warning(&self, spec_path: &str) -> String {
-        match self.effect {
-            Effect::Rejected => {
-                let field = self.describe(spec_path);
-                format!("{field} is not supported: the container will not start")
-            }
-            _ => self.warning(spec_path),
+        match self.reason {
+            Some(reason) => format!("{warning} ({reason})"),
+            None => warning,
         }
     }
 }
@@ -127,77 +135,61 @@ fn prefix_paths(fields: &mut [UnsupportedField], list: &str, item: &Value) {
 
 fn check_pod(spec: &Value, found: &mut Vec<UnsupportedField>) {
     if spec["hostUsers"] == false {
-        found.push(UnsupportedField::new("hostUsers", Effect::Rejected).with_value("false"));
-    }
-    if !items(&spec["resourceClaims"]).is_empty() {
-        found.push(UnsupportedField::new("resourceClaims", Effect::Rejected));
+        let field = UnsupportedField::new("hostUsers", Effect::Rejected).with_value("false");
+        found.push(field.because("Docker cannot give a pod its own user namespace"));
     }
     if !spec["schedulingGroup"].is_null() {
-        found.push(UnsupportedField::new("schedulingGroup", Effect::Ignored));
+        found.push(
+            UnsupportedField::new("schedulingGroup", Effect::Ignored).because(OFF_BY_DEFAULT),
+        );
     }
-    if !spec["securityContext"]["seLinuxChangePolicy"].is_null() {
-        found.push(UnsupportedField::new("securityContext.seLinuxChangePolicy", Effect::Ignored));
+
+    // Nodes always relabel as the other policy, `Recursive`, asks.
+    if spec["securityContext"]["seLinuxChangePolicy"] == "MountOption" {
+        let field = UnsupportedField::new("securityContext.seLinuxChangePolicy", Effect::Ignored);
+        found.push(field.with_value("MountOption").because(OFF_BY_DEFAULT));
     }
-    check_resources(&spec["resources"], found);
 }
 
 fn check_volume(volume: &Value, found: &mut Vec<UnsupportedField>) {
     for (member, source) in volume.as_object().into_iter().flatten() {
         if !source.is_null() && !VOLUME_MEMBERS.contains(&member.as_str()) {
-            found.push(UnsupportedField::new(member, Effect::Rejected));
+            found.push(
+                UnsupportedField::new(member, Effect::Rejected)
+                    .because(missing_driver_reason(member)),
+            );
         }
     }
 
     for kind in ["clusterTrustBundle", "podCertificate"] {
         if items(&volume["projected"]["sources"]).iter().any(|source| !source[kind].is_null()) {
-            found
-                .push(UnsupportedField::new(format!("projected.sources.{kind}"), Effect::Rejected));
+            let path = format!("projected.sources.{kind}");
+            found.push(UnsupportedField::new(path, Effect::Rejected).because(OFF_BY_DEFAULT));
         }
     }
+}
 
-    let medium = meta::text(volume, &["emptyDir", "medium"]);
-    if medium.starts_with("HugePages") {
-        found.push(UnsupportedField::new("emptyDir.medium", Effect::Rejected).with_value(medium));
+fn missing_driver_reason(volume_type: &str) -> &'static str {
+    match volume_type {
+        "gitRepo" => "Kubernetes 1.36 has disabled it; clone in an init container",
+        _ if REMOVED_DRIVERS.contains(&volume_type) => {
+            "Kubernetes has removed this driver; use a CSI driver"
+        }
+        _ => "clusterd does not have this driver; use a CSI driver",
     }
 }
 
 fn check_container(container: &Value, host_network: bool, found: &mut Vec<UnsupportedField>) {
-    check_resources(&container["resources"], found);
-
-    if items(&container["env"]).iter().any(|one| !one["valueFrom"]["fileKeyRef"].is_null()) {
-        found.push(UnsupportedField::new("env.valueFrom.fileKeyRef", Effect::Rejected));
-    }
-
     // A hostNetwork pod binds its ports itself, so the node maps none.
     let mut addresses = items(&container["ports"]).iter().map(|port| meta::text(port, &["hostIP"]));
     if !host_network && let Some(address) = addresses.find(|ip| ip.parse::<Ipv6Addr>().is_ok()) {
         found.push(UnsupportedField::new("ports.hostIP", Effect::Rejected).with_value(address));
     }
 
-    let action = "RestartAllContainers";
-    if items(&container["restartPolicyRules"]).iter().any(|rule| rule["action"] == action) {
-        let field = UnsupportedField::new("restartPolicyRules.action", Effect::Ignored);
-        found.push(field.with_value(action));
-    }
-
     if items(&container["volumeMounts"]).iter().any(|one| one["recursiveReadOnly"] == "Enabled") {
         let effect = Effect::Needs("Docker 25 and Linux 5.12 or later");
         let field = UnsupportedField::new("volumeMounts.recursiveReadOnly", effect);
         found.push(field.with_value("Enabled"));
-    }
-}
-
-fn check_resources(resources: &Value, found: &mut Vec<UnsupportedField>) {
-    if !items(&resources["claims"]).is_empty() {
-        found.push(UnsupportedField::new("resources.claims", Effect::Rejected));
-    }
-
-    // Validation requires a limit for huge pages, so the requests need no check.
-    for (name, amount) in resources["limits"].as_object().into_iter().flatten() {
-        if name.starts_with("hugepages-") && *amount != "0" {
-            let path = format!("resources.limits[{name}]");
-            found.push(UnsupportedField::new(path, Effect::Unschedulable));
-        }
     }
 }
 
@@ -211,17 +203,11 @@ mod tests {
     fn every_unsupported_field_is_found() {
         let spec = json!({
             "hostUsers": false,
-            "resourceClaims": [{"name": "gpu"}],
-            "securityContext": {"seLinuxChangePolicy": "Recursive"},
+            "securityContext": {"seLinuxChangePolicy": "MountOption"},
             "volumes": [
                 {"name": "a", "iscsi": {}},
-                {"name": "b", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}},
-                {"name": "c", "emptyDir": {"medium": "HugePages-2Mi"}}],
-            "initContainers": [{"name": "i", "env": [{"valueFrom": {"fileKeyRef": {}}}]}],
-            "containers": [{"name": "m",
-                "resources": {"claims": [{"name": "gpu"}], "limits": {"hugepages-2Mi": "4Mi"}},
-                "ports": [{"hostIP": "::1"}],
-                "restartPolicyRules": [{"action": "RestartAllContainers"}]}],
+                {"name": "b", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}}],
+            "containers": [{"name": "m", "ports": [{"hostIP": "::1"}]}],
         });
 
         let fields = unsupported_fields(&spec);
@@ -230,16 +216,10 @@ mod tests {
             found,
             [
                 "spec.hostUsers: false",
-                "spec.resourceClaims",
-                "spec.securityContext.seLinuxChangePolicy",
+                "spec.securityContext.seLinuxChangePolicy: MountOption",
                 "spec.volumes[a].iscsi",
                 "spec.volumes[b].projected.sources.podCertificate",
-                "spec.volumes[c].emptyDir.medium: HugePages-2Mi",
-                "spec.initContainers[i].env.valueFrom.fileKeyRef",
-                "spec.containers[m].resources.claims",
-                "spec.containers[m].resources.limits[hugepages-2Mi]",
                 "spec.containers[m].ports.hostIP: ::1",
-                "spec.containers[m].restartPolicyRules.action: RestartAllContainers",
             ]
         );
     }
@@ -249,13 +229,25 @@ mod tests {
         let spec = json!({
             "hostUsers": true,
             "hostNetwork": true,
-            "resourceClaims": [],
-            "securityContext": {"supplementalGroupsPolicy": "Strict"},
-            "volumes": [{"name": "a", "emptyDir": {"medium": "Memory"}}, {"name": "b", "nfs": {}}],
+            "securityContext": {"seLinuxChangePolicy": "Recursive"},
+            "volumes": [{"name": "a", "emptyDir": {"medium": "HugePages"}}, {"name": "b", "nfs": {}}],
             "containers": [{"name": "m", "ports": [{"hostIP": "::1"}],
                 "volumeMounts": [{"recursiveReadOnly": "IfPossible"}]}],
         });
         assert_eq!(unsupported_fields(&spec), []);
+    }
+
+    #[test]
+    fn a_warning_gives_the_reason() {
+        for (spec, reason) in [
+            (json!({"hostUsers": false}), "(Docker cannot"),
+            (json!({"schedulingGroup": {}}), "has no effect (Kubernetes 1.36 has it off"),
+            (json!({"volumes": [{"rbd": {}}]}), "(Kubernetes has removed"),
+            (json!({"volumes": [{"fc": {}}]}), "(clusterd does not have"),
+        ] {
+            let warning = unsupported_fields(&spec)[0].warning("spec");
+            assert!(warning.contains(reason), "{warning}");
+        }
     }
 
     #[test]

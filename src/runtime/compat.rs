@@ -22,6 +22,7 @@ use super::pod::admission::check_fit;
 use super::pod::config_cache::{ConfigCache, ConfigMapsAndSecrets, SourceKind};
 use super::pod::container_spec::{ContainerInputs, build_container};
 use super::pod::env::{self, DownwardNodeInfo, Snapshot};
+use super::pod::env_files::EnvFiles;
 use super::pod::model::{PodContainer, PodModel};
 use super::pod::security::{self, Identity};
 use super::server::streaming::{forward, netns};
@@ -148,7 +149,8 @@ pub fn container(
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
 ) -> Result<ContainerSpec, String> {
-    build_container(host, &current_managers(host).volumes, model, unit, inputs)
+    let files = EnvFiles::read(model, unit, inputs.volumes).map_err(|error| error.to_string())?;
+    build_container(host, &current_managers(host).volumes, model, unit, inputs, &files)
         .map_err(|error| error.to_string())
 }
 
@@ -158,7 +160,8 @@ pub fn environment(
     unit: &PodContainer,
     snapshot: &Snapshot,
 ) -> Result<BTreeMap<String, String>, String> {
-    env::resolve_environment(model, unit, snapshot).map_err(|error| error.to_string())
+    env::resolve_environment(model, unit, snapshot, &EnvFiles::default())
+        .map_err(|error| error.to_string())
 }
 
 /// Resolves a downward API `fieldRef`.

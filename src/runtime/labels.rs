@@ -16,6 +16,8 @@ pub const SANDBOX_NAME: &str = "POD";
 pub const SANDBOX_ID: &str = "io.kubernetes.sandbox.id";
 /// The restart count of the container or sandbox.
 pub const ATTEMPT: &str = "io.clusterd.attempt";
+/// How often all containers of the pod had been restarted together; absent if never.
+pub(crate) const ROUND: &str = "io.clusterd.round";
 /// A hash of the container's spec, used to detect changes.
 pub const HASH: &str = "io.clusterd.hash";
 /// The `imageID` to report in the container's status.

@@ -28,6 +28,7 @@ pub mod engine;
 pub(crate) mod eviction;
 mod grpc;
 mod host;
+mod huge_pages;
 pub mod images;
 pub mod kubelet;
 pub mod labels;

@@ -13,7 +13,7 @@ use super::systemd;
 use crate::runtime::optional_io::or_log;
 use crate::runtime::stats::cgroup::Cgroups;
 
-const MOUNT_POINT: &str = "/sys/fs/cgroup";
+pub(super) const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// The environment variable that names the parent of the node's root cgroup, for nested hosts with the
 /// cgroupfs driver.
 const PARENT_VARIABLE: &str = "CLUSTERD_CGROUP_ROOT";
@@ -81,6 +81,14 @@ impl Hierarchy {
         match self.driver {
             Driver::Cgroupfs => [self.root.as_str()].iter().chain(path).collect(),
             Driver::Systemd => (0..=path.len()).map(|end| self.slice_name(&path[..end])).collect(),
+        }
+    }
+
+    /// Returns the cgroup that Docker gives a container of this pod, relative to a mount point.
+    pub(super) fn container_cgroup(&self, pod: &[&str], id: &str) -> PathBuf {
+        match self.driver {
+            Driver::Cgroupfs => self.relative_dir(pod).join(id),
+            Driver::Systemd => self.relative_dir(pod).join(format!("docker-{id}.scope")),
         }
     }
 

@@ -1,13 +1,16 @@
 //! Creates, updates and removes the cgroups of pods.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use anyhow::Context;
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::RwLock;
 
 use super::hierarchy::{Driver, Hierarchy, QOS_PATHS};
+use super::hugetlb::HugePageLimits;
 use super::limits::CgroupLimits;
 use crate::reconcile::Object;
 use crate::runtime::Host;
@@ -144,6 +147,20 @@ impl CgroupManager {
         let path = pod_path(qos, &name);
         hierarchy.apply(&path, limits).await?;
         Ok(Some(hierarchy.engine_parent(&path)))
+    }
+
+    /// Limits the huge pages of a container that has not started yet, and returns its cgroup's directory.
+    pub(in crate::runtime) async fn limit_huge_pages(
+        &self,
+        pod: &core::Pod,
+        container_id: &str,
+        limits: HugePageLimits,
+    ) -> anyhow::Result<PathBuf> {
+        let hierarchy = self.hierarchy().context("the node has no pod cgroups")?;
+        let name = format!("pod{}", pod.uid());
+        let cgroup = hierarchy.container_cgroup(&pod_path(qos_path(pod), &name), container_id);
+
+        tokio::task::spawn_blocking(move || limits.apply(&cgroup)).await?
     }
 
     /// Lists the node's existing cgroup hierarchies, each with its pods' QoS cgroup paths and uids.

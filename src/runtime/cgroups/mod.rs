@@ -5,6 +5,7 @@
 
 mod container;
 mod hierarchy;
+mod hugetlb;
 mod limits;
 mod manager;
 mod options;
@@ -19,6 +20,7 @@ use super::SharedKubelet;
 use crate::volume_data::freezer;
 
 pub(super) use container::{needs_memory_options, set_container_memory_options};
+pub(super) use hugetlb::HugePageLimits;
 pub(super) use limits::{CgroupLimits, PIDS_MAX};
 pub(crate) use manager::CgroupManager;
 pub(crate) use options::CgroupOptions;

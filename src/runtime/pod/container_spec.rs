@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::env::{self, EnvError, Snapshot};
+use super::env_files::EnvFiles;
 use super::expansion::{Expansion, TooLarge};
 use super::model::{ContainerKind, PodContainer, PodModel};
 use super::nested_mounts::{MountPointError, create_missing_mount_points};
@@ -142,9 +143,10 @@ pub(in crate::runtime) fn build_container(
     model: &PodModel,
     unit: &PodContainer,
     inputs: &ContainerInputs<'_>,
+    env_files: &EnvFiles,
 ) -> Result<ContainerSpec, SpecError> {
     let spec = &unit.spec;
-    let variables = env::resolve_environment(model, unit, inputs.snapshot)?;
+    let variables = env::resolve_environment(model, unit, inputs.snapshot, env_files)?;
 
     let lookup = |name: &str| variables.get(name).map(String::as_str);
     let mut budget = Expansion::new("the command");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
+use super::env_files::EnvFiles;
 use super::expansion::{self, Expansion, TooLarge};
 use super::model::{PodContainer, PodModel};
 use super::resources;
@@ -17,7 +18,7 @@ use crate::reconcile::Object;
 
 pub use crate::runtime::compat::{environment, pod_field, resource_field};
 
-/// A variable or a downward API field cannot be resolved. The messages are upstream's.
+/// A variable or a downward API field cannot be resolved. Most messages are upstream's.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::runtime) enum EnvError {
     #[error("configmap {0:?} not found")]
@@ -26,6 +27,8 @@ pub(in crate::runtime) enum EnvError {
     SecretNotFound(String),
     #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
     KeyNotFound { kind: &'static str, namespace: String, name: String, key: String },
+    #[error("key {key:?} is missing or empty in the env file {path:?} in volume {volume:?}")]
+    FileKeyNotFound { volume: String, path: String, key: String },
     #[error("container {0} not found")]
     ContainerNotFound(String),
     #[error("the valueFrom source of an environment variable is not supported by this node")]
@@ -69,6 +72,7 @@ pub(in crate::runtime) fn resolve_environment(
     model: &PodModel,
     unit: &PodContainer,
     snapshot: &Snapshot,
+    files: &EnvFiles,
 ) -> Result<BTreeMap<String, String>, EnvError> {
     let mut budget = Expansion::new("the environment");
     let services = service_variables(model, snapshot, &mut budget)?;
@@ -82,7 +86,7 @@ pub(in crate::runtime) fn resolve_environment(
         let literal = variable.value.as_deref().unwrap_or("");
         let value = match &variable.value_from {
             Some(from) if literal.is_empty() => {
-                let Some(value) = resolve_value_from(model, unit, from, snapshot)? else {
+                let Some(value) = resolve_value_from(model, unit, from, snapshot, files)? else {
                     continue;
                 };
                 budget.add_string(value.len())?;
@@ -145,6 +149,7 @@ fn resolve_value_from(
     unit: &PodContainer,
     from: &core::EnvVarSource,
     snapshot: &Snapshot,
+    files: &EnvFiles,
 ) -> Result<Option<String>, EnvError> {
     if let Some(field) = &from.field_ref {
         return resolve_pod_field(model, &field.field_path, snapshot).map(Some);
@@ -158,6 +163,8 @@ fn resolve_value_from(
         (config_map_value(selector, namespace, snapshot), selector.optional)
     } else if let Some(selector) = &from.secret_key_ref {
         (secret_value(selector, namespace, snapshot), selector.optional)
+    } else if let Some(selector) = &from.file_key_ref {
+        (file_value(selector, files), selector.optional)
     } else {
         return Err(EnvError::UnsupportedSource);
     };
@@ -193,6 +200,14 @@ fn secret_value(
     let value = secret.data.as_ref().and_then(|data| data.get(key));
     let value = value.ok_or_else(|| key_not_found("Secret", namespace, name, key))?;
     Ok(String::from_utf8_lossy(&value.0).into_owned())
+}
+
+fn file_value(selector: &core::FileKeySelector, files: &EnvFiles) -> Result<String, EnvError> {
+    files.get(selector).cloned().ok_or_else(|| EnvError::FileKeyNotFound {
+        volume: selector.volume_name.clone(),
+        path: selector.path.clone(),
+        key: selector.key.clone(),
+    })
 }
 
 fn key_not_found(kind: &'static str, namespace: &str, name: &str, key: &str) -> EnvError {

@@ -5,6 +5,7 @@ pub(super) mod allocation;
 pub mod config_cache;
 pub mod container_spec;
 pub mod env;
+pub(super) mod env_files;
 pub mod etc_files;
 pub(super) mod expansion;
 pub mod model;

@@ -13,6 +13,8 @@ use crate::client::node::{PodRef, PortMapping};
 use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK};
 use crate::reconcile::Object;
 
+const RESTART_ALL: &str = "RestartAllContainers";
+
 /// The type of a container, which determines its start order and restart behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContainerKind {
@@ -51,6 +53,16 @@ impl PodContainer {
             ContainerKind::Ephemeral => "ephemeralContainers",
         };
         format!("spec.{list}{{{}}}", self.name())
+    }
+
+    /// Whether an exit with `code` restarts all containers of the pod.
+    pub(in crate::runtime) fn restarts_all(&self, code: i32) -> bool {
+        self.first_matching_rule(code).is_some_and(|rule| rule.action == RESTART_ALL)
+    }
+
+    fn first_matching_rule(&self, code: i32) -> Option<&core::ContainerRestartRule> {
+        let mut rules = self.spec.restart_policy_rules.iter().flatten();
+        rules.find(|rule| restart_rule_matches(rule, code))
     }
 
     /// Hashes the fields whose change restarts a running container: name and image, as upstream.
@@ -172,14 +184,8 @@ impl PodModel {
         }
 
         let policy = match &unit.spec.restart_policy {
-            Some(own) => {
-                for rule in unit.spec.restart_policy_rules.iter().flatten() {
-                    if rule.action == "Restart" && restart_rule_matches(rule, code) {
-                        return true;
-                    }
-                }
-                own.as_str()
-            }
+            Some(_) if unit.first_matching_rule(code).is_some() => return true,
+            Some(own) => own.as_str(),
             None => self.restart_policy(),
         };
 
@@ -189,6 +195,12 @@ impl PodModel {
             // An init container that succeeded is not restarted.
             _ => unit.kind == ContainerKind::Regular || code != 0,
         }
+    }
+
+    /// Whether any container has a rule that restarts all containers.
+    pub(in crate::runtime) fn may_restart_all(&self) -> bool {
+        let rules = self.units.iter().flat_map(|unit| &unit.spec.restart_policy_rules);
+        rules.flatten().any(|rule| rule.action == RESTART_ALL)
     }
 
     /// Returns the termination grace period in seconds.

@@ -15,6 +15,7 @@ mod data_guard;
 mod deletion;
 mod expand;
 pub mod host;
+mod huge_pages;
 mod local_path;
 pub(crate) mod manager;
 mod mounter;
@@ -73,6 +74,8 @@ enum SetUpError {
     Host(#[from] HostError),
     #[error(transparent)]
     Content(#[from] ContentError),
+    #[error(transparent)]
+    HugePages(#[from] huge_pages::HugePagesError),
     #[error("the pod is too large: {0}")]
     PodTooLarge(Exceeded),
     #[error("cannot mount a tmpfs: {0}")]
@@ -142,7 +145,10 @@ fn prepare_volume(
     let path = volume_dir(pod_dir, volume);
     let group = model.spec().security_context.as_ref().and_then(|context| context.fs_group);
     if let Some(source) = &volume.empty_dir {
-        host::set_up_empty_dir(&path, source, group)?;
+        match source.medium.as_deref().filter(|medium| medium.starts_with(huge_pages::MEDIUM)) {
+            Some(medium) => huge_pages::set_up(&path, model, medium, group)?,
+            None => host::set_up_empty_dir(&path, source, group)?,
+        }
         return Ok(path);
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::plan::{self, Health, POD_KEY};
-use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, ops};
+use super::{OperationResult, RETRY, ReadySandbox, StartError, Worker, termination_message};
 use crate::reconcile::EventType;
 use crate::runtime::engine::{Container, EngineError, EngineEvent, EventKind, State};
 use crate::runtime::pod::container_spec;
@@ -116,7 +116,7 @@ impl Worker {
                 let model = self.model.clone();
                 self.spawn_operation(
                     POD_KEY,
-                    ops::read_termination_message(host, model, unit, container),
+                    termination_message::read(host, model, unit, container),
                 );
             }
         }
@@ -213,6 +213,8 @@ impl Worker {
                     Ok(()) => self.torn_down = true,
                     Err(error) => {
                         tracing::warn!(%error, "failed to tear down pod");
+                        // The retry must know the sandbox again, if it still exists.
+                        self.mailbox.overflow.store(true, Ordering::SeqCst);
                         self.retry_after(POD_KEY, RETRY);
                     }
                 }

@@ -24,6 +24,7 @@ mod setup;
 pub mod start_limiter;
 pub mod status;
 mod stopping;
+mod termination_message;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

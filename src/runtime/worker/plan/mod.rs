@@ -3,11 +3,14 @@
 //! All rules for start order, restarts, backoff and termination are in this pure function, so a test can
 //! check any state. The worker only executes the plan.
 
+mod rounds;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
+use self::rounds::Exit;
 use crate::object::annotations::{RESTART, Restart};
 use crate::reconcile::Object;
 use crate::runtime::engine::{Container, State};
@@ -15,6 +18,7 @@ use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
 
 pub use super::attempt::attempt_of;
+pub(super) use rounds::{RESTARTING_ALL, Round};
 
 /// The initial CrashLoopBackOff delay (as upstream).
 pub const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -222,22 +226,8 @@ pub fn is_running(container: Option<&Container>) -> bool {
 /// Whether the pod has completed: all regular containers have exited, or an init container has failed,
 /// and none of them will be restarted.
 pub fn is_pod_completed(model: &PodModel, attempts: &BTreeMap<String, Vec<Container>>) -> bool {
-    let is_done = |unit: &PodContainer| {
-        let code = match newest(attempts, unit.name()) {
-            Some(container) => exit_code(Some(container)),
-            // The container was removed, so use the exit code in the API.
-            None => model
-                .old_status(unit.name())
-                .and_then(|old| old.state.as_ref()?.terminated.as_ref())
-                .map(|terminated| terminated.exit_code),
-        };
-        code.is_some_and(|code| !model.restarts(unit, code))
-    };
-    let failed_init = model.of(ContainerKind::Init).any(|unit| {
-        let code = exit_code(newest(attempts, unit.name()));
-        code.is_some_and(|code| code != 0 && !model.restarts(unit, code))
-    });
-    failed_init || model.of(ContainerKind::Regular).all(is_done)
+    let round = Round::current(model, attempts);
+    !round.is_pending && round.has_completed_before(model, attempts, Timestamp::MAX)
 }
 
 /// Whether a container belongs to the pod's current sandbox. A container that an older clusterd release
@@ -252,12 +242,15 @@ fn is_in_current_sandbox(state: &PodState<'_>, container: &Container) -> bool {
 /// Whether the pod is initialized, which is the case once a regular container has been created. Init
 /// containers run again for a new sandbox, because their changes to the old sandbox's network and memory
 /// are lost.
-fn is_pod_initialized(state: &PodState<'_>) -> bool {
-    let first = matches!(state.sandbox, Sandbox::Ready { first: true, .. });
+fn is_pod_initialized(state: &PodState<'_>, round: &Round<'_>) -> bool {
+    // The status does not tell in which sandbox or round a removed container was created.
+    let trusts_status = matches!(state.sandbox, Sandbox::Ready { first: true, .. })
+        && !state.model.may_restart_all();
+
     state.model.of(ContainerKind::Regular).any(|unit| {
         let mut attempts = state.attempts.get(unit.name()).into_iter().flatten();
-        attempts.any(|container| is_in_current_sandbox(state, container))
-            || (first && state.model.was_created(unit.name()))
+        attempts.any(|one| is_in_current_sandbox(state, one) && !round.replaces(unit, one))
+            || (trusts_status && state.model.was_created(unit.name()))
     })
 }
 
@@ -311,14 +304,62 @@ pub fn plan(state: &PodState<'_>) -> Plan {
         return plan;
     }
 
-    if plan_init_containers(state, &mut plan) {
+    let round = Round::current(state.model, state.attempts);
+    if round.is_pending && !plan_end_of_round(state, &round, &mut plan) {
+        return plan;
+    }
+
+    if plan_init_containers(state, &round, &mut plan) {
         for unit in
             state.model.of(ContainerKind::Regular).chain(state.model.of(ContainerKind::Ephemeral))
         {
-            plan_container(state, unit, &mut plan);
+            plan_container(state, &round, unit, &mut plan);
         }
     }
     plan
+}
+
+/// Plans the stop of the containers that restart together; returns true once they may start again.
+fn plan_end_of_round(state: &PodState<'_>, round: &Round<'_>, plan: &mut Plan) -> bool {
+    let units = state.model.units.iter().filter(|unit| unit.kind != ContainerKind::Ephemeral);
+
+    // A start that is in progress adds a container to the old round, and its hook may need the others.
+    if units.clone().any(|unit| state.busy.contains(unit.name())) {
+        return false;
+    }
+
+    let running: Vec<_> =
+        units.filter(|unit| is_running(newest(state.attempts, unit.name()))).collect();
+    for unit in &running {
+        let message = format!("Stopping container {} to restart all containers", unit.name());
+        plan_container_kill(state, unit, &message, plan);
+    }
+    if !running.is_empty() {
+        return false;
+    }
+
+    // Upstream has no delay here, so a pod that always fails keeps its node busy.
+    round.cause.is_none_or(|exit| match back_off_after(state, &exit) {
+        Ok(_) => true,
+        Err((delay, until)) => {
+            plan.steps.push(Step::BackOff { name: exit.unit.name().to_owned(), delay, until });
+            plan.wake_at(until);
+            false
+        }
+    })
+}
+
+/// Like [`back_off`], for the exit of a container's newest instance.
+fn back_off_after(
+    state: &PodState<'_>,
+    exit: &Exit<'_>,
+) -> Result<RestartBackoff, (Duration, Timestamp)> {
+    // As upstream, a new image starts at once, and with the initial delay if it fails too.
+    let name = exit.unit.name();
+    let has_new_image = newest(state.attempts, name).is_some_and(|one| is_outdated(exit.unit, one));
+
+    let known = state.restarts.get(name).filter(|_| !has_new_image);
+    back_off(known.copied(), exit.finished_at, state.now)
 }
 
 /// Plans termination: containers first, then sidecars in reverse order, then the teardown.
@@ -374,8 +415,8 @@ fn plan_container_kill(state: &PodState<'_>, unit: &PodContainer, message: &str,
 }
 
 /// Plans init containers and sidecars; returns true once regular containers may start.
-fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
-    let done = is_pod_initialized(state);
+fn plan_init_containers(state: &PodState<'_>, round: &Round<'_>, plan: &mut Plan) -> bool {
+    let done = is_pod_initialized(state, round);
     for unit in state
         .model
         .units
@@ -383,17 +424,17 @@ fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
         .filter(|unit| matches!(unit.kind, ContainerKind::Init | ContainerKind::Sidecar))
     {
         let container = newest(state.attempts, unit.name())
-            .filter(|container| is_in_current_sandbox(state, container));
+            .filter(|one| is_in_current_sandbox(state, one) && !round.replaces(unit, one));
 
         if unit.kind == ContainerKind::Init {
             if done || exit_code(container) == Some(0) {
                 continue;
             }
-            plan_container(state, unit, plan);
+            plan_container(state, round, unit, plan);
             return false;
         }
 
-        plan_container(state, unit, plan);
+        plan_container(state, round, unit, plan);
         let health = container.and_then(|container| state.health.get(&container.id));
         let started = is_running(container) && health.is_some_and(|health| health.started);
         if !started && !done {
@@ -404,7 +445,7 @@ fn plan_init_containers(state: &PodState<'_>, plan: &mut Plan) -> bool {
 }
 
 /// Plans the start, restart or kill of one container.
-fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
+fn plan_container(state: &PodState<'_>, round: &Round<'_>, unit: &PodContainer, plan: &mut Plan) {
     let name = unit.name();
     if state.busy.contains(name) || is_retry_pending(state, name, plan) {
         return;
@@ -431,6 +472,14 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
                 }
             }
             State::Exited { code, finished_at, .. } => {
+                let exit = Exit { unit, code: *code, finished_at: *finished_at };
+                if round.replaces(unit, container) {
+                    // The whole round has waited for the backoff, which grows only for its cause.
+                    let restarts = back_off_after(state, &exit).ok();
+                    plan.steps.push(start(restarts.filter(|_| exit.restarts_all())));
+                    return;
+                }
+
                 // Init containers run again for a new sandbox.
                 let rerun =
                     unit.kind == ContainerKind::Init && !is_in_current_sandbox(state, container);
@@ -441,9 +490,7 @@ fn plan_container(state: &PodState<'_>, unit: &PodContainer, plan: &mut Plan) {
                     return;
                 }
 
-                // As upstream, a new image starts at once, and with the initial delay if it fails too.
-                let known = state.restarts.get(name).filter(|_| !is_outdated(unit, container));
-                match back_off(known.copied(), *finished_at, state.now) {
+                match back_off_after(state, &exit) {
                     Ok(restarts) => plan.steps.push(start(Some(restarts))),
                     Err((delay, until)) => {
                         plan.steps.push(Step::BackOff { name: name.to_owned(), delay, until });

@@ -6,6 +6,7 @@
 
 mod conditions;
 mod ended;
+pub(super) mod restart_all;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::plan::{Health, attempt_of, is_pod_completed};
+use super::plan::{Health, Round, attempt_of, is_pod_completed, newest};
 use crate::runtime::engine::{Container, State};
 use crate::runtime::labels;
 use crate::runtime::pod::model::{ContainerKind, PodContainer, PodModel};
@@ -415,11 +416,17 @@ impl ContainerStateCounts {
 }
 
 fn compute_pod_phase(inputs: &StatusInputs<'_>, status: &core::PodStatus) -> &'static str {
+    let round = Round::current(inputs.model, inputs.attempts);
     let mut counts = ContainerStateCounts::default();
     let all = [&status.init_container_statuses, &status.container_statuses];
     for found in all.into_iter().flatten().flatten() {
         let Some(unit) = inputs.model.unit(&found.name) else { continue };
+        let container = newest(inputs.attempts, unit.name());
+        let runs_again = !inputs.ended && container.is_some_and(|one| round.replaces(unit, one));
+
         match unit.kind {
+            // Its exit code decides nothing.
+            _ if runs_again => counts.running += 1,
             ContainerKind::Init => counts.count_init_container(inputs, unit, found),
             ContainerKind::Sidecar => counts.count_sidecar(found),
             ContainerKind::Regular => counts.count_regular_container(inputs, unit, found),
