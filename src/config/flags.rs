@@ -121,14 +121,16 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, ValueError
     let value = match flag.get_long().unwrap_or_default() {
         // As in upstream Kubernetes, an empty address or 0.0.0.0 selects the default.
         "node-ip" | "advertise-address" if ["", "0.0.0.0"].contains(&trimmed) => return Ok(None),
-        "join" | "node-name" | "snapshot-dir" | "snapshot-schedule" if trimmed.is_empty() => {
+        "join" | "manifest-url" | "node-name" | "snapshot-dir" | "snapshot-schedule"
+            if trimmed.is_empty() =>
+        {
             return Ok(None);
         }
         "node-ip" | "cluster-cidr" | "service-cidr" | "cluster-dns" if value.contains(':') => {
             return Err(ValueError::NotIpv4(value.to_owned()));
         }
         // The parser's message would quote the password.
-        "remote-write-url" | "log-export-url" if has_user_info(value) => {
+        "remote-write-url" | "log-export-url" | "manifest-url" if has_user_info(value) => {
             return Err(ValueError::CredentialsInExportUrl);
         }
         "join" => master_url(trimmed)?,

@@ -74,6 +74,14 @@ impl Merged {
         Self { settings: given, warnings: Vec::new(), problems: Vec::new() }
     }
 
+    /// Returns the settings of keys that were given as flags, or fails with their problems.
+    pub(super) fn into_flags(mut self) -> Result<Settings, Error> {
+        for problem in &mut self.problems {
+            *problem = Problem { path: None, text: format!("--{}", problem.text) };
+        }
+        self.fail_on_problems().map(|()| self.settings)
+    }
+
     /// Keeps only the flags that another command shares with the server, and forgets the problems of the
     /// server's keys.
     pub(crate) fn restrict_to(&mut self, flags: &Flags) {

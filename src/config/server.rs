@@ -20,14 +20,16 @@ use super::{
 use crate::api::masters::files::CLUSTER;
 use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
-use crate::controllers::DEFAULT_NODE_PREFIX_LENGTH;
+use crate::controllers::{ControllerOptions, DEFAULT_NODE_PREFIX_LENGTH};
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
 use crate::membership::hosts::options::FailoverOptions;
 use crate::monitoring::options::{MonitoringOptions, ServerMonitoringOptions, parse_size};
 use crate::net::options::{NetworkOptions, PodNetworkBackend};
+use crate::object::node_ports::PortRange;
 use crate::runtime::options::KubeletOptions;
+use crate::scheduler::options::SchedulerOptions;
 use crate::stdx::cidr::Cidr;
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.
@@ -77,6 +79,10 @@ pub(crate) struct ServerOptions {
     /// CIDR range for Service IPs
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
     pub service_cidr: Cidr,
+    /// Range of the node ports of Services; use the same on every master [default: that of the other
+    /// masters, or 30000-32767]
+    #[arg(long, value_name = "FIRST-LAST")]
+    pub service_node_port_range: Option<PortRange>,
     /// IP address of the cluster DNS, within the Service CIDR [default: the CIDR's tenth address]
     #[arg(long, value_name = "IP", default_value_t = DEFAULT_CLUSTER_DNS, hide_default_value = true)]
     pub cluster_dns: Ipv4Addr,
@@ -139,6 +145,10 @@ pub(crate) struct ServerOptions {
     #[arg(long, value_name = "BITS", default_value_t = DEFAULT_NODE_PREFIX_LENGTH)]
     #[arg(value_parser = clap::value_parser!(u8).range(16..=28))]
     pub node_cidr_mask_size: u8,
+    #[command(flatten)]
+    pub scheduler: SchedulerOptions,
+    #[command(flatten)]
+    pub controllers: ControllerOptions,
     #[command(flatten)]
     pub failover: FailoverOptions,
     #[command(flatten)]
@@ -213,8 +223,11 @@ impl ServerOptions {
         self.proxy_mode.validate(&self.network)?;
         self.check_node_cidr_mask_size(warnings)?;
         self.kubelet.validate().map_err(Error::Value)?;
+        warnings.extend(self.kubelet.eviction.warning());
         checks::ingress_ports(&self.ingress, self.kubelet_port)?;
         self.acme.load().map_err(|error| Error::Value(error.to_string()))?;
+        self.scheduler.load().map_err(|error| Error::Value(error.to_string()))?;
+        self.oidc.load(&self.cluster_domain)?;
         let rules = self.cluster_monitoring.rules.validate();
         rules.map_err(|error| Error::Value(format!("{error:#}")))?;
         self.machine.validate(!self.disable_agent)?;

@@ -197,7 +197,11 @@ fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
 fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     check_ports(input)?;
 
-    let is_free = |host: &&IngressNode| !input.ingress_ports.contains_key(&host.name);
+    // Nodes behind one NAT gateway share an address, and all of them serve what is published at it.
+    let with_ingress =
+        input.hosts.iter().filter(|host| input.ingress_ports.contains_key(&host.name));
+    let taken: BTreeSet<&String> = with_ingress.map(|host| &host.address).collect();
+    let is_free = |host: &&IngressNode| !taken.contains(&host.address);
     if let Some(port) = input.ingress_ports.values().next()
         && !input.hosts.iter().any(|host| is_free(&host))
     {
@@ -214,6 +218,9 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     if local && hosts.iter().any(|host| input.serving.contains(&host.name)) {
         hosts.retain(|host| input.serving.contains(&host.name));
     }
+
+    let mut seen = BTreeSet::new();
+    hosts.retain(|&host| seen.insert(&host.address));
 
     let addresses: Vec<String> = hosts.iter().map(|host| host.address.clone()).collect();
     match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
@@ -447,6 +454,7 @@ mod tests {
                 json!({"annotations": {NODE_PORTS_ANNOTATION: "81,82"}}),
             ),
             node("b", "192.168.0.2", "True", json!({})),
+            node("beside-a", "192.168.0.1", "True", json!({})),
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
         ];

@@ -9,6 +9,7 @@ pub(crate) mod annotations;
 pub(crate) mod cel;
 mod compat;
 pub(crate) mod csr;
+pub(crate) mod device_quota;
 pub(crate) mod dns_config;
 pub(crate) mod federation;
 #[cfg(test)]
@@ -20,6 +21,7 @@ pub mod jsonpath;
 pub mod meta;
 pub(crate) mod names;
 pub(crate) mod node_identity;
+pub(crate) mod node_ports;
 pub mod patch;
 pub(crate) mod pod_resources;
 pub(crate) mod pod_security;

@@ -7,8 +7,10 @@ use clap::Args;
 use super::cgroups::CgroupOptions;
 use super::eviction::EvictionOptions;
 use super::images::options::ImageOptions;
+use super::node::addresses::ExternalAddresses;
 use super::pod::shims::ShimGrouping;
 use super::shutdown::ShutdownOptions;
+use super::static_pods::ManifestUrlOptions;
 
 /// The default maximum number of pods on a node (as upstream).
 const DEFAULT_MAX_PODS: u16 = 110;
@@ -16,6 +18,8 @@ const DEFAULT_MAX_PODS: u16 = 110;
 /// The kubelet's flags. `Default` must equal the flags' defaults.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct KubeletOptions {
+    #[command(flatten)]
+    pub external: ExternalAddresses,
     /// Maximum number of pods on this node
     #[arg(long, value_name = "NUMBER", default_value_t = DEFAULT_MAX_PODS)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
@@ -23,6 +27,8 @@ pub(crate) struct KubeletOptions {
     /// Directory or file with static pod manifests [default: pod-manifests in the data directory]
     #[arg(long, value_name = "PATH")]
     pub pod_manifest_path: Option<PathBuf>,
+    #[command(flatten)]
+    pub manifest_url: ManifestUrlOptions,
     /// resolv.conf file for pods and the cluster DNS; "" for none [default: the host's]
     #[arg(long, value_name = "FILE", value_parser = parse_resolv_conf)]
     pub resolv_conf: Option<PathBuf>,
@@ -46,8 +52,10 @@ pub(crate) struct KubeletOptions {
 impl Default for KubeletOptions {
     fn default() -> Self {
         Self {
+            external: ExternalAddresses::default(),
             max_pods: DEFAULT_MAX_PODS,
             pod_manifest_path: None,
+            manifest_url: ManifestUrlOptions::default(),
             resolv_conf: None,
             allowed_unsafe_sysctls: Vec::new(),
             shim_grouping: ShimGrouping::default(),
@@ -66,6 +74,7 @@ impl KubeletOptions {
             let read = crate::stdx::text::read(path);
             read.map_err(|error| format!("--resolv-conf {}: {error}", path.display()))?;
         }
+        self.manifest_url.validate().map_err(|error| format!("{error:#}"))?;
         self.images.validate()?;
         self.eviction.validate()?;
         self.shutdown.validate()
@@ -100,6 +109,15 @@ pub(super) mod tests {
     fn bad_values_are_refused_with_the_cause() {
         for (flags, cause) in [
             ("--max-pods 0", "0 is not in 1.."),
+            ("--node-external-ip a.test", "node-external-dns"),
+            ("--node-external-ip 127.0.0.1", "other machines"),
+            ("--node-external-dns 192.0.2.1", "node-external-ip"),
+            ("--manifest-url /pods.yaml", "http://"),
+            ("--manifest-url http://localhost --manifest-url-headers-file /no/file", "/no/file"),
+            ("--http-check-frequency 0", "at least 1s"),
+            ("--shutdown-grace-period-by-pod-priority high=1m", "PRIORITY=DURATION"),
+            ("--shutdown-grace-period-by-pod-priority 0=1m,0=2m", "0 is given twice"),
+            ("--shutdown-grace-period-by-pod-priority 0=1m --shutdown-grace-period 1m", "replaces"),
             ("--shim-grouping all", "possible values: pod, node"),
             ("--resolv-conf /no/such/file", "--resolv-conf /no/such/file: No such file"),
             ("--eviction-hard memory.available>1Gi", "SIGNAL<AMOUNT"),

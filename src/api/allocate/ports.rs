@@ -3,19 +3,19 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use rand::Rng;
 
 use super::spec::{Port, ServiceSpec};
 use super::{OwningService, PORTS_PREFIX, create_key, delete_key};
-use crate::api::storage::{Companion, Lookup};
+use crate::api::storage::{self, Companion, Lookup};
+use crate::object::node_ports::{CONFIG_MAP, NodePortSettings, PortRange};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value};
 
-/// The node port range, inclusive.
-const RANGE: (i64, i64) = (30_000, 32_767);
-/// The first port for automatic assignment. Lower ports are upstream's static band (1/32 of the range),
-/// which is preferred for explicit requests.
-const DYNAMIC: i64 = RANGE.0 + 86;
+fn read_settings(view: &dyn Lookup) -> NodePortSettings {
+    let stored = view.get(&storage::key("configmaps", "", "kube-system", CONFIG_MAP));
+    let object = stored.and_then(|(bytes, _)| serde_json::from_slice::<Value>(&bytes).ok());
+    object.as_ref().map(NodePortSettings::from_config_map).unwrap_or_default()
+}
 
 fn node_port_key(port: i64) -> Bytes {
     Bytes::from(format!("{PORTS_PREFIX}{port}"))
@@ -29,8 +29,10 @@ fn owner_store_value(owner: &OwningService) -> Value {
 /// Why a node port cannot be reserved.
 #[derive(Debug, thiserror::Error)]
 enum ReserveError {
-    #[error("provided port is not in the valid range. The range of valid ports is {}-{}", RANGE.0, RANGE.1)]
-    OutOfRange,
+    #[error("provided port is not in the valid range. The range of valid ports is {0}")]
+    OutOfRange(PortRange),
+    #[error("provided port is reserved by the nodes")]
+    Reserved,
     #[error("provided port is already allocated")]
     Taken,
     #[error("range is full")]
@@ -40,6 +42,9 @@ enum ReserveError {
 /// Tracks the node ports that one write allocates.
 struct PortAllocator<'a> {
     view: &'a dyn Lookup,
+    settings: NodePortSettings,
+    /// The ports that automatic assignment has not tried. One write passes over the range at most once.
+    candidates: Box<dyn Iterator<Item = i64>>,
     held: BTreeSet<i64>,
     /// The `healthCheckNodePort` that the Service keeps across this update, or 0.
     health_port: i64,
@@ -54,8 +59,11 @@ impl PortAllocator<'_> {
     }
 
     fn reserve(&mut self, port: i64) -> std::result::Result<(), ReserveError> {
-        if !(RANGE.0..=RANGE.1).contains(&port) {
-            return Err(ReserveError::OutOfRange);
+        if !self.settings.range.contains(port) {
+            return Err(ReserveError::OutOfRange(self.settings.range));
+        }
+        if self.settings.is_reserved(port) {
+            return Err(ReserveError::Reserved);
         }
         if !self.is_free(port) {
             return Err(ReserveError::Taken);
@@ -66,11 +74,8 @@ impl PortAllocator<'_> {
     }
 
     fn reserve_any(&mut self) -> std::result::Result<i64, ReserveError> {
-        for (from, to) in [(DYNAMIC, RANGE.1), (RANGE.0, DYNAMIC - 1)] {
-            let start = rand::rng().random_range(from..=to);
-            let found = (start..=to).chain(from..start).find(|port| self.is_free(*port));
-            if let Some(port) = found {
-                self.taken.insert(port);
+        while let Some(port) = self.candidates.next() {
+            if self.reserve(port).is_ok() {
                 return Ok(port);
             }
         }
@@ -91,8 +96,13 @@ pub(super) fn allocate(
     let shared = old.is_some_and(|old| old.ports.iter().any(|port| port.node_port == health_port));
     // Earlier releases allowed a service port to share its number with the health check port.
     let health_port = if shared { 0 } else { health_port };
+
+    let settings =
+        if new.uses_node_ports() { read_settings(view) } else { NodePortSettings::default() };
     let mut allocator = PortAllocator {
         view,
+        candidates: Box::new(settings.range.assignment_order()),
+        settings,
         held: held.iter().copied().collect(),
         health_port,
         taken: BTreeSet::new(),

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::*;
 use crate::api::storage;
+use crate::object::node_ports::{CONFIG_MAP, NodePortSettings};
 
 /// An in-memory store: values and their revisions by key.
 #[derive(Default)]
@@ -362,4 +363,31 @@ fn added_ranges_provide_addresses_until_they_are_deleted() {
     put_range(&mut store, "kubernetes", &["10.43.0.0/30"], true);
     let updated = store.update(&first, json!({"ports": [{"port": 81}]})).unwrap();
     assert_eq!(updated["spec"]["clusterIP"], first["spec"]["clusterIP"]);
+}
+
+fn with_node_port(number: i64) -> Value {
+    json!({"type": "NodePort", "ports": [{"port": 80, "protocol": "TCP", "nodePort": number}]})
+}
+
+#[test]
+fn a_new_range_spares_existing_services_and_the_ports_of_the_nodes() {
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16"]);
+    let old = cluster.create("old", with_node_port(30_001)).unwrap();
+
+    let mut data = json!({});
+    let range = "22-23".parse().unwrap();
+    NodePortSettings { range, reserved: [22].into() }.add_to(&mut data);
+    let key = storage::key("configmaps", "", "kube-system", CONFIG_MAP);
+    cluster.put(key, &json!({"data": data}));
+
+    let kept = cluster.update(&old, with_node_port(30_001)).unwrap();
+    assert_eq!(kept["spec"]["ports"][0]["nodePort"], 30_001);
+    let new = cluster.create("new", with_node_port(0)).unwrap();
+    assert_eq!(new["spec"]["ports"][0]["nodePort"], 23);
+
+    for (port, cause) in [(22, "reserved by the nodes"), (30_002, "is 22-23"), (0, "range is full")]
+    {
+        let message = cluster.create("refused", with_node_port(port)).unwrap_err().message;
+        assert!(message.ends_with(cause), "{message}");
+    }
 }

@@ -6,10 +6,6 @@ const KEYS: &[(&str, &str)] = &[
         "agent-token agent-token-file",
         "remove it, and create agent tokens with `clusterd token create`",
     ),
-    (
-        "node-external-ip node-external-dns",
-        "use tls-san and advertise-address for the API's address",
-    ),
     ("node-internal-dns", "use node-name, and tls-san for further names of the API"),
     ("with-node-id", "give each node its own node-name"),
     ("advertise-port supervisor-port apiserver-port", "the API has one port: use https-port"),
@@ -22,13 +18,8 @@ const KEYS: &[(&str, &str)] = &[
         "the pod network is built in: use pod-network and node-ip",
     ),
     ("egress-selector-mode", "remove it: masters always reach nodes through the nodes' tunnels"),
-    ("service-node-port-range", "remove it: NodePorts are 30000 to 32767"),
     ("servicelb-namespace", "remove it: load balancers need no pods"),
-    ("disable-kube-proxy", "remove it: the Service proxy is built in and always runs"),
-    (
-        "kube-controller-manager-arg kube-controller-arg kube-scheduler-arg disable-scheduler",
-        "remove it: the scheduler and the controllers are built in and have no flags",
-    ),
+    ("disable-scheduler", "remove it: another scheduler can run beside it, under its own name"),
     (
         "kube-cloud-controller-manager-arg kube-cloud-controller-arg helm-job-image helm-controller-arg",
         "remove it: there is no cloud controller, and the Helm controller is built in",
@@ -87,7 +78,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("cgroup-driver", "remove it: the driver is Docker's"),
     ("cluster-dns cluster-domain", "remove it: agents get it from the servers"),
     ("encryption-provider-config", "remove it: all stored values are encrypted"),
-    ("service-node-port-range", "remove it: NodePorts are 30000 to 32767"),
+    ("manifest-url-header", "put the headers in a file, and name it in manifest-url-headers-file"),
 ];
 
 /// Flags of upstream's kubelet and API server, with the value that clusterd always has.

@@ -37,13 +37,17 @@ const ALWAYS_SATISFIED: [&str; 7] = [
 ];
 
 /// k3s configuration keys that need custom translation code.
-const TRANSLATED: [&str; 8] = [
+const TRANSLATED: [&str; 12] = [
     "token",
     "debug",
     "v",
     "kubelet-arg",
     "kube-apiserver-arg",
     "kube-proxy-arg",
+    "kube-scheduler-arg",
+    "kube-controller-manager-arg",
+    "kube-controller-arg",
+    "disable-kube-proxy",
     "disable-network-policy",
     "disable-helm-controller",
 ];
@@ -52,12 +56,14 @@ const TRANSLATED: [&str; 8] = [
 const PROXY_ARGUMENTS: [&str; 2] = ["proxy-mode", "ipvs-scheduler"];
 
 /// Upstream kubelet flags in `kubelet-arg` that map to clusterd's own server or agent flags.
-const KUBELET_ARGUMENTS: [(&str, &str); 7] = [
+const KUBELET_ARGUMENTS: [(&str, &str); 9] = [
     ("node-labels", "node-label"),
     ("register-with-taints", "node-taint"),
     ("hostname-override", "node-name"),
     ("node-ip", "node-ip"),
     ("port", "kubelet-port"),
+    ("cni-conf-dir", "cni-conf-dir"),
+    ("cni-bin-dir", "cni-bin-dir"),
     ("cluster-dns", "cluster-dns"),
     ("cluster-domain", "cluster-domain"),
 ];
@@ -67,6 +73,13 @@ const API_SERVER_ARGUMENTS: [(&str, &str); 4] = [
     ("secure-port", "https-port"),
     ("bind-address", "bind-address"),
     ("advertise-address", "advertise-address"),
+    ("service-cluster-ip-range", "service-cidr"),
+];
+
+/// Upstream flags in `kube-controller-manager-arg` that map to clusterd's own server flags.
+const CONTROLLER_ARGUMENTS: [(&str, &str); 3] = [
+    ("cluster-cidr", "cluster-cidr"),
+    ("node-cidr-mask-size-ipv4", "node-cidr-mask-size"),
     ("service-cluster-ip-range", "service-cidr"),
 ];
 
@@ -153,16 +166,21 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
     let switch = parse_boolean(&entry.items.join(","));
     match (key, switch) {
         ("token", _) => {}
-        ("kubelet-arg" | "kube-apiserver-arg", _) => translate_arguments(entry, role, merged),
         ("kube-proxy-arg", _) => translate_proxy_arguments(entry, role, merged),
+        (_, _) if TRANSLATED.contains(&key) && key.ends_with("-arg") => {
+            translate_arguments(entry, role, merged)
+        }
         // As in k3s, the servers decide this for the whole cluster.
-        ("disable-network-policy" | "disable-helm-controller", Ok(true)) if role.is_server => {
+        ("disable-network-policy" | "disable-helm-controller" | "disable-kube-proxy", Ok(true))
+            if role.is_server =>
+        {
             let name = key.trim_start_matches("disable-").to_owned();
             match merged.settings.get_mut("disable") {
                 Some(disabled) => disabled.values.push(name),
                 None => merged.set("disable", vec![name], entry, &role.own),
             }
         }
+        ("disable-kube-proxy", Ok(true)) => merged.refuse(entry, SERVERS_ONLY),
         ("debug", Ok(true)) => merged.set(VERBOSITY, verbosity(1), entry, &role.own),
         ("v", _) => match entry.scalar().and_then(|level| level.parse::<u32>().ok()) {
             Some(0) => {}
@@ -229,8 +247,16 @@ fn translate_proxy_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merge
     }
 }
 
-/// Returns the upstream flags of the kubelet or the API server, each with the flag that it sets.
-fn known_arguments(own: &Flags, is_kubelet: bool) -> Vec<(&str, &str)> {
+/// Returns the upstream flags that a key such as `kubelet-arg` takes, each with the flag that it sets.
+fn known_arguments<'a>(own: &'a Flags, key: &str) -> Vec<(&'a str, &'a str)> {
+    let renamed: &[_] = match key {
+        "kube-scheduler-arg" => return vec![("config", "scheduler-config")],
+        "kubelet-arg" => &KUBELET_ARGUMENTS,
+        "kube-apiserver-arg" => &API_SERVER_ARGUMENTS,
+        _ => &CONTROLLER_ARGUMENTS,
+    };
+
+    let is_kubelet = key == "kubelet-arg";
     let kubelet = Flags::kubelet();
     let same_name = own
         .names()
@@ -242,19 +268,17 @@ fn known_arguments(own: &Flags, is_kubelet: bool) -> Vec<(&str, &str)> {
         known.extend(aliases.into_iter().chain([name]).map(|upstream| (upstream, name)));
     }
 
-    let renamed = if is_kubelet { &KUBELET_ARGUMENTS[..] } else { &API_SERVER_ARGUMENTS[..] };
     known.extend_from_slice(renamed);
     known
 }
 
-/// Translates `NAME=VALUE` arguments for the kubelet or the API server into the flags of the same name.
+/// Translates `NAME=VALUE` arguments for one of upstream's components into the flags of the same name.
 fn translate_arguments(entry: &Entry, role: &RoleFlags, merged: &mut Merged) {
-    let is_kubelet = entry.key == "kubelet-arg";
-    if !is_kubelet && !role.is_server {
+    if entry.key != "kubelet-arg" && !role.is_server {
         return merged.refuse(entry, SERVERS_ONLY);
     }
 
-    let known = known_arguments(&role.own, is_kubelet);
+    let known = known_arguments(&role.own, &entry.key);
     for argument in entry.items.iter().filter(|argument| !argument.is_empty()) {
         let argument = argument.trim().trim_start_matches('-');
         let (name, value) = match argument.split_once(['=', ' ']) {

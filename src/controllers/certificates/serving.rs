@@ -46,6 +46,13 @@ fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
     addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()
 }
 
+/// External addresses count too, because a master's is in the API's certificate.
+fn has_address(node: &Node, ip: Ipv4Addr) -> bool {
+    let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let mut external = entries.filter(|entry| entry.type_ == "ExternalIP");
+    internal_ip(node) == Some(ip) || external.any(|entry| entry.address.parse() == Ok(ip))
+}
+
 fn is_pending(csr: &CertificateSigningRequest) -> bool {
     csr.spec.signer_name == SIGNER
         && !["Approved", "Denied", "Failed"].iter().any(|condition| has_condition(csr, condition))
@@ -58,12 +65,13 @@ impl Approver {
         let Some(ip) = request.sole_ipv4_alt_name() else { return false };
 
         let nodes = self.nodes.list("");
-        let owners = nodes.iter().filter(|node| internal_ip(node) == Some(ip));
+        let owners = nodes.iter().filter(|node| has_address(node, ip));
         csr.spec.username.as_ref() == Some(&request.common_name)
             && csr.spec.groups.iter().flatten().any(|group| group == "system:nodes")
             && request.organizations == ["system:nodes"]
             && has_usages(requested_key_usages(csr), "server auth")
             && !(ip.is_loopback() || ip.is_unspecified() || (self.reserved)(ip))
+            && self.nodes.get("", name).is_some_and(|node| internal_ip(&node) == Some(ip))
             && owners.map(|node| node.name()).eq([name])
     }
 }
@@ -164,5 +172,10 @@ mod tests {
         for names in [&["192.0.2.3"][..], &["192.0.2.1", "a"], &["192.0.2.1", "192.0.2.9"], &[]] {
             assert!(!approver.should_approve(&csr("a", "a", names)), "{names:?}");
         }
+
+        let master = json!({"metadata": {"name": "master"},
+            "status": {"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]}});
+        approver.nodes.upsert(master.to_string().into());
+        assert!(!approver.should_approve(&csr("a", "a", &["192.0.2.1"])));
     }
 }

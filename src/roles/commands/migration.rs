@@ -10,13 +10,15 @@ use serde_json::json;
 use super::output::Output;
 use crate::api::bootstrap;
 use crate::api::trial::TrialServer;
+use crate::config::ServerOptions;
 use crate::controllers::helm;
 use crate::ctl::TempDir;
 use crate::ctl::migration::{Accepted, Check, Destination, K3S_DNS_ADDRESS, K3S_SERVICE_CIDR};
 use crate::ingress;
 use crate::model::migration::{Findings, Inventory};
+use crate::object::node_ports::PortRange;
 use crate::object::{Gvk, Status, Value};
-use crate::roles::settings;
+use crate::roles::{node_ports, settings};
 use crate::stdx::tasks::Tasks;
 
 #[derive(Args, Debug)]
@@ -38,11 +40,16 @@ struct NewCluster(TrialServer);
 
 impl NewCluster {
     async fn start(directory: &Path, tasks: &Tasks) -> anyhow::Result<Self> {
+        // A node port outside the default range needs only a setting, which a rule names.
+        let mut node_config = json!({"clusterDNS": K3S_DNS_ADDRESS});
+        node_ports::settings(&ServerOptions::defaults()?, Some(PortRange::ALL))
+            .add_to(&mut node_config);
+
         let defaults = bootstrap::Options {
             service_cidr: K3S_SERVICE_CIDR.to_owned(),
             ca_pem: String::new(),
             front_proxy_ca_pem: String::new(),
-            node_config: (settings::CONFIG_MAP, json!({"clusterDNS": K3S_DNS_ADDRESS})),
+            node_config: (settings::CONFIG_MAP, node_config),
         };
         let server = TrialServer::start(directory, &defaults, tasks).await?;
 

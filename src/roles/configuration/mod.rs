@@ -19,7 +19,7 @@ use super::exit_code::{EXIT_BAD_CONFIG, EXIT_FAILURE};
 use crate::config::merge::{
     Merged, Origin, RoleFlags, SavedSettings, Setting, Settings, VERBOSITY,
 };
-use crate::config::{self, AgentOptions, Flags, ServerOptions};
+use crate::config::{self, AgentOptions, Flags, K3sFlags, ServerOptions};
 
 /// The commands that read the configuration file.
 const CONFIGURED_COMMANDS: [&str; 4] = ["server", "agent", "check", "uninstall"];
@@ -143,7 +143,13 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         return Ok(ParsedCommand { cli, merged: None });
     };
 
-    let given = match given_settings(command, &arguments[1..]) {
+    let mut arguments = arguments.to_vec();
+    let k3s_flags = match name {
+        "server" | "agent" => K3sFlags::take(&mut arguments, &flags_of_both_roles(&root, name))?,
+        _ => K3sFlags::default(),
+    };
+
+    let mut given = match given_settings(command, &arguments[1..]) {
         Ok(given) => given,
         // Parse with the unmodified clap definition, which prints the complete help and usage.
         Err(error) => {
@@ -151,7 +157,9 @@ fn parse(arguments: &[OsString], named_file_must_exist: bool) -> Result<ParsedCo
         }
     };
 
-    let merged = merge_files(&root, name, given, named_file_must_exist)?;
+    k3s_flags.add_to_given(&mut given);
+    let mut merged = merge_files(&root, name, given, named_file_must_exist)?;
+    k3s_flags.add_disabled(&mut merged.settings);
     parse_merged(root, name, merged)
 }
 
@@ -295,7 +303,10 @@ fn role_flags(root: &clap::Command, role: &str) -> Flags {
 fn validate(command: &Command, warnings: &mut Vec<String>) -> Result<(), config::Error> {
     match command {
         Command::Server(server) => server.validate(warnings),
-        Command::Agent(agent) => agent.validate(),
+        Command::Agent(agent) => {
+            warnings.extend(agent.kubelet.eviction.warning());
+            agent.validate()
+        }
         _ => Ok(()),
     }
 }

@@ -132,9 +132,12 @@ fn refusals_name_the_file_the_key_and_the_cause() {
         ("join: http://m1:6443", "https://HOST:6443"),
         ("join: m1:99999", "https://HOST:6443"),
         ("snapshot-dir: gs://bucket", "s3://"),
-        ("flannel-backend: none", "one of vxlan, host-gw, wireguard"),
+        ("flannel-backend: ipsec", "one of vxlan, host-gw, wireguard"),
         ("ipvs-scheduler: lc", "needs --proxy-mode ipvs"),
         ("kube-proxy-arg: [masquerade-all=true]", "masquerade-all is not supported"),
+        ("service-node-port-range: 9-1", "the lower one first"),
+        ("manifest-url: http://a:b@localhost", "without credentials"),
+        ("kube-scheduler-arg: [bind-address=0.0.0.0]", "bind-address is not supported"),
         ("https_port: 1", "did you mean \"https-port\""),
         ("nodeName: a", "did you mean \"node-name\""),
         ("https-port: 1\nhttps-listen-port: 2", "keep one"),
@@ -284,5 +287,34 @@ fn ingress_and_acme_settings_are_checked_before_startup() {
     ] {
         let error = refusal("server", file);
         assert!(error.contains(message), "{file}: {error}");
+    }
+}
+
+#[test]
+fn flags_in_the_spelling_of_k3s_override_the_file_and_become_keys() {
+    let flags = [
+        "--kubelet-arg",
+        "--max-pods=7",
+        "--kube-apiserver-arg=service-node-port-range=80-90",
+        "--kube-controller-manager-arg=node-cidr-mask-size-ipv4=25",
+        "--flannel-backend=host-gw",
+        "--disable-kube-proxy",
+        "--disable-network-policy=false",
+    ];
+    let given = load_role("server", "max-pods: 9\ndisable: servicelb", &flags).unwrap().given;
+    assert_eq!(given["max-pods"], "7");
+    assert_eq!(given["service-node-port-range"], "80-90");
+    assert_eq!(given["node-cidr-mask-size"], "25");
+    assert_eq!(given["pod-network"], "host-gw");
+    assert_eq!(given["disable"], serde_json::json!(["servicelb", "kube-proxy"]));
+
+    for (flag, message) in [
+        ("--kubelet-arg", "--kubelet-arg needs a value"),
+        (
+            "--kubelet-arg=max-pod=1",
+            "--kubelet-arg: max-pod is not supported: did you mean max-pods?",
+        ),
+    ] {
+        assert_eq!(load_role("server", "", &[flag]).err().unwrap(), message);
     }
 }

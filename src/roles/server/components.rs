@@ -30,7 +30,7 @@ use crate::membership::{alarms, control_plane_label, hosts, token, tunnel, upgra
 use crate::object::storage_class::DATA_CONTROLLER;
 use crate::reconcile::{Informers, Recorder, job_events};
 use crate::roles::traffic::{Traffic, TrafficOptions};
-use crate::roles::{node, settings};
+use crate::roles::{node, node_ports, settings};
 use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
@@ -48,6 +48,7 @@ pub struct Dependencies {
     pub settings: settings::ClusterSettings,
     /// The ACME settings, if automatic certificates are on.
     pub acme: Option<Arc<AcmeConfig>>,
+    pub scheduler: scheduler::config::SchedulerConfig,
 
     pub clients: Clients,
     /// The Raft term that fences the writes of leader components.
@@ -110,7 +111,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 22] = [
+const ALL: [(&str, Placement, Start); 23] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -150,6 +151,7 @@ const ALL: [(&str, Placement, Start); 22] = [
     ("floating address flags", Placement::ControlPlane, |deps, tasks| {
         Box::pin(record_floating_flags(deps, tasks))
     }),
+    ("node port range", Placement::ControlPlane, |deps, _| Box::pin(check_node_port_range(deps))),
     ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
     ("upgrade service", Placement::ControlPlane, |deps, tasks| {
         Box::pin(serve_upgrades(deps, tasks))
@@ -186,8 +188,13 @@ impl Dependencies {
 }
 
 async fn create_default_objects(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
+    let mut defaults = deps.defaults.clone();
+    let (_, node_config) = &mut defaults.node_config;
+    let shared_range = node_ports::shared_range(&deps.objects, &deps.store);
+    node_ports::settings(&deps.options, shared_range).add_to(node_config);
+
     let client = deps.client(&bootstrap::apiserver_user().name);
-    bootstrap::run(&*client, &deps.defaults).await?;
+    bootstrap::run(&*client, &defaults).await?;
 
     if !deps.options.disable.contains(disable::INGRESS)
         && let Err(error) = control::create_class_if_missing(&client).await
@@ -197,6 +204,12 @@ async fn create_default_objects(deps: &Dependencies, tasks: &Tasks) -> anyhow::R
 
     bootstrap::flow_control::spawn(tasks, deps.objects.clone(), client, deps.clock.clone());
     deps.bootstrapped.send_replace(true);
+    Ok(())
+}
+
+async fn check_node_port_range(deps: &Dependencies) -> anyhow::Result<()> {
+    let shared_range = node_ports::shared_range(&deps.objects, &deps.store);
+    node_ports::warn_if_different(&deps.options, shared_range);
     Ok(())
 }
 
@@ -233,7 +246,8 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         network_policy: !deps.options.disable.contains(disable::NETWORK_POLICY),
         failover_after: deps.options.failover.failover_after,
     };
-    controllers::run_enabled(&context, optional, deps.options.node_cidr_mask_size, tasks);
+    let mask_size = deps.options.node_cidr_mask_size;
+    controllers::run_with_options(&context, optional, deps.options.controllers, mask_size, tasks);
 
     if !deps.options.disable.contains(disable::QUEUES) {
         controllers::queues::start(&context, tasks);
@@ -313,7 +327,7 @@ async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<(
         clock: deps.clock.clone(),
     };
     let evictor = deps.client(scheduler::rebalance::USER);
-    scheduler::rebalance::start_with_scheduler(context, evictor, tasks);
+    scheduler::rebalance::start_with_config(context, deps.scheduler.clone(), evictor, tasks);
     Ok(())
 }
 

@@ -37,6 +37,10 @@ pub(super) async fn open_data_dir(
     backup::finish_pending_restore(&options.data_dir)?;
     options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
     options.tls_san.extend(options.floating.api_vip.map(|address| address.to_string()));
+    let external = &options.kubelet.external;
+    options.tls_san.extend(external.node_external_ip.iter().map(ToString::to_string));
+    options.tls_san.extend_from_slice(&external.node_external_dns);
+
     let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
 
@@ -52,11 +56,10 @@ pub(super) async fn open_data_dir(
     };
     let state = MemberState::open(&entry, &record).await?;
 
-    let mut settings = ClusterSettings::of(&options);
     if let Some(stored) = &state.settings {
-        settings = ClusterSettings::read(stored)?;
-        settings::apply_cluster_settings(&mut options, &settings)?;
+        settings::apply_cluster_settings(&mut options, &ClusterSettings::read(stored)?)?;
     }
+    let settings = ClusterSettings::of(&options);
 
     let book = Arc::new(AddressBook::open(&options.data_dir)?);
     let own = LocalMember {
@@ -170,6 +173,7 @@ fn open_pki(options: &ServerOptions, member: u64, clock: &SharedClock) -> anyhow
     let node_ip = options.node_ip();
     let mut addresses = vec![node_ip];
     addresses.extend(options.advertise_address.filter(|ip| *ip != node_ip));
+    addresses.extend(&options.kubelet.external.node_external_ip);
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
 
     let options = pki::Options {

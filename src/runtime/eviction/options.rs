@@ -29,18 +29,28 @@ pub(crate) enum Signal {
     /// The free space of Docker's filesystem.
     ImageFs,
     ImageFsInodes,
+    /// The free space for writable layers. As upstream, it cannot have thresholds of its own: Docker keeps
+    /// these layers with its images, so those of `ImageFs` apply.
+    ContainerFs,
+    ContainerFsInodes,
 }
 
-const SIGNAL_NAMES: [(&str, Signal); 6] = [
+const SIGNAL_NAMES: [(&str, Signal); 8] = [
     ("memory.available", Signal::Memory),
     ("nodefs.available", Signal::NodeFs),
     ("nodefs.inodesFree", Signal::NodeFsInodes),
     ("imagefs.available", Signal::ImageFs),
     ("imagefs.inodesFree", Signal::ImageFsInodes),
+    ("containerfs.available", Signal::ContainerFs),
+    ("containerfs.inodesFree", Signal::ContainerFsInodes),
     ("pid.available", Signal::Pids),
 ];
 
 impl Signal {
+    fn is_container_fs(self) -> bool {
+        matches!(self, Self::ContainerFs | Self::ContainerFsInodes)
+    }
+
     /// Returns upstream's name of the signal.
     pub fn name(self) -> &'static str {
         let known = SIGNAL_NAMES.iter().find(|(_, signal)| *signal == self);
@@ -138,6 +148,21 @@ impl EvictionOptions {
         }
     }
 
+    /// Returns a warning if a flag names a signal that cannot have its own threshold.
+    pub fn warning(&self) -> Option<String> {
+        let lists = [&self.eviction_hard]
+            .into_iter()
+            .chain(&self.eviction_soft)
+            .chain(&self.eviction_minimum_reclaim);
+        let signal = lists.flat_map(BTreeMap::keys).find(|signal| signal.is_container_fs())?;
+
+        Some(format!(
+            "the eviction setting for {} is ignored, as in Kubernetes: set it for imagefs, which \
+             holds the containers",
+            signal.name()
+        ))
+    }
+
     /// Returns all thresholds in the order in which they are reclaimed. As upstream, the hard memory
     /// threshold also applies to the pods' root cgroup.
     pub fn thresholds(&self) -> Vec<Threshold> {
@@ -163,6 +188,7 @@ impl EvictionOptions {
         }
 
         all.retain(|one| ![Amount::Units(0), Amount::Percent(0.0)].contains(&one.amount));
+        all.retain(|one| !one.signal.is_container_fs());
         all.sort_stable_by_key(|one| (one.grace_period.is_some(), one.signal));
         all
     }
@@ -254,5 +280,13 @@ mod tests {
         let thresholds = EvictionOptions { eviction_hard, ..Default::default() }.thresholds();
         let found: Vec<_> = thresholds.iter().map(|one| (one.signal, one.amount)).collect();
         assert_eq!(found, [(Signal::Pids, Amount::Units(1000))]);
+    }
+
+    #[test]
+    fn a_containerfs_threshold_is_ignored_with_a_warning() {
+        let eviction_hard = parse_thresholds("containerfs.available<9%").unwrap();
+        let options = EvictionOptions { eviction_hard, ..Default::default() };
+        assert_eq!(options.thresholds(), []);
+        assert!(options.warning().unwrap().contains("containerfs.available is ignored"));
     }
 }

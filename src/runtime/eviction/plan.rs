@@ -58,8 +58,8 @@ impl Signal {
     pub fn resource(self) -> &'static str {
         match self {
             Self::Memory | Self::PodsMemory => "memory",
-            Self::NodeFs | Self::ImageFs => "ephemeral-storage",
-            Self::NodeFsInodes | Self::ImageFsInodes => "inodes",
+            Self::NodeFs | Self::ImageFs | Self::ContainerFs => "ephemeral-storage",
+            Self::NodeFsInodes | Self::ImageFsInodes | Self::ContainerFsInodes => "inodes",
             Self::Pids => "pids",
         }
     }

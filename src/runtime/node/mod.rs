@@ -3,6 +3,7 @@
 //! The Lease is a cheap liveness signal, renewed every 10 seconds. The status is written when it changes,
 //! at least every five minutes, and immediately when a condition or a device changes.
 
+pub(super) mod addresses;
 pub(super) mod cached;
 pub mod cleanup;
 mod comeback;
@@ -55,6 +56,13 @@ const RETRY: Policy = Policy::Restart(BACKOFF);
 const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// The number of consecutive transient failures that are not logged as warnings.
 const QUIET_FAILURES_MAX: u32 = 5;
+/// The features that schedulers look for in `status.declaredFeatures`, sorted.
+const DECLARED_FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// Reads the machine's CPU, memory and disk capacity.
 pub fn machine(data_dir: &Path) -> anyhow::Result<Machine> {
@@ -254,6 +262,7 @@ impl StatusUpdater {
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 _ = self.health.changed() => {}
+                () = self.kubelet.network.readiness_changed() => {}
                 () = self.kubelet.node_status_update_requested() => {}
             }
 
@@ -332,7 +341,9 @@ impl StatusUpdater {
     async fn write_node_status(&self, node: &Value, status: Value) -> Result<Value> {
         let changes = conditions::transition_events(&node["status"], &status);
         let target = Target::object(&nodes_gvr(), "", &self.kubelet.config.name).sub("status");
-        let body = json!({"status": status});
+        let mut body = json!({"status": status});
+        self.kubelet.options.external.complete_patch(node, &mut body);
+
         let client = &self.kubelet.client;
         let written = client.patch(&target, PatchKind::Strategic, body, &write_options()).await?;
 
@@ -346,14 +357,15 @@ impl StatusUpdater {
     async fn build_node_status(&self, node: &Value) -> Value {
         let kubelet = &self.kubelet;
         let (capacity, allocatable) = status_lists(kubelet);
-        let health = self.health.borrow().clone();
+        let network = kubelet.network.not_ready_reason().map_or(Ok(()), Err);
+        let health = self.health.borrow().clone().and(network);
+        let addresses =
+            kubelet.options.external.status_list(kubelet.config.ip, &kubelet.config.name);
         let mut status = json!({
             "capacity": capacity,
             "allocatable": allocatable,
-            "addresses": [
-                {"type": "InternalIP", "address": kubelet.config.ip.to_string()},
-                {"type": "Hostname", "address": kubelet.config.name},
-            ],
+            "addresses": addresses,
+            "declaredFeatures": DECLARED_FEATURES,
             "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet.config.port}},
             "features": {"supplementalGroupsPolicy": true},
             "nodeInfo": node_info(kubelet),
@@ -495,6 +507,11 @@ fn status_lists(kubelet: &Kubelet) -> (BTreeMap<String, String>, BTreeMap<String
     let Machine { cpus, memory, disk, .. } = kubelet.machine;
     let mut capacity = resource_list(cpus * 1000, memory, disk, kubelet.options.max_pods);
     let mut allocatable = kubelet.allocatable();
+
+    // Huge pages cannot be reserved for the system, so all are allocatable.
+    let huge_pages = allocatable.iter().filter(|(name, _)| name.starts_with("hugepages-"));
+    capacity.extend(huge_pages.map(|(name, amount)| (name.clone(), *amount)));
+
     for (name, (all, healthy)) in kubelet.devices.capacity(kubelet.clock.monotonic()) {
         capacity.insert(name.clone(), Quantity::from_units(all as i64));
         allocatable.insert(name, Quantity::from_units(healthy as i64));

@@ -33,7 +33,7 @@ const LOGIND: BusObject = BusObject {
 
 /// Starts waiting for a shutdown of the host, unless that is disabled or the host has no systemd.
 pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
-    if kubelet.options.shutdown.shutdown_grace_period.is_zero() || !systemd::is_booted() {
+    if kubelet.options.shutdown.total_period().is_zero() || !systemd::is_booted() {
         return;
     }
 
@@ -62,7 +62,7 @@ pub(in crate::runtime) fn start(kubelet: &SharedKubelet) {
 async fn inhibit_shutdowns(kubelet: &Kubelet) -> Result<()> {
     let bus = systemd::connect().await?;
     let mut signals = LOGIND.signals(&bus, "PrepareForShutdown").await?;
-    let period = negotiate_period(&bus, kubelet.options.shutdown.shutdown_grace_period).await?;
+    let period = negotiate_period(&bus, kubelet.options.shutdown.total_period()).await?;
 
     loop {
         let mut lock = None;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 
+use self::options::PriorityPeriod;
 use super::pod::model::PodModel;
 use super::pod::preemption::is_critical;
 use super::worker::Termination;
@@ -36,19 +37,28 @@ pub(super) async fn stop_pods(kubelet: &Kubelet, total: Duration) {
     kubelet.request_node_status_update();
 
     let started = tokio::time::Instant::now();
-    let (critical, regular): (Vec<_>, Vec<_>) =
-        kubelet.workers.active_pods().into_iter().partition(|pod| is_critical(pod));
-    let pods = critical.len() + regular.len();
-    tracing::info!(pods, "the host is shutting down; stopping pods");
+    let pods = kubelet.workers.active_pods();
+    tracing::info!(pods = pods.len(), "the host is shutting down; stopping pods");
 
     let has_other_node =
         kubelet.cluster_nodes.list("").iter().any(|node| accepts_pods(kubelet, node));
-    let period = kubelet.options.shutdown.regular_period(total);
-    stop_pod_group(kubelet, &regular, period, has_other_node).await;
+    let periods = kubelet.options.shutdown.priority_periods(total);
+    if periods.is_empty() {
+        let (critical, regular): (Vec<_>, Vec<_>) =
+            pods.into_iter().partition(|pod| is_critical(pod));
+        let period = kubelet.options.shutdown.regular_period(total);
+        stop_pod_group(kubelet, &regular, period, has_other_node).await;
 
-    // Critical pods also get the time that the others have not used.
-    let period = total.saturating_sub(started.elapsed().min(period));
-    stop_pod_group(kubelet, &critical, period, has_other_node).await;
+        // Critical pods also get the time that the others have not used.
+        let period = total.saturating_sub(started.elapsed().min(period));
+        stop_pod_group(kubelet, &critical, period, has_other_node).await;
+    } else {
+        for (index, entry) in periods.iter().enumerate() {
+            let group: Vec<_> =
+                pods.iter().filter(|pod| period_index(&periods, pod) == index).cloned().collect();
+            stop_pod_group(kubelet, &group, entry.period, has_other_node).await;
+        }
+    }
 
     let mut changes = kubelet.pods.changes();
     let wait_for_statuses = async {
@@ -70,6 +80,15 @@ pub(super) fn resume_pods(kubelet: &Kubelet) {
         kubelet.pods.list("").iter().for_each(|pod| kubelet.workers.resume_pod(pod.uid()));
         kubelet.request_node_status_update();
     }
+}
+
+/// Finds a pod's entry in the sorted `periods`. The first also takes all lower priorities.
+fn period_index(periods: &[PriorityPeriod], pod: &core::Pod) -> usize {
+    // No admission gives a static pod its priority, and it is critical everywhere else.
+    let default = if static_pods::is_static(pod) { i32::MAX } else { 0 };
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(default);
+
+    periods.iter().rposition(|entry| entry.priority <= priority).unwrap_or(0)
 }
 
 async fn stop_pod_group(
@@ -152,5 +171,18 @@ mod tests {
     fn a_shorter_delay_shortens_both_periods() {
         let period = |total| ShutdownOptions::default().regular_period(Duration::from_secs(total));
         assert_eq!([150, 30].map(|total| period(total).as_secs_f64().round()), [120.0, 24.0]);
+    }
+
+    #[test]
+    fn a_pod_gets_its_share_of_the_period_of_the_next_lower_priority() {
+        let flags = "--shutdown-grace-period-by-pod-priority 1000=20s,-5=40s,10=1m";
+        let options = crate::runtime::options::tests::parse_flags(flags).unwrap().shutdown;
+        let periods = options.priority_periods(options.total_period() / 2);
+
+        for (priority, seconds) in [(-9, 20), (9, 20), (10, 30), (999, 30), (i32::MAX, 10)] {
+            let pod = json!({"metadata": {}, "spec": {"priority": priority, "containers": []}});
+            let index = period_index(&periods, &serde_json::from_value(pod).unwrap());
+            assert_eq!(periods[index].period.as_secs(), seconds, "{priority}");
+        }
     }
 }

@@ -124,7 +124,23 @@ pub(super) fn parse_manifest(
         // An editor or a shell redirection may have truncated the file before writing it.
         return Err(ManifestError::Empty);
     }
-    documents.into_iter().map(|document| build_pod(document, node, prepare)).collect()
+
+    let pods = documents.into_iter().flat_map(unpack_list);
+    pods.map(|document| build_pod(document, node, prepare)).collect()
+}
+
+/// Returns the items of a PodList, which need not repeat their kind, or else the document itself.
+fn unpack_list(document: Value) -> Vec<Value> {
+    let is_list = matches!(meta::text(&document, &["kind"]), "PodList" | "List");
+    let Some(mut items) = document["items"].as_array().filter(|_| is_list).cloned() else {
+        return vec![document];
+    };
+
+    for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        item.entry("apiVersion").or_insert_with(|| "v1".into());
+        item.entry("kind").or_insert_with(|| "Pod".into());
+    }
+    items
 }
 
 fn build_pod(document: Value, node: &str, prepare: PreparePod) -> Result<core::Pod, ManifestError> {
@@ -249,5 +265,13 @@ mod tests {
         assert_eq!(read_manifests(dir.path()).unwrap(), expected);
         assert_eq!(read_manifests(&file).unwrap(), expected);
         assert!(read_manifests(&dir.path().join("missing")).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_pod_list_has_the_same_pods_as_separate_documents() {
+        let list = "kind: PodList\nitems:\n- metadata: {name: web}\n  \
+                    spec: {containers: [{name: main, image: 'app:1'}]}";
+        assert_eq!(parse_manifest(list, "n1", Ok).unwrap(), parse_manifest(WEB, "n1", Ok).unwrap());
+        assert_eq!(parse_manifest("kind: PodList\nitems: []", "n1", Ok).unwrap(), []);
     }
 }

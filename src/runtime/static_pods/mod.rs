@@ -1,10 +1,11 @@
-//! Static pods: pods that the node runs from manifest files, with or without a master.
+//! Static pods: pods that the node runs from manifest files or a URL, with or without a master.
 //!
 //! [`Host::pods`](super::Host::pods) merges them with the pods from the API, so the rest of the kubelet
 //! treats both alike. A static pod's status is kept here, and [`mirror`] copies it to a read-only mirror
 //! pod in the API. Mirror pods are left out of the merged cache.
 
 mod annotations;
+mod download;
 mod manifest;
 mod mirror;
 mod source;
@@ -21,6 +22,7 @@ use crate::reconcile::{CacheEntry, Informer};
 use crate::stdx::tasks::RESTART;
 
 pub(crate) use annotations::is_static;
+pub(crate) use download::ManifestUrlOptions;
 pub(crate) use store::StaticPods;
 
 /// The default manifest directory, in the data directory (as in k3s).
@@ -85,10 +87,17 @@ pub(super) fn start(
 ) {
     let Some(source) = source else { return kubelet.static_pods.mark_loaded() };
 
+    let downloaded = download::start(&kubelet.options.manifest_url, &kubelet.tasks);
     let shared = kubelet.clone();
     let pods = api_pods.clone();
     kubelet.tasks.spawn_loop("static pods", RESTART, move || {
-        source::ManifestWatcher::new(shared.clone(), pods.clone(), source.clone()).run()
+        source::ManifestWatcher::new(
+            shared.clone(),
+            pods.clone(),
+            source.clone(),
+            downloaded.clone(),
+        )
+        .run()
     });
 
     let shared = kubelet.clone();

@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::ManifestSource;
-use super::annotations::MIRROR_ANNOTATION;
+use super::annotations::{MIRROR_ANNOTATION, SOURCE_ANNOTATION};
+use super::download::Downloaded;
 use super::manifest::{self, ManifestError, ManifestFiles, Unreadable};
 use crate::model::predicates::is_terminal;
 use crate::reconcile::informer::CacheSync;
@@ -25,6 +26,8 @@ use crate::stdx::files;
 
 /// The file in the kubelet's directory that holds the last valid text of each manifest.
 const VALID_MANIFESTS_FILE: &str = "static-pods.json";
+/// Stands for the path of the downloaded manifest. It sorts after absolute paths, so files take precedence.
+const DOWNLOADED: &str = "manifest-url";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval while the manifest path does not exist.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,6 +47,7 @@ pub(super) struct ManifestWatcher {
     kubelet: SharedKubelet,
     api_pods: Informer<core::Pod>,
     source: ManifestSource,
+    downloaded: Option<Downloaded>,
     files: Option<ManifestFiles>,
     /// The last valid text of each manifest, by path.
     valid: BTreeMap<String, String>,
@@ -58,11 +62,13 @@ impl ManifestWatcher {
         kubelet: SharedKubelet,
         api_pods: Informer<core::Pod>,
         source: ManifestSource,
+        downloaded: Option<Downloaded>,
     ) -> Self {
         Self {
             kubelet,
             api_pods,
             source,
+            downloaded,
             files: None,
             valid: BTreeMap::new(),
             wanted: BTreeMap::new(),
@@ -80,7 +86,8 @@ impl ManifestWatcher {
             self.valid.values().filter_map(|text| self.parse(text).ok()).flatten().collect();
 
         loop {
-            let is_unused = self.valid.is_empty() && !self.source.path.exists();
+            let is_unused =
+                self.valid.is_empty() && self.downloaded.is_none() && !self.source.path.exists();
             if !is_unused {
                 self.load_manifests().await?;
             }
@@ -118,16 +125,27 @@ impl ManifestWatcher {
         self.kubelet.config.data_dir.join(VALID_MANIFESTS_FILE)
     }
 
+    /// Returns the URL's manifest, or the stored one until the URL answers. As upstream, an empty response
+    /// means that there are no pods.
+    fn downloaded_manifest(&self) -> Option<String> {
+        let latest = self.downloaded.as_ref()?.borrow().clone();
+        latest.or_else(|| self.valid.get(DOWNLOADED).cloned()).filter(|text| !text.is_empty())
+    }
+
     /// Reads the manifests and, if they have changed, recomputes the desired static pods.
     async fn load_manifests(&mut self) -> anyhow::Result<()> {
         let path = self.source.path.clone();
         let read = run_on_blocking_thread(move || Ok(manifest::read_manifests(&path))).await?;
-        let files = read.unwrap_or_else(|error| {
+        let mut files = read.unwrap_or_else(|error| {
             let known = self.valid.iter().map(|(path, text)| (path.clone(), Ok(text.clone())));
             known
                 .chain([(self.source.path.display().to_string(), Err(Unreadable::from(error)))])
                 .collect()
         });
+        match self.downloaded_manifest() {
+            Some(text) => files.insert(DOWNLOADED.to_owned(), Ok(text)),
+            None => files.remove(DOWNLOADED),
+        };
         if self.files.as_ref() == Some(&files) {
             return Ok(());
         }
@@ -176,7 +194,12 @@ impl ManifestWatcher {
                 }
             };
 
-            for pod in pods {
+            for mut pod in pods {
+                if path == DOWNLOADED {
+                    let annotations = pod.metadata.annotations.get_or_insert_default();
+                    annotations.insert(SOURCE_ANNOTATION.to_owned(), "http".to_owned());
+                }
+
                 let key = pod.key();
                 match defined_in.get(&key) {
                     Some(first) => {

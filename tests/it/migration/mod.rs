@@ -168,3 +168,16 @@ fn a_database_moves_with_the_command_of_the_report() {
         assert!(data.join("rows").exists());
     });
 }
+
+#[test]
+fn a_node_port_outside_the_default_range_needs_a_setting() {
+    let home = tempfile::tempdir().unwrap();
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "game"},
+        "spec": {"type": "NodePort", "ports": [{"port": 80, "nodePort": 25_565}]}});
+    fs::write(home.path().join("game.yaml"), service.to_string()).unwrap();
+
+    let report = check(home.path(), "game.yaml");
+    let entry = entry(&report, "Service", "game");
+    assert_eq!(entry["verdict"], "needsStep", "{entry:#}");
+    assert!(entry["findings"].to_string().contains("service-node-port-range"), "{entry:#}");
+}

@@ -168,3 +168,8 @@ metadata:
   annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, expect: notNeeded new volume}
 spec: {local: {path: "/data/a b;$(c)"}}
 status: {phase: Bound}
+---
+apiVersion: v1
+kind: Node
+metadata: {name: public, annotations: {expect: "needsStep node-external-ip: 192.0.2.1"}}
+status: {addresses: [{type: ExternalIP, address: 192.0.2.1}]}

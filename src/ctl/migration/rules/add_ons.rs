@@ -8,6 +8,8 @@ use crate::model::migration::{Finding, ObjectId};
 use crate::object::{Value, helm};
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
+pub(super) const KEEP_NETWORK_PLUG_IN: &str = "Leave it behind and use the built-in network, or try the plug-in with `pod-network: cni` and \
+     `disable: network-policy` (docs/cni.md).";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -41,9 +43,9 @@ pub(super) fn replacement(id: &ObjectId, object: &Value) -> Option<Finding> {
             "Use `clusterd upgrade` (docs/upgrades.md).",
         ),
         ("cilium.io" | "crd.projectcalico.org" | "projectcalico.org" | "k8s.cni.cncf.io", _) => {
-            CannotMove.because(
-                "clusterd runs only its own pod network",
-                "Use NetworkPolicies (docs/network-policy.md) and floating addresses instead.",
+            NeedsStep.because(
+                "it belongs to a network plug-in that has not run with clusterd",
+                KEEP_NETWORK_PLUG_IN,
             )
         }
         ("traefik.containo.us", _) => NeedsStep.because(

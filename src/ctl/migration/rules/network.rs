@@ -8,6 +8,7 @@ use crate::model::migration::Finding;
 use crate::model::migration::Verdict::{CannotMove, NeedsStep, NotNeeded};
 use crate::object::Value;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
+use crate::object::node_ports::PortRange;
 use crate::reconcile::Object;
 
 /// The defaults of k3s, which are clusterd's too.
@@ -30,6 +31,25 @@ pub(super) fn check_service_range(object: &Value) -> Finding {
 
 pub(super) fn check_service(object: &Value) -> Vec<Finding> {
     let Ok(service) = Service::from_value(object.clone()) else { return Vec::new() };
+
+    let mut findings = check_load_balancer(&service);
+    findings.extend(check_node_ports(&service));
+    findings
+}
+
+fn check_node_ports(service: &Service) -> Option<Finding> {
+    let spec = service.spec.as_ref()?;
+    let ports = spec.ports.iter().flatten().filter_map(|port| port.node_port);
+    let range = PortRange::default();
+    let outside = ports
+        .chain(spec.health_check_node_port)
+        .find(|&port| port != 0 && !range.contains(port.into()))?;
+
+    let step = "Include the port in service-node-port-range (docs/networking.md#node-ports).";
+    Some(NeedsStep.because(format!("its node port {outside} is outside {range}"), step))
+}
+
+fn check_load_balancer(service: &Service) -> Vec<Finding> {
     let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
     let Some(spec) = spec else { return Vec::new() };
 

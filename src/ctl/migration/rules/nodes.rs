@@ -43,6 +43,14 @@ pub(super) fn check(object: &Value) -> Finding {
         parts.push(format!("taint {}={value}:{}", taint.key, taint.effect));
     }
 
+    for entry in node.status.iter().flat_map(|status| status.addresses.iter().flatten()) {
+        match entry.type_.as_str() {
+            "ExternalIP" => parts.push(format!("it needs node-external-ip: {}", entry.address)),
+            "ExternalDNS" => parts.push(format!("it needs node-external-dns: {}", entry.address)),
+            _ => {}
+        }
+    }
+
     let step = "Install clusterd with the same node-name, and repeat the labels and taints with \
                 `clusterd ctl label` and `taint`.";
     NeedsStep.because(parts.join("; "), step)

@@ -5,6 +5,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use serde_json::json;
 
+use super::add_ons::KEEP_NETWORK_PLUG_IN;
 use super::nodes::OWN_LABELS;
 use super::storage::{COPY_HOST_FILES, NFS_CLIENT};
 use crate::model::migration::Finding;
@@ -15,11 +16,10 @@ use crate::object::well_known::label;
 use crate::object::{Value, meta};
 use crate::reconcile::Object;
 
-/// The files of k3s, of its container runtime and of network plug-ins.
-const ABSENT_PATHS: [&str; 8] = [
-    "/etc/cni",
+const CNI_PATHS: [&str; 2] = ["/etc/cni", "/opt/cni"];
+/// The files of k3s and of its container runtime.
+const ABSENT_PATHS: [&str; 6] = [
     "/etc/rancher",
-    "/opt/cni",
     "/run/containerd",
     "/run/k3s",
     "/var/lib/rancher/k3s",
@@ -47,7 +47,7 @@ pub(super) fn check(workload: &Value, template_path: &[&str]) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for field in unsupported_fields(spec) {
-        if matches!(field.effect, Effect::Rejected | Effect::Unschedulable) {
+        if field.effect == Effect::Rejected {
             let step = "Remove the field, if the pod can do without it \
                         (docs/compatibility.md#not-implemented).";
             findings.push(CannotMove.because(field.warning(&path.join(".")), step));
@@ -70,8 +70,11 @@ fn check_volume(volume: &Volume) -> Option<Finding> {
 
     let path = Path::new(&volume.host_path.as_ref()?.path);
     let reason = format!("it mounts {} of the host", path.display());
+    if CNI_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
+        return Some(NeedsStep.because(reason, KEEP_NETWORK_PLUG_IN));
+    }
     if ABSENT_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
-        let step = "Pods run on Docker, without k3s's files or CNI. Remove the mount, or leave \
+        let step = "Pods run on Docker, without k3s's files. Remove the mount, or leave \
                     the workload behind.";
         return Some(CannotMove.because(reason, step));
     }
@@ -124,6 +127,12 @@ fn check_runtime(spec: &PodSpec) -> Vec<Finding> {
         findings.push(NeedsStep.because(format!("it has the RuntimeClass {class}"), step));
     }
 
+    if spec.resource_claims.iter().flatten().next().is_some() {
+        let step =
+            "Install the devices' driver, and check that it can work on Docker (docs/dra.md).";
+        findings.push(NeedsStep.because("it has resource claims", step));
+    }
+
     let sysctls = spec.security_context.iter().flat_map(|it| it.sysctls.iter().flatten());
     for sysctl in sysctls.filter(|it| !SAFE_SYSCTLS.contains(&it.name.as_str())) {
         let step = "List the sysctl in allowed-unsafe-sysctls on the nodes.";
@@ -132,8 +141,14 @@ fn check_runtime(spec: &PodSpec) -> Vec<Finding> {
 
     for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
         let limits = container.resources.iter().flat_map(|it| it.limits.iter().flatten());
-        for (name, _) in limits.filter(|(name, _)| name.contains('/')) {
-            let step = "Install the device's driver and its device plugin (docs/nodes.md).";
+        for (name, _) in limits {
+            let step = if name.contains('/') {
+                "Install the device's driver and its device plugin (docs/nodes.md)."
+            } else if name.starts_with("hugepages-") {
+                "Reserve huge pages on the nodes (docs/pods.md#huge-pages)."
+            } else {
+                continue;
+            };
             findings.push(NeedsStep.because(format!("it needs {name}"), step));
         }
 

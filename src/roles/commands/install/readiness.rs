@@ -109,6 +109,11 @@ async fn wait_for_node(server: &ServerOptions) -> anyhow::Result<()> {
             }
 
             let message = ready["message"].as_str().unwrap_or_default();
+            // A network plug-in is installed through the running cluster.
+            if message.starts_with("network is not ready") {
+                println!("The node becomes ready once a network plug-in is installed: {message}");
+                return Ok(());
+            }
             if message != last_message {
                 println!("Waiting for the node: {message}");
                 message.clone_into(&mut last_message);

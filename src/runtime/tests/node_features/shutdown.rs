@@ -40,3 +40,25 @@ async fn a_cancelled_shutdown_restarts_the_pods() {
     assert_eq!(condition(&fixture.node_status(), "Ready")["status"], "True");
     host.tasks.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_higher_priority_waits_for_the_period_of_a_lower_one() {
+    let fixture = Fixture::with_simulated_clock();
+    let host =
+        fixture.start_node_with_flags("--shutdown-grace-period-by-pod-priority 0=10s,100=20s");
+    fixture.start_pod("web", |_| {}).await;
+    fixture.start_pod("database", |spec| spec["priority"] = json!(100)).await;
+
+    fixture.engine.hold("stop");
+    let count_stops = async {
+        sleep_seconds(5).await;
+        assert_eq!(fixture.engine.waiting(), 1);
+        sleep_seconds(10).await;
+        assert_eq!(fixture.engine.waiting(), 2);
+        fixture.engine.release();
+    };
+    tokio::join!(stop_pods(&host, PERIOD), count_stops);
+
+    assert_eq!((fixture.container_of("web"), fixture.container_of("database")), (None, None));
+    host.tasks.shutdown().await;
+}
