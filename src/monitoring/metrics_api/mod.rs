@@ -1,7 +1,8 @@
 //! The custom and external metrics APIs, through which autoscalers read scraped series.
 //!
 //! They do the work of prometheus-adapter, without its configuration. A request sees only the series of
-//! the namespace in its path, for which RBAC has authorized it.
+//! the namespace in its path, for which RBAC has authorized it. The metrics of cluster-scoped objects have
+//! no namespace in their path, and so need a cluster-wide permission.
 
 mod expression;
 
@@ -22,7 +23,7 @@ use crate::client::{ListOptions, SharedClient, Target};
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::status::{Result, Status};
-use crate::object::{Gvr, Value, meta, time};
+use crate::object::{Gvr, Value, meta, names, time};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::percent;
 
@@ -30,7 +31,9 @@ const CUSTOM_GROUP: &str = "custom.metrics.k8s.io";
 const EXTERNAL_GROUP: &str = "external.metrics.k8s.io";
 
 /// The resource, API version, kind and series label of the objects that series commonly describe.
-const DESCRIBED_KINDS: [(&str, &str, &str, &str); 10] = [
+const DESCRIBED_KINDS: [(&str, &str, &str, &str); 12] = [
+    ("nodes", "v1", "Node", "node"),
+    ("persistentvolumes", "v1", "PersistentVolume", "persistentvolume"),
     ("namespaces", "v1", "Namespace", NAMESPACE),
     ("pods", "v1", "Pod", "pod"),
     ("services", "v1", "Service", "service"),
@@ -43,7 +46,7 @@ const DESCRIBED_KINDS: [(&str, &str, &str, &str); 10] = [
     ("ingresses.networking.k8s.io", "networking.k8s.io/v1", "Ingress", "ingress"),
 ];
 
-/// Returns the two APIs. They do nothing until they get a request. `client` must be able to list pods.
+/// Returns the two APIs. They do nothing until they get a request. `client` lists pods and nodes.
 pub(crate) fn apis(
     querier: ClusterQuerier,
     client: SharedClient,
@@ -71,6 +74,7 @@ struct ExternalMetrics {
 
 /// A request for a metric of one object, or of all if `name` is `*`.
 struct ObjectRequest<'a> {
+    /// "" for a cluster-scoped object.
     namespace: &'a str,
     resource: &'a str,
     name: &'a str,
@@ -82,6 +86,15 @@ fn path_segments(path: &str) -> Result<Vec<String>> {
     let segments: Vec<String> =
         path.trim_end_matches('/').split('/').skip(1).map(percent::decode).collect();
     if segments.iter().any(String::is_empty) { Err(Status::no_such_path()) } else { Ok(segments) }
+}
+
+/// Whether a path without a namespace may name this resource. `namespaces` may not: RBAC would check
+/// such a path in one namespace only.
+fn may_be_cluster_scoped(resource: &str) -> bool {
+    let is_of_other_group = resource.contains('.')
+        && names::validate_dns_subdomain(resource).is_empty()
+        && DESCRIBED_KINDS.iter().all(|kind| kind.0 != resource);
+    is_of_other_group || matches!(resource, "nodes" | "persistentvolumes")
 }
 
 /// Builds a discovery document. It lists no metric names, because every user may read it.
@@ -101,7 +114,8 @@ fn format_quantity(value: f64) -> String {
 }
 
 impl SeriesReader {
-    /// Evaluates an expression on the series of one namespace. NaN and infinite values are left out.
+    /// Evaluates an expression on the series of one namespace, or on all for "". NaN and infinite values
+    /// are left out.
     ///
     /// The series of unreachable nodes are left out too. Refusing such a result would stop all scaling
     /// when a node fails.
@@ -112,8 +126,9 @@ impl SeriesReader {
     ) -> Result<(Timestamp, Vec<(Labels, f64)>)> {
         let now = self.clock.now();
         let steps = Steps::instant(now.as_millisecond());
-        let output =
-            self.querier.query_text(expression, steps, &Scope::namespace(namespace)).await?;
+        let scope =
+            if namespace.is_empty() { Scope::cluster() } else { Scope::namespace(namespace) };
+        let output = self.querier.query_text(expression, steps, &scope).await?;
 
         let promql::Value::Vector(mut values) = output.value else {
             return Err(Status::internal("the query did not return a vector"));
@@ -133,8 +148,9 @@ impl SeriesReader {
 }
 
 fn metric_not_found(metric: &str, namespace: &str, detail: &str) -> Status {
+    let place = if namespace.is_empty() { "the cluster" } else { "namespace " };
     let message = format!(
-        "the server could not find the metric {metric}{detail} in namespace {namespace}; \
+        "the server could not find the metric {metric}{detail} in {place}{namespace}; \
          check that it is scraped, with `clusterd ctl query`"
     );
     Status::failure(404, "NotFound", message)
@@ -152,15 +168,15 @@ impl CustomMetrics {
             return Ok(Some(BTreeSet::from([request.name.to_owned()])));
         } else if label_selector.is_empty() {
             return Ok(None);
-        } else if request.resource != "pods" {
-            return Err(Status::bad_request("labelSelector is supported only for pods"));
+        } else if !matches!((request.resource, request.namespace), ("pods", _) | ("nodes", "")) {
+            return Err(Status::bad_request("labelSelector is supported only for pods and nodes"));
         }
 
-        let pods = Target::all(&Gvr::new("", "v1", "pods"), request.namespace);
+        let target = Target::all(&Gvr::new("", "v1", request.resource), request.namespace);
         let options = ListOptions { label_selector, ..ListOptions::default() };
-        let list = self.client.list(&pods, &options).await?;
-        let pods = list.items.iter().filter_map(|pod| serde_json::from_slice::<Value>(pod).ok());
-        Ok(Some(pods.map(|pod| meta::name(&pod).to_owned()).collect()))
+        let list = self.client.list(&target, &options).await?;
+        let objects = list.items.iter().filter_map(|it| serde_json::from_slice::<Value>(it).ok());
+        Ok(Some(objects.map(|object| meta::name(&object).to_owned()).collect()))
     }
 
     async fn list_values(
@@ -191,7 +207,7 @@ impl CustomMetrics {
                 item["describedObject"]["apiVersion"] = (*api_version).into();
                 item["describedObject"]["kind"] = (*kind).into();
             }
-            if label != NAMESPACE {
+            if label != NAMESPACE && !namespace.is_empty() {
                 item["describedObject"]["namespace"] = namespace.into();
             }
             match version {
@@ -232,6 +248,9 @@ impl ComputedApi for CustomMetrics {
             }
             ["namespaces", namespace, resource, name, metric] => {
                 ObjectRequest { namespace, resource, name, metric }
+            }
+            [resource, name, metric] if may_be_cluster_scoped(resource) => {
+                ObjectRequest { namespace: "", resource, name, metric }
             }
             _ => return Err(Status::no_such_path()),
         };

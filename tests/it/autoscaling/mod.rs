@@ -133,6 +133,34 @@ async fn a_deployment_follows_a_scraped_series_of_its_own_namespace() {
 }
 
 #[tokio::test]
+async fn the_metrics_of_nodes_are_served_outside_namespaces() {
+    const CUSTOM: &str = "/apis/custom.metrics.k8s.io/v1beta2";
+    let master = start_master(&["--monitoring-scrape-interval", "1s"]).await;
+    for name in ["a", "b"] {
+        let node = json!({"metadata": {"name": name, "labels": {"rack": name}}});
+        master.must("POST", "/api/v1/nodes", node).await;
+    }
+    for name in ["a", "b"] {
+        master.wait_for_code(&format!("{CUSTOM}/nodes/{name}/kube_node_info"), 200).await;
+    }
+
+    let selected = format!("{CUSTOM}/nodes/*/kube_node_info?labelSelector=rack%3Db");
+    let items = master.get(&selected).await.value["items"].take();
+    assert_eq!(
+        items[0]["describedObject"],
+        json!({"apiVersion": "v1", "kind": "Node", "name": "b"})
+    );
+    assert!(items[0]["value"] == "1" && items[1].is_null(), "{items}");
+
+    for path in ["namespaces/default/nodes/a/kube_node_info", "namespaces/*/kube_namespace_created"]
+    {
+        // While a node is unreachable, as these are, a missing series gives 503.
+        let code = master.get(&format!("{CUSTOM}/{path}")).await.code;
+        assert!(code == 404 || code == 503, "{path}: {code}");
+    }
+}
+
+#[tokio::test]
 async fn an_installed_adapter_scales_a_custom_resource() {
     let master = start_master(&[]).await;
     let adapter = Backend::start(|request| match request.path.ends_with("/v1beta1") {
