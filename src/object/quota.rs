@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::device_quota::{self, CLASS_RESOURCE_PREFIX, DEVICES_SUFFIX, DeviceDemand};
 use super::well_known::annotation;
 use crate::object::pod_resources::{ResourceField, reserved_amounts};
 use crate::object::quantity::Quantity;
@@ -50,7 +51,9 @@ fn compute_usage(requests: &Amounts, limits: &Amounts) -> Amounts {
         if native || name.starts_with("hugepages-") {
             used.insert(name.clone(), *amount);
             used.insert(format!("requests.{name}"), *amount);
-        } else if name.contains('/') && !name.contains("kubernetes.io/") {
+        } else if name.starts_with(CLASS_RESOURCE_PREFIX)
+            || (name.contains('/') && !name.contains("kubernetes.io/"))
+        {
             used.insert(format!("requests.{name}"), *amount);
         }
     }
@@ -73,6 +76,9 @@ pub fn count_name(group: &str, resource: &str) -> String {
 pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
     let one = Quantity::from_units(1);
     let mut used = Amounts::from([(count_name(group, resource), one)]);
+    if device_quota::is_claim(group, resource) {
+        used.extend(DeviceDemand::of(object).class_usage());
+    }
     if !group.is_empty() || !LEGACY_COUNT_NAMES.contains(&resource) {
         return used;
     }
@@ -139,6 +145,9 @@ pub fn usage(group: &str, resource: &str, object: &Value) -> Amounts {
 pub fn consumes_quota_resource(group: &str, resource: &str, name: &str) -> bool {
     if name == count_name(group, resource) {
         return true;
+    }
+    if device_quota::is_claim(group, resource) {
+        return name.ends_with(DEVICES_SUFFIX) || device_quota::is_extended_request(name);
     }
     if !group.is_empty() {
         return false;

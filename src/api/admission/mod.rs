@@ -5,6 +5,7 @@
 
 mod certificates;
 pub(crate) mod chain;
+mod device_claims;
 mod federation;
 mod helm;
 mod ingress_class;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{
-    Plugin, certificates, federation, helm, ingress_class, limit_ranger, namespace_lifecycle,
-    node_restriction, node_taint, pod_resize, pod_security, priority, runtime_class,
-    service_account, storage_class, storage_protection, toleration_seconds,
+    Plugin, certificates, device_claims, federation, helm, ingress_class, limit_ranger,
+    namespace_lifecycle, node_restriction, node_taint, pod_resize, pod_security, priority,
+    runtime_class, service_account, storage_class, storage_protection, toleration_seconds,
 };
 use crate::api::authz::Authorizer;
 use crate::api::authz::rbac::Rbac;
@@ -38,6 +38,10 @@ pub fn plugins(
         Arc::new(certificates::CertificateSubjectRestriction),
         Arc::new(ingress_class::DefaultIngressClass::new(objects())),
         Arc::new(pod_resize::PodResizeValidator(objects())),
+        Arc::new(device_claims::DeviceClaimAccess {
+            objects: objects(),
+            authorizer: authorizer.clone(),
+        }),
         Arc::new(federation::PropagatedWorkloads(objects())),
         Arc::new(helm::HelmAuthor(authorizer.clone())),
         Arc::new(Escalation::new(rbac.clone(), authorizer.clone())),

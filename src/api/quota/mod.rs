@@ -6,14 +6,17 @@
 //! initial usage.
 
 mod commit;
+mod devices;
 #[cfg(test)]
 mod tests;
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::storage::{self, Companion, CompanionChange, Lookup};
+use crate::object::device_quota::is_claim;
 use crate::object::quantity::Quantity;
 #[doc(hidden)]
 pub use crate::object::quota as usage;
@@ -59,15 +62,30 @@ impl Write<'_> {
         )
     }
 
-    fn object_quota_usage(&self, quota: &Value, object: Option<&Value>) -> Amounts {
-        match object.filter(|object| in_scope(quota, self.group, self.resource, object)) {
-            Some(object) => usage(self.group, self.resource, object),
+    fn object_quota_usage(
+        &self,
+        quota: &Value,
+        object: Option<&Value>,
+        devices: &Amounts,
+    ) -> Amounts {
+        let object = object.filter(|object| in_scope(quota, self.group, self.resource, object));
+        let Some(object) = object else { return Amounts::new() };
+
+        let mut used = usage(self.group, self.resource, object);
+        used.extend(devices.clone());
+        used
+    }
+
+    /// Returns the extended resources of a ResourceClaim. An update cannot change them.
+    fn device_usage(&self, view: &dyn Lookup) -> Amounts {
+        match self.new.xor(self.old).filter(|_| is_claim(self.group, self.resource)) {
+            Some(claim) => devices::extended_usage(view, claim, self.new.is_some()),
             None => Amounts::new(),
         }
     }
 
     /// Returns a quota's usage after the write, or `None` if it is unchanged.
-    fn usage_after_write(&self, quota: &Value) -> Result<Option<Amounts>> {
+    fn usage_after_write(&self, quota: &Value, devices: &Amounts) -> Result<Option<Amounts>> {
         let hard = amounts(meta::at(quota, &["status", "hard"]));
         let limited: BTreeSet<&str> = hard
             .keys()
@@ -78,8 +96,8 @@ impl Write<'_> {
             return Ok(None);
         }
 
-        let after = self.object_quota_usage(quota, self.new);
-        let before = self.object_quota_usage(quota, self.old);
+        let after = self.object_quota_usage(quota, self.new, devices);
+        let before = self.object_quota_usage(quota, self.old, devices);
         let mut used = amounts(meta::at(quota, &["status", "used"]));
         let name = meta::name(quota);
         let enters_scope = before.is_empty() && !after.is_empty();
@@ -156,11 +174,12 @@ impl Write<'_> {
             true
         });
 
+        let devices = LazyCell::new(|| self.device_usage(view));
         let mut companions = Vec::new();
         for key in keys {
             let Some((bytes, expected)) = view.get(&key) else { continue };
             let mut quota: Value = serde_json::from_slice(&bytes).map_err(Status::internal)?;
-            if let Some(used) = self.usage_after_write(&quota)? {
+            if let Some(used) = self.usage_after_write(&quota, &devices)? {
                 let used = used.into_iter().map(|(name, amount)| (name, amount.to_string().into()));
                 meta::set(&mut quota, &["status", "used"], Value::Object(used.collect()));
                 companions.push(Companion { key, expected, change: CompanionChange::Put(quota) });

@@ -20,8 +20,16 @@ pub(super) struct DeclarativeStrategy {
     pub(super) name: Format,
     /// Validation rules for creates and updates.
     pub(super) rules: Rules,
+    /// Validation rules for creates only, which suit immutable fields that are costly to check.
+    pub(super) create_rules: Rules,
     /// Validation rules for status updates.
     pub(super) status_rules: Rules,
+    /// Validates a status update, given the new and the old object.
+    pub(super) validate_status: fn(&Value, &Value) -> Vec<FieldError>,
+    /// Adjusts the new object of a status update, given the old one.
+    pub(super) prepare_status: fn(&mut Value, &Value),
+    /// Adjusts an object that is created or updated, given the time.
+    pub(super) prepare: fn(&mut Value, Timestamp),
     /// The fields that an update may not change, as paths such as `spec.selector`.
     pub(super) immutable: &'static [&'static str],
     /// Applies the kind's defaults.
@@ -51,7 +59,11 @@ impl DeclarativeStrategy {
     pub(super) const DEFAULT: Self = Self {
         name: names::validate_dns_subdomain,
         rules: &[],
+        create_rules: &[],
         status_rules: &[],
+        validate_status: |_, _| Vec::new(),
+        prepare_status: |_, _| {},
+        prepare: |_, _| {},
         immutable: &[],
         defaults: |_| {},
         warnings: |_, _| Vec::new(),
@@ -71,11 +83,20 @@ impl Strategy for DeclarativeStrategy {
         (self.defaults)(object);
     }
 
-    fn prepare_create(&self, _write: &Write<'_>, object: &mut Value) {
+    fn prepare_create(&self, write: &Write<'_>, object: &mut Value) {
+        (self.prepare)(object, write.now);
         match (self.new_status)() {
             Some(status) => meta::set(object, &["status"], status),
             None => drop(meta::remove(object, &["status"])),
         }
+    }
+
+    fn prepare_update(&self, write: &Write<'_>, new: &mut Value, _old: &Value) {
+        (self.prepare)(new, write.now);
+    }
+
+    fn prepare_status(&self, _write: &Write<'_>, new: &mut Value, old: &Value) {
+        (self.prepare_status)(new, old);
     }
 
     fn counts_generation(&self) -> bool {
@@ -95,12 +116,16 @@ impl Strategy for DeclarativeStrategy {
     }
 
     fn validate_create(&self, _write: &Write<'_>, object: &Value) -> Vec<FieldError> {
-        validate_object(object, self.rules)
+        let mut out = validate_object(object, self.rules);
+        out.extend(validate_object(object, self.create_rules));
+        out
     }
 
     fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         if write.subresource == "status" {
-            return validate_object(new, self.status_rules);
+            let mut out = validate_object(new, self.status_rules);
+            out.extend((self.validate_status)(new, old));
+            return out;
         }
         let mut out = validate_object(new, self.rules);
         check_immutable(new, old, self.immutable, &mut out);

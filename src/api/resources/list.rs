@@ -61,9 +61,6 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 const RESOURCE: &str = "resource.k8s.io";
 const STORAGE: &str = "storage.k8s.io";
 
-// Warnings for kinds that are stored but have no effect yet.
-const NO_DRA: &str = "dynamic resource allocation is not implemented yet";
-
 /// Returns the table of built-in kinds, with one row for each kind that is persisted.
 pub(super) fn built_in_kind_rows() -> Vec<BuiltInKindRow> {
     let mut rows = core_kind_rows();
@@ -308,9 +305,8 @@ fn networking_and_discovery() -> Vec<BuiltInKindRow> {
 }
 
 fn scheduling_and_storage() -> Vec<BuiltInKindRow> {
-    let dra = |kind, resource, strategy| {
-        BuiltInKindRow::new(RESOURCE, "v1", kind, resource, strategy).with_no_effect_warning(NO_DRA)
-    };
+    let dra =
+        |kind, resource, strategy| BuiltInKindRow::new(RESOURCE, "v1", kind, resource, strategy);
     let storage =
         |kind, resource, strategy| BuiltInKindRow::new(STORAGE, "v1", kind, resource, strategy);
     vec![

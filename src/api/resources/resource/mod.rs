@@ -1,10 +1,16 @@
 //! The resource.k8s.io group (dynamic resource allocation).
 
+mod capacity;
+mod checks;
+mod claim_status;
 pub(super) mod deviceclass;
 mod devices;
 pub(super) mod resourceclaim;
 pub(super) mod resourceclaimtemplate;
 pub(super) mod resourceslice;
+mod slice_devices;
+#[cfg(test)]
+mod tests;
 
 use super::defaulting::{list_items_mut, set_default};
 use crate::object::{Map, Value};

@@ -14,7 +14,9 @@ pub(in crate::api::resources) const RESOURCE_CLAIM: DeclarativeStrategy = Declar
             super::default_claim(spec);
         }
     },
-    rules: &[("spec", FieldValidationRule::Check(super::devices::validate_claim))],
+    create_rules: &[("spec", FieldValidationRule::Check(super::devices::validate_claim))],
+    prepare_status: super::claim_status::prepare,
+    validate_status: super::claim_status::validate_update,
     immutable: &["spec"],
     new_status: || Some(json!({})),
     columns: &[string_column("State"), AGE],
