@@ -106,7 +106,11 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
         "metadata": {"name": name, "namespace": "kube-system"},
         "data": data,
     }));
-    objects.push(dns_service(meta::text(data, &[DNS_ADDRESS])));
+
+    // With `--disable coredns`, the replacement brings its own Service.
+    if meta::text(data, &["builtInDNS"]) != "false" {
+        objects.push(dns_service(meta::text(data, &[DNS_ADDRESS])));
+    }
 
     Ok(objects)
 }
