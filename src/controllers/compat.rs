@@ -1,8 +1,8 @@
 //! The released entry points, which have no options: every controller is enabled.
 
 use super::{
-    ControllerContext, DEFAULT_NODE_PREFIX_LENGTH, Entry, OptionalControllers, controller_entries,
-    run_enabled,
+    ControllerContext, ControllerOptions, DEFAULT_NODE_PREFIX_LENGTH, Entry, OptionalControllers,
+    controller_entries, run_with_options,
 };
 use crate::stdx::tasks::Tasks;
 
@@ -15,10 +15,22 @@ const ALL_ENABLED: OptionalControllers = OptionalControllers {
 
 /// Builds all controllers. Their background tasks run under `tasks`.
 pub fn all(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
-    controller_entries(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks)
+    controller_entries(
+        context,
+        ALL_ENABLED,
+        ControllerOptions::default(),
+        DEFAULT_NODE_PREFIX_LENGTH,
+        tasks,
+    )
 }
 
 /// Runs all controllers until `tasks` shut down. The caller is responsible for leader election.
 pub fn run(context: &ControllerContext, tasks: &Tasks) {
-    run_enabled(context, ALL_ENABLED, DEFAULT_NODE_PREFIX_LENGTH, tasks);
+    run_with_options(
+        context,
+        ALL_ENABLED,
+        ControllerOptions::default(),
+        DEFAULT_NODE_PREFIX_LENGTH,
+        tasks,
+    );
 }

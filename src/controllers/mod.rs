@@ -12,6 +12,7 @@ mod context;
 mod cronjob;
 mod daemonset;
 mod deployment;
+mod device_claims;
 mod discovery;
 mod disruption;
 mod endpoint_slice_mirroring;
@@ -31,6 +32,7 @@ mod network_policy;
 mod node_ipam;
 mod node_lifecycle;
 mod node_taints;
+mod options;
 mod podgc;
 pub(crate) mod queues;
 mod registration;
@@ -45,14 +47,14 @@ mod taint_eviction;
 mod tests;
 mod token_cleaner;
 pub(crate) mod token_secrets;
+mod unused_tokens;
 pub(crate) mod volume_data;
 mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::reconcile::driver::{self, Controller};
-use crate::reconcile::{Executor, Recorder};
+use crate::reconcile::driver::Controller;
 use crate::stdx::tasks::Tasks;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
@@ -64,6 +66,7 @@ pub use context::{ClientFor, ControllerContext};
 pub use discovery::{Kinds, ServedKind};
 pub use kubernetes_service::ApiServers;
 pub(crate) use node_ipam::DEFAULT_NODE_PREFIX_LENGTH;
+pub(crate) use options::ControllerOptions;
 pub use registration::Entry;
 
 use autoscaler::AutoscalerController;
@@ -93,6 +96,7 @@ use service_cidrs::ServiceCidrController;
 use statefulset::StatefulSetController;
 use taint_eviction::TaintEviction;
 use token_cleaner::TokenCleaner;
+use unused_tokens::UnusedTokenCleaner;
 
 /// The user name of the API server's loopback client.
 const API_SERVER: &str = "system:apiserver";
@@ -112,6 +116,7 @@ pub(crate) struct OptionalControllers {
 fn controller_entries(
     context: &ControllerContext,
     optional: OptionalControllers,
+    options: ControllerOptions,
     node_prefix_length: u8,
     tasks: &Tasks,
 ) -> Vec<Entry> {
@@ -119,7 +124,6 @@ fn controller_entries(
     let clock = || context.clock.clone();
     let kinds = || context.kinds.clone();
     let root_ca = context.root_ca.clone();
-    let sign = context.sign.clone();
 
     let collector = (context.client_for)(&format!("{ACCOUNTS}{COLLECTOR}"));
 
@@ -151,7 +155,8 @@ fn controller_entries(
         ),
     ]);
 
-    all.extend(workload_controllers(context));
+    all.extend(workload_controllers(context, options));
+    all.extend(credential_controllers(context, options));
 
     let ipam = NodeIpam::new(informers, context.cluster_cidr, node_prefix_length);
     let failover = Arc::new(Failover::new(optional.failover_after));
@@ -165,11 +170,6 @@ fn controller_entries(
             TaintEviction::new(informers, clock(), failover),
         ),
         entry("pod-garbage-collector", "", PodGc::new(informers, clock())),
-        entry("certificate-controller", "", certificates::Approver::new(informers)),
-        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
-        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
-        entry("bootstrap-signer", "", cluster_info::ClusterInfo::new(context)),
-        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
         entry("service-cidrs-controller", "", ServiceCidrController::new(informers, clock())),
     ]);
 
@@ -197,7 +197,28 @@ fn api_server_controllers(context: &ControllerContext, tasks: &Tasks) -> Vec<Ent
     ]
 }
 
-fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
+fn credential_controllers(context: &ControllerContext, options: ControllerOptions) -> Vec<Entry> {
+    let informers = &context.informers;
+    let clock = || context.clock.clone();
+    let sign = context.sign.clone();
+    let unused_tokens = UnusedTokenCleaner::new(
+        informers,
+        (context.client_for)(API_SERVER),
+        clock(),
+        options.legacy_service_account_token_clean_up_period,
+    );
+
+    vec![
+        entry("certificate-controller", "", certificates::Approver::new(informers)),
+        entry("certificate-controller", "", certificates::Signer::new(informers, sign, clock())),
+        entry("certificate-controller", "", certificates::Cleaner::new(informers, clock())),
+        entry("bootstrap-signer", "", cluster_info::ClusterInfo::new(context)),
+        entry("token-cleaner", "", TokenCleaner::new(informers, clock())),
+        entry("legacy-service-account-token-cleaner", "", unused_tokens),
+    ]
+}
+
+fn workload_controllers(context: &ControllerContext, options: ControllerOptions) -> Vec<Entry> {
     let informers = &context.informers;
     let clock = || context.clock.clone();
 
@@ -231,16 +252,17 @@ fn workload_controllers(context: &ControllerContext) -> Vec<Entry> {
         entry(
             "horizontal-pod-autoscaler",
             "",
-            AutoscalerController::new(informers, context.kinds.clone(), clock()),
+            AutoscalerController::new(informers, context.kinds.clone(), clock(), options),
         ),
     ]
 }
 
 /// Runs the enabled controllers, with this size of pod CIDRs, until `tasks` shut down. The caller is
 /// responsible for leader election.
-pub(crate) fn run_enabled(
+pub(crate) fn run_with_options(
     context: &ControllerContext,
     optional: OptionalControllers,
+    options: ControllerOptions,
     node_prefix_length: u8,
     tasks: &Tasks,
 ) {
@@ -249,14 +271,8 @@ pub(crate) fn run_enabled(
         load_balancer_cleanup::start((context.client_for)(&user), tasks);
     }
 
-    let entries = controller_entries(context, optional, node_prefix_length, tasks);
-    for Entry { user, component, controller } in entries {
-        let client = (context.client_for)(&user);
-        let recorder = Recorder::new(client.clone(), context.clock.clone(), tasks, component, "");
-        driver::start(
-            tasks,
-            controller,
-            Executor::new(client, context.informers.clone(), recorder),
-        );
+    for entry in controller_entries(context, optional, options, node_prefix_length, tasks) {
+        entry.start(context, tasks);
     }
+    device_claims::start(context, tasks);
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::reconcile::Controller;
+use super::context::ControllerContext;
+use crate::reconcile::{Controller, Executor, Recorder, driver};
+use crate::stdx::tasks::Tasks;
 
 /// The user name prefix of the controllers' service accounts.
 pub(super) const ACCOUNTS: &str = "system:serviceaccount:kube-system:";
@@ -15,6 +17,17 @@ pub struct Entry {
     pub component: &'static str,
     /// The control loop.
     pub controller: Arc<dyn Controller>,
+}
+
+impl Entry {
+    /// Runs the controller until `tasks` shut down.
+    pub(super) fn start(self, context: &ControllerContext, tasks: &Tasks) {
+        let client = (context.client_for)(&self.user);
+        let recorder =
+            Recorder::new(client.clone(), context.clock.clone(), tasks, self.component, "");
+        let executor = Executor::new(client, context.informers.clone(), recorder);
+        driver::start(tasks, self.controller, executor);
+    }
 }
 
 /// Pairs a controller with its service account and its event source `component`. An empty `component`

@@ -5,17 +5,20 @@
 //! each write (`api::quota`). Usage is recalculated shortly after `status.hard` is set, to catch objects
 //! created just before that, and a periodic resync repairs any drift.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use parking_lot::Mutex;
 
+use super::device_claims::quota::ExtendedUsage;
 use super::{Kinds, ServedKind};
 use crate::client::{ListOptions, Target};
+use crate::object::device_quota::is_extended_request;
 use crate::object::quantity::Quantity;
 use crate::object::quota::{Amounts, consumes_quota_resource, in_scope, usage};
 use crate::object::status::Result;
@@ -48,10 +51,13 @@ struct Count {
 /// The ResourceQuota controller.
 pub struct ResourceQuotaController {
     quotas: Informer<ResourceQuota>,
+    claims: Informer<ResourceClaim>,
     kinds: Kinds,
     clock: SharedClock,
     /// In memory only, so a restart causes one extra calculation.
     counted: Mutex<HashMap<ObjectKey, Count>>,
+    /// The quotas to count again, even if a count is in progress.
+    outdated: Arc<Mutex<HashSet<ObjectKey>>>,
 }
 
 fn hard_limits(quota: &ResourceQuota) -> Hard {
@@ -67,7 +73,14 @@ impl ResourceQuotaController {
     /// Creates the controller. `kinds` provides API discovery, to find the resources that a quota can
     /// count.
     pub fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
-        Self { quotas: informers.of(), kinds, clock, counted: Mutex::default() }
+        Self {
+            quotas: informers.of(),
+            claims: informers.of(),
+            kinds,
+            clock,
+            counted: Mutex::default(),
+            outdated: Arc::default(),
+        }
     }
 
     fn has_recent_usage_count(&self, key: &ObjectKey, quota: &ResourceQuota) -> bool {
@@ -90,6 +103,7 @@ impl ResourceQuotaController {
         let names = hard_limits(quota);
         let mut used: Amounts = names.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
         let as_value = quota.to_value();
+        let mut extended = ExtendedUsage::default();
 
         for ServedKind { gvr, namespaced, deletable, .. } in (self.kinds)() {
             let group = gvr.group.as_str();
@@ -125,14 +139,36 @@ impl ResourceQuotaController {
                 if !in_scope(&as_value, group, resource, &object) {
                     continue;
                 }
-                for (name, amount) in usage(group, resource, &object) {
+
+                let amounts = usage(group, resource, &object);
+                extended.observe(&gvr, &object, &amounts);
+                for (name, amount) in amounts {
                     if let Some(sum) = used.get_mut(&name) {
                         *sum = sum.plus(&amount);
                     }
                 }
             }
         }
+
+        extended.add_to(&mut used, pass.client()).await?;
         Ok((used, complete))
+    }
+
+    /// Counts extended resources again after a ResourceClaim is deleted. What it was charged depended on
+    /// its pod and its class, so the API server cannot always tell what to free.
+    fn watch_claims(&self, queue: Queue<ObjectKey>) -> Subscription {
+        let quotas = self.quotas.clone();
+        let outdated = self.outdated.clone();
+
+        self.claims.subscribe_to_changes(move |event| {
+            let (Some(claim), None) = (event.old, event.new) else { return };
+            for quota in quotas.list(claim.namespace()) {
+                if hard_limits(&quota).keys().any(|name| is_extended_request(name)) {
+                    outdated.lock().insert(quota.key());
+                    queue.add_after(quota.key(), SECOND_COUNT_DELAY);
+                }
+            }
+        })
     }
 }
 
@@ -155,17 +191,25 @@ impl Controller for ResourceQuotaController {
     }
 
     fn watch(&self, queue: &Queue<ObjectKey>) -> Vec<Subscription> {
+        let on_claim = self.watch_claims(queue.clone());
+
         let queue = queue.clone();
-        vec![self.quotas.subscribe(move |event| {
+        let on_quota = self.quotas.subscribe(move |event| {
             if let Some(quota) = event.newest().filter(|quota| {
                 event.old.is_none() || event.new.is_none() || !has_current_limits(quota)
             }) {
                 queue.add(quota.key());
             }
-        })]
+        });
+
+        vec![on_claim, on_quota]
     }
 
     async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+        if self.outdated.lock().remove(key) {
+            self.counted.lock().remove(key);
+        }
+
         let Some(quota) = self.quotas.get_by_key(key) else {
             self.counted.lock().remove(key);
             return Ok(Action::Await);

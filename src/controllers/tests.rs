@@ -17,7 +17,29 @@ use crate::client::{DeleteOptions, Target};
 use crate::object::{Gvr, meta};
 use crate::reconcile::counters::{Counter, take};
 use crate::reconcile::{Informers, Object};
-use crate::stdx::clock::SystemClock;
+use crate::stdx::clock::{SharedClock, SystemClock};
+
+pub(super) fn context_for(
+    server: &FakeServer,
+    clock: SharedClock,
+    tasks: &Tasks,
+) -> ControllerContext {
+    let users = server.clone();
+    ControllerContext {
+        informers: Informers::new(server.client(), tasks),
+        client_for: Arc::new(move |user| users.client_as(user)),
+        clock,
+        kinds: Arc::new(Vec::new),
+        root_ca: String::new(),
+        servers: ApiServers {
+            service_ip: "10.43.0.1".parse().unwrap(),
+            addresses: tokio::sync::watch::channel(Vec::new()).1,
+            port: 6443,
+        },
+        cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+        sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
+    }
+}
 
 struct Cluster {
     server: FakeServer,
@@ -29,22 +51,7 @@ impl Cluster {
     fn start() -> Self {
         let (clock, tasks) = (SystemClock::shared(), Tasks::new());
         let server = FakeServer::new(clock.clone());
-        let users = server.clone();
-        let context = ControllerContext {
-            informers: Informers::new(server.client(), &tasks),
-            client_for: Arc::new(move |user| users.client_as(user)),
-            clock,
-            kinds: Arc::new(Vec::new),
-            root_ca: String::new(),
-            servers: ApiServers {
-                service_ip: "10.43.0.1".parse().unwrap(),
-                addresses: tokio::sync::watch::channel(Vec::new()).1,
-                port: 6443,
-            },
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-            sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
-        };
-        run(&context, &tasks);
+        run(&context_for(&server, clock, &tasks), &tasks);
         let cluster = Self { server, tasks };
         cluster.put_node("n");
         cluster

@@ -2,6 +2,7 @@
 //! volume a claim may bind.
 
 pub(crate) mod container_logs;
+pub(crate) mod device_claims;
 pub(crate) mod floating;
 pub(crate) mod grants;
 pub(crate) mod host_reachability;

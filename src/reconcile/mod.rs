@@ -28,7 +28,7 @@ pub mod recorder;
 pub mod reflector;
 mod zero_values;
 
-pub(crate) use cached_pod::CachedPod;
+pub(crate) use cached_pod::{CachedPod, PodClaim};
 pub use change::{Change, Executor};
 pub use compat::{local_path, predicates};
 pub use driver::{Action, Controller};

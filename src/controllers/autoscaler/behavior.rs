@@ -10,18 +10,17 @@ use std::time::Duration;
 use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscalerSpec};
 
 use crate::controllers::common::duration::from_seconds;
+use crate::controllers::options::ControllerOptions;
 use crate::object::quantity::Quantity;
 
-const DEFAULT_TOLERANCE: f64 = 0.1;
-const DEFAULT_SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
 /// The longest stabilization window or policy period that validation accepts.
 const HISTORY_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Maximum length of each history. Only constant edits of an autoscaler can reach it.
-const HISTORY_ENTRIES_MAX: usize = 1024;
+const HISTORY_ENTRIES_MAX: usize = 4096;
 
 /// The recent recommendations and scale changes of one autoscaler, oldest first.
-#[derive(Default)]
 pub(super) struct History {
+    default_scale_down_seconds: i32,
     recommendations: VecDeque<(Duration, i32)>,
     changes: VecDeque<(Duration, i32)>,
 }
@@ -70,10 +69,14 @@ fn rules(spec: &HorizontalPodAutoscalerSpec) -> [Option<&HPAScalingRules>; 2] {
 }
 
 /// Returns the ratios of a metric to its target that cause no scaling.
-pub(super) fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> RangeInclusive<f64> {
+pub(super) fn tolerance(
+    spec: &HorizontalPodAutoscalerSpec,
+    options: &ControllerOptions,
+) -> RangeInclusive<f64> {
     let [up, down] = rules(spec).map(|rules| {
         let tolerance = rules.and_then(|rules| Quantity::parse(&rules.tolerance.as_ref()?.0).ok());
-        tolerance.map_or(DEFAULT_TOLERANCE, |tolerance| tolerance.as_f64())
+        tolerance
+            .map_or(options.horizontal_pod_autoscaler_tolerance, |tolerance| tolerance.as_f64())
     });
     1.0 - down..=1.0 + up
 }
@@ -97,6 +100,15 @@ fn recent(
 }
 
 impl History {
+    pub(super) fn new(options: &ControllerOptions) -> Self {
+        let window = options.horizontal_pod_autoscaler_downscale_stabilization;
+        Self {
+            default_scale_down_seconds: i32::try_from(window.as_secs()).unwrap_or(i32::MAX),
+            recommendations: VecDeque::new(),
+            changes: VecDeque::new(),
+        }
+    }
+
     /// Counts the current replicas as the first recommendation, if there is none yet.
     pub(super) fn start_with(&mut self, current: i32, now: Duration) {
         if self.recommendations.is_empty() {
@@ -118,7 +130,7 @@ impl History {
         now: Duration,
     ) -> i32 {
         let [up, down] = rules(spec).map(|rules| rules?.stabilization_window_seconds);
-        let down = down.unwrap_or(DEFAULT_SCALE_DOWN_WINDOW_SECONDS);
+        let down = down.unwrap_or(self.default_scale_down_seconds);
         let lowest =
             recent(&self.recommendations, now, up.unwrap_or(0)).fold(recommended, i32::min);
         let highest = recent(&self.recommendations, now, down).fold(recommended, i32::max);

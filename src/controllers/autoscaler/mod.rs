@@ -16,7 +16,6 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
@@ -25,6 +24,7 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use parking_lot::Mutex;
 
 use super::Kinds;
+use super::options::ControllerOptions;
 use crate::client::Target;
 use crate::client::member_clients::MemberClients;
 use crate::object::federation::workload::HUB_COPY;
@@ -46,8 +46,6 @@ use replicas::Workload;
 
 /// Each metric is a query in every period, on a worker that all namespaces share, and a value for each pod.
 const METRICS_MAX: usize = 100;
-/// The time between two evaluations of one autoscaler.
-const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// More than the default, because an evaluation mostly waits for nodes.
 const WORKERS: usize = 16;
 
@@ -60,6 +58,7 @@ pub(super) struct AutoscalerController {
     members: MemberClients,
     kinds: Kinds,
     clock: SharedClock,
+    options: ControllerOptions,
     states: Mutex<BTreeMap<ObjectKey, AutoscalerState>>,
 }
 
@@ -80,12 +79,26 @@ fn replicas_in(scale: &Value, section: &str) -> i32 {
 
 impl AutoscalerController {
     /// Creates the controller. `kinds` provides API discovery, to find the scale subresource of any kind.
-    pub(super) fn new(informers: &Informers, kinds: Kinds, clock: SharedClock) -> Self {
+    pub(super) fn new(
+        informers: &Informers,
+        kinds: Kinds,
+        clock: SharedClock,
+        options: ControllerOptions,
+    ) -> Self {
         let autoscalers = informers.of();
         let pods = informers.of();
         let members = informers.member_clients();
         let informers = informers.clone();
-        Self { autoscalers, pods, informers, members, kinds, clock, states: Mutex::default() }
+        Self {
+            autoscalers,
+            pods,
+            informers,
+            members,
+            kinds,
+            clock,
+            options,
+            states: Mutex::default(),
+        }
     }
 
     /// Runs `change` on an autoscaler's state. A recreated autoscaler or a new target starts a new one.
@@ -99,7 +112,7 @@ impl AutoscalerController {
             uid: autoscaler.uid().to_owned(),
             target: target.clone(),
             selector: None,
-            history: History::default(),
+            history: History::new(&self.options),
         };
 
         let mut states = self.states.lock();
@@ -247,7 +260,8 @@ impl AutoscalerController {
             observed_replicas: replicas_in(scale, "status"),
             pods: &pods,
             pod_weight,
-            tolerance: behavior::tolerance(&autoscaler.spec),
+            tolerance: behavior::tolerance(&autoscaler.spec, &self.options),
+            options: &self.options,
             now: self.clock.now(),
         };
         let proposal = plan::propose(&autoscaler.spec, &workload, readings, report)?;
@@ -386,6 +400,6 @@ impl Controller for AutoscalerController {
         let mut report = Report::new(autoscaler.status.as_ref(), self.clock.now());
         self.evaluate(pass, &autoscaler, &mut report).await?;
         self.write_report(pass, &autoscaler, report).await;
-        Ok(Action::After(SYNC_PERIOD))
+        Ok(Action::After(self.options.horizontal_pod_autoscaler_sync_period))
     }
 }

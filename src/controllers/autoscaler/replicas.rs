@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
     ContainerResourceMetricStatus, ExternalMetricStatus, MetricSpec, MetricStatus, MetricTarget,
     MetricValueStatus, ObjectMetricStatus, PodsMetricStatus, ResourceMetricStatus,
@@ -15,15 +16,11 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use super::error::MetricError;
 use super::metrics::{PodValue, Reading};
 use crate::controllers::common::pods;
+use crate::controllers::options::ControllerOptions;
 use crate::model::predicates;
 use crate::object::pod_resources::ResourceField;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{CachedPod, Object};
-
-/// For this long after a pod's start, its CPU usage counts only if it was measured while it was ready.
-const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
-/// A pod whose readiness last changed within this time of its start has never been ready.
-const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
 
 /// The target of an autoscaler at the time of an evaluation.
 pub(super) struct Workload<'a> {
@@ -36,6 +33,7 @@ pub(super) struct Workload<'a> {
     pub pod_weight: f64,
     /// The ratios of a metric to its target that cause no scaling.
     pub tolerance: RangeInclusive<f64>,
+    pub options: &'a ControllerOptions,
     pub now: Timestamp,
 }
 
@@ -159,17 +157,26 @@ fn resource_metric(name: &str, target: &MetricTarget, kind: &str) -> String {
 }
 
 /// Whether a pod's CPU usage may be that of its start, which says nothing about the load.
-fn is_starting(pod: &CachedPod, value: &PodValue, now: Timestamp) -> bool {
+fn is_starting(
+    pod: &CachedPod,
+    value: &PodValue,
+    now: Timestamp,
+    options: &ControllerOptions,
+) -> bool {
     let (Some(started), Some(ready)) = (pod.status.start_time, &pod.status.ready) else {
         return true;
     };
 
     let changed = ready.since.unwrap_or(started);
     let is_unready = ready.status == "False";
-    if now.duration_since(started) < CPU_INITIALIZATION_PERIOD {
+    let [age, age_at_change] = [now, changed]
+        .map(|time| Duration::try_from(time.duration_since(started)).unwrap_or_default());
+
+    if age < options.horizontal_pod_autoscaler_cpu_initialization_period {
         is_unready || value.measured_from < changed
     } else {
-        is_unready && changed.duration_since(started) < INITIAL_READINESS_DELAY
+        // Readiness that last changed so early means that the pod has never been ready.
+        is_unready && age_at_change < options.horizontal_pod_autoscaler_initial_readiness_delay
     }
 }
 
@@ -272,7 +279,7 @@ impl Workload<'_> {
             let (group, usage) = match values.get(pod.name()) {
                 _ if pods::phase(pod) == "Pending" => (&mut groups.unready, 0),
                 None => (&mut groups.missing, 0),
-                Some(value) if is_cpu && is_starting(pod, value, self.now) => {
+                Some(value) if is_cpu && is_starting(pod, value, self.now, self.options) => {
                     (&mut groups.unready, 0)
                 }
                 Some(value) => (&mut groups.measured, value.millis),

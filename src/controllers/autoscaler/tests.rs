@@ -21,6 +21,7 @@ struct Simulation {
     pods: Vec<Arc<CachedPod>>,
     elapsed: Duration,
     history: History,
+    options: ControllerOptions,
     status: HorizontalPodAutoscalerStatus,
     events: Vec<String>,
 }
@@ -61,7 +62,8 @@ impl Simulation {
             replicas,
             pods: (0..replicas as usize).map(|index| pod(index, &json!({}))).collect(),
             elapsed: Duration::from_secs(120),
-            history: History::default(),
+            history: History::new(&ControllerOptions::default()),
+            options: ControllerOptions::default(),
             status: HorizontalPodAutoscalerStatus::default(),
             events: Vec::new(),
         }
@@ -75,7 +77,7 @@ impl Simulation {
     /// Evaluates an external metric that asks for `wanted` replicas, and returns the new count.
     fn step(&mut self, wanted: i64) -> i32 {
         self.run(vec![Ok(Reading::Total(wanted * 1000))], true);
-        self.elapsed += SYNC_PERIOD;
+        self.elapsed += self.options.horizontal_pod_autoscaler_sync_period;
         self.replicas
     }
 
@@ -89,7 +91,8 @@ impl Simulation {
             observed_replicas: current,
             pods: &self.pods,
             pod_weight: 1.0,
-            tolerance: behavior::tolerance(&self.spec),
+            tolerance: behavior::tolerance(&self.spec, &self.options),
+            options: &self.options,
             now,
         };
         let proposal = plan::propose(&self.spec, &workload, readings, &mut report);
@@ -137,6 +140,33 @@ fn utilization_scales_in_proportion_outside_the_tolerance() {
     let mut simulation = Simulation::new(3, &[cpu(50)], &behavior);
     assert_eq!(simulation.propose(vec![per_pod(&[52; 3])]), Some(4));
     assert_eq!(simulation.propose(vec![per_pod(&[26; 3])]), Some(3));
+}
+
+#[test]
+fn flags_set_the_default_tolerance_and_window() {
+    let mut simulation = Simulation::new(3, &[cpu(50)], &Value::Null);
+    simulation.options.horizontal_pod_autoscaler_tolerance = 0.01;
+    assert_eq!(simulation.propose(vec![per_pod(&[52; 3])]), Some(4));
+
+    let mut simulation = with_behavior(5, &Value::Null);
+    simulation.options.horizontal_pod_autoscaler_downscale_stabilization = Duration::from_secs(20);
+    simulation.history = History::new(&simulation.options);
+    assert_eq!([2; 3].map(|wanted| simulation.step(wanted)), [5, 5, 2]);
+}
+
+#[test]
+fn flags_set_how_long_a_pod_counts_as_starting() {
+    let unready = json!({"status": {"conditions": [
+        {"type": "Ready", "status": "False", "lastTransitionTime": "2026-01-01T00:00:40Z"}]}});
+
+    for (period, delay, expected) in [(300, 30, 2), (60, 30, 10), (60, 50, 2)] {
+        let mut simulation = Simulation::new(2, &[cpu(50)], &Value::Null);
+        simulation.pods[1] = pod(1, &unready);
+        let options = &mut simulation.options;
+        options.horizontal_pod_autoscaler_cpu_initialization_period = Duration::from_secs(period);
+        options.horizontal_pod_autoscaler_initial_readiness_delay = Duration::from_secs(delay);
+        assert_eq!(simulation.propose(vec![per_pod(&[50, 450])]), Some(expected));
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use serde_json::{Result, from_slice};
 
 use super::json::Json;
 use super::shared::{Member, SharedPart};
-use super::{CachedPod, CachedStatus, ClaimVolume, Condition, PodMetadata};
+use super::{CachedPod, CachedStatus, ClaimVolume, Condition, PodClaim, PodMetadata};
 use crate::object::raw_json::{items, member, members};
 
 fn find<'a>(members: &[Member<'a>], key: &str) -> Option<&'a [u8]> {
@@ -62,6 +62,7 @@ impl CachedPod {
             hostname: text(find(&spec, "hostname"))?,
             node_affinity: node_affinity.map(from_slice).transpose()?.map(Box::new),
             claims: read_claims(&spec, metadata.name.as_deref().unwrap_or(""))?,
+            device_claims: read_device_claims(&spec, &status)?,
             status: summary,
             shared,
             metadata,
@@ -70,7 +71,7 @@ impl CachedPod {
     }
 }
 
-fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Vec<ClaimVolume>> {
+fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Box<[ClaimVolume]>> {
     let mut claims = Vec::new();
     for volume in items(find(spec, "volumes").unwrap_or_default()) {
         let volume = split(Some(volume));
@@ -87,8 +88,20 @@ fn read_claims(spec: &[Member<'_>], pod_name: &str) -> Result<Vec<ClaimVolume>> 
         claims.push(ClaimVolume { volume_name, claim_name, is_ephemeral: source.is_none() });
     }
 
-    claims.shrink_to_fit();
-    Ok(claims)
+    Ok(claims.into())
+}
+
+fn read_device_claims(spec: &[Member<'_>], status: &[Member<'_>]) -> Result<Box<[PodClaim]>> {
+    let entries = find(spec, "resourceClaims");
+    let extended = find(status, "extendedResourceClaimStatus");
+    if entries.is_none() && extended.is_none() {
+        return Ok(Box::default());
+    }
+
+    let entries = entries.map_or(Ok(Vec::new()), from_slice)?;
+    let statuses = find(status, "resourceClaimStatuses").map_or(Ok(Vec::new()), from_slice)?;
+    let extended = extended.and_then(|it| member(it, "resourceClaimName"));
+    Ok(PodClaim::resolve(&entries, &statuses, extended.map(from_slice).transpose()?).into())
 }
 
 /// Returns the summary of a status, and the text of its PodResizePending condition.
@@ -105,10 +118,11 @@ fn read_status<'a>(
 
     let many = find(status, "podIPs");
     let one = find(status, "podIP").filter(|_| many.is_none());
+    let mut addresses = Vec::new();
     for address in items(many.unwrap_or_default()).filter_map(|it| member(it, "ip")).chain(one) {
-        summary.addresses.extend(text(Some(address))?.parse::<std::net::IpAddr>());
+        addresses.extend(text(Some(address))?.parse::<std::net::IpAddr>());
     }
-    summary.addresses.shrink_to_fit();
+    summary.addresses = addresses.into();
 
     let mut resize_pending = None;
     for condition in items(find(status, "conditions").unwrap_or_default()) {

@@ -5,6 +5,7 @@
 //! changes, and then only its differences from another replica's.
 
 mod decode;
+mod device_claims;
 mod interned;
 mod json;
 mod metadata;
@@ -21,6 +22,7 @@ use k8s_openapi::api::core::v1::{NodeAffinity, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+pub(crate) use self::device_claims::PodClaim;
 use self::json::Json;
 pub(crate) use self::metadata::PodMetadata;
 use self::shared::SharedPart;
@@ -42,7 +44,9 @@ pub(crate) struct CachedPod {
     /// `spec.affinity.nodeAffinity`, only until the pod is scheduled.
     pub(crate) node_affinity: Option<Box<NodeAffinity>>,
     /// The volumes that use a PersistentVolumeClaim.
-    pub(crate) claims: Vec<ClaimVolume>,
+    pub(crate) claims: Box<[ClaimVolume]>,
+    /// The ResourceClaims, including the one for extended resources.
+    pub(crate) device_claims: Box<[PodClaim]>,
     pub(crate) status: CachedStatus,
     shared: Arc<SharedPart>,
     json: Json,
@@ -63,7 +67,7 @@ pub(crate) struct CachedStatus {
     pub(crate) reason: String,
     pub(crate) start_time: Option<Timestamp>,
     /// `podIPs`, or else `podIP`.
-    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) addresses: Box<[IpAddr]>,
     pub(crate) ready: Option<Condition>,
     pub(crate) disruption_target: Option<Box<Condition>>,
     /// The highest restart count of the containers, and of the init containers.
