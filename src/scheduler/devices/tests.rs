@@ -307,7 +307,10 @@ async fn a_claim_is_deallocated_only_if_no_other_pod_has_it() {
 #[tokio::test(start_paused = true)]
 async fn extended_resources_get_a_claim_unless_the_node_counts_them() {
     let world = start(on_buses(&[0; 3]));
-    let asking = |name: &str, count: &str| json!([{"name": name, "resources": {"requests": {"x.io/gpu": count}}}]);
+    let asking = |name: &str, count: &str| {
+        let resources = json!({"requests": {"x.io/gpu": count}});
+        json!([{"name": name, "resources": resources}])
+    };
     let spec = json!({"initContainers": asking("init", "3"), "containers": asking("main", "2")});
 
     // The failed attempts leave claims behind.
@@ -403,7 +406,7 @@ async fn a_new_leader_allocates_nothing_from_a_stale_cache() {
     world.tasks.shutdown().await;
     world.add_pod("q", "0", using("q"));
 
-    // The informers read a copy that lacks the allocated claim. The other has the same revision in both.
+    // The informers read a copy that lacks the allocated claim.
     let behind = FakeServer::new(world.context.clock.clone());
     for gvr in [Node::gvr(), DeviceClass::gvr(), ResourceSlice::gvr()] {
         world.server.all(&gvr).into_iter().for_each(|object| drop(behind.put(&gvr, object)));
