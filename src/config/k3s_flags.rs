@@ -17,8 +17,7 @@ const WITH_VALUE: [&str; 7] = [
     "kube-scheduler-arg",
     "kubelet-arg",
 ];
-const SWITCHES: [&str; 3] =
-    ["disable-helm-controller", "disable-kube-proxy", "disable-network-policy"];
+const SWITCHES: [&str; 2] = ["disable-helm-controller", "disable-network-policy"];
 const DISABLE: &str = "disable";
 
 /// What the flags in k3s's spelling set, under clusterd's names.

@@ -171,15 +171,14 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
             translate_arguments(entry, role, merged)
         }
         // As in k3s, the servers decide this for the whole cluster.
-        ("disable-network-policy" | "disable-helm-controller" | "disable-kube-proxy", Ok(true))
-            if role.is_server =>
-        {
+        ("disable-network-policy" | "disable-helm-controller", Ok(true)) if role.is_server => {
             let name = key.trim_start_matches("disable-").to_owned();
             match merged.settings.get_mut("disable") {
                 Some(disabled) => disabled.values.push(name),
                 None => merged.set("disable", vec![name], entry, &role.own),
             }
         }
+        // A server has a flag of this name.
         ("disable-kube-proxy", Ok(true)) => merged.refuse(entry, SERVERS_ONLY),
         ("debug", Ok(true)) => merged.set(VERBOSITY, verbosity(1), entry, &role.own),
         ("v", _) => match entry.scalar().and_then(|level| level.parse::<u32>().ok()) {

@@ -298,7 +298,7 @@ fn flags_in_the_spelling_of_k3s_override_the_file_and_become_keys() {
         "--kube-apiserver-arg=service-node-port-range=80-90",
         "--kube-controller-manager-arg=node-cidr-mask-size-ipv4=25",
         "--flannel-backend=host-gw",
-        "--disable-kube-proxy",
+        "--disable-helm-controller",
         "--disable-network-policy=false",
     ];
     let given = load_role("server", "max-pods: 9\ndisable: servicelb", &flags).unwrap().given;
@@ -306,7 +306,7 @@ fn flags_in_the_spelling_of_k3s_override_the_file_and_become_keys() {
     assert_eq!(given["service-node-port-range"], "80-90");
     assert_eq!(given["node-cidr-mask-size"], "25");
     assert_eq!(given["pod-network"], "host-gw");
-    assert_eq!(given["disable"], serde_json::json!(["servicelb", "kube-proxy"]));
+    assert_eq!(given["disable"], serde_json::json!(["servicelb", "helm-controller"]));
 
     for (flag, message) in [
         ("--kubelet-arg", "--kubelet-arg needs a value"),
