@@ -6,7 +6,6 @@ use std::collections::HashSet;
 
 use crate::api::body;
 use crate::api::state::Call;
-use crate::object::patch::apply;
 use crate::object::schema::decode::{self, Decoded, Validation};
 use crate::object::status::{Result, Status};
 use crate::object::{Value, meta, schema};
@@ -46,10 +45,8 @@ pub(super) fn decode_apply_configuration(
         typed.warnings.is_empty()
             || decode::yaml(&body::to_bytes(&value), root, Validation::Strict).is_ok()
     };
-    let Some(mut typed) = typed.ok().filter(has_no_unknown_fields) else { return Ok(value) };
-
-    apply::restore_spelling(&mut typed.value, &value);
-    Ok(typed.value)
+    let typed = typed.ok().filter(has_no_unknown_fields);
+    Ok(typed.map_or(value, |typed| typed.value))
 }
 
 /// Adds line numbers to the YAML parser's duplicate key warnings. Returns the warnings unchanged unless a

@@ -101,8 +101,7 @@ pub fn apply(
     force: bool,
 ) -> Result<Value, Status> {
     let sent = config;
-    let mut config = validate_config(root, config, writer)?;
-    let has_other_spelling = restore_spelling(&mut config, sent);
+    let config = validate_config(root, config, writer)?;
     let walker = SchemaWalker::new(root);
 
     let empty = Value::Object(Map::new());
@@ -129,9 +128,6 @@ pub fn apply(
         other => other,
     };
     let (mut object, entries) = result.map_err(field_conflict_status)?;
-    if has_other_spelling {
-        object = canonicalize(root, object)?;
-    }
 
     if writer.name == "kubectl" && !last_applied_annotation(&object).is_empty() {
         sync_last_applied(&mut object, sent);
@@ -227,38 +223,8 @@ fn validate_config(root: Root, config: &Value, writer: &Manager) -> Result<Value
     if root.is_custom() {
         return Ok(config.clone());
     }
-    canonicalize(root, config.clone())
-}
-
-fn canonicalize(root: Root, object: Value) -> Result<Value, Status> {
-    let decoded = decode::value(object, root, decode::Validation::Ignore);
+    let decoded = decode::value(config.clone(), root, decode::Validation::Ignore);
     decoded.map(|decoded| decoded.value).map_err(Status::bad_request)
-}
-
-/// Gives the quantities, times and bytes of a decoded configuration the spelling in which they were sent.
-/// Returns whether any differed.
-///
-/// Upstream merges before it decodes, so `cpu: 0.1` changes a stored `100m` and conflicts with its owner.
-pub(crate) fn restore_spelling(decoded: &mut Value, sent: &Value) -> bool {
-    let mut differs = false;
-    match decoded {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                differs |= restore_spelling(value, &sent[name.as_str()]);
-            }
-        }
-        Value::Array(items) => {
-            for (index, item) in items.iter_mut().enumerate() {
-                differs |= restore_spelling(item, &sent[index]);
-            }
-        }
-        Value::String(text) if !sent.is_null() && sent.as_str() != Some(text.as_str()) => {
-            *decoded = sent.clone();
-            differs = true;
-        }
-        _ => {}
-    }
-    differs
 }
 
 /// Merges the configuration, prunes fields that the manager no longer applies, and updates ownership.
