@@ -1,7 +1,7 @@
 //! The Endpoints controller: maintains the Endpoints of each Service with a selector.
 //!
 //! The kind is deprecated but older clients still read it. Newer ones read EndpointSlices
-//! (`endpoint_slices.rs`).
+//! (`endpoint_slices`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

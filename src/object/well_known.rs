@@ -23,6 +23,8 @@ pub(crate) mod label {
     pub(crate) const INSTANCE_TYPE: &str = "node.kubernetes.io/instance-type";
     /// On a node that is a master.
     pub(crate) const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+    /// The older form of [`CONTROL_PLANE`].
+    pub(crate) const LEGACY_MASTER: &str = "node-role.kubernetes.io/master";
     /// On a node or a volume.
     pub(crate) const REGION: &str = "topology.kubernetes.io/region";
     /// On a node or a volume.
@@ -108,6 +110,10 @@ pub(crate) mod annotation {
     /// On endpoints: the time of the change that caused the last update.
     pub(crate) const LAST_CHANGE_TRIGGER_TIME: &str =
         "endpoints.kubernetes.io/last-change-trigger-time";
+    /// On a Service: `Auto` keeps its traffic within zones where that overloads no endpoint.
+    pub(crate) const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
+    /// The deprecated form of [`TOPOLOGY_MODE`].
+    pub(crate) const TOPOLOGY_AWARE_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
     /// On an Ingress: the deprecated form of `ingressClassName`.
     pub(crate) const INGRESS_CLASS: &str = "kubernetes.io/ingress.class";
     /// On the IngressClass of Ingresses that name none.

@@ -3,6 +3,8 @@
 //! Every slice update is sent to every node, so it minimizes the number of changed slices: one pod change
 //! should update one slice (upstream's `endpointslice/reconciler.go`).
 
+mod zone_hints;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -11,18 +13,20 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
+use parking_lot::Mutex;
 
+use self::zone_hints::{NoHints, Weight, Zones};
 use super::common::own_updates::OwnUpdates;
 use super::common::pods::{self, is_ready, node_name};
 use super::common::service_pods::{self, Port};
-use crate::object::status::Result;
+use crate::object::Status;
 use crate::object::well_known::{annotation, label};
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{Action, Controller};
 use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
-use crate::reconcile::{CachedPod, Change, Encoded, Object, ObjectKey};
+use crate::reconcile::{CachedPod, Change, Encoded, EventType, Object, ObjectKey};
 use crate::stdx::sort::StableSort;
 
 /// Maximum number of endpoints in one slice.
@@ -31,6 +35,9 @@ const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The index of slices by "namespace/service".
 static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
     IndexBy(|slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
+/// Has the Services with `topology-mode: Auto` under the empty key.
+static WITH_ZONE_HINTS: IndexBy<Service> =
+    IndexBy(|service| zone_hints::is_requested(service).then(String::new).into_iter().collect());
 
 fn service_address_types(service: &Service) -> Vec<&'static str> {
     let spec = service.spec.as_ref();
@@ -84,6 +91,10 @@ fn topology_hints(service: &Service, node: &str, zone: Option<&str>) -> Option<E
         "PreferSameNode" => !node.is_empty(),
         _ => return None,
     };
+    if zone_hints::is_requested(service) {
+        return None;
+    }
+
     (for_node || zone.is_some()).then(|| EndpointHints {
         for_nodes: for_node.then(|| vec![ForNode { name: node.to_owned() }]),
         for_zones: zone.map(|zone| vec![ForZone { name: zone.to_owned() }]),
@@ -268,12 +279,13 @@ impl Planner<'_> {
 }
 
 /// Plans the writes that make a Service's existing EndpointSlices match its pods. `zone_of` looks up a
-/// node's zone, and returns `None` if the node does not exist.
+/// node's zone, and returns `None` if the node does not exist. `zones` is needed for `topology-mode`.
 fn plan(
     service: &Service,
     pods: &[Arc<CachedPod>],
     present: &[Arc<EndpointSlice>],
     zone_of: impl Fn(&str) -> Option<Option<String>>,
+    zones: Option<&Result<Zones, NoHints>>,
 ) -> Vec<Change> {
     let trigger = service_pods::last_change_trigger_time(service, pods.iter().map(|pod| &**pod));
     let mut planner = Planner {
@@ -289,16 +301,11 @@ fn plan(
     let wrong_family =
         present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
     planner.delete.extend(wrong_family.map(|slice| (**slice).clone()));
+    let mut events = Vec::new();
     for family in families {
-        let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
-        for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, true)) {
-            let zone = zone_of(node_name(pod));
-            if zone.is_none() && !service_pods::publishes_not_ready(service) {
-                continue;
-            }
-            if let Some(endpoint) = endpoint_for_pod(service, pod, zone.flatten(), family) {
-                wanted.entry(service_pods::ports(service, pod)).or_default().push(endpoint);
-            }
+        let mut wanted = endpoints_by_ports(service, pods, &zone_of, family);
+        if let Some(zones) = zones {
+            events.extend(add_zone_hints(service, zones, &mut wanted, present));
         }
 
         let mut by_ports: BTreeMap<Vec<Port>, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
@@ -343,7 +350,54 @@ fn plan(
         let obsolete = leftover.iter().enumerate().filter(|(at, _)| Some(*at) != placeholder_index);
         planner.delete.extend(obsolete.map(|(_, slice)| (**slice).clone()));
     }
-    planner.into_changes()
+    planner.into_changes().into_iter().chain(events).collect()
+}
+
+fn endpoints_by_ports(
+    service: &Service,
+    pods: &[Arc<CachedPod>],
+    zone_of: impl Fn(&str) -> Option<Option<String>>,
+    family: &str,
+) -> BTreeMap<Vec<Port>, Vec<Endpoint>> {
+    let mut endpoints: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
+
+    for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, true)) {
+        let zone = zone_of(node_name(pod));
+        if zone.is_none() && !service_pods::publishes_not_ready(service) {
+            continue;
+        }
+        if let Some(endpoint) = endpoint_for_pod(service, pod, zone.flatten(), family) {
+            endpoints.entry(service_pods::ports(service, pod)).or_default().push(endpoint);
+        }
+    }
+    endpoints
+}
+
+/// Returns an event if the hints are new, or impossible.
+fn add_zone_hints(
+    service: &Service,
+    zones: &Result<Zones, NoHints>,
+    wanted: &mut BTreeMap<Vec<Port>, Vec<Endpoint>>,
+    present: &[Arc<EndpointSlice>],
+) -> Option<Change> {
+    let zones = zones.as_ref().map_err(NoHints::clone);
+    if let Err(reason) =
+        zones.and_then(|zones| zones.assign(wanted.values_mut().flatten().collect()))
+    {
+        let message = format!("Traffic goes to all zones, because {reason}");
+        return Some(Change::event(
+            service,
+            EventType::Warning,
+            "TopologyAwareHintsDisabled",
+            message,
+        ));
+    }
+
+    let mut old = present.iter().flat_map(|slice| endpoints_of(slice));
+    old.all(|endpoint| endpoint.hints.is_none()).then(|| {
+        let message = "Each zone has its own share of the endpoints";
+        Change::event(service, EventType::Normal, "TopologyAwareHintsEnabled", message)
+    })
 }
 
 fn is_placeholder(slice: &EndpointSlice) -> bool {
@@ -357,6 +411,8 @@ pub struct EndpointSliceController {
     nodes: Informer<Node>,
     slices: Informer<Encoded<EndpointSlice>>,
     updates: OwnUpdates,
+    /// The revision at which each Service with `topology-mode` was last planned.
+    hinted_revisions: Mutex<BTreeMap<ObjectKey, u64>>,
 }
 
 impl EndpointSliceController {
@@ -365,12 +421,16 @@ impl EndpointSliceController {
         slices.add_index(&BY_SERVICE);
         let pods = informers.of();
         pods::index_by_node(&pods);
+        let services: Informer<Service> = informers.of();
+        services.add_index(&WITH_ZONE_HINTS);
+
         Self {
-            services: informers.of(),
+            services,
             pods,
             nodes: informers.of(),
             slices,
             updates: OwnUpdates::default(),
+            hinted_revisions: Mutex::default(),
         }
     }
 }
@@ -434,12 +494,20 @@ impl Controller for EndpointSliceController {
                 let keys = pods.iter().flat_map(|pod| service_pods::services_of(&services, pod));
                 keys.for_each(|key| queue.add_batched(key));
             }
+
+            if event.old.and_then(|it| Weight::of(it)) != event.new.and_then(|it| Weight::of(it)) {
+                for service in services.by_index(&WITH_ZONE_HINTS, "") {
+                    queue.add_batched(service.key());
+                }
+            }
         }));
 
         subscriptions
     }
 
-    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action> {
+    async fn reconcile(&self, key: &ObjectKey, pass: &Pass) -> Result<Action, Status> {
+        let hinted_revision = self.hinted_revisions.lock().remove(key);
+
         // The garbage collector deletes the slices of a deleted Service.
         let Some(service) = self.services.get_by_key(key) else { return Ok(Action::Await) };
         let Some(selector) = service_pods::selector(&service) else {
@@ -456,7 +524,21 @@ impl Controller for EndpointSliceController {
         let zone_of = |name: &str| {
             self.nodes.get("", name).map(|node| node.label(label::ZONE).map(str::to_owned))
         };
-        for change in plan(&service, &pods, &present, zone_of) {
+        let zones = zone_hints::is_requested(&service).then(|| {
+            pass.record_objects(self.nodes.len());
+            self.hinted_revisions.lock().insert(key.clone(), service.revision());
+            Zones::of(&self.nodes.list(""))
+        });
+
+        let changes = plan(&service, &pods, &present, zone_of, zones.as_ref());
+        // A resync must not repeat the warning about hints.
+        if hinted_revision == Some(service.revision())
+            && changes.iter().all(|change| matches!(change, Change::Event { .. }))
+        {
+            return Ok(Action::Await);
+        }
+
+        for change in changes {
             pass.record_objects(self.nodes.len());
             match self.updates.apply(pass, change).await {
                 Err(status) if is_namespace_terminating(&status) => return Ok(Action::Await),
@@ -526,18 +608,19 @@ mod tests {
     #[test]
     fn a_service_without_pods_has_one_empty_slice_that_is_reused() {
         let service = service();
-        let none = apply_slice_changes(Vec::new(), &plan(&service, &[], &[], fixed_zone_lookup));
+        let none =
+            apply_slice_changes(Vec::new(), &plan(&service, &[], &[], fixed_zone_lookup, None));
         assert_eq!(endpoint_counts(&none), [0]);
         assert_eq!(none[0].label(label::SERVICE_NAME), Some("web"));
-        assert_eq!(plan(&service, &[], &none, fixed_zone_lookup), []);
-        let changes = plan(&service, &[pod(1, true)], &none, fixed_zone_lookup);
+        assert_eq!(plan(&service, &[], &none, fixed_zone_lookup, None), []);
+        let changes = plan(&service, &[pod(1, true)], &none, fixed_zone_lookup, None);
         let one = apply_slice_changes(none, &changes);
         assert_eq!((changes.len(), endpoint_counts(&one)), (1, vec![1]));
         let endpoint = &endpoints_of(&one[0])[0];
         assert_eq!(endpoint.zone.as_deref(), Some("z"));
         assert_eq!(endpoint.conditions.as_ref().unwrap().ready, Some(true));
         assert_eq!(one[0].ports.as_ref().unwrap()[0].port, Some(8080));
-        let changes = plan(&service, &[], &one, fixed_zone_lookup);
+        let changes = plan(&service, &[], &one, fixed_zone_lookup, None);
         assert_eq!(endpoint_counts(&apply_slice_changes(one, &changes)), [0]);
     }
 
@@ -546,16 +629,16 @@ mod tests {
         let service = service();
         let mut pods: Vec<_> = (0..250).map(|number| pod(number, true)).collect();
         let slices =
-            apply_slice_changes(Vec::new(), &plan(&service, &pods, &[], fixed_zone_lookup));
+            apply_slice_changes(Vec::new(), &plan(&service, &pods, &[], fixed_zone_lookup, None));
         assert_eq!(endpoint_counts(&slices), [100, 100, 50]);
-        assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup), []);
+        assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup, None), []);
         pods[7] = pod(7, false);
-        let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
+        let changes = plan(&service, &pods, &slices, fixed_zone_lookup, None);
         assert_eq!(changes.len(), 1);
         let slices = apply_slice_changes(slices, &changes);
         pods.remove(8);
         pods.push(pod(999, true));
-        let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
+        let changes = plan(&service, &pods, &slices, fixed_zone_lookup, None);
         assert_eq!(changes.len(), 1, "the new endpoint fills the same slice");
         assert_eq!(endpoint_counts(&apply_slice_changes(slices, &changes)), [100, 100, 50]);
     }
@@ -572,14 +655,42 @@ mod tests {
             (None, Value::Null),
         ] {
             service.spec.as_mut().unwrap().traffic_distribution = distribution.map(str::to_owned);
-            let changes = plan(&service, &pods, &slices, fixed_zone_lookup);
+            let changes = plan(&service, &pods, &slices, fixed_zone_lookup, None);
             slices = apply_slice_changes(slices, &changes);
             let hints: Vec<_> = endpoints_of(&slices[0]).iter().map(|it| json!(it.hints)).collect();
             assert_eq!(hints, [expected, Value::Null], "{distribution:?}");
-            assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup), []);
+            assert_eq!(plan(&service, &pods, &slices, fixed_zone_lookup, None), []);
         }
         service.spec.as_mut().unwrap().traffic_distribution = Some("PreferSameZone".to_owned());
         assert_eq!(topology_hints(&service, "n", None), None, "the node has no zone");
+    }
+
+    #[test]
+    fn topology_mode_overrides_traffic_distribution_and_reports_its_state() {
+        let mut service = service();
+        service.metadata.annotations =
+            Some([(annotation::TOPOLOGY_MODE.into(), "Auto".into())].into());
+        service.spec.as_mut().unwrap().traffic_distribution = Some("PreferSameNode".to_owned());
+        let zones = Zones::of(&["y", "z"].map(|zone| zone_hints::tests::node(zone, 2)));
+
+        let mut slices = Vec::new();
+        for (is_second_ready, event, expected) in [
+            (
+                true,
+                "Enabled",
+                json!([{"forZones": [{"name": "z"}]}, {"forZones": [{"name": "y"}]}]),
+            ),
+            (false, "Disabled", json!([null, null])),
+        ] {
+            let pods = [pod(1, true), pod(2, is_second_ready)];
+            let mut changes = plan(&service, &pods, &slices, fixed_zone_lookup, Some(&zones));
+            let Some(Change::Event { reason, .. }) = changes.pop() else { panic!("no event") };
+            assert_eq!(reason, format!("TopologyAwareHints{event}"));
+
+            slices = apply_slice_changes(slices, &changes);
+            let hints: Value = endpoints_of(&slices[0]).iter().map(|it| json!(it.hints)).collect();
+            assert_eq!(hints, expected);
+        }
     }
 
     #[test]
@@ -589,7 +700,7 @@ mod tests {
             serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
         let slices = apply_slice_changes(
             Vec::new(),
-            &plan(&service(), &[Arc::new(terminating)], &[], fixed_zone_lookup),
+            &plan(&service(), &[Arc::new(terminating)], &[], fixed_zone_lookup, None),
         );
         let conditions = endpoints_of(&slices[0])[0].conditions.clone().unwrap();
         assert_eq!(conditions.ready, Some(false));
