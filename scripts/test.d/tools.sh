@@ -43,6 +43,15 @@ need_restic() {
   need_unpacked restic restic || need_conda restic restic || step "No restic: the tests that use it are skipped"
 }
 
+# Sets CNI_PATH to the directory of the reference plug-ins.
+need_cni_plugins() {
+  local package=containernetworking-plugins
+  need jq:jq iptables:iptables
+  export CNI_PATH=${CNI_PATH:-$CACHE/$package/usr/lib/cni}
+  [ -x "$CNI_PATH/bridge" ] || need_unpacked no-such-command $package ||
+    step "No CNI plug-ins: the tests that use them are skipped"
+}
+
 need_integration_tools() {
   local server
   need ip:iproute2 nft:nftables socat:socat etcd:etcd-server etcdctl:etcd-client mkfs.ext4:e2fsprogs
@@ -50,6 +59,7 @@ need_integration_tools() {
   need rpmbuild:rpm minisign:minisign knotd:knot
   need_pypi moto_server 'moto[server]' # an S3 server for the snapshot test
   need_restic
+  need_cni_plugins
 
   need_conda kubectl kubernetes-client || (need kubectl:kubernetes-client && command -v kubectl >/dev/null) ||
     step "No kubectl: the tests that use it are skipped"

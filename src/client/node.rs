@@ -82,6 +82,16 @@ pub trait PodNetwork: Send + Sync + 'static {
     async fn prepare(&self, _pod: &PodRef) -> anyhow::Result<()> {
         Ok(())
     }
+
+    /// Returns why no new pod can be attached, which makes the node NotReady.
+    fn not_ready_reason(&self) -> Option<String> {
+        None
+    }
+
+    /// Waits until the network has become ready or not ready. Only one task may wait.
+    async fn readiness_changed(&self) {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// A reference-counted [`PodNetwork`].

@@ -16,7 +16,10 @@ pub(crate) const METRICS_SERVER: &str = "metrics-server";
 pub(crate) const NETWORK_POLICY: &str = "network-policy";
 /// The built-in ingress, with the Gateway API and automatic certificates.
 pub(crate) const INGRESS: &str = "ingress";
-const FEATURES: [&str; 5] = [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER, INGRESS, NETWORK_POLICY];
+/// The cluster DNS. The name is that of the component that k3s ships for it.
+pub(crate) const CORE_DNS: &str = "coredns";
+const FEATURES: [&str; 6] =
+    [LOCAL_STORAGE, SERVICE_LB, METRICS_SERVER, INGRESS, NETWORK_POLICY, CORE_DNS];
 /// Scraping, the Prometheus API, rules and the custom metrics APIs.
 pub(crate) const MONITORING: &str = "monitoring";
 /// The collection and search of logs.
@@ -39,10 +42,14 @@ fn feature_list() -> String {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DisableOptions {
     /// Components or manifests to disable: local-storage, servicelb, metrics-server, ingress,
-    /// network-policy, monitoring, logging, dashboard, queues, helm-controller, or a file or directory in
-    /// manifests/. Use the same list on every master
+    /// network-policy, coredns, monitoring, logging, dashboard, queues, helm-controller, or a
+    /// file or directory in manifests/. Use the same list on every master
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_name)]
     disable: Vec<String>,
+    /// Turn off the Service proxy on all nodes, for another program to implement Services. Use the same
+    /// setting on every master
+    #[arg(long)]
+    pub(crate) disable_kube_proxy: bool,
 }
 
 fn parse_name(text: &str) -> Result<String, String> {
@@ -51,7 +58,6 @@ fn parse_name(text: &str) -> Result<String, String> {
     let similar = FEATURES.into_iter().find(|it| *it != name && letters(it) == letters(name));
     match (name, similar) {
         ("", _) => Err(format!("name a manifest, or one of {}", feature_list())),
-        ("coredns", _) => Err("the built-in cluster DNS cannot be turned off".to_owned()),
         (_, Some(feature)) => Err(format!("write it as {feature}")),
         _ => Ok(name.to_owned()),
     }
@@ -95,10 +101,10 @@ mod tests {
     #[test]
     fn names_are_features_or_manifests() {
         let disable = [" servicelb", "traefik", "apps/"].map(|it| parse_name(it).unwrap()).into();
-        let options = DisableOptions { disable };
+        let options = DisableOptions { disable, disable_kube_proxy: false };
         assert!(options.contains(SERVICE_LB) && !options.contains(LOCAL_STORAGE));
         assert_eq!(options.manifest_names(), ["traefik", "apps"]);
         assert_eq!(parse_name("Service-LB").unwrap_err(), "write it as servicelb");
-        assert!(parse_name("coredns").is_err() && parse_name(" ").is_err());
+        assert!(parse_name("coredns").is_ok() && parse_name(" ").is_err());
     }
 }

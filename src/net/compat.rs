@@ -16,7 +16,7 @@ use super::dns::server::Server;
 use super::dns::zone::Zone;
 use super::netlink::Result;
 use super::nft::Expr;
-use super::options::{IpvsScheduler, PodNetworkBackend};
+use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use super::peers::kernel::{LocalAddresses, sync_unencrypted};
 use super::peers::plan::Peer;
 use super::peers::{RouteSettings, start_route_sync};
@@ -26,7 +26,7 @@ use super::podnet::{self, PodSubnet};
 use super::proxy::Proxy;
 use super::proxy::health::HealthChecks;
 use super::proxy::kernel::Kernel;
-use super::service_sync::{DirtyServices, ServiceSync};
+use super::service_sync::{DirtyServices, DnsRecords, ServiceSync};
 use crate::client::SharedClient;
 use crate::reconcile::Informers;
 use crate::stdx::cidr::Cidr;
@@ -102,6 +102,11 @@ impl Config {
             service_cidr: self.service_cidr,
             cluster_dns: self.cluster_dns,
             cluster_domain: self.cluster_domain,
+            node_ip: None,
+            cni: CniOptions::default(),
+            cni_directory: self.directory.join(super::cni::DIRECTORY),
+            has_proxy: true,
+            has_dns: true,
             directory: self.directory,
             resolv_conf: self.resolv_conf,
             pod_network,
@@ -151,7 +156,7 @@ impl ServiceSync {
         health: HealthChecks,
     ) -> Self {
         let config = config.clone().with_settings(NodeSettings::default(), informers);
-        Self::subscribe(informers, &config, proxy, dns, zone, pods, health)
+        Self::subscribe(informers, &config, proxy, Some(DnsRecords::new(dns, zone)), pods, health)
     }
 }
 

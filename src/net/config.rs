@@ -1,9 +1,9 @@
 //! The configuration of a node's network, and the ports that are the same in every cluster.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use super::options::{IpvsScheduler, PodNetworkBackend};
+use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use crate::client::SharedClient;
 use crate::stdx::cidr::Cidr;
 
@@ -20,6 +20,7 @@ pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(crate) struct NetworkConfig {
     /// The name of this node's Node object.
     pub(crate) node_name: String,
+    pub(crate) node_ip: Option<IpAddr>,
     /// The CIDR that contains the pod CIDRs of all nodes.
     pub(crate) cluster_cidr: Cidr,
     /// The CIDR of Service cluster IPs.
@@ -34,6 +35,13 @@ pub(crate) struct NetworkConfig {
     pub(crate) resolv_conf: PathBuf,
     /// How pod traffic reaches other nodes. Must be the same on all nodes.
     pub(crate) pod_network: PodNetworkBackend,
+    pub(crate) cni: CniOptions,
+    /// The directory for the records of CNI attachments, such as `DATA/cni`.
+    pub(crate) cni_directory: PathBuf,
+    /// False if another program implements Services.
+    pub(crate) has_proxy: bool,
+    /// False if `cluster_dns` is the address of an ordinary Service.
+    pub(crate) has_dns: bool,
     /// If set, Services are implemented with IPVS and this scheduler.
     pub(crate) ipvs: Option<IpvsScheduler>,
     /// Whether this node ignores NetworkPolicies.
@@ -47,6 +55,16 @@ pub(crate) struct NetworkConfig {
 }
 
 impl NetworkConfig {
+    pub(super) fn uses_cni(&self) -> bool {
+        self.pod_network == PodNetworkBackend::Cni
+    }
+
+    /// Returns the address in the Service CIDR that every node has itself, and that the proxy leaves alone.
+    /// IPVS mode needs one even without our DNS server. No Service gets the network address.
+    pub(super) fn node_link_address(&self) -> Ipv4Addr {
+        if self.has_dns { self.cluster_dns } else { self.service_cidr.base() }
+    }
+
     pub(super) fn ranges(&self) -> ClusterCidrs {
         ClusterCidrs { cluster: self.cluster_cidr, service: self.service_cidr }
     }

@@ -25,6 +25,8 @@
 //! While the cluster has a NetworkPolicy, the table `ip clusterd-policy` filters pod traffic after DNAT
 //! and before masquerading (`policy`).
 //!
+//! With `--pod-network cni`, plug-ins create the pods' interfaces and the routes between nodes (`cni`).
+//!
 //! # Control flow
 //!
 //! [`service_sync`] watches Services and EndpointSlices. For each changed Service, two pure functions
@@ -40,10 +42,12 @@
 //! FORWARD chain. Floating addresses (`floating`) are on the host's own interfaces, with a label.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
+pub(crate) mod cni;
 mod compat;
 mod config;
 mod conntrack;
 pub mod dns;
+mod external_address;
 pub(crate) mod firewall;
 pub(crate) mod floating;
 mod host_files;
@@ -80,6 +84,7 @@ use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 use cidr::Cidr;
+use cni::CniNetwork;
 use config::ClusterCidrs;
 use dns::forward::Forwarder;
 use dns::pods::PodResolvers;
@@ -87,17 +92,21 @@ use dns::server::Server;
 use dns::zone::{Zone, ZoneConfig};
 use netlink::{Notifications, Socket};
 use nft::NFTABLES_GROUP;
+use options::PodNetworkBackend;
 use podnet::links::Links;
 use podnet::{PodSubnet, docker_user, host};
 use proxy::health::HealthChecks;
+use proxy::layout::Variant;
 use proxy::plan::NodeInfo;
 use proxy::status::ProxyStatus;
 use proxy::{Proxy, ipvs};
-use service_sync::{DirtyServices, ServiceSync};
+use service_cidrs::RouteSource;
+use service_sync::{DirtyServices, DnsRecords, ServiceSync};
 
 /// A handle to this node's running network components.
 pub struct Network {
     pods: podnet::Network,
+    cni: Option<CniNetwork>,
     ready: watch::Receiver<bool>,
 }
 
@@ -111,12 +120,16 @@ impl Network {
         tasks: &Tasks,
         clock: SharedClock,
     ) -> anyhow::Result<Self> {
+        if !config.uses_cni() {
+            cni::leave(&config.cni_directory).await?;
+        }
+
         // Subscribe first, so that no external change of the new rules is missed.
         let notifications = Notifications::listen(NFTABLES_GROUP)?;
 
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let kernel_config = config.clone();
-        let (pods, proxy) = tokio::task::spawn_blocking(move || {
+        let KernelState { pods, proxy, route_source } = tokio::task::spawn_blocking(move || {
             set_up_kernel_networking(&kernel_config, subnet_rx)
         })
         .await??;
@@ -125,28 +138,29 @@ impl Network {
         resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
         let pods = pods.with_resolvers(resolvers.clone());
         let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
+        let cni = match config.uses_cni() {
+            true => Some(
+                cni::start(config.clone(), pods.clone(), informers, tasks, clock.clone()).await?,
+            ),
+            false => None,
+        };
 
         let port = proxy.port()?;
         notifications.ignore_port(port);
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let proxy = Arc::new(Mutex::new(proxy));
-        let (dns, zone) = open_dns(&config, resolvers, informers, tasks, clock)?;
+        let dns = config.has_dns.then(|| open_dns(&config, resolvers, informers, tasks, clock));
 
         let health = HealthChecks::new(tasks, node_info(&config));
-        let status = ProxyStatus {
-            node_name: config.node_name.clone(),
-            nodes: informers.of(),
-            mode: if config.ipvs.is_some() { "ipvs" } else { "nftables" },
-            is_synced: health.healthy_flag(),
-        };
-        status.start(config.proxy_health_port, config.proxy_metrics_port, tasks);
+        if config.has_proxy {
+            serve_proxy_status(&config, &health, informers, tasks);
+        }
 
         let sync = Arc::new(ServiceSync::subscribe(
             informers,
             &config,
             proxy.clone(),
-            dns,
-            zone,
+            dns.transpose()?,
             pods.clone(),
             health,
         ));
@@ -157,21 +171,21 @@ impl Network {
             restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
         });
 
-        service_cidrs::start(config.ranges(), subnet_tx.subscribe(), informers, tasks);
-        peers::start_route_sync(
-            peers::RouteSettings::of(&config),
-            config.client,
-            informers,
-            subnet_tx,
-            tasks,
-        )?;
+        service_cidrs::start(config.ranges(), route_source, informers, tasks);
+        if cni.is_none() {
+            let settings = peers::RouteSettings::of(&config);
+            peers::start_route_sync(settings, config.client, informers, subnet_tx, tasks)?;
+        }
 
-        Ok(Self { pods, ready })
+        Ok(Self { pods, cni, ready })
     }
 
     /// Returns the pod network that the kubelet attaches pods to.
     pub fn pods(&self) -> SharedPodNetwork {
-        Arc::new(self.pods.clone())
+        match &self.cni {
+            Some(cni) => Arc::new(cni.clone()),
+            None => Arc::new(self.pods.clone()),
+        }
     }
 
     /// Returns a receiver that becomes true when [`Self::ready`] returns.
@@ -190,30 +204,59 @@ impl Network {
 }
 
 fn node_info(config: &NetworkConfig) -> NodeInfo {
-    NodeInfo { name: config.node_name.clone(), dns: config.cluster_dns }
+    NodeInfo { name: config.node_name.clone(), dns: config.node_link_address() }
+}
+
+fn serve_proxy_status(
+    config: &NetworkConfig,
+    health: &HealthChecks,
+    informers: &Informers,
+    tasks: &Tasks,
+) {
+    let status = ProxyStatus {
+        node_name: config.node_name.clone(),
+        nodes: informers.of(),
+        mode: if config.ipvs.is_some() { "ipvs" } else { "nftables" },
+        is_synced: health.healthy_flag(),
+    };
+    status.start(config.proxy_health_port, config.proxy_metrics_port, tasks);
+}
+
+/// What the kernel setup at startup has opened.
+struct KernelState {
+    pods: podnet::Network,
+    proxy: Proxy,
+    route_source: RouteSource,
 }
 
 /// Does all kernel setup needed at startup. Must run on a blocking thread.
 fn set_up_kernel_networking(
     config: &NetworkConfig,
     subnet_rx: watch::Receiver<Option<PodSubnet>>,
-) -> anyhow::Result<(podnet::Network, Proxy)> {
+) -> anyhow::Result<KernelState> {
     let ranges = config.ranges();
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
-    host::prepare(&mut links, &ranges, config.cluster_dns)
-        .context("failed to set up the host network")?;
-
-    let proxy = match config.ipvs {
-        Some(scheduler) => Proxy::open_ipvs(ranges, node_info(config), scheduler)?,
-        None => Proxy::open(ranges, node_info(config)).context("failed to set up nftables")?,
+    let prepared = if config.uses_cni() {
+        cni::prepare_host(&mut links, config).map(RouteSource::Fixed)
+    } else {
+        let prepared = host::prepare(&mut links, &ranges, config.node_link_address());
+        prepared.map(|()| RouteSource::Gateway(subnet_rx.clone()))
     };
+    let route_source = prepared.context("failed to set up the host network")?;
+
+    let variant = Variant { has_cni: config.uses_cni(), has_other_proxy: !config.has_proxy };
+    let scheduler = config.ipvs.filter(|_| config.has_proxy);
+    let proxy = Proxy::open_variant(ranges, node_info(config), scheduler, variant)?;
+    if config.uses_cni() {
+        return Ok(KernelState { pods: podnet::Network::external(), proxy, route_source });
+    }
 
     let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
     if let Err(error) = docker_user::ensure() {
         tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
     }
 
-    Ok((pods, proxy))
+    Ok(KernelState { pods, proxy, route_source })
 }
 
 fn open_dns(
@@ -222,7 +265,7 @@ fn open_dns(
     informers: &Informers,
     tasks: &Tasks,
     clock: SharedClock,
-) -> anyhow::Result<(Arc<Server>, Zone)> {
+) -> anyhow::Result<DnsRecords> {
     let zone = Zone::new(&ZoneConfig {
         domain: config.cluster_domain.clone(),
         address: config.cluster_dns,
@@ -243,7 +286,7 @@ fn open_dns(
         )
     })?;
 
-    Ok((server, zone))
+    Ok(DnsRecords::new(server, zone))
 }
 
 /// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated
@@ -301,6 +344,7 @@ fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     }
 
     found.extend(policy::inventory()?);
+    found.extend(cni::inventory()?);
     for (chain, rules) in docker_user::count_by_chain()? {
         found.push(format!("{rules} rules in {chain}"));
     }
@@ -321,13 +365,23 @@ fn uninstall_blocking() -> anyhow::Result<()> {
     docker_user::remove()?;
     host::remove(&mut Links::open()?)?;
     policy::remove()?;
+    cni::remove()?;
     proxy::kernel::remove()?;
     Ok(())
 }
 
 /// Checks that this host can run the pod network. Returns one message per problem.
 pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
-    on_new_thread(move || preflight_blocking(cluster, service))
+    preflight_for(PodNetworkBackend::default(), cluster, service)
+}
+
+/// Like [`preflight`], for any pod network.
+pub(crate) fn preflight_for(
+    backend: PodNetworkBackend,
+    cluster: Cidr,
+    service: Cidr,
+) -> Vec<String> {
+    on_new_thread(move || preflight_blocking(backend, cluster, service))
 }
 
 /// Returns the name of the interface of the default route.
@@ -349,14 +403,15 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-fn preflight_blocking(cluster: Cidr, service: Cidr) -> Vec<String> {
+fn preflight_blocking(backend: PodNetworkBackend, cluster: Cidr, service: Cidr) -> Vec<String> {
     let mut problems = Vec::new();
     let ranges = ClusterCidrs { cluster, service };
 
-    if let Err(error) = Links::open()
-        .map_err(Into::into)
-        .and_then(|mut links| host::check_route_overlap(&mut links, &ranges))
-    {
+    let overlap = Links::open().map_err(Into::into).and_then(|mut links| match backend {
+        PodNetworkBackend::Cni => host::check_service_route_overlap(&mut links, service),
+        _ => host::check_route_overlap(&mut links, &ranges),
+    });
+    if let Err(error) = overlap {
         problems.push(format!("{error:#}"));
     }
 

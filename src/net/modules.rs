@@ -46,7 +46,7 @@ pub(crate) fn find_missing(pod_network: PodNetworkBackend) -> Result<MissingModu
         PodNetworkBackend::Wireguard => {
             Socket::open_generic()?.family_id("wireguard").is_err().then_some("wireguard")
         }
-        PodNetworkBackend::HostGw => None,
+        PodNetworkBackend::HostGw | PodNetworkBackend::Cni => None,
     };
 
     Ok(MissingModules {

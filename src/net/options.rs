@@ -1,7 +1,12 @@
 //! The flags of a node's network.
 
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
+
+use crate::stdx::duration;
 
 /// The network flags that servers and agents share.
 #[derive(Args, Clone, Debug, Default)]
@@ -9,6 +14,48 @@ pub(crate) struct NetworkOptions {
     /// How --proxy-mode ipvs selects the endpoint of a new connection [default: rr]
     #[arg(long, value_name = "NAME", value_enum)]
     pub(crate) ipvs_scheduler: Option<IpvsScheduler>,
+    #[command(flatten)]
+    pub(crate) cni: CniOptions,
+}
+
+/// The flags of `--pod-network cni`.
+#[derive(Args, Clone, Debug, Default, PartialEq)]
+pub(crate) struct CniOptions {
+    /// Directory of the network configuration for --pod-network cni [default: /etc/cni/net.d]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) cni_conf_dir: Option<PathBuf>,
+    /// Directories of the CNI plug-ins [default: /opt/cni/bin, /usr/lib/cni, /usr/libexec/cni]
+    #[arg(long, value_name = "DIR", value_delimiter = ',')]
+    pub(crate) cni_bin_dir: Vec<PathBuf>,
+    /// Time after which a CNI plug-in is killed [default: 2m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    pub(crate) cni_timeout: Option<Duration>,
+}
+
+impl CniOptions {
+    pub(super) fn conf_dir(&self) -> &Path {
+        self.cni_conf_dir.as_deref().unwrap_or(Path::new("/etc/cni/net.d"))
+    }
+
+    /// The defaults are the places of upstream's archive, and of Debian's and Fedora's packages.
+    pub(super) fn bin_dirs(&self) -> Vec<PathBuf> {
+        if self.cni_bin_dir.is_empty() {
+            return ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"].map(PathBuf::from).into();
+        }
+
+        // They are recorded for later DELs, which may run in another working directory.
+        let directories = self.cni_bin_dir.iter();
+        directories.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.clone())).collect()
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.cni_timeout.unwrap_or(Duration::from_secs(120))
+    }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = duration::parse_flag(text)?;
+    if timeout < Duration::from_secs(1) { Err("use at least 1s".to_owned()) } else { Ok(timeout) }
 }
 
 /// The algorithm with which IPVS selects an endpoint.
@@ -38,4 +85,7 @@ pub(crate) enum PodNetworkBackend {
     /// WireGuard tunnel: like vxlan, but encrypted and authenticated
     #[value(alias = "wireguard-native")]
     Wireguard,
+    /// The CNI plug-ins of --cni-conf-dir connect the pods
+    #[value(alias = "none")]
+    Cni,
 }

@@ -4,6 +4,7 @@
 //! connections a source address in the pod network, and keeps packets for unallocated addresses on the host.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -19,23 +20,48 @@ use crate::reconcile::{Informer, Informers};
 use crate::stdx::cidr::Cidr;
 use crate::stdx::tasks::{RESTART, Tasks};
 
+/// The source address of the host's connections to Services.
+#[derive(Clone)]
+pub(super) enum RouteSource {
+    /// The pods' gateway, once the node has a pod CIDR.
+    Gateway(watch::Receiver<Option<PodSubnet>>),
+    Fixed(Ipv4Addr),
+}
+
+impl RouteSource {
+    fn current(&mut self) -> Option<Ipv4Addr> {
+        match self {
+            Self::Gateway(subnet) => podnet::gateway((*subnet.borrow_and_update())?.range),
+            Self::Fixed(address) => Some(*address),
+        }
+    }
+
+    /// Returns false if the address can no longer change.
+    async fn changed(&mut self) -> bool {
+        match self {
+            Self::Gateway(subnet) => subnet.changed().await.is_ok(),
+            Self::Fixed(_) => false,
+        }
+    }
+}
+
 /// The inputs of the route sync.
 #[derive(Clone)]
 struct RangeSync {
     ranges: ClusterCidrs,
     cidrs: Informer<ServiceCIDR>,
     nodes: Informer<Node>,
-    subnet: watch::Receiver<Option<PodSubnet>>,
+    source: RouteSource,
 }
 
 /// Starts the task that maintains the routes.
 pub(super) fn start(
     ranges: ClusterCidrs,
-    subnet: watch::Receiver<Option<PodSubnet>>,
+    source: RouteSource,
     informers: &Informers,
     tasks: &Tasks,
 ) {
-    let sync = RangeSync { ranges, cidrs: informers.of(), nodes: informers.of(), subnet };
+    let sync = RangeSync { ranges, cidrs: informers.of(), nodes: informers.of(), source };
     tasks.spawn_loop("ServiceCIDR routes", RESTART, move || sync.clone().run());
 }
 
@@ -53,22 +79,21 @@ impl RangeSync {
 
         let mut applied = None;
         loop {
-            let subnet = *self.subnet.borrow_and_update();
-            let wanted = subnet.map(|subnet| (subnet.range, self.added_ranges()));
-            if let Some((pods, added)) = wanted.clone().filter(|_| wanted != applied) {
+            let wanted = self.source.current().map(|source| (source, self.added_ranges()));
+            if let Some((source, added)) = wanted.clone().filter(|_| wanted != applied) {
                 let ranges = self.ranges;
                 let nodes = self.nodes.list("");
                 let addresses = nodes.iter().filter_map(|it| Peer::of(it, ranges.cluster).address);
                 let in_use = addresses.map(|address| Cidr::new(address, 32)).collect();
 
-                tokio::task::spawn_blocking(move || sync_routes(ranges, pods, added, in_use))
+                tokio::task::spawn_blocking(move || sync_routes(ranges, source, added, in_use))
                     .await??;
                 applied = wanted;
             }
 
             tokio::select! {
                 () = wake.notified() => {}
-                Ok(()) = self.subnet.changed() => {}
+                true = self.source.changed() => {}
             }
         }
     }
@@ -91,7 +116,7 @@ fn is_within(inner: Cidr, outer: Cidr) -> bool {
 /// cut the host off from pods, from one of its own networks or from the nodes in `in_use`.
 fn sync_routes(
     ranges: ClusterCidrs,
-    pods: Cidr,
+    source: Ipv4Addr,
     mut added: BTreeSet<Cidr>,
     mut in_use: Vec<Cidr>,
 ) -> anyhow::Result<()> {
@@ -117,7 +142,7 @@ fn sync_routes(
     });
 
     for range in &added {
-        links.add_route(*range, link, None, podnet::gateway(pods))?;
+        links.add_route(*range, link, None, Some(source))?;
     }
 
     let is_stale = |route: &&Route| {

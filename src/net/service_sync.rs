@@ -22,6 +22,7 @@ use super::config::NetworkConfig;
 use super::dns::records;
 use super::dns::server::Server;
 use super::dns::zone::Zone;
+use super::external_address::AddressTranslation;
 use super::node_summary::NodeSummary;
 use super::peers::plan::Peer;
 use super::podnet;
@@ -109,6 +110,7 @@ impl DirtyServices {
 #[derive(PartialEq)]
 struct OwnInputs {
     gateway: Option<Ipv4Addr>,
+    translation: Option<AddressTranslation>,
     zone: Option<String>,
 }
 
@@ -116,8 +118,21 @@ impl OwnInputs {
     fn of(node: &Node, cluster: Cidr) -> Self {
         Self {
             gateway: Peer::of(node, cluster).gateway(),
+            translation: AddressTranslation::of(node),
             zone: node.label(label::ZONE).map(str::to_owned),
         }
+    }
+}
+
+/// The DNS server, and the records that it is given.
+pub(super) struct DnsRecords {
+    server: Arc<Server>,
+    zone: Mutex<Zone>,
+}
+
+impl DnsRecords {
+    pub(super) fn new(server: Arc<Server>, zone: Zone) -> Self {
+        Self { server, zone: Mutex::new(zone) }
     }
 }
 
@@ -130,13 +145,17 @@ pub struct ServiceSync {
     cluster: Cidr,
     dirty: Arc<DirtyServices>,
     proxy: Arc<Mutex<Proxy>>,
-    dns: Arc<Server>,
-    zone: Mutex<Zone>,
+    /// If not, the proxy has rules only for host ports and for our DNS server.
+    proxies_services: bool,
+    /// Only the built-in pod network gives each node an address to which DNS can fail over.
+    has_gateways: bool,
+    dns: Option<DnsRecords>,
     domain: String,
     pods: podnet::Network,
     health: HealthChecks,
     /// The topology zone that was last passed to the proxy.
     node_zone: Mutex<Option<String>>,
+    translation: Mutex<Option<AddressTranslation>>,
     ready: watch::Sender<bool>,
     _subscriptions: [Subscription; 3],
 }
@@ -147,8 +166,7 @@ impl ServiceSync {
         informers: &Informers,
         config: &NetworkConfig,
         proxy: Arc<Mutex<Proxy>>,
-        dns: Arc<Server>,
-        zone: Zone,
+        dns: Option<DnsRecords>,
         pods: podnet::Network,
         health: HealthChecks,
     ) -> Self {
@@ -174,12 +192,14 @@ impl ServiceSync {
             cluster,
             dirty,
             proxy,
+            proxies_services: config.has_proxy,
+            has_gateways: !config.uses_cni(),
             dns,
-            zone: Mutex::new(zone),
             domain: config.cluster_domain.clone(),
             pods,
             health,
             node_zone: Mutex::default(),
+            translation: Mutex::default(),
             ready: watch::channel(false).0,
             _subscriptions: subscriptions,
         }
@@ -231,18 +251,21 @@ impl ServiceSync {
         let have_nodes_changed = !self.dirty.are_nodes_synced.swap(true, Ordering::SeqCst);
         let reservations = self.update_reserved_ports(&mut keys);
         let node_zone = self.update_node_zone(&mut keys);
+        self.update_address_translation(&mut keys);
         let changed: Vec<_> =
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
 
         self.update_dns(&changed);
+        let changed = if self.proxies_services { changed } else { Vec::new() };
         for (key, state) in &changed {
             self.health.set(key, state.as_ref());
         }
 
         let proxy = self.proxy.clone();
         let ports = self.pods.host_ports();
-        let resolvers = have_nodes_changed.then(|| self.failover_addresses());
+        let resolvers =
+            (have_nodes_changed && self.dns.is_some()).then(|| self.failover_addresses());
         let sync = move || {
             let mut proxy = proxy.lock();
             proxy.set_host_ports(&ports);
@@ -286,19 +309,36 @@ impl ServiceSync {
         zone
     }
 
+    /// Adds all Services to the current sync if this node's external addresses have changed.
+    fn update_address_translation(&self, keys: &mut BTreeSet<ObjectKey>) {
+        let current = self.nodes.get("", &self.node).and_then(|node| AddressTranslation::of(&node));
+
+        let mut known = self.translation.lock();
+        if *known != current {
+            *known = current;
+            keys.extend(self.services.keys());
+        }
+    }
+
     fn update_dns(&self, changed: &[(ObjectKey, Option<ServiceState>)]) {
-        let mut zone = self.zone.lock();
+        let Some(dns) = &self.dns else { return };
+
+        let mut zone = dns.zone.lock();
         for (key, state) in changed {
             let records = state.as_ref().map(|state| records::plan(state, &self.domain));
             zone.set(key.clone(), records.unwrap_or_default());
         }
 
         zone.complete();
-        self.dns.snapshot.store(Arc::new(zone.snapshot()));
+        dns.server.snapshot.store(Arc::new(zone.snapshot()));
     }
 
     /// Returns the DNS failover addresses (pod gateways) of this node and of some other ready nodes.
     fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
+        if !self.has_gateways {
+            return (None, Vec::new());
+        }
+
         let local_node = self.nodes.get("", &self.node);
         let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
 
@@ -306,7 +346,11 @@ impl ServiceSync {
     }
 
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
-        let service = self.services.get_by_key(key)?;
+        let mut service = self.services.get_by_key(key)?;
+        if let Some(translation) = &*self.translation.lock() {
+            service = translation.apply(service);
+        }
+
         let slices = self.slices.by_index(&BY_SERVICE, &key.to_string());
         let endpoints =
             slices.iter().map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum();
@@ -326,11 +370,14 @@ async fn sleep_until(deadline: Option<Instant>) {
 /// Returns the port numbers of a Service that may have addresses outside the Service CIDR.
 fn external_ports(service: &Service) -> Vec<String> {
     let Some(spec) = &service.spec else { return Vec::new() };
-    if spec.type_.as_deref() != Some("LoadBalancer") && spec.external_ips.is_none() {
+    let has_node_ports = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"));
+    if !has_node_ports && spec.external_ips.is_none() {
         return Vec::new();
     }
 
-    let numbers: BTreeSet<i32> = spec.ports.iter().flatten().map(|port| port.port).collect();
+    let ports = spec.ports.iter().flatten();
+    let numbers: BTreeSet<i32> =
+        ports.flat_map(|port| port.node_port.into_iter().chain([port.port])).collect();
     numbers.iter().map(i32::to_string).collect()
 }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::api::objects::SharedObjects;
 use crate::api::pki;
 use crate::client::{SharedClient, Target};
-use crate::config::ServerOptions;
+use crate::config::{ServerOptions, disable};
 use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
 use crate::net::options::PodNetworkBackend;
@@ -21,8 +21,7 @@ use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 
-/// The ConfigMap in kube-system from which agents read the cluster settings.
-pub const CONFIG_MAP: &str = "clusterd-node-config";
+pub(crate) use crate::object::node_ports::CONFIG_MAP;
 
 /// The keys of the cluster settings ConfigMap, each with its command-line flag.
 pub const SETTINGS: [(&str, &str); 5] = [
@@ -43,6 +42,10 @@ pub struct ClusterSettings {
     /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
     pub pod_network: PodNetworkBackend,
+    /// False with `--disable-kube-proxy`. Each master follows its own flag, so that it can be changed.
+    pub has_proxy: bool,
+    /// Likewise for `--disable coredns`.
+    pub has_dns: bool,
 }
 
 impl ClusterSettings {
@@ -53,6 +56,8 @@ impl ClusterSettings {
             cluster_dns: options.cluster_dns,
             cluster_domain: options.cluster_domain.clone(),
             pod_network: options.pod_network,
+            has_proxy: !options.disable.disable_kube_proxy,
+            has_dns: !options.disable.contains(disable::CORE_DNS),
         }
     }
 
@@ -64,6 +69,8 @@ impl ClusterSettings {
             "clusterDNS": self.cluster_dns.to_string(),
             "clusterDomain": self.cluster_domain,
             "podNetwork": self.pod_network,
+            "builtInProxy": self.has_proxy.to_string(),
+            "builtInDNS": self.has_dns.to_string(),
         })
     }
 
@@ -81,6 +88,9 @@ impl ClusterSettings {
             cluster_dns: text("clusterDNS")?.parse()?,
             cluster_domain: crate::config::cluster_domain(&text("clusterDomain")?),
             pod_network: serde_json::from_value(text("podNetwork")?.into())?,
+            // Earlier releases wrote neither key.
+            has_proxy: data["builtInProxy"] != "false",
+            has_dns: data["builtInDNS"] != "false",
         })
     }
 }
@@ -241,6 +251,8 @@ mod tests {
             cluster_dns: "10.43.0.10".parse().unwrap(),
             cluster_domain: "cluster.local".to_owned(),
             pod_network: PodNetworkBackend::Wireguard,
+            has_proxy: false,
+            has_dns: true,
         };
         let mut data = cluster.to_config_map_data();
         assert_eq!(ClusterSettings::read(&data).unwrap(), cluster);

@@ -10,7 +10,7 @@ use super::settings::ClusterSettings;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::ingress::options::IngressOptions;
-use crate::net::options::IpvsScheduler;
+use crate::net::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
 use crate::stdx::sockets::{self, Purpose};
@@ -33,6 +33,7 @@ pub(super) struct TrafficOptions {
     pub resolv_conf: Option<PathBuf>,
     /// The scheduler, if the Service proxy uses IPVS.
     pub ipvs: Option<IpvsScheduler>,
+    pub cni: CniOptions,
     /// Whether `--disable network-policy` is set, which only servers know.
     pub disable_network_policy: bool,
     pub ingress: IngressOptions,
@@ -63,6 +64,7 @@ impl TrafficOptions {
             api_port: Some(options.https_port),
             resolv_conf: options.kubelet.resolv_conf.clone(),
             ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
+            cni: options.network.cni.clone(),
             disable_network_policy: options.disable.contains(disable::NETWORK_POLICY),
             ingress: options.ingress.clone(),
             cluster: cluster.clone(),
@@ -135,9 +137,14 @@ fn start_ingress(
 
 async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Result<net::Network> {
     let cluster = &options.cluster;
+    if cluster.pod_network != PodNetworkBackend::Cni && options.cni != CniOptions::default() {
+        tracing::warn!("the --cni flags have no effect without --pod-network cni on the masters");
+    }
+
     let resolv_conf = options.resolv_conf.clone();
     let config = net::NetworkConfig {
         node_name: options.name.clone(),
+        node_ip: Some(options.ip),
         cluster_cidr: cluster.cluster_cidr,
         service_cidr: cluster.service_cidr,
         cluster_dns: cluster.cluster_dns,
@@ -145,6 +152,10 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         directory: options.data_dir.join("network"),
         resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
         pod_network: cluster.pod_network,
+        cni: options.cni.clone(),
+        cni_directory: options.data_dir.join(net::cni::DIRECTORY),
+        has_proxy: cluster.has_proxy,
+        has_dns: cluster.has_dns,
         ipvs: options.ipvs,
         disable_network_policy: options.disable_network_policy,
         client: options.client.clone(),

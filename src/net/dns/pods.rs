@@ -8,20 +8,19 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::wire;
 use crate::net::DNS_PORT;
 use crate::net::netlink::Socket;
 use crate::net::nft::{self, Hook, Transaction, register};
 use crate::net::podnet::hooks::ResolverHooks;
+use crate::net::podnet::in_namespace;
 use crate::net::podnet::links::POD_INTERFACE;
 use crate::net::proxy::layout::{OUTPUT, POSTROUTING, PRIORITY_DNAT, PRIORITY_SNAT};
 use crate::net::proxy::plan::Protocol;
@@ -137,7 +136,7 @@ impl ResolverHooks for PodResolvers {
         self.attached.write().insert(address, Arc::new(resolver));
         self.is_used.store(true, Ordering::Relaxed);
 
-        netns.run(|| redirect_docker_resolver(self.cluster_dns))?
+        in_namespace(&netns.0, || redirect_docker_resolver(self.cluster_dns))?
     }
 
     fn detach(&self, address: Ipv4Addr) {
@@ -182,27 +181,13 @@ impl PodResolver {
 pub(super) struct NetworkNamespace(Arc<File>);
 
 impl NetworkNamespace {
-    /// Blocks while `work` runs on a new thread, so that no pooled thread is left in the namespace.
-    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        std::thread::scope(|scope| {
-            let builder = std::thread::Builder::new().name("netns".to_owned());
-            let thread = builder.spawn_scoped(scope, || -> io::Result<T> {
-                move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network))?;
-                Ok(work())
-            })?;
-            thread
-                .join()
-                .map_err(|_| io::Error::other("the thread in a pod's namespace panicked"))?
-        })
-    }
-
     /// Creates a socket that belongs to the namespace.
     pub(super) async fn open<T: Send + 'static>(
         &self,
         create: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let netns = self.clone();
-        tokio::task::spawn_blocking(move || netns.run(create)).await??
+        tokio::task::spawn_blocking(move || in_namespace(&netns.0, create)).await??
     }
 }
 

@@ -93,7 +93,9 @@ fn matches_option(option: &str, value: &str, packet: &Packet) -> Option<bool> {
         "--dport" | "--dports" => has_port(packet.port),
         "--state" | "--ctstate" => has_word("NEW") || (packet.translated && has_word("DNAT")),
         "--dst-type" => has_word(if packet.output.is_some() { "UNICAST" } else { "LOCAL" }),
-        "--mark" if value == format!("{SERVICE_MARK:#x}/{SERVICE_MARK:#x}") => packet.translated,
+        "--mark" if value == format!("{SERVICE_MARK:#x}/{SERVICE_MARK:#x}") => {
+            packet.translated || packet.is_marked
+        }
         _ => return None,
     })
 }
@@ -113,6 +115,7 @@ mod tests {
             protocol: UDP,
             port: 53,
             translated: false,
+            is_marked: false,
         };
         for (rule, certain) in [
             ("-s 10.42.0.0/16 -i cld+", Some(true)),

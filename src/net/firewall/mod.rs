@@ -138,6 +138,7 @@ fn required_traffic(
         protocol: UDP,
         port: DNS_SERVER_PORT,
         translated: true,
+        is_marked: false,
     };
 
     let mut all = Vec::new();
@@ -161,7 +162,7 @@ fn required_traffic(
     let (input, tunnel, tunnel_port) = match needs.pod_network {
         PodNetworkBackend::Vxlan => (own_link(TUNNEL_LINK.into()), "VXLAN", TUNNEL_PORT),
         PodNetworkBackend::Wireguard => (own_link(WIREGUARD_LINK.into()), "WireGuard", TUNNEL_PORT),
-        PodNetworkBackend::HostGw => (link.clone(), "", 0),
+        PodNetworkBackend::HostGw | PodNetworkBackend::Cni => (link.clone(), "", 0),
     };
     add("traffic from pods on other nodes", false, Packet { input, ..to_pod });
 
@@ -208,7 +209,8 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
     let mut socket = Socket::open()?;
     let mut tables = Vec::new();
     for id in ruleset::active_tables(&mut socket)? {
-        let is_ours = [nft::TABLE, super::policy::TABLE].map(TableId::ip).contains(&id);
+        let is_ours =
+            [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE].map(TableId::ip).contains(&id);
         if [FAMILY_IP, FAMILY_INET].contains(&id.family) && !is_ours {
             tables.push(read_nftables_table(&mut socket, &id)?);
         }

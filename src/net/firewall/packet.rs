@@ -33,6 +33,8 @@ pub(super) struct Packet {
     pub(super) port: u16,
     /// Whether the service proxy has translated the destination.
     pub(super) translated: bool,
+    /// Whether `net::cni` has marked the connection, as the proxy marks a translated one.
+    pub(super) is_marked: bool,
 }
 
 impl Packet {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::packet::{Interface, Packet, TCP, UDP};
 use super::{FilterTable, find_uplink, read_filter_tables};
 use crate::model::network_policy::PodView;
+use crate::net::cni::CniNetwork;
 use crate::net::podnet::ipam::Ipam;
 use crate::net::podnet::links::{Links, pod_link};
 use crate::net::{Network, on_new_thread};
@@ -24,6 +25,7 @@ const RULES_TTL: Duration = Duration::from_secs(2);
 
 struct FirewallView {
     ipam: Arc<Mutex<Ipam>>,
+    cni: Option<CniNetwork>,
     cluster_cidr: Cidr,
     service_cidr: Cidr,
     node_ip: IpAddr,
@@ -46,7 +48,14 @@ impl Network {
         node_ip: IpAddr,
     ) -> Arc<dyn PodView> {
         let ipam = self.pods.ipam();
-        Arc::new(FirewallView { ipam, cluster_cidr, service_cidr, node_ip, host: Mutex::default() })
+        Arc::new(FirewallView {
+            ipam,
+            cni: self.cni.clone(),
+            cluster_cidr,
+            service_cidr,
+            node_ip,
+            host: Mutex::default(),
+        })
     }
 }
 
@@ -96,14 +105,16 @@ impl FirewallView {
         }
 
         let source = self.cluster_cidr.nth(2).context("the cluster CIDR is too small")?;
+        let link = self.cni.as_ref().and_then(CniNetwork::host_interface);
         let packet = Packet {
-            input: Interface { name: pod_link(source), index: u32::MAX },
+            input: Interface { name: link.unwrap_or_else(|| pod_link(source)), index: u32::MAX },
             output: (!is_own).then(|| host.uplink.clone().unwrap_or_default()),
             source,
             destination,
             protocol,
             port,
             translated: false,
+            is_marked: self.cni.is_some() && !is_own,
         };
         Ok(host.tables.iter().all(|table| table.find_drops(&packet).is_empty()))
     }

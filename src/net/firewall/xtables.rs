@@ -11,7 +11,7 @@ pub(super) const STATE_NEW: u16 = 1 << 3;
 const STATE_DNAT: u16 = 1 << 7;
 
 pub(super) fn connection_mark(packet: &Packet) -> u32 {
-    u32::from(packet.translated) * SERVICE_MARK
+    u32::from(packet.translated || packet.is_marked) * SERVICE_MARK
 }
 
 /// Returns the route type of the packet's destination.

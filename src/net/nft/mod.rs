@@ -14,12 +14,17 @@ use std::collections::BTreeSet;
 use crate::net::netlink::{Message, Result, Socket};
 
 pub use expr::{Expr, Verdict, register};
+pub(crate) use read::table_name;
 pub use read::{chains, elements, rules, table_of, tables};
 
 /// The name of clusterd's nftables table.
 pub const TABLE: &str = "clusterd";
 /// `NFPROTO_IPV4`.
 pub const FAMILY_IP: u8 = 2;
+/// `NFPROTO_BRIDGE`.
+pub(super) const FAMILY_BRIDGE: u8 = 7;
+/// The name of the tables that exist only with `--pod-network cni`.
+pub(super) const CNI_TABLE: &str = "clusterd-cni";
 /// The netlink multicast group for nftables changes (`NFNLGRP_NFTABLES`).
 pub(super) const NFTABLES_GROUP: u32 = 7;
 
@@ -28,6 +33,10 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 const NLM_F_CREATE: u16 = 0x400;
 const NLM_F_APPEND: u16 = 0x800;
+/// The flag of a set that has values.
+const MAP: u32 = 8;
+/// The value type of a verdict map.
+const VERDICTS: u32 = 0xffff_ff00;
 
 /// Maximum size of the set elements in one message. Their enclosing attribute is limited to 64 KiB.
 const ELEMENTS_BYTES_MAX: usize = 60_000;
@@ -114,6 +123,7 @@ pub enum Data {
 /// A builder for an atomic batch of changes to one table.
 pub struct Transaction {
     table: String,
+    family: u8,
     messages: Vec<Message>,
 }
 
@@ -123,7 +133,13 @@ impl Transaction {
         let mut begin = [0_u8; 4];
         begin[2..].copy_from_slice(&(SUBSYSTEM >> 8).to_be_bytes());
         let messages = vec![Message::new(BATCH_BEGIN, 0, &begin)];
-        Self { table: table.to_owned(), messages }
+        Self { table: table.to_owned(), family: FAMILY_IP, messages }
+    }
+
+    /// Directs the following changes to the table of the same name in this family.
+    pub(crate) fn in_family(&mut self, family: u8) -> &mut Self {
+        self.family = family;
+        self
     }
 
     /// Returns whether the transaction has no changes.
@@ -142,7 +158,7 @@ impl Transaction {
         flags: u16,
         fill: impl FnOnce(&mut Message),
     ) -> &mut Self {
-        let mut message = Message::new(SUBSYSTEM | kind, flags, &[FAMILY_IP, 0, 0, 0]);
+        let mut message = Message::new(SUBSYSTEM | kind, flags, &[self.family, 0, 0, 0]);
         message.text(1, &self.table);
         fill(&mut message);
         self.messages.push(message);
@@ -202,6 +218,16 @@ impl Transaction {
         self.push_rule_message(chain, 0, comment, fill)
     }
 
+    /// Appends a rule with a comment to a chain.
+    pub(crate) fn append_rule(
+        &mut self,
+        chain: &str,
+        comment: &str,
+        fill: impl FnOnce(&mut Expr<'_>),
+    ) -> &mut Self {
+        self.push_rule_message(chain, NLM_F_APPEND, comment, fill)
+    }
+
     fn push_rule_message(
         &mut self,
         chain: &str,
@@ -239,6 +265,17 @@ impl Transaction {
         let spec = SetSpec { name: "", key, value, dynamic: None };
         let id = self.len() as u32;
         self.push_set_message(name, &spec, 0, id)
+    }
+
+    /// Creates a verdict map whose keys come from [`interface_key`].
+    pub(crate) fn add_interface_map(&mut self, name: &str) -> &mut Self {
+        const INTERFACE_NAME: u32 = 41;
+
+        let id = self.len() as u32;
+        self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
+            set.text(2, name).be32(3, MAP).be32(4, INTERFACE_NAME).be32(5, libc::IFNAMSIZ as u32);
+            set.be32(6, VERDICTS).be32(7, 16).be32(10, id).attr(13, &type_of::encode_text_key());
+        })
     }
 
     /// Creates a set of address ranges. `bounds` are the starts and exclusive ends of the ranges, in turn.
@@ -289,10 +326,8 @@ impl Transaction {
         mut flags: u32,
         id: u32,
     ) -> &mut Self {
-        const MAP: u32 = 8;
         const TIMEOUT: u32 = 0x10;
         const EVALUATED: u32 = 0x20;
-        const VERDICTS: u32 = 0xffff_ff00;
 
         if spec.value != SetValue::None {
             flags |= MAP;
@@ -387,6 +422,13 @@ impl Transaction {
         self.messages.push(Message::new(BATCH_END, 0, &[0, 0, 0, 10]));
         socket.batch(operation, self.messages)
     }
+}
+
+/// Encodes an interface name as the key of a set.
+pub(super) fn interface_key(name: &str) -> Vec<u8> {
+    let mut key = name.as_bytes().to_vec();
+    key.resize(libc::IFNAMSIZ, 0);
+    key
 }
 
 /// Returns nft's ID of a concatenated type. With `typeof`, a number has the type of `numgen`.

@@ -28,8 +28,12 @@ pub(super) fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_
 
 /// Returns the name of the IPv4 table that a notification refers to.
 pub fn table_of(payload: &[u8]) -> Option<&str> {
-    let name = payload_attributes(payload).find(|attr| attr.kind == 1)?;
-    (payload.first() == Some(&FAMILY_IP)).then(|| name.text())
+    table_name(payload).filter(|_| payload.first() == Some(&FAMILY_IP))
+}
+
+/// Like [`table_of`], for a table of any family.
+pub(crate) fn table_name(payload: &[u8]) -> Option<&str> {
+    Some(payload_attributes(payload).find(|attr| attr.kind == 1)?.text())
 }
 
 /// Lists the names of all IPv4 tables.

@@ -59,3 +59,9 @@ pub(super) fn encode_map_types(key: &[DataType], value: &[DataType]) -> Vec<u8> 
     let value = concatenation(value);
     [byte_orders, attribute(KEY_TYPEOF, &key), attribute(DATA_TYPEOF, &value)].concat()
 }
+
+/// Returns the user data of a set whose keys are text. Without it, nft reads them backwards.
+pub(super) fn encode_text_key() -> Vec<u8> {
+    const HOST_ENDIAN: u32 = 1;
+    numbers(&[HOST_ENDIAN])
+}

@@ -133,6 +133,7 @@ pub(super) fn sync_peers(
     others: &[RemoteNode],
 ) -> anyhow::Result<Synced> {
     match settings.backend {
+        PodNetworkBackend::Cni => anyhow::bail!("routes to other nodes are the CNI plug-in's job"),
         PodNetworkBackend::Wireguard => sync_wireguard(settings, own, others),
         PodNetworkBackend::Vxlan | PodNetworkBackend::HostGw => {
             let peers: Vec<Peer> = others.iter().map(RemoteNode::peer).collect();
@@ -216,7 +217,7 @@ fn prepare_local_node(
     let tunnel_overhead = match settings.backend {
         PodNetworkBackend::Vxlan => Some(VXLAN_OVERHEAD_BYTES),
         PodNetworkBackend::Wireguard => Some(wireguard::OVERHEAD_BYTES),
-        PodNetworkBackend::HostGw => None,
+        PodNetworkBackend::HostGw | PodNetworkBackend::Cni => None,
     };
     let (uplink, link_network) = host::uplink(links, address)?.unzip();
     let mtu = uplink.as_ref().map_or(host::MTU_DEFAULT, |link| link.mtu);

@@ -71,7 +71,7 @@ impl RouteSettings {
             node_name: config.node_name.clone(),
             cluster: config.cluster_cidr,
             service: config.service_cidr,
-            dns: config.cluster_dns,
+            dns: config.node_link_address(),
             backend: config.pod_network,
         }
     }

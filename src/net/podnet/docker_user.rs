@@ -5,6 +5,9 @@
 //! FORWARD removes the jump to it. The rules then go into FORWARD itself if its policy is DROP. They survive
 //! a Docker restart but not a firewall reload, so they are checked whenever the ruleset changes.
 //!
+//! With CNI plug-ins they go to the end of FORWARD, because a plug-in's own policy rules must come first.
+//! `net::cni` gives the connections of its pods the mark that the third rule accepts.
+//!
 //! The table is either in nftables (including iptables-nft), which is managed over netlink, or in legacy
 //! x_tables, which has no netlink interface and is managed by running `iptables-legacy`.
 
@@ -16,7 +19,7 @@ use crate::net::conntrack::SERVICE_MARK;
 use crate::net::host_files::read_or_empty;
 use crate::net::netlink::Socket;
 use crate::net::nft::ruleset::{Expression, TableId, nested_verdict};
-use crate::net::nft::{Expr, Transaction, Verdict, chains, rules};
+use crate::net::nft::{CNI_TABLE, Expr, Transaction, Verdict, chains, rules, tables};
 
 /// The table that contains DOCKER-USER.
 pub const TABLE: &str = "filter";
@@ -126,6 +129,7 @@ fn nft_chain(socket: &mut Socket) -> anyhow::Result<Option<&'static str>> {
     let mut forward_rules = forward.iter().flat_map(|chain| &chain.rules);
 
     let table = FilterTable {
+        has_cni: has_cni(),
         has_docker_user: chains.contains_key(CHAIN),
         reaches_docker_user: forward_rules.any(|rule| always_jumps_to_docker_user(rule)),
         forward_drops: forward.is_some_and(|chain| chain.drops_by_default),
@@ -145,6 +149,7 @@ fn always_jumps_to_docker_user(rule: &[Expression]) -> bool {
 /// Returns the legacy chain that needs our rules, if any does.
 fn legacy_chain(listing: &str) -> Option<&'static str> {
     let table = FilterTable {
+        has_cni: has_cni(),
         has_docker_user: has_line(listing, "-N DOCKER-USER"),
         reaches_docker_user: has_line(listing, "-A FORWARD -j DOCKER-USER"),
         forward_drops: has_line(listing, "-P FORWARD DROP"),
@@ -156,8 +161,15 @@ fn has_line(listing: &str, wanted: &str) -> bool {
     listing.lines().any(|line| line == wanted)
 }
 
+/// Asks the kernel, so that `clusterd check` gets the same answer as the node.
+fn has_cni() -> bool {
+    let found = Socket::open().and_then(|mut socket| tables(&mut socket));
+    found.is_ok_and(|tables| tables.iter().any(|table| table == CNI_TABLE))
+}
+
 /// What decides where our rules go.
 struct FilterTable {
+    has_cni: bool,
     has_docker_user: bool,
     /// Whether FORWARD sends every packet to DOCKER-USER.
     reaches_docker_user: bool,
@@ -166,6 +178,9 @@ struct FilterTable {
 
 impl FilterTable {
     fn choose_chain(&self) -> Option<&'static str> {
+        if self.has_cni {
+            return self.forward_drops.then_some(FORWARD);
+        }
         if self.forward_drops && !self.reaches_docker_user {
             return Some(FORWARD);
         }
@@ -229,10 +244,14 @@ fn set_nft_rules(socket: &mut Socket, wanted: Option<&str>) -> anyhow::Result<bo
             transaction.delete_rule(chain, handle);
         }
         for (_, matches) in needed {
-            transaction.insert_rule(chain, LABEL, |rule| {
+            let fill = |rule: &mut Expr<'_>| {
                 matches(rule);
                 rule.count().verdict(Verdict::Accept);
-            });
+            };
+            match has_cni() {
+                true => transaction.append_rule(chain, LABEL, fill),
+                false => transaction.insert_rule(chain, LABEL, fill),
+            };
         }
     }
 
@@ -254,8 +273,9 @@ fn set_legacy_rules(listing: &str, wanted: Option<&str>) -> anyhow::Result<bool>
         for rule in existing {
             commands.push(["-D", chain].into_iter().chain(rule.split(' ')).collect());
         }
+        let place = if has_cni() { "-A" } else { "-I" };
         let label = ["-m", "comment", "--comment", LABEL, "-j", "ACCEPT"];
-        commands.extend(needed.iter().map(|rule| [&["-I", chain][..], rule.0, &label].concat()));
+        commands.extend(needed.iter().map(|rule| [&[place, chain][..], rule.0, &label].concat()));
     }
 
     for arguments in &commands {

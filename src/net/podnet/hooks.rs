@@ -10,6 +10,9 @@ use k8s_openapi::api::core::v1::Pod;
 /// Enforces NetworkPolicies for the node's pods.
 #[async_trait]
 pub(in crate::net) trait PolicyHooks: Send + Sync {
+    /// Returns false with `--disable network-policy`, and `None` until that is known.
+    fn is_enabled(&self) -> Option<bool>;
+
     /// Replaces the kubelet's pods.
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool);
 
@@ -20,7 +23,7 @@ pub(in crate::net) trait PolicyHooks: Send + Sync {
     /// different watches, so a pod can arrive before an older policy.
     async fn wait_for_policies(&self, namespace: &str) -> anyhow::Result<()>;
 
-    /// Applies the rules of a new pod, which has an address but no link yet. Blocks.
+    /// Applies the rules of a new pod, which has an address but cannot use it yet. Blocks.
     fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()>;
 }
 

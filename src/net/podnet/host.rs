@@ -22,11 +22,7 @@ pub const MTU_DEFAULT: u32 = 1500;
 pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyhow::Result<()> {
     check_route_overlap(links, ranges)?;
     links.add_unreachable_route(ranges.cluster)?;
-
-    if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
-        fs::write(IP_FORWARD, "1")?;
-        tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
-    }
+    enable_forwarding()?;
 
     let index = links.ensure_node_link()?;
     links.add_address(index, dns)?;
@@ -40,6 +36,14 @@ pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyho
 
     tracing::info!(link = NODE_LINK, pods = %ranges.cluster, services = %ranges.service, %dns,
         "host network configured");
+    Ok(())
+}
+
+pub(in crate::net) fn enable_forwarding() -> std::io::Result<()> {
+    if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
+        fs::write(IP_FORWARD, "1")?;
+        tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
+    }
     Ok(())
 }
 
@@ -89,6 +93,24 @@ fn route_shadows_range(route: Cidr, range: Cidr) -> bool {
 
 /// Fails if a route that clusterd did not create lies within the cluster CIDR or the Service CIDR.
 pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::Result<()> {
+    check_range_is_free(links, ranges.cluster, "pod", "--cluster-cidr")?;
+    check_service_route_overlap(links, ranges.service)
+}
+
+/// Like [`check_route_overlap`], for a host on which CNI plug-ins route the cluster CIDR.
+pub(in crate::net) fn check_service_route_overlap(
+    links: &mut Links,
+    service: Cidr,
+) -> anyhow::Result<()> {
+    check_range_is_free(links, service, "Service", "--service-cidr")
+}
+
+fn check_range_is_free(
+    links: &mut Links,
+    range: Cidr,
+    what: &str,
+    flag: &str,
+) -> anyhow::Result<()> {
     let names = links.links()?;
 
     for route in links.routes()? {
@@ -96,20 +118,15 @@ pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::
             continue;
         }
 
-        for (what, flag, range) in [
-            ("pod", "--cluster-cidr", ranges.cluster),
-            ("Service", "--service-cidr", ranges.service),
-        ] {
-            let name = names.iter().find(|link| link.index == route.link);
-            let name = name.map_or("no link", |link| link.name.as_str());
-            let ours = name.starts_with(POD_LINK_PREFIX) || name.starts_with(NODE_LINK);
-            anyhow::ensure!(
-                ours || !route_shadows_range(route.to, range),
-                "the host's route to {} via {name} overlaps the {what} CIDR {range}: \
-                 choose another range with {flag}",
-                route.to
-            );
-        }
+        let name = names.iter().find(|link| link.index == route.link);
+        let name = name.map_or("no link", |link| link.name.as_str());
+        let ours = name.starts_with(POD_LINK_PREFIX) || name.starts_with(NODE_LINK);
+        anyhow::ensure!(
+            ours || !route_shadows_range(route.to, range),
+            "the host's route to {} via {name} overlaps the {what} CIDR {range}: \
+             choose another range with {flag}",
+            route.to
+        );
     }
     Ok(())
 }

@@ -150,6 +150,11 @@ impl Ipam {
         Ok(ipam)
     }
 
+    /// Returns a view of addresses that CNI plug-ins have allocated. It is only for reading.
+    pub(super) fn external(leases: BTreeMap<Ipv4Addr, Lease>) -> Self {
+        Self { directory: PathBuf::new(), leases, last: None }
+    }
+
     /// Returns the address and lease of the pod with this UID.
     pub fn of(&self, uid: &str) -> Option<(Ipv4Addr, &Lease)> {
         let found = self.leases.iter().find(|(_, lease)| lease.uid == uid);

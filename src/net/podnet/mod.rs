@@ -11,7 +11,9 @@ pub mod ipam;
 pub mod links;
 pub mod tunnel;
 
+use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -59,8 +61,8 @@ pub struct Network {
     subnet: watch::Receiver<Option<PodSubnet>>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
-    policies: Option<Arc<dyn PolicyHooks>>,
-    resolvers: Option<Arc<dyn ResolverHooks>>,
+    pub(super) policies: Option<Arc<dyn PolicyHooks>>,
+    pub(super) resolvers: Option<Arc<dyn ResolverHooks>>,
 }
 
 impl Network {
@@ -88,6 +90,30 @@ impl Network {
 
         let ipam = Arc::new(Mutex::new(ipam));
         Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None, resolvers: None })
+    }
+
+    /// Returns a pod network that only passes on the addresses of pods that CNI plug-ins have attached.
+    pub(super) fn external() -> Self {
+        Self {
+            ipam: Arc::new(Mutex::new(Ipam::external(BTreeMap::new()))),
+            subnet: watch::channel(None).1,
+            ports_changed: Arc::default(),
+            policies: None,
+            resolvers: None,
+        }
+    }
+
+    /// Replaces the addresses of a network from [`Self::external`].
+    pub(super) fn set_external_leases(&self, leases: BTreeMap<Ipv4Addr, Lease>) {
+        let old_ports = self.host_ports();
+        *self.ipam.lock() = Ipam::external(leases);
+
+        if let Some(policies) = &self.policies {
+            policies.addresses_changed();
+        }
+        if self.host_ports() != old_ports {
+            self.ports_changed.notify_one();
+        }
     }
 
     /// Returns a pod network that applies a pod's policies before it creates the pod's link.
@@ -154,18 +180,23 @@ impl Network {
             return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
         }
 
-        if let Some(resolvers) = &self.resolvers
-            && let Err(error) = resolvers.attach(&pod.uid, address, netns)
-        {
-            // Most pods of a stack never use the address.
-            tracing::warn!(pod = %pod.name, namespace = %pod.namespace, "127.0.0.11 will not answer: {error:#}");
-        }
+        self.attach_resolver(pod, address, netns);
         if !ports.is_empty() {
             self.ports_changed.notify_one();
         }
 
         tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "set up pod network");
         Ok(address)
+    }
+
+    /// Gives the pod of a stack Docker's resolver. Blocks.
+    pub(super) fn attach_resolver(&self, pod: &PodRef, address: Ipv4Addr, netns: File) {
+        if let Some(resolvers) = &self.resolvers
+            && let Err(error) = resolvers.attach(&pod.uid, address, netns)
+        {
+            // Most pods of a stack never use the address.
+            tracing::warn!(pod = %pod.name, namespace = %pod.namespace, "127.0.0.11 will not answer: {error:#}");
+        }
     }
 
     /// Applies the pod's policies and creates its veth pair, unless that exists.
@@ -295,10 +326,10 @@ impl PodNetwork for Network {
 
 /// Turns IPv6 off on the host's end of a pod's link. Otherwise the pod could reach the host at its
 /// link-local address, which no policy filters.
-fn disable_ipv6(link: &str) {
+pub(super) fn disable_ipv6(link: &str) {
     // The file does not exist if the kernel has no IPv6.
     if let Err(error) = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1")
-        && error.kind() != std::io::ErrorKind::NotFound
+        && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(link, %error, "failed to disable IPv6 on a pod's link");
     }
@@ -325,13 +356,7 @@ fn configure_pod_veth_pair(
     links.add_route(Cidr::new(address, 32), link.index, None, Some(gateway))?;
 
     let mut monitor = LinkMonitor::open()?;
-    let netns = netns.try_clone()?;
-    // Use a short-lived thread, so that no pooled thread is left in the pod's network namespace.
-    let thread = std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
-        move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
-        configure_pod_netns(address, gateway, mtu)
-    })?;
-    thread.join().map_err(|_| anyhow::anyhow!("the thread in the pod's namespace panicked"))??;
+    in_namespace(netns, || configure_pod_netns(address, gateway, mtu))??;
 
     // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
     let running = links.link(&name)?.is_some_and(|link| link.running);
@@ -339,6 +364,21 @@ fn configure_pod_veth_pair(
         tracing::warn!(link = %name, "timed out waiting for pod link to come up");
     }
     Ok(())
+}
+
+/// Blocks while `work` runs on a new thread, so that no pooled thread is left in the namespace.
+pub(super) fn in_namespace<T: Send>(
+    netns: &File,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let builder = std::thread::Builder::new().name("netns".to_owned());
+        let thread = builder.spawn_scoped(scope, || -> io::Result<T> {
+            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
+            Ok(work())
+        })?;
+        thread.join().map_err(|_| io::Error::other("the thread in a pod's namespace panicked"))?
+    })
 }
 
 /// Configures the pod's namespace: loopback, address, gateway neighbour and default route.

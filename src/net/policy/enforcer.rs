@@ -113,10 +113,10 @@ impl Enforcer {
                 }
             }),
             nodes.subscribe(move |event| {
-                let pod_cidr = |node: &Arc<Node>| Peer::of(node, cluster).range;
+                let addresses = |node: &Arc<Node>| Peer::of(node, cluster);
                 let is_used = of_nodes.lock().has_all_nodes
                     || event.newest().is_some_and(|node| node.name() == own_name);
-                if is_used && event.old.and_then(pod_cidr) != event.new.and_then(pod_cidr) {
+                if is_used && event.old.map(addresses) != event.new.map(addresses) {
                     on_node.notify_one();
                 }
             }),
@@ -144,6 +144,10 @@ impl Enforcer {
 
 #[async_trait]
 impl PolicyHooks for Enforcer {
+    fn is_enabled(&self) -> Option<bool> {
+        (self.settings.disabled || self.slices.progress().synced).then(|| !self.is_disabled())
+    }
+
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
         let old = self.kubelet_pods.send_replace(KubeletPods { pods, is_complete });
         if self.policies.is_empty() {

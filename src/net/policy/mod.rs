@@ -40,6 +40,8 @@ pub(crate) struct Settings {
     pub(crate) dns: Ipv4Addr,
     /// Whether this process runs with `--disable network-policy`. Agents learn it from the leader.
     pub(crate) disabled: bool,
+    /// Whether plug-ins allocate the addresses, which then need not follow the nodes' pod CIDRs.
+    pub(crate) has_cni: bool,
 }
 
 impl Settings {
@@ -47,8 +49,9 @@ impl Settings {
         Self {
             node_name: config.node_name.clone(),
             cluster: config.cluster_cidr,
-            dns: config.cluster_dns,
+            dns: config.node_link_address(),
             disabled: config.disable_network_policy,
+            has_cni: config.uses_cni(),
         }
     }
 }

@@ -345,7 +345,10 @@ impl Inputs<'_> {
     /// also while no master is reachable.
     fn remote_members(&self, group_id: &str) -> Vec<Member> {
         let mut members = self.published_members(group_id);
-        members.retain(|(address, _)| !self.pod_cidr.is_some_and(|cidr| cidr.contains(*address)));
+        members.retain(|(address, _)| match self.settings.has_cni {
+            true => !self.pods.contains_key(address),
+            false => !self.pod_cidr.is_some_and(|cidr| cidr.contains(*address)),
+        });
         members
     }
 
@@ -360,6 +363,12 @@ fn gateway_keys(inputs: &Inputs<'_>) -> BTreeSet<Vec<u8>> {
 
     let nodes = inputs.nodes.list("");
     let peers = nodes.iter().map(|node| Peer::of(node, inputs.settings.cluster));
+    if inputs.settings.has_cni {
+        // Nodes connect from their own address, or with flannel's VXLAN from the start of their pod CIDR.
+        let sources = peers.flat_map(|peer| [peer.address, peer.range.map(Cidr::base)]);
+        return sources.flatten().map(|address| address_key(&address)).collect();
+    }
+
     peers.filter_map(|peer| Some(address_key(&peer.gateway()?))).collect()
 }
 
@@ -462,6 +471,7 @@ mod tests {
         let pod = LocalPod { uid: "u".into(), namespace: "a".into(), object };
         let settings = Settings {
             node_name: "n".into(),
+            has_cni: false,
             cluster: "10.42.0.0/16".parse().unwrap(),
             dns: Ipv4Addr::new(10, 43, 0, 10),
             disabled: false,

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set};
+use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set, Variant};
 use super::plan::{Elements, Value};
 use super::table::{self, Delta, Table};
 use super::{affinity, all_ports, ipvs};
@@ -31,6 +31,7 @@ pub struct Kernel {
     ranges: ClusterCidrs,
     /// In IPVS mode, the local address through which packets are routed to IPVS.
     ipvs_placeholder: Option<Ipv4Addr>,
+    variant: Variant,
     /// The endpoint selection chains that exist in the kernel.
     picks: BTreeSet<EndpointSelectionChain>,
 }
@@ -38,16 +39,17 @@ pub struct Kernel {
 impl Kernel {
     /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
     pub fn open(ranges: ClusterCidrs) -> Result<Self> {
-        Self::open_for_mode(ranges, None)
+        Self::open_for_mode(ranges, None, Variant::default())
     }
 
     /// Like [`Kernel::open`]. With an `ipvs_placeholder` address, the table has the rules of IPVS mode.
     pub(super) fn open_for_mode(
         ranges: ClusterCidrs,
         ipvs_placeholder: Option<Ipv4Addr>,
+        variant: Variant,
     ) -> Result<Self> {
         let socket = Socket::open()?;
-        let mut kernel = Self { socket, ranges, ipvs_placeholder, picks: BTreeSet::new() };
+        let mut kernel = Self { socket, ranges, ipvs_placeholder, variant, picks: BTreeSet::new() };
 
         if !kernel.has_expected_layout()? && !kernel.is_leaving_ipvs_mode()? {
             let existing = kernel.read_existing_services();
@@ -199,7 +201,7 @@ impl Kernel {
         self.picks = found.keys().filter_map(|chain| chain.parse().ok()).collect();
 
         let mut expected = Transaction::on(TABLE);
-        layout::replace_for_mode(&mut expected, &self.ranges, self.ipvs_placeholder);
+        layout::replace_for_mode(&mut expected, &self.ranges, self.ipvs_placeholder, self.variant);
         for pick in &self.picks {
             self.add_pick_chain(&mut expected, *pick);
         }
@@ -239,7 +241,12 @@ impl Kernel {
         let everything = table.difference(&Elements::new());
 
         let mut transaction = Transaction::on(TABLE);
-        layout::replace_for_mode(&mut transaction, &self.ranges, self.ipvs_placeholder);
+        layout::replace_for_mode(
+            &mut transaction,
+            &self.ranges,
+            self.ipvs_placeholder,
+            self.variant,
+        );
         self.write_changes(&mut transaction, &BTreeSet::new(), table, &everything);
         affinity::write_timeouts(&mut transaction, &everything);
         transaction.add_expiring_elements(affinity::MAP, &self.read_affinity_entries(table)?);

@@ -183,10 +183,17 @@ impl FromStr for EndpointSelectionChain {
     }
 }
 
+/// The other programs for which the static rules make room.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Variant {
+    pub(crate) has_cni: bool,
+    pub(crate) has_other_proxy: bool,
+}
+
 /// Adds to `transaction` the messages that replace the table with one that has only the static rules and
 /// empty sets.
 pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
-    replace_for_mode(transaction, ranges, None);
+    replace_for_mode(transaction, ranges, None, Variant::default());
 }
 
 /// Like [`replace`]. With an `ipvs_placeholder` address, it adds the rules of IPVS mode.
@@ -194,6 +201,7 @@ pub(super) fn replace_for_mode(
     transaction: &mut Transaction,
     ranges: &ClusterCidrs,
     ipvs_placeholder: Option<Ipv4Addr>,
+    variant: Variant,
 ) {
     transaction.add_table().delete_table().add_table();
 
@@ -204,9 +212,9 @@ pub(super) fn replace_for_mode(
     transaction.add_chain(&ranges.layout_chain(), None);
     add_source_ranges_chain(transaction);
     add_dnat_chains(transaction, ranges);
-    add_affinity_hooks(transaction);
-    add_masquerade_chain(transaction, ranges);
-    add_filter_chains(transaction, ranges, ipvs_placeholder.is_some());
+    add_affinity_hooks(transaction, variant);
+    add_masquerade_chain(transaction, ranges, variant);
+    add_filter_chains(transaction, ranges, ipvs_placeholder.is_some(), variant);
 
     if let Some(placeholder) = ipvs_placeholder {
         ipvs::rules::add_chains(transaction, ranges, placeholder);
@@ -219,13 +227,15 @@ const fn netfilter_hook(kind: &'static str, number: u32, priority: i32) -> Optio
 
 pub(crate) const PREROUTING: u32 = 0;
 pub(crate) const INPUT: u32 = 1;
-const FORWARD: u32 = 2;
+pub(crate) const FORWARD: u32 = 2;
 pub(crate) const OUTPUT: u32 = 3;
 pub(crate) const POSTROUTING: u32 = 4;
-const PRIORITY_RAW: i32 = -300;
+pub(crate) const PRIORITY_RAW: i32 = -300;
 pub(crate) const PRIORITY_DNAT: i32 = -100;
 const PRIORITY_FILTER: i32 = 0;
 pub(crate) const PRIORITY_SNAT: i32 = 100;
+/// Of the chain with which `net::cni` precedes all masquerading.
+pub(crate) const PRIORITY_KEEP_SOURCE: i32 = PRIORITY_SNAT - 1;
 
 /// Interface matches compare a prefix. The trailing NUL makes this an exact match.
 pub(crate) const LOOPBACK: &str = "lo\0";
@@ -293,10 +303,12 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 
 /// Passes the first packet of each connection to the chain that records session affinity, after DNAT and
 /// before any masquerading.
-fn add_affinity_hooks(transaction: &mut Transaction) {
+fn add_affinity_hooks(transaction: &mut Transaction, variant: Variant) {
+    let first_snat = if variant.has_cni { PRIORITY_KEEP_SOURCE } else { PRIORITY_SNAT };
+
     transaction.add_chain(affinity::CHAIN, None);
     for (chain, number) in [("affinity-input", INPUT), ("affinity-postrouting", POSTROUTING)] {
-        transaction.add_chain(chain, netfilter_hook("nat", number, PRIORITY_SNAT - 1));
+        transaction.add_chain(chain, netfilter_hook("nat", number, first_snat - 1));
         transaction.add_rule(chain, |rule| {
             rule.destination_was_translated().verdict(Verdict::Jump(affinity::CHAIN));
         });
@@ -306,10 +318,10 @@ fn add_affinity_hooks(transaction: &mut Transaction) {
 /// Adds the masquerade rules, in this order:
 /// - hairpin traffic from a pod to itself;
 /// - Service traffic from 127.0.0.0/8;
-/// - pod traffic that leaves the cluster CIDR;
+/// - pod traffic that leaves the cluster CIDR, unless a CNI plug-in decides that;
 /// - traffic that enters the tunnel from outside the cluster CIDR;
 /// - Service traffic from outside the cluster CIDR to a remote endpoint.
-fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
+fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs, variant: Variant) {
     let chain = "nat-postrouting";
     transaction.add_chain(chain, netfilter_hook("nat", POSTROUTING, PRIORITY_SNAT));
     transaction.add_rule(chain, |rule| masquerade_hairpin(rule.destination_was_translated()));
@@ -317,11 +329,13 @@ fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs) {
         rule.destination_was_translated().source_address(register(0));
         rule.in_range(register(0), loopback_range(), true).not_to_link(LOOPBACK).masquerade();
     });
-    transaction.add_rule(chain, |rule| {
-        rule.source_address(register(0)).in_range(register(0), ranges.cluster, true);
-        rule.destination_address(register(0)).in_range(register(0), ranges.cluster, false);
-        rule.not_to_link(LOOPBACK).not_to_link(POD_LINK_PREFIX).masquerade();
-    });
+    if !variant.has_cni {
+        transaction.add_rule(chain, |rule| {
+            rule.source_address(register(0)).in_range(register(0), ranges.cluster, true);
+            rule.destination_address(register(0)).in_range(register(0), ranges.cluster, false);
+            rule.not_to_link(LOOPBACK).not_to_link(POD_LINK_PREFIX).masquerade();
+        });
+    }
     transaction.add_rule(chain, |rule| {
         rule.to_link(TUNNEL_LINK_PREFIX).source_address(register(0));
         rule.in_range(register(0), ranges.cluster, false).masquerade();
@@ -347,7 +361,12 @@ pub(crate) fn masquerade_to_remote_endpoint(rule: &mut Expr<'_>, ranges: &Cluste
 
 /// Adds the filter rules. They reject Service traffic that was not DNATed, and drop the loopback traffic
 /// that `route_localnet` would otherwise allow on pod links and the tunnel.
-fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_ipvs: bool) {
+fn add_filter_chains(
+    transaction: &mut Transaction,
+    ranges: &ClusterCidrs,
+    uses_ipvs: bool,
+    variant: Variant,
+) {
     let chain = "guard-prerouting";
     transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
@@ -381,6 +400,12 @@ fn add_filter_chains(transaction: &mut Transaction, ranges: &ClusterCidrs, uses_
     transaction.add_rule("guard-forward", |rule| {
         rule.to_link(NODE_LINK).reject();
     });
+    // Another proxy does not set our mark.
+    if variant.has_other_proxy {
+        transaction.add_rule("guard-output", |rule| {
+            rule.to_link(NODE_LINK).destination_was_translated().verdict(Verdict::Accept);
+        });
+    }
     // Added Service CIDRs are routed to the node link. Here, DNATed packets still show that link.
     transaction.add_rule("guard-output", |rule| {
         rule.to_link(NODE_LINK).connection_mark_bit(SERVICE_MARK, false).reject();

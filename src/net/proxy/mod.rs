@@ -36,7 +36,7 @@ use crate::reconcile::ObjectKey;
 
 use ipvs::IpvsSync;
 use kernel::Kernel;
-use layout::ClusterCidrs;
+use layout::{ClusterCidrs, Variant};
 use plan::{Elements, Frontend, NodeInfo, Reservation, ReservedPorts, ServiceState};
 use table::{Delta, Table};
 use unanswered::PendingRemovals;
@@ -79,10 +79,19 @@ impl Proxy {
         node: NodeInfo,
         scheduler: IpvsScheduler,
     ) -> anyhow::Result<Self> {
-        let ipvs = IpvsSync::open(scheduler, node.dns)?;
-        let kernel =
-            Kernel::open_for_mode(ranges, Some(node.dns)).context("failed to set up nftables")?;
-        Ok(Self::new(node, kernel, Some(ipvs)))
+        Self::open_variant(ranges, node, Some(scheduler), Variant::default())
+    }
+
+    /// Like [`Proxy::open`], in IPVS mode if there is a `scheduler`.
+    pub(super) fn open_variant(
+        ranges: ClusterCidrs,
+        node: NodeInfo,
+        scheduler: Option<IpvsScheduler>,
+        variant: Variant,
+    ) -> anyhow::Result<Self> {
+        let ipvs = scheduler.map(|scheduler| IpvsSync::open(scheduler, node.dns)).transpose()?;
+        let kernel = Kernel::open_for_mode(ranges, scheduler.map(|_| node.dns), variant);
+        Ok(Self::new(node, kernel.context("failed to set up nftables")?, ipvs))
     }
 
     fn new(node: NodeInfo, kernel: Kernel, ipvs: Option<IpvsSync>) -> Self {

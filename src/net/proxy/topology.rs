@@ -1,4 +1,4 @@
-//! Selects endpoints by their topology hints, which implement `trafficDistribution`.
+//! Selects endpoints by their topology hints, which implement `trafficDistribution` and `topology-mode`.
 
 use k8s_openapi::api::discovery::v1::Endpoint;
 

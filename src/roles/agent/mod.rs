@@ -124,6 +124,7 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
         api_port: None,
         resolv_conf: options.kubelet.resolv_conf.clone(),
         ipvs: options.proxy_mode.ipvs_scheduler(&options.network),
+        cni: options.network.cni.clone(),
         disable_network_policy: false,
         ingress: options.ingress.clone(),
         cluster,

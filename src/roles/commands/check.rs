@@ -156,6 +156,9 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
     results.extend(check_kernel_modules(options.pod_network));
     results.extend(options.ipvs_scheduler().map(|it| requirement("IPVS", check_ipvs(it))));
 
+    if options.pod_network == PodNetworkBackend::Cni {
+        results.push(recommendation("CNI", check_cni(options)));
+    }
     results.push(recommendation("route", check_default_route(options.node_ip.is_some())));
     results
         .push(recommendation("open files", check_open_files(getrlimit(Resource::Nofile).maximum)));
@@ -225,10 +228,19 @@ fn check_running_as_root() -> Outcome {
 }
 
 fn check_network(options: &HostOptions) -> Outcome {
-    let problems = net::preflight(options.cluster_cidr, options.service_cidr);
+    let problems =
+        net::preflight_for(options.pod_network, options.cluster_cidr, options.service_cidr);
     match problems.is_empty() {
         true => Met("nftables and veth work, the address ranges are free".to_owned()),
         false => Unmet(problems.join("; ")),
+    }
+}
+
+/// A missing configuration is no error, because a DaemonSet usually writes it once the node runs.
+fn check_cni(options: &HostOptions) -> Outcome {
+    match net::cni::describe_configuration(&options.network.cni) {
+        Ok(description) => Met(description),
+        Err(error) => Unmet(format!("{error:#}; until then the node is NotReady")),
     }
 }
 

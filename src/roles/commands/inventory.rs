@@ -77,6 +77,10 @@ impl HostInventory {
             Ok(lines) => found.lines.extend(lines),
             Err(error) => found.unknown.push(format!("network: {error:#}")),
         }
+        match net::cni::list_attachments(&options.data_dir.join(net::cni::DIRECTORY)).await {
+            Ok(lines) => found.lines.extend(lines),
+            Err(error) => found.unknown.push(format!("CNI attachments: {error:#}")),
+        }
 
         found.lines.extend(describe_data_dir(&options.data_dir));
         for (what, dir) in user_data_dirs(&options.data_dir) {

@@ -60,6 +60,9 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     // With cgroup v1, not even SIGKILL ends a frozen process.
     cgroups::thaw_pods(&node_dir(host));
 
+    // While the pods' namespaces exist, and the plug-ins' own pods run.
+    let detached = net::cni::detach_all(&host.data_dir.join(net::cni::DIRECTORY)).await;
+
     report_error("log links", LogLinks::for_data_dir(&host.data_dir).remove_all());
     let has_images_left = remove_containers_and_images(host).await.unwrap_or_else(|error| {
         eprintln!("containers and images: {error:#}");
@@ -68,6 +71,9 @@ pub async fn uninstall(options: UninstallOptions) -> anyhow::Result<i32> {
     remove_host_resources(host, &preserved).await?;
 
     let mut after = HostInventory::inspect_host(host, &preserved).await;
+    if let Err(error) = detached {
+        after.lines.push(format!("{error:#}"));
+    }
     if !has_images_left {
         after.ignore_embedded_images();
     }

@@ -24,7 +24,7 @@ use crate::runtime::pod::model::PodModel;
 use crate::runtime::pod::placement::{Placement, PlacementError};
 use crate::runtime::pod::{config_cache, container_spec};
 use crate::runtime::volumes::{self, Tokens, VolumeError, Volumes};
-use crate::runtime::{Host, Kubelet, SharedKubelet, labels};
+use crate::runtime::{Host, Kubelet, SharedKubelet, devices, labels};
 
 /// The file in which systemd-resolved lists the name servers that it forwards to.
 const RESOLVED_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
@@ -38,6 +38,8 @@ pub(super) enum SetupError {
     Terminating,
     #[error(transparent)]
     ManagedVolumes(#[from] volumes::manager::StoppedWaiting),
+    #[error(transparent)]
+    Claims(#[from] devices::ClaimError),
     #[error(transparent)]
     Sources(#[from] SyncTimeout),
     #[error("failed to fetch token: {0}")]
@@ -143,8 +145,20 @@ pub(super) async fn set_up_pod(
     request: SandboxRequest,
     stop: &CancellationToken,
 ) -> Result<ReadySandbox, SetupError> {
+    let is_adopted = plan::is_running(request.existing.as_ref());
+
+    // Pods in the host's network start anyway: one of them may install the network plug-in.
+    if !model.host_network()
+        && !is_adopted
+        && let Some(reason) = kubelet.network.not_ready_reason()
+    {
+        kubelet.pod_event(model, EventType::Warning, "NetworkNotReady", reason.clone());
+        return Err(SetupError::Network(anyhow::anyhow!(reason)));
+    }
+
     // Mount PVC, NFS and CSI volumes first, so that a pod that waits for storage holds no sandbox or IP.
     let managed = volumes::manager::wait_for_pod_mounts(kubelet, model, stop).await?;
+    devices::prepare_claims(kubelet, model, is_adopted, stop).await?;
 
     let mounts = async {
         let prepared = match wait_for_sources(kubelet, model, stop).await {

@@ -3,6 +3,7 @@
 //!
 //! With `CLUSTERD_TEST_PROXY_MODE=ipvs` the nodes use IPVS, as in `scripts/vm-test ipvs-tests`.
 
+mod cni;
 mod dns;
 mod firewall;
 mod full_stack;

@@ -6,6 +6,7 @@
 //! The kernel accepts more than nft can print and parse again. A rule must have a form that nft itself
 //! would generate, or a saved `nft list ruleset` does not load.
 
+mod link;
 mod proxy;
 
 use crate::net::netlink::Message;
@@ -361,6 +362,13 @@ impl<'a> Expr<'a> {
     pub(crate) fn translate_destination_address(&mut self, address: u32) -> &mut Self {
         self.push_expression("nat", |data| {
             data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP)).be32(3, address);
+        })
+    }
+
+    /// SNATs to the address in a register.
+    pub(crate) fn translate_source_address(&mut self, address: u32) -> &mut Self {
+        self.push_expression("nat", |data| {
+            data.be32(1, 0).be32(2, u32::from(super::FAMILY_IP)).be32(3, address);
         })
     }
 

@@ -108,7 +108,9 @@ impl ReservedPorts {
     }
 
     fn contains(&self, frontend: &Frontend) -> bool {
-        (frontend.address.is_loopback() || self.addresses.contains(&frontend.address))
+        // A node port has the unspecified address.
+        let address = frontend.address;
+        (address.is_unspecified() || address.is_loopback() || self.addresses.contains(&address))
             && self.ports.contains(&(frontend.protocol, frontend.port))
     }
 }
