@@ -248,7 +248,8 @@ async fn copy_bidirectional(mut socket: TcpStream, data: Stream) {
 
     let cut_off = sender.closed();
     let outbound = async {
-        while let Some(bytes) = read_chunk(&mut from_pod).await? {
+        // A reset by the pod also ends the stream, or a client that only reads would wait forever.
+        while let Ok(Some(bytes)) = read_chunk(&mut from_pod).await {
             sender.send(bytes).await?;
         }
         sender.finish();
@@ -355,6 +356,34 @@ async fn forward_channel(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::spdy::{self, Side};
+
+    #[tokio::test]
+    async fn a_reset_by_the_pod_ends_the_stream() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (in_pod, _) = listener.accept().await.unwrap();
+
+        // A socket that is closed with unread data sends a reset.
+        socket.write_all(b"unread").await.unwrap();
+        in_pod.peek(&mut [0]).await.unwrap();
+        drop(in_pod);
+
+        let (from_server, to_client) = tokio::io::duplex(4096);
+        let (from_client, to_server) = tokio::io::duplex(4096);
+        let client = spdy::run(from_server, to_server, Side::Client, |mut connection| async move {
+            let mut stream = connection.open(Vec::new()).await.unwrap();
+            tokio::time::timeout(STREAMS_DEADLINE, stream.receiver.recv()).await.unwrap()
+        });
+        let server = spdy::run(from_client, to_client, Side::Server, |mut connection| async move {
+            let stream = connection.next().await.unwrap();
+            stream.accept().await.unwrap();
+            copy_bidirectional(socket, stream).await;
+        });
+
+        let (received, _) = tokio::join!(client, server);
+        assert_eq!(received, Some(None));
+    }
 
     #[test]
     fn ports_are_parsed_with_upstream_errors() {
