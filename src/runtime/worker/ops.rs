@@ -400,16 +400,18 @@ impl StartContainerOperation {
         // A start in a frozen cgroup fails, which would count as an exit.
         let _thawed = self.kubelet.volumes.readers.thawed(self.model.pod.uid()).await;
         if let Err(error) = self.kubelet.engine.start(&id).await {
-            // The OCI runtime, which removes the cgroup otherwise, may not have run.
-            if let Some(cgroup) = cgroup {
-                or_log(tokio::fs::remove_dir(&cgroup).await, &cgroup);
-            }
-
             self.record_failure(&error.to_string());
             let mut failed = self.retryable_start_error("RunContainerError", &error.to_string());
             failed.container = try_inspect(&self.kubelet, &id).await.map(Box::new);
             // A container that failed to start counts as exited, so the restart backoff applies.
             failed.retry = Some(self.kubelet.clock.now());
+
+            // The OCI runtime, which would remove the cgroup, may not have run. But after a timeout, Docker
+            // can still start the container, which then needs its limits.
+            let has_exited = plan::exit_code(failed.container.as_deref()).is_some();
+            if let Some(cgroup) = cgroup.filter(|_| has_exited) {
+                or_log(tokio::fs::remove_dir(&cgroup).await, &cgroup);
+            }
             return Err(failed);
         }
 
