@@ -132,23 +132,50 @@ pub(super) fn resolve(names: &[String], directories: &[PathBuf]) -> Result<Edits
     let catalog = Catalog::read(directories);
 
     let mut edits = Edits::default();
-    let mut used_specs = BTreeSet::new();
-    for name in names {
-        let Some((spec, device)) = catalog.find(name)? else {
-            return Err(catalog.undefined(name, directories));
-        };
-
-        if used_specs.insert(&spec.path)
-            && let Some(common) = &spec.container_edits
-        {
-            edits.add(common, spec)?;
-        }
-        edits.add(&device.container_edits, spec)?;
+    for (spec, of_spec) in catalog.select(names, directories)? {
+        edits.add(of_spec, spec)?;
     }
     Ok(edits)
 }
 
+/// Returns only the variables of the devices, whatever else their specs have. It blocks.
+pub(super) fn variables(
+    names: &[String],
+    directories: &[PathBuf],
+) -> Result<Vec<String>, CdiError> {
+    let catalog = Catalog::read(directories);
+
+    let mut env = Vec::new();
+    for (_, edits) in catalog.select(names, directories)? {
+        env.extend(edits.env.iter().flatten().cloned());
+    }
+    Ok(env)
+}
+
 impl Catalog {
+    /// Returns the edits of the devices, and once those that are common to each of their specs.
+    fn select(
+        &self,
+        names: &[String],
+        directories: &[PathBuf],
+    ) -> Result<Vec<(&Spec, &SpecEdits)>, CdiError> {
+        let mut selected = Vec::new();
+        let mut used_specs = BTreeSet::new();
+        for name in names {
+            let Some((spec, device)) = self.find(name)? else {
+                return Err(self.undefined(name, directories));
+            };
+
+            if used_specs.insert(&spec.path)
+                && let Some(common) = &spec.container_edits
+            {
+                selected.push((spec, common));
+            }
+            selected.push((spec, &device.container_edits));
+        }
+        Ok(selected)
+    }
+
     fn read(directories: &[PathBuf]) -> Self {
         let mut catalog = Self::default();
         for directory in directories {

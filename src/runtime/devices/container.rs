@@ -83,7 +83,8 @@ impl ContainerDevices {
         }
 
         let wanted = names.clone();
-        match run_on_blocking_thread(move || Ok(cdi::resolve(&wanted, &directories))).await? {
+        let searched = directories.clone();
+        match run_on_blocking_thread(move || Ok(cdi::resolve(&wanted, &searched))).await? {
             Ok(edits) => {
                 self.cdi_env.extend(edits.env);
                 self.mounts.extend(edits.mounts);
@@ -91,7 +92,11 @@ impl ContainerDevices {
                 self.groups.extend(edits.groups);
             }
             Err(CdiError::NeedsEngine { .. } | CdiError::DeviceNode { .. }) if engine_has_cdi => {
-                self.cdi_names.extend(names);
+                self.cdi_names.extend_from_slice(&names);
+
+                // Docker does not pass the variables of a spec to `exec`, and so not to probes.
+                let env = run_on_blocking_thread(move || Ok(cdi::variables(&names, &directories)));
+                self.cdi_env.extend(env.await??);
             }
             Err(error) => return Err(error.into()),
         }

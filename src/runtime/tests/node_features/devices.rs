@@ -311,7 +311,8 @@ async fn cdi_devices_are_applied_here_or_left_to_an_engine_that_can() {
     let spec = json!({"kind": RESOURCE, "devices": [
         {"name": "plain", "containerEdits":
             {"env": ["WIDGETS=cdi"], "deviceNodes": [{"path": "/dev/zero"}]}},
-        {"name": "hooked", "containerEdits": {"hooks": [{"path": "/bin/true"}]}},
+        {"name": "hooked", "containerEdits":
+            {"env": ["WIDGETS=for-exec"], "hooks": [{"path": "/bin/true"}]}},
     ]});
     std::fs::write(specs.path().join("widgets.json"), spec.to_string()).unwrap();
     let cdi_directories = vec![specs.path().to_owned()];
@@ -331,6 +332,7 @@ async fn cdi_devices_are_applied_here_or_left_to_an_engine_that_can() {
     *plugin.access.lock() = Some(DeviceAccess { annotations, ..Default::default() });
     fixture.start_pod("hooked", request_widget).await;
     let options = fixture.engine.container_options(&fixture.container_of("hooked").unwrap());
+    assert_eq!(fixture.widgets_of("hooked"), "for-exec");
     assert_eq!(options.unwrap().cdi_devices, [format!("{RESOURCE}=hooked")]);
     host.tasks.shutdown().await;
 }
