@@ -98,6 +98,9 @@
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
 //!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
+//! - **Devices**: `controllers::device_claims` creates and releases claims, `scheduler::devices` allocates,
+//!   and `runtime::devices::dra` calls the drivers.
+//! - **CNI**: `net::cni` is a second `client::node::PodNetwork`, which runs plug-ins.
 //! - **Backups, moves and standbys**: the leader's `controllers::volume_data` calls the nodes'
 //!   `runtime::volumes::copies`, which runs each job in a `volume_data` worker.
 //! - **Audit**: each request has an `api::audit` record, which handlers and admission reach through a
