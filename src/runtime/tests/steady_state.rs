@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 
 use super::*;
+use crate::runtime::pod::container_spec::termination_file;
 use crate::runtime::stats::kubelet;
 
 fn fixture() -> Fixture {
@@ -108,5 +109,33 @@ async fn a_node_at_rest_asks_the_engine_nothing_for_each_pod_or_heartbeat() {
     tokio::time::sleep(RELIST_INTERVAL).await;
     let requests = fixture.engine.requests() - before;
     assert!((1..15).contains(&requests), "{requests} requests");
+    node.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_status_shows_an_exit_without_its_termination_message() {
+    let fixture = fixture();
+    let node = fixture.start_node();
+    let mut spec = pod_spec("main");
+    spec["restartPolicy"] = json!("Never");
+    fixture.create_pod("step", spec).await;
+    let pod = fixture.wait_for_pod("step", |it| first_container_status(it)["ready"] == true).await;
+
+    let reported = Arc::new(Mutex::new(Vec::new()));
+    let record = reported.clone();
+    fixture.server.set_gate(move |_, patch| {
+        let exit = &patch["status"]["containerStatuses"][0]["state"]["terminated"];
+        if exit.is_object() {
+            record.lock().push(exit["message"].clone());
+        }
+        None
+    });
+
+    let pod_dir = fixture.dir.path().join("pods").join(meta::uid(&pod));
+    std::fs::write(termination_file(&pod_dir, "main", 0), "OK").unwrap();
+    fixture.engine.exit(&fixture.engine.running("k8s_main_").unwrap(), 0);
+    fixture.wait_for_pod("step", |pod| pod["status"]["phase"] == "Succeeded").await;
+
+    assert_eq!(reported.lock().first(), Some(&json!("OK")));
     node.shutdown().await;
 }

@@ -112,6 +112,8 @@ impl Worker {
             if !self.termination_messages.contains_key(&container.id) {
                 // Insert an empty placeholder, so that the termination message is read only once.
                 self.termination_messages.insert(container.id.clone(), String::new());
+                self.pending_messages.insert(container.id.clone());
+
                 let host = self.kubelet.host.clone();
                 let model = self.model.clone();
                 self.spawn_operation(
@@ -231,6 +233,7 @@ impl Worker {
                 }
             }
             OperationResult::Words { id, text } => {
+                self.pending_messages.remove(&id);
                 self.termination_messages.insert(id, text);
             }
             OperationResult::Written(result) => self.handle_status_result(result),
@@ -239,7 +242,8 @@ impl Worker {
                 self.busy.remove(&key);
                 self.retry_after(&key, RETRY);
 
-                // These three share one key, so it is unknown which of them was lost.
+                // These share one key, so it is unknown which of them was lost.
+                self.pending_messages.clear();
                 self.refreshing = false;
                 self.writing = false;
                 self.deleting = false;

@@ -146,6 +146,8 @@ pub struct Worker {
     busy: BTreeSet<String>,
     /// Termination messages, by container id.
     termination_messages: BTreeMap<String, String>,
+    /// The ids of the containers whose termination messages are being read.
+    pending_messages: BTreeSet<String>,
     /// The reason and message with which the pod has failed.
     failure: Option<(String, String)>,
     torn_down: bool,
@@ -217,6 +219,7 @@ impl Worker {
             retry_at: BTreeMap::new(),
             busy: BTreeSet::new(),
             termination_messages: BTreeMap::new(),
+            pending_messages: BTreeSet::new(),
             failure: None,
             torn_down: false,
             refreshing: false,

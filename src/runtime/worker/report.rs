@@ -89,6 +89,11 @@ impl Worker {
         }
         self.write_retry_at = None;
 
+        // Workflow engines take a step's result from the first status that shows its exit.
+        if !self.pending_messages.is_empty() {
+            return false;
+        }
+
         let old = self.model.pod.status.clone().unwrap_or_default();
         let new = self.current_status();
         let uid = self.model.pod.uid();

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use rustix::fs::{Mode, OFlags};
@@ -22,6 +23,8 @@ const TERMINATION_MESSAGE_BYTES_MAX: u64 = 4096;
 const FALLBACK_LOG_BYTES_MAX: usize = 2048;
 /// Maximum lines of log used for `FallbackToLogsOnError`.
 const FALLBACK_LOG_LINES_MAX: u64 = 80;
+/// The pod's status waits for the message, so a stalled engine must not delay it for long.
+const FALLBACK_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads a container's termination message.
 pub(super) async fn read(
@@ -52,7 +55,8 @@ pub(super) async fn read(
     let fall_back =
         unit.spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
     if text.is_empty() && failed && fall_back {
-        text = read_log_tail(&host, &container.id).await;
+        let tail = read_log_tail(&host, &container.id);
+        text = tokio::time::timeout(FALLBACK_LOG_TIMEOUT, tail).await.unwrap_or_default();
     }
     OperationResult::Words { id: container.id, text }
 }
