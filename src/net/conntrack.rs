@@ -1,9 +1,10 @@
-//! Lists and deletes IPv4 conntrack entries over netlink. All functions block.
+//! Lists and deletes conntrack entries over netlink. All functions block.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use super::netlink::{Attr, Message, Result, Socket, attrs};
-use super::nft::FAMILY_IP;
+use super::nft::family_number;
+use crate::stdx::ip::{Family, from_octets};
 
 /// The conntrack mark bit set on connections to a Service.
 pub const SERVICE_MARK: u32 = 1 << 21;
@@ -11,7 +12,7 @@ pub const SERVICE_MARK: u32 = 1 << 21;
 const SUBSYSTEM: u16 = 1 << 8;
 const GET: u16 = SUBSYSTEM | 1;
 const DELETE: u16 = SUBSYSTEM | 2;
-const HEADER: [u8; 4] = [FAMILY_IP, 0, 0, 0];
+const HEADER_BYTES: usize = 4;
 
 // The attributes of an entry.
 const TUPLE_ORIGINAL: u16 = 1;
@@ -25,61 +26,81 @@ const STATUS_MASK: u16 = 26;
 const SEEN_REPLY: u32 = 1 << 1;
 
 // The attributes of a tuple, as the types of the outer and the nested attribute.
-const SOURCE_ADDRESS: [u16; 2] = [1, 1];
-const DESTINATION_ADDRESS: [u16; 2] = [1, 2];
 const PROTOCOL: [u16; 2] = [2, 1];
 const SOURCE_PORT: [u16; 2] = [2, 2];
 const DESTINATION_PORT: [u16; 2] = [2, 3];
+
+/// The attributes for an IPv4 and for an IPv6 address. A tuple has one of them.
+type AddressAttributes = [[u16; 2]; 2];
+const SOURCE_ADDRESS: AddressAttributes = [[1, 1], [1, 3]];
+const DESTINATION_ADDRESS: AddressAttributes = [[1, 2], [1, 4]];
 
 /// The protocol, addresses and ports of one direction of a connection.
 pub(super) struct Tuple<'a>(Attr<'a>);
 
 impl Tuple<'_> {
     pub(super) fn protocol(&self) -> Option<u8> {
-        self.field(PROTOCOL).map(u8::from_be_bytes)
+        self.field(PROTOCOL)?.first().copied()
     }
 
-    pub(super) fn source_address(&self) -> Option<Ipv4Addr> {
-        self.field::<4>(SOURCE_ADDRESS).map(Ipv4Addr::from)
+    pub(super) fn source_address(&self) -> Option<IpAddr> {
+        self.address(SOURCE_ADDRESS)
     }
 
     /// Returns `None` for a protocol without ports.
-    pub(super) fn source(&self) -> Option<SocketAddrV4> {
+    pub(super) fn source(&self) -> Option<SocketAddr> {
         self.socket_address(SOURCE_ADDRESS, SOURCE_PORT)
     }
 
     /// Returns `None` for a protocol without ports.
-    pub(super) fn destination(&self) -> Option<SocketAddrV4> {
+    pub(super) fn destination(&self) -> Option<SocketAddr> {
         self.socket_address(DESTINATION_ADDRESS, DESTINATION_PORT)
     }
 
-    fn socket_address(&self, address: [u16; 2], port: [u16; 2]) -> Option<SocketAddrV4> {
-        let address = Ipv4Addr::from(self.field::<4>(address)?);
-        Some(SocketAddrV4::new(address, u16::from_be_bytes(self.field(port)?)))
+    fn socket_address(&self, address: AddressAttributes, port: [u16; 2]) -> Option<SocketAddr> {
+        let port = u16::from_be_bytes(*self.field(port)?.first_chunk()?);
+        Some(SocketAddr::new(self.address(address)?, port))
     }
 
-    fn field<const N: usize>(&self, [outer, nested]: [u16; 2]) -> Option<[u8; N]> {
+    fn address(&self, [ipv4, ipv6]: AddressAttributes) -> Option<IpAddr> {
+        from_octets(self.field(ipv4).or_else(|| self.field(ipv6))?)
+    }
+
+    fn field(&self, [outer, nested]: [u16; 2]) -> Option<&[u8]> {
         let outer = self.0.attrs().find(|attr| attr.kind == outer)?;
         let nested = outer.attrs().find(|attr| attr.kind == nested)?;
-        nested.value.first_chunk().copied()
+        Some(nested.value)
     }
+}
+
+/// With the version 0, the kernel would ignore the family when it deletes entries by their mark.
+fn header(family: Family) -> [u8; HEADER_BYTES] {
+    const VERSION: u8 = 1;
+    [family_number(family), VERSION, 0, 0]
 }
 
 /// Deletes the entries whose original and reply tuples `matches` accepts. Returns their number.
-pub(super) fn delete_matching(matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool) -> Result<usize> {
-    delete_without_status(0, &matches)
+pub(super) fn delete_matching(
+    family: Family,
+    matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool,
+) -> Result<usize> {
+    delete_without_status(family, 0, &matches)
 }
 
 /// Like [`delete_matching`], for the entries that have never seen a reply.
-pub(super) fn delete_unanswered(matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool) -> Result<usize> {
-    delete_without_status(SEEN_REPLY, &matches)
+pub(super) fn delete_unanswered(
+    family: Family,
+    matches: impl Fn(&Tuple<'_>, &Tuple<'_>) -> bool,
+) -> Result<usize> {
+    delete_without_status(family, SEEN_REPLY, &matches)
 }
 
 fn delete_without_status(
+    family: Family,
     bits: u32,
     matches: &dyn Fn(&Tuple<'_>, &Tuple<'_>) -> bool,
 ) -> Result<usize> {
-    let mut request = Message::new(GET, 0, &HEADER);
+    let mut request = Message::new(GET, 0, &header(family));
     if bits != 0 {
         // This keeps the dump small. Older kernels ignore it, so each entry is checked again.
         request.be32(STATUS, 0).be32(STATUS_MASK, bits);
@@ -87,7 +108,7 @@ fn delete_without_status(
 
     let mut socket = Socket::open()?;
     let originals = socket.dump("list conntrack entries", &request, |found, received| {
-        let entry = received.payload.get(HEADER.len()..).unwrap_or(&[]);
+        let entry = received.payload.get(HEADER_BYTES..).unwrap_or(&[]);
         if attrs(entry).any(|attr| attr.kind == STATUS && attr.be32() & bits != 0) {
             return;
         }
@@ -101,7 +122,7 @@ fn delete_without_status(
     })?;
 
     for original in &originals {
-        let mut message = Message::new(DELETE, 0, &HEADER);
+        let mut message = Message::new(DELETE, 0, &header(family));
         message.nest(TUPLE_ORIGINAL, |attributes| {
             attributes.raw(original);
         });
@@ -116,8 +137,8 @@ fn delete_without_status(
 }
 
 /// Deletes the entries whose mark has all of these bits.
-pub(super) fn delete_marked(bits: u32) -> Result<()> {
-    let mut message = Message::new(DELETE, 0, &HEADER);
+pub(super) fn delete_marked(family: Family, bits: u32) -> Result<()> {
+    let mut message = Message::new(DELETE, 0, &header(family));
     message.be32(MARK, bits).be32(MARK_MASK, bits);
     Socket::open()?.request("delete conntrack entries", message)
 }

@@ -1,9 +1,13 @@
 //! nftables over netlink: builds transactions and lists chains, rules and set elements.
 //!
 //! Our rules are in our own tables (`ip clusterd` and `ip clusterd-policy`), so they can be listed,
-//! replaced or removed atomically without touching other programs' rules. The only exception is three
+//! replaced or removed atomically without touching other programs' rules. The only exception is a few
 //! rules in iptables' `filter` table (`podnet::docker_user`).
+//!
+//! IPv6 has `ip6` tables of the same names. The family of a transaction decides what an address is in its
+//! sets and rules, so the same code writes both.
 
+mod compat;
 mod expr;
 mod read;
 pub(crate) mod ruleset;
@@ -12,15 +16,18 @@ mod type_of;
 use std::collections::BTreeSet;
 
 use crate::net::netlink::{Message, Result, Socket};
+use crate::stdx::ip::Family;
 
+pub use compat::{chains, elements, rules, table_of, tables};
 pub use expr::{Expr, Verdict, register};
 pub(crate) use read::table_name;
-pub use read::{chains, elements, rules, table_of, tables};
 
 /// The name of clusterd's nftables table.
 pub const TABLE: &str = "clusterd";
 /// `NFPROTO_IPV4`.
 pub const FAMILY_IP: u8 = 2;
+/// `NFPROTO_IPV6`.
+pub(crate) const FAMILY_IP6: u8 = 10;
 /// `NFPROTO_BRIDGE`.
 pub(super) const FAMILY_BRIDGE: u8 = 7;
 /// The name of the tables that exist only with `--pod-network cni`.
@@ -58,6 +65,27 @@ mod kind {
     pub const NEW_ELEMENT: u16 = 12;
     pub const GET_ELEMENT: u16 = 13;
     pub const DEL_ELEMENT: u16 = 14;
+}
+
+/// Returns the `NFPROTO_` number of a family.
+pub(crate) fn family_number(family: Family) -> u8 {
+    match family {
+        Family::V4 => FAMILY_IP,
+        Family::V6 => FAMILY_IP6,
+    }
+}
+
+/// Returns nft's name for a family.
+pub(crate) fn family_keyword(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ip",
+        Family::V6 => "ip6",
+    }
+}
+
+/// Returns the number of 32-bit registers that an address occupies.
+pub(crate) fn address_registers(family: Family) -> u32 {
+    u32::from(family.bits()) / 32
 }
 
 /// The netfilter hook of a base chain.
@@ -99,7 +127,7 @@ pub enum SetValue {
 /// nft data type IDs. Each component of a key is padded to a 32-bit register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataType {
-    /// An IPv4 address (`ipv4_addr`).
+    /// An address of the table's family (`ipv4_addr` or `ipv6_addr`).
     Address = 7,
     /// An IP protocol number (`inet_proto`).
     Protocol = 12,
@@ -128,18 +156,33 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Starts a transaction on `table`.
+    /// Starts a transaction on the IPv4 table with this name.
     pub fn on(table: &str) -> Self {
+        Self::of(Family::V4, table)
+    }
+
+    /// Starts a transaction on a table of `family`.
+    pub(crate) fn of(family: Family, table: &str) -> Self {
         let mut begin = [0_u8; 4];
         begin[2..].copy_from_slice(&(SUBSYSTEM >> 8).to_be_bytes());
         let messages = vec![Message::new(BATCH_BEGIN, 0, &begin)];
-        Self { table: table.to_owned(), family: FAMILY_IP, messages }
+        Self { table: table.to_owned(), family: family_number(family), messages }
     }
 
     /// Directs the following changes to the table of the same name in this family.
     pub(crate) fn in_family(&mut self, family: u8) -> &mut Self {
         self.family = family;
         self
+    }
+
+    /// Like [`Self::in_family`], for `ip` or `ip6`.
+    pub(crate) fn in_ip_family(&mut self, family: Family) -> &mut Self {
+        self.in_family(family_number(family))
+    }
+
+    /// Returns the family of the addresses in the following changes. In a bridge table, that is IPv4.
+    pub(crate) fn ip_family(&self) -> Family {
+        if self.family == FAMILY_IP6 { Family::V6 } else { Family::V4 }
     }
 
     /// Returns whether the transaction has no changes.
@@ -235,8 +278,9 @@ impl Transaction {
         comment: &str,
         fill: impl FnOnce(&mut Expr<'_>),
     ) -> &mut Self {
+        let family = self.ip_family();
         self.push_message(kind::NEW_RULE, NLM_F_CREATE | flags, |rule| {
-            rule.text(2, chain).nest(4, |list| fill(&mut Expr::new(list)));
+            rule.text(2, chain).nest(4, |list| fill(&mut Expr::new(list, family)));
             if !comment.is_empty() {
                 rule.attr(7, &read::encode_comment(comment));
             }
@@ -294,13 +338,14 @@ impl Transaction {
         let id = self.len() as u32;
         self.push_set_message(name, &spec, INTERVAL, id);
 
+        let lowest = vec![0; self.ip_family().bytes()];
         let bounds: Vec<&[u8]> = bounds.iter().map(Vec::as_slice).collect();
         for (number, chunk) in bounds.chunks(BOUNDS_PER_MESSAGE).enumerate() {
             self.push_message(kind::NEW_ELEMENT, NLM_F_CREATE, |message| {
                 message.text(2, name).nest(3, |list| {
                     // As nft does, mark the addresses before the first range with an end.
-                    if number == 0 && chunk[0] != [0; 4] {
-                        write_range_bound(list, &[0; 4], true);
+                    if number == 0 && chunk[0] != lowest.as_slice() {
+                        write_range_bound(list, &lowest, true);
                     }
                     for (index, key) in chunk.iter().enumerate() {
                         write_range_bound(list, key, index % 2 == 1);
@@ -336,11 +381,12 @@ impl Transaction {
             flags |= TIMEOUT | EVALUATED;
         }
 
+        let family = self.ip_family();
         self.push_message(kind::NEW_SET, NLM_F_CREATE, |set| {
             set.text(2, name).be32(3, flags);
             let is_data_map = matches!(spec.value, SetValue::Data(_));
-            let key_type = concatenated_type_id(spec.key, is_data_map);
-            set.be32(4, key_type).be32(5, spec.key.len() as u32 * 4);
+            let key_type = concatenated_type_id(family, spec.key, is_data_map);
+            set.be32(4, key_type).be32(5, concatenated_size(family, spec.key));
 
             match spec.value {
                 SetValue::None => {}
@@ -348,8 +394,9 @@ impl Transaction {
                     set.be32(6, VERDICTS).be32(7, 16);
                 }
                 SetValue::Data(types) => {
-                    set.be32(6, concatenated_type_id(types, true)).be32(7, types.len() as u32 * 4);
-                    set.attr(13, &type_of::encode_map_types(spec.key, types));
+                    set.be32(6, concatenated_type_id(family, types, true));
+                    set.be32(7, concatenated_size(family, types));
+                    set.attr(13, &type_of::encode_map_types(family, spec.key, types));
                 }
             }
 
@@ -432,13 +479,25 @@ pub(super) fn interface_key(name: &str) -> Vec<u8> {
 }
 
 /// Returns nft's ID of a concatenated type. With `typeof`, a number has the type of `numgen`.
-fn concatenated_type_id(types: &[DataType], uses_typeof: bool) -> u32 {
+fn concatenated_type_id(family: Family, types: &[DataType], uses_typeof: bool) -> u32 {
     const INTEGER: u32 = 4;
+    const IPV6_ADDRESS: u32 = 8;
+
     let id = |part: DataType| match part {
         DataType::Number if uses_typeof => INTEGER,
+        DataType::Address if family == Family::V6 => IPV6_ADDRESS,
         other => other as u32,
     };
     types.iter().fold(0, |number, part| number << 6 | id(*part))
+}
+
+/// Returns the size of a concatenated type in bytes.
+fn concatenated_size(family: Family, types: &[DataType]) -> u32 {
+    let registers = types.iter().map(|part| match part {
+        DataType::Address => address_registers(family),
+        _ => 1,
+    });
+    registers.sum::<u32>() * 4
 }
 
 fn encoded_element_size((key, data): &(Vec<u8>, Data)) -> usize {

@@ -3,8 +3,10 @@
 //! Rules survive a process restart, so the proxy's first transaction is a diff against the existing
 //! ruleset. The DOCKER-USER chain is also listed before it is modified.
 
-use super::{Data, FAMILY_IP, SUBSYSTEM, kind};
+use super::ruleset::TableId;
+use super::{Data, SUBSYSTEM, family_number, kind};
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
+use crate::stdx::ip::Family;
 
 /// Encodes a rule comment as user data, as nft does: type 0, length, NUL-terminated text.
 pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
@@ -14,95 +16,95 @@ pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
     bytes
 }
 
-fn build_get_request(kind: u16, table: Option<&str>) -> Message {
-    let mut message = Message::new(SUBSYSTEM | kind, 0, &[FAMILY_IP, 0, 0, 0]);
-    if let Some(table) = table {
-        message.text(1, table);
-    }
-    message
-}
-
 pub(super) fn payload_attributes(payload: &[u8]) -> impl Iterator<Item = Attr<'_>> {
     attrs(payload.get(4..).unwrap_or(&[]))
 }
 
-/// Returns the name of the IPv4 table that a notification refers to.
-pub fn table_of(payload: &[u8]) -> Option<&str> {
-    table_name(payload).filter(|_| payload.first() == Some(&FAMILY_IP))
+/// Returns the name of the table that a notification refers to, if the table is of `family`.
+pub(super) fn table_in(family: Family, payload: &[u8]) -> Option<&str> {
+    table_name(payload).filter(|_| payload.first() == Some(&family_number(family)))
 }
 
-/// Like [`table_of`], for a table of any family.
+/// Like [`table_in`], for a table of any family.
 pub(crate) fn table_name(payload: &[u8]) -> Option<&str> {
     Some(payload_attributes(payload).find(|attr| attr.kind == 1)?.text())
 }
 
-/// Lists the names of all IPv4 tables.
-pub fn tables(socket: &mut Socket) -> Result<Vec<String>> {
-    socket.dump("list tables", &build_get_request(kind::GET_TABLE, None), |entries, received| {
-        if received.payload.first() == Some(&FAMILY_IP) {
-            entries.extend(
-                payload_attributes(received.payload)
-                    .find(|attr| attr.kind == 1)
-                    .map(|a| a.text().to_owned()),
-            );
+/// Lists the names of the tables whose family has this `NFPROTO_` number.
+pub(super) fn table_names(socket: &mut Socket, family: u8) -> Result<Vec<String>> {
+    let request = Message::new(SUBSYSTEM | kind::GET_TABLE, 0, &[family, 0, 0, 0]);
+    socket.dump("list tables", &request, |entries, received| {
+        if received.payload.first() == Some(&family) {
+            entries.extend(table_name(received.payload).map(str::to_owned));
         }
     })
 }
 
-/// Lists the names of a table's chains.
-pub fn chains(socket: &mut Socket, table: &str) -> Result<Vec<String>> {
-    socket.dump("list chains", &build_get_request(kind::GET_CHAIN, None), |entries, received| {
-        let mut owner = "";
-        let mut name = "";
-        for attr in payload_attributes(received.payload) {
-            match attr.kind {
-                1 => owner = attr.text(),
-                3 => name = attr.text(),
-                _ => {}
+impl TableId {
+    /// Whether the table exists. This also works on a kernel that lacks the family.
+    pub(crate) fn exists(&self, socket: &mut Socket) -> Result<bool> {
+        Ok(table_names(socket, self.family)?.contains(&self.name))
+    }
+
+    /// Lists the names of the chains.
+    pub(crate) fn chain_names(&self, socket: &mut Socket) -> Result<Vec<String>> {
+        socket.dump("list chains", &self.request(kind::GET_CHAIN), |entries, received| {
+            let mut owner = "";
+            let mut name = "";
+            for attr in payload_attributes(received.payload) {
+                match attr.kind {
+                    1 => owner = attr.text(),
+                    3 => name = attr.text(),
+                    _ => {}
+                }
             }
-        }
 
-        if owner == table && received.payload.first() == Some(&FAMILY_IP) {
-            entries.push(name.to_owned());
-        }
-    })
-}
-
-/// Lists the handle and comment of each rule in a chain, in order.
-pub fn rules(socket: &mut Socket, table: &str, chain: &str) -> Result<Vec<(u64, String)>> {
-    let mut message = build_get_request(kind::GET_RULE, Some(table));
-    message.text(2, chain);
-
-    socket.dump(&format!("list rules of {chain}"), &message, |entries, received| {
-        let mut owner = "";
-        let mut rule_chain = "";
-        let mut handle = 0;
-        let mut comment = String::new();
-        for attr in payload_attributes(received.payload) {
-            match attr.kind {
-                1 => owner = attr.text(),
-                2 => rule_chain = attr.text(),
-                3 => handle = attr.value.first_chunk().map_or(0, |b| u64::from_be_bytes(*b)),
-                7 => comment = decode_comment(attr.value),
-                _ => {}
+            if owner == self.name && received.payload.first() == Some(&self.family) {
+                entries.push(name.to_owned());
             }
-        }
+        })
+    }
 
-        if owner == table && rule_chain == chain {
-            entries.push((handle, comment));
-        }
-    })
-}
+    /// Lists the handle and comment of each rule in a chain, in order.
+    pub(crate) fn rule_comments(
+        &self,
+        socket: &mut Socket,
+        chain: &str,
+    ) -> Result<Vec<(u64, String)>> {
+        let mut message = self.request(kind::GET_RULE);
+        message.text(2, chain);
 
-/// Lists the keys and values of a set.
-pub fn elements(socket: &mut Socket, table: &str, set: &str) -> Result<Vec<(Vec<u8>, Data)>> {
-    let mut message = build_get_request(kind::GET_ELEMENT, Some(table));
-    message.text(2, set);
-    socket.dump(&format!("list elements of {set}"), &message, |entries, received| {
-        for list in payload_attributes(received.payload).filter(|attr| attr.kind == 3) {
-            entries.extend(list.attrs().filter_map(|element| parse_element(&element)));
-        }
-    })
+        socket.dump(&format!("list rules of {chain}"), &message, |entries, received| {
+            let mut owner = "";
+            let mut rule_chain = "";
+            let mut handle = 0;
+            let mut comment = String::new();
+            for attr in payload_attributes(received.payload) {
+                match attr.kind {
+                    1 => owner = attr.text(),
+                    2 => rule_chain = attr.text(),
+                    3 => handle = attr.value.first_chunk().map_or(0, |b| u64::from_be_bytes(*b)),
+                    7 => comment = decode_comment(attr.value),
+                    _ => {}
+                }
+            }
+
+            if owner == self.name && rule_chain == chain {
+                entries.push((handle, comment));
+            }
+        })
+    }
+
+    /// Lists the keys and values of a set.
+    pub(crate) fn entries(&self, socket: &mut Socket, set: &str) -> Result<Vec<(Vec<u8>, Data)>> {
+        let mut message = self.request(kind::GET_ELEMENT);
+        message.text(2, set);
+        socket.dump(&format!("list elements of {set}"), &message, |entries, received| {
+            for list in payload_attributes(received.payload).filter(|attr| attr.kind == 3) {
+                entries.extend(list.attrs().filter_map(|element| parse_element(&element)));
+            }
+        })
+    }
 }
 
 fn parse_element(element: &Attr<'_>) -> Option<(Vec<u8>, Data)> {

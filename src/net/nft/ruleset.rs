@@ -3,10 +3,12 @@
 //! The proxy uses this to verify its own table, and `net::firewall` to evaluate those of other programs.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use super::read::payload_attributes;
-use super::{SUBSYSTEM, Transaction, kind};
+use super::{FAMILY_BRIDGE, FAMILY_IP, FAMILY_IP6, SUBSYSTEM, Transaction, family_number, kind};
 use crate::net::netlink::{Attr, HEADER, Message, Result, Socket, attrs};
+use crate::stdx::ip::Family;
 
 /// `NFPROTO_INET`, the family of tables that filter both IPv4 and IPv6.
 pub(crate) const FAMILY_INET: u8 = 1;
@@ -16,6 +18,20 @@ pub(crate) const FAMILY_INET: u8 = 1;
 pub(crate) struct TableId {
     pub(crate) family: u8,
     pub(crate) name: String,
+}
+
+/// Names the table as nft does, such as `ip6 clusterd`.
+impl fmt::Display for TableId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = match self.family {
+            FAMILY_INET => "inet",
+            FAMILY_IP => "ip",
+            FAMILY_IP6 => "ip6",
+            FAMILY_BRIDGE => "bridge",
+            _ => return out.write_str(&self.name),
+        };
+        write!(out, "{family} {}", self.name)
+    }
 }
 
 /// A chain with its rules.
@@ -103,10 +119,14 @@ pub(crate) fn active_tables(socket: &mut Socket) -> Result<Vec<TableId>> {
 impl TableId {
     /// Returns the ID of a table in the family `ip`.
     pub(crate) fn ip(name: &str) -> Self {
-        Self { family: super::FAMILY_IP, name: name.to_owned() }
+        Self::of(Family::V4, name)
     }
 
-    fn request(&self, kind: u16) -> Message {
+    pub(crate) fn of(family: Family, name: &str) -> Self {
+        Self { family: family_number(family), name: name.to_owned() }
+    }
+
+    pub(super) fn request(&self, kind: u16) -> Message {
         let mut request = Message::new(SUBSYSTEM | kind, 0, &[self.family, 0, 0, 0]);
         request.text(1, &self.name);
         request

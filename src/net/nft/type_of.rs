@@ -4,6 +4,7 @@
 //! `numgen` has no type name, and `dnat` accepts a port from a map only if that was declared as `th dport`.
 
 use super::DataType;
+use crate::stdx::ip::Family;
 
 /// nft's expression types (`enum expr_types`).
 const PAYLOAD: u32 = 7;
@@ -29,8 +30,10 @@ fn expression(kind: u32, data: &[u8]) -> Vec<u8> {
     [numbers(&[kind]), attribute(1, data)].concat()
 }
 
-fn concatenation(types: &[DataType]) -> Vec<u8> {
+fn concatenation(family: Family, types: &[DataType]) -> Vec<u8> {
     let mut parts = types.iter().map(|part| match part {
+        // ip6 daddr
+        DataType::Address if family == Family::V6 => expression(PAYLOAD, &numbers(&[13, 9])),
         // ip daddr
         DataType::Address => expression(PAYLOAD, &numbers(&[12, 12])),
         // meta l4proto
@@ -48,15 +51,15 @@ fn concatenation(types: &[DataType]) -> Vec<u8> {
 }
 
 /// Returns the user data of a map. nft supports at most four parts in a key.
-pub(super) fn encode_map_types(key: &[DataType], value: &[DataType]) -> Vec<u8> {
+pub(super) fn encode_map_types(family: Family, key: &[DataType], value: &[DataType]) -> Vec<u8> {
     const KEY_TYPEOF: usize = 3;
     const DATA_TYPEOF: usize = 4;
     const BIG_ENDIAN: u32 = 2;
     // A concatenation has no byte order of its own.
     let byte_orders = numbers(&[0, if value == [DataType::Address] { BIG_ENDIAN } else { 0 }]);
 
-    let key = concatenation(key);
-    let value = concatenation(value);
+    let key = concatenation(family, key);
+    let value = concatenation(family, value);
     [byte_orders, attribute(KEY_TYPEOF, &key), attribute(DATA_TYPEOF, &value)].concat()
 }
 

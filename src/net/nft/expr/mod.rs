@@ -9,7 +9,11 @@
 mod link;
 mod proxy;
 
+use std::net::IpAddr;
+
+use super::{address_registers, family_number};
 use crate::net::netlink::Message;
+use crate::stdx::ip::{Family, IpCidr, to_octets};
 
 /// Returns the ID of a 32-bit register. A concatenated key occupies consecutive registers.
 pub const fn register(number: u32) -> u32 {
@@ -37,11 +41,23 @@ pub enum Verdict<'a> {
 /// A builder for the expressions of one rule.
 pub struct Expr<'a> {
     list: &'a mut Message,
+    family: Family,
 }
 
 impl<'a> Expr<'a> {
-    pub(super) fn new(list: &'a mut Message) -> Self {
-        Self { list }
+    pub(super) fn new(list: &'a mut Message, family: Family) -> Self {
+        Self { list, family }
+    }
+
+    /// Sets the family for a rule in a bridge table. The rule must also match the frame's type.
+    pub(crate) fn for_family(&mut self, family: Family) -> &mut Self {
+        self.family = family;
+        self
+    }
+
+    /// Returns the register that follows an address in `register`.
+    pub(crate) fn after_address(&self, register: u32) -> u32 {
+        register + address_registers(self.family)
     }
 
     fn push_expression(&mut self, name: &str, fill: impl FnOnce(&mut Message)) -> &mut Self {
@@ -92,14 +108,26 @@ impl<'a> Expr<'a> {
         self.mask_and_xor(register, mask, &[0; 4])
     }
 
+    /// ANDs the address in a register with `mask`.
+    pub(crate) fn mask_address(&mut self, register: u32, mask: IpAddr) -> &mut Self {
+        let mask = to_octets(mask);
+        self.mask_and_xor(register, &mask, &vec![0; mask.len()])
+    }
+
     /// Loads the source address.
     pub fn source_address(&mut self, to: u32) -> &mut Self {
-        self.load_payload(1, 12, 4, to)
+        match self.family {
+            Family::V4 => self.load_payload(1, 12, 4, to),
+            Family::V6 => self.load_payload(1, 8, 16, to),
+        }
     }
 
     /// Loads the destination address.
     pub fn destination_address(&mut self, to: u32) -> &mut Self {
-        self.load_payload(1, 16, 4, to)
+        match self.family {
+            Family::V4 => self.load_payload(1, 16, 4, to),
+            Family::V6 => self.load_payload(1, 24, 16, to),
+        }
     }
 
     /// Loads the transport protocol number.
@@ -142,21 +170,27 @@ impl<'a> Expr<'a> {
         self.compare(register, 0, value)
     }
 
-    /// Matches the destination ports `first..=last`. The rule must match a protocol first.
-    pub(crate) fn has_destination_port(&mut self, first: u16, last: u16) -> &mut Self {
+    /// Matches if a register holds `address`.
+    pub(crate) fn equals_address(&mut self, register: u32, address: IpAddr) -> &mut Self {
+        self.equals(register, &to_octets(address))
+    }
+
+    /// Matches if a register holds a big-endian number in `low..=high`.
+    fn is_between(&mut self, register: u32, low: &[u8], high: &[u8]) -> &mut Self {
         const LESS_OR_EQUAL: u32 = 3;
         const GREATER_OR_EQUAL: u32 = 5;
-        let low = first.to_be_bytes();
-        let high = last.to_be_bytes();
 
+        if low == high {
+            return self.equals(register, low);
+        }
+        self.compare(register, GREATER_OR_EQUAL, low).compare(register, LESS_OR_EQUAL, high)
+    }
+
+    /// Matches the destination ports `first..=last`. The rule must match a protocol first.
+    pub(crate) fn has_destination_port(&mut self, first: u16, last: u16) -> &mut Self {
         match (first, last) {
             (0, u16::MAX) => self,
-            _ if first == last => self.destination_port(1).equals(1, &low),
-            _ => self.destination_port(1).compare(1, GREATER_OR_EQUAL, &low).compare(
-                1,
-                LESS_OR_EQUAL,
-                &high,
-            ),
+            _ => self.destination_port(1).is_between(1, &first.to_be_bytes(), &last.to_be_bytes()),
         }
     }
 
@@ -191,7 +225,11 @@ impl<'a> Expr<'a> {
 
     /// Loads the connection's destination address before DNAT.
     pub(crate) fn original_address(&mut self, to: u32) -> &mut Self {
-        self.load_tuple_field(20, false, to)
+        let destination_key = match self.family {
+            Family::V4 => 20,
+            Family::V6 => 22,
+        };
+        self.load_tuple_field(destination_key, false, to)
     }
 
     /// Loads the connection's destination port before DNAT.
@@ -199,9 +237,15 @@ impl<'a> Expr<'a> {
         self.load_tuple_field(12, false, to)
     }
 
-    /// Loads the connection's destination address and port after DNAT into two registers.
+    /// Loads the connection's destination address and port after DNAT into consecutive registers.
     pub(crate) fn translated_destination(&mut self, to: u32) -> &mut Self {
-        self.load_tuple_field(19, true, to).load_tuple_field(11, true, to + 1)
+        let source_key = match self.family {
+            Family::V4 => 19,
+            Family::V6 => 21,
+        };
+        let port = self.after_address(to);
+
+        self.load_tuple_field(source_key, true, to).load_tuple_field(11, true, port)
     }
 
     /// Overwrites the destination port, but not the checksum. The caller must restore the port.
@@ -240,11 +284,13 @@ impl<'a> Expr<'a> {
         range: crate::stdx::cidr::Cidr,
         inside: bool,
     ) -> &mut Self {
-        self.mask(register, &range.mask().octets()).compare(
-            register,
-            u32::from(!inside),
-            &range.base().octets(),
-        )
+        self.in_cidr(register, range.into(), inside)
+    }
+
+    /// Like [`Self::in_range`], for a range of the rule's family.
+    pub(crate) fn in_cidr(&mut self, register: u32, range: IpCidr, inside: bool) -> &mut Self {
+        self.mask_address(register, range.mask());
+        self.compare(register, u32::from(!inside), &to_octets(range.base()))
     }
 
     /// Matches if the destination is a local address, or is not if `local` is false.
@@ -298,6 +344,21 @@ impl<'a> Expr<'a> {
         })
     }
 
+    /// Matches the packets that conntrack ignores. Uses the xt `conntrack` match, which iptables can list.
+    pub(crate) fn is_untracked(&mut self) -> &mut Self {
+        const BY_STATE: u16 = 1;
+        const UNTRACKED: u16 = 1 << 8;
+
+        // The fields `match_flags` and `state_mask` of a `struct xt_conntrack_mtinfo3`.
+        let mut match_info = [0_u8; 168];
+        match_info[146..148].copy_from_slice(&BY_STATE.to_ne_bytes());
+        match_info[150..152].copy_from_slice(&UNTRACKED.to_ne_bytes());
+
+        self.push_expression("match", |data| {
+            data.text(1, "conntrack").be32(2, 3).attr(3, &match_info);
+        })
+    }
+
     /// Matches if the connection was DNATed.
     pub fn destination_was_translated(&mut self) -> &mut Self {
         const STATUS: u32 = 2;
@@ -311,8 +372,31 @@ impl<'a> Expr<'a> {
 
     /// Matches ICMP messages of this type.
     pub fn icmp_type(&mut self, number: u8) -> &mut Self {
-        self.has_protocol(libc::IPPROTO_ICMP as u8);
-        self.load_payload(2, 0, 1, 1).compare(1, 0, &[number])
+        self.icmp_types(number, number)
+    }
+
+    /// Matches ICMP messages of the types `first..=last`. ICMPv6 has its own numbers.
+    pub(crate) fn icmp_types(&mut self, first: u8, last: u8) -> &mut Self {
+        let protocol = match self.family {
+            Family::V4 => libc::IPPROTO_ICMP,
+            Family::V6 => libc::IPPROTO_ICMPV6,
+        };
+        self.has_protocol(protocol as u8).load_payload(2, 0, 1, 1).is_between(1, &[first], &[last])
+    }
+
+    /// Matches neighbour solicitations and advertisements that have passed no router. Only for IPv6.
+    pub(crate) fn is_neighbour_discovery(&mut self) -> &mut Self {
+        const SOLICITATION: u8 = 135;
+        const ADVERTISEMENT: u8 = 136;
+        const HOP_LIMIT_OFFSET: u32 = 7;
+
+        self.icmp_types(SOLICITATION, ADVERTISEMENT);
+        self.load_payload(1, HOP_LIMIT_OFFSET, 1, 1).equals(1, &[u8::MAX])
+    }
+
+    /// Matches the target of a neighbour solicitation or advertisement. The rule must match the type first.
+    pub(crate) fn has_neighbour_target(&mut self, address: IpAddr) -> &mut Self {
+        self.load_payload(2, 8, 16, 1).equals_address(1, address)
     }
 
     /// Matches if the value in register `key` is in the named nftables set.
@@ -352,23 +436,26 @@ impl<'a> Expr<'a> {
 
     /// DNATs to the address and port held in two registers.
     pub fn translate_destination(&mut self, address: u32, port: u32) -> &mut Self {
+        let family = family_number(self.family);
         self.push_expression("nat", |data| {
-            data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP));
+            data.be32(1, 1).be32(2, u32::from(family));
             data.be32(3, address).be32(5, port);
         })
     }
 
     /// DNATs to the address in a register, and keeps the port.
     pub(crate) fn translate_destination_address(&mut self, address: u32) -> &mut Self {
+        let family = family_number(self.family);
         self.push_expression("nat", |data| {
-            data.be32(1, 1).be32(2, u32::from(super::FAMILY_IP)).be32(3, address);
+            data.be32(1, 1).be32(2, u32::from(family)).be32(3, address);
         })
     }
 
     /// SNATs to the address in a register.
     pub(crate) fn translate_source_address(&mut self, address: u32) -> &mut Self {
+        let family = family_number(self.family);
         self.push_expression("nat", |data| {
-            data.be32(1, 0).be32(2, u32::from(super::FAMILY_IP)).be32(3, address);
+            data.be32(1, 0).be32(2, u32::from(family)).be32(3, address);
         })
     }
 
@@ -382,9 +469,12 @@ impl<'a> Expr<'a> {
 
     /// Rejects with ICMP port unreachable, which clients report as "connection refused".
     pub fn reject(&mut self) -> &mut Self {
-        const PORT_UNREACHABLE: u8 = 3;
+        let port_unreachable = match self.family {
+            Family::V4 => 3,
+            Family::V6 => 4,
+        };
         self.push_expression("reject", |data| {
-            data.be32(1, 0).attr(2, &[PORT_UNREACHABLE]);
+            data.be32(1, 0).attr(2, &[port_unreachable]);
         })
     }
 
