@@ -5,7 +5,7 @@
 //! derive a group's ID from the policy, so the slices need not refer to policies.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -20,7 +20,7 @@ use crate::object::selector::Selector;
 use crate::object::well_known::label::{ENDPOINT_SLICE_MANAGED_BY, NAMESPACE_NAME};
 use crate::reconcile::Object;
 use crate::reconcile::informer::IndexBy;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{HasFamily, IpCidr};
 
 /// The namespace of the groups' slices, and of the built-in components that policies can select.
 pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
@@ -42,7 +42,7 @@ pub(crate) const TENANT_MARK: u32 = 1 << 23;
 /// The node's network as its pods see it. The ingress needs it to reach no more than a pod could.
 pub(crate) trait PodView: Send + Sync {
     /// Whether a pod of this namespace has the address on this node.
-    fn is_pod_of(&self, namespace: &str, address: Ipv4Addr) -> bool;
+    fn is_pod_of(&self, namespace: &str, address: IpAddr) -> bool;
 
     /// Whether the host's firewall lets a pod open a TCP connection to the address. Blocks.
     fn is_open_to_pods(&self, address: SocketAddr) -> bool;
@@ -77,7 +77,7 @@ impl Protocol {
     }
 }
 
-/// A NetworkPolicy. Entries that cannot be enforced, such as IPv6 blocks, allow nothing.
+/// A NetworkPolicy. Entries that cannot be parsed allow nothing.
 #[derive(Debug)]
 pub(crate) struct Policy {
     /// Selects pods in the policy's namespace.
@@ -100,11 +100,11 @@ pub(crate) struct Peers {
     pub(crate) blocks: Vec<AddressBlock>,
 }
 
-/// An IPv4 `ipBlock`.
+/// An `ipBlock`. All of its CIDRs have the same family.
 #[derive(Debug)]
 pub(crate) struct AddressBlock {
-    pub(crate) cidr: Cidr,
-    pub(crate) except: Vec<Cidr>,
+    pub(crate) cidr: IpCidr,
+    pub(crate) except: Vec<IpCidr>,
 }
 
 /// The pods that match one selector, in the namespaces that match another.
@@ -137,7 +137,7 @@ pub(crate) enum PeerGroup {
 }
 
 /// A pod's address in a group, with the number of the named port or 0.
-pub(crate) type Member = (Ipv4Addr, u16);
+pub(crate) type Member = (IpAddr, u16);
 
 impl Policy {
     pub(crate) fn parse(policy: &NetworkPolicy) -> Self {
@@ -202,8 +202,12 @@ fn parse_peers(peers: &[NetworkPolicyPeer], namespace: &str) -> Peers {
 }
 
 fn parse_block(block: &IPBlock) -> Option<AddressBlock> {
-    let except = block.except.iter().flatten().map(|cidr| cidr.parse().ok());
-    Some(AddressBlock { cidr: block.cidr.parse().ok()?, except: except.collect::<Option<_>>()? })
+    let cidr: IpCidr = block.cidr.parse().ok()?;
+    let except = block.except.iter().flatten().map(|text| text.parse().ok());
+    let except: Vec<IpCidr> = except.collect::<Option<_>>()?;
+
+    let has_one_family = except.iter().all(|inner| inner.family() == cidr.family());
+    has_one_family.then_some(AddressBlock { cidr, except })
 }
 
 fn parse_pod_peer(peer: &NetworkPolicyPeer, namespace: &str) -> Option<PodPeer> {
@@ -338,8 +342,9 @@ mod tests {
     }
 
     #[test]
-    fn empty_lists_allow_all_and_ipv6_blocks_allow_nothing() {
-        let ingress = json!([{"from": [], "ports": []}, {"from": [{"ipBlock": {"cidr": "::/0"}}]}]);
+    fn empty_lists_allow_all_and_malformed_blocks_allow_nothing() {
+        let mixed = json!({"cidr": "::/0", "except": ["10.0.0.0/8"]});
+        let ingress = json!([{"from": [], "ports": []}, {"from": [{"ipBlock": mixed}]}]);
         let policy =
             parse("a", json!({"policyTypes": ["Ingress"], "ingress": ingress, "egress": [{}]}));
         assert_eq!(policy.rules.len(), 1, "egress rules need the policy type");

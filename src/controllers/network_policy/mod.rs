@@ -2,12 +2,12 @@
 //!
 //! The work queue's keys are group IDs (see `model::network_policy`), and namespaces whose policies have
 //! changed. A group is split into slices by address range, so a pod's change rewrites one slice of each of
-//! its groups.
+//! its groups in each family. Nodes of releases without IPv6 skip the addresses that they cannot parse.
 
 mod used_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -29,10 +29,8 @@ use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{
     CachedPod, Change, Encoded, EventType, Informer, Informers, Object, ObjectKey, Queue,
 };
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr, to_number};
 
-/// The prefix length of the addresses in one slice: the pods of 16 nodes.
-const SLICE_PREFIX_LENGTH: u8 = 20;
 /// The API's limit on the addresses of one endpoint.
 const ENDPOINT_ADDRESSES_MAX: usize = 100;
 /// The group ID of [`DISABLED_SLICE`].
@@ -80,10 +78,9 @@ impl NetworkPolicyController {
             None => {}
             Some(PeerGroup::Port(port)) => {
                 for pod in self.pods.list("") {
-                    let Some(address) = peer_address(&pod) else { continue };
-                    members.extend(
-                        port.numbers_in(pod.shared()).iter().map(|number| (address, *number)),
-                    );
+                    for number in port.numbers_in(pod.shared()) {
+                        members.extend(members_of_pod(&pod, number));
+                    }
                 }
             }
             Some(PeerGroup::Pods(peer)) => {
@@ -93,15 +90,13 @@ impl NetworkPolicyController {
                         slices.insert(peer.system_namespace_slice(), Vec::new());
                     }
                     let pods = self.pods.select(namespace.name(), &peer.pods);
-                    members.extend(pods.iter().filter_map(|pod| Some((peer_address(pod)?, 0))));
+                    members.extend(pods.iter().flat_map(|pod| members_of_pod(pod, 0)));
                 }
             }
         }
 
-        for (address, port) in members {
-            let range = u32::from(Cidr::new(address, SLICE_PREFIX_LENGTH).base());
-            let name = format!("network-policy-{id}-{range:08x}-{port}");
-            slices.entry(name).or_default().push((address, port));
+        for member in members {
+            slices.entry(slice_name(id, member)).or_default().push(member);
         }
         slices
     }
@@ -146,13 +141,13 @@ impl NetworkPolicyController {
             let is_unchanged = |(old, new): (&Arc<CachedPod>, &Arc<CachedPod>)| {
                 old.uid() == new.uid()
                     && old.metadata.labels == new.metadata.labels
-                    && peer_address(old) == peer_address(new)
+                    && peer_addresses(old) == peer_addresses(new)
             };
             if groups.is_empty() || event.old.zip(event.new).is_some_and(is_unchanged) {
                 return;
             }
 
-            for pod in event.old_and_new().filter(|pod| peer_address(pod).is_some()) {
+            for pod in event.old_and_new().filter(|pod| peer_addresses(pod).is_some()) {
                 for (id, _) in groups.iter().filter(|(_, group)| may_contain(group, pod)) {
                     queue.add_batched(ObjectKey::new("", id.as_str()));
                 }
@@ -190,28 +185,42 @@ fn may_contain(group: &PeerGroup, pod: &CachedPod) -> bool {
     }
 }
 
-/// Returns the address that identifies a pod's traffic. A finished pod's address may be reused, and a
+/// Returns the addresses that identify a pod's traffic. A finished pod's address may be reused, and a
 /// `hostNetwork` pod shares its address with the node.
-fn peer_address(pod: &CachedPod) -> Option<Ipv4Addr> {
+fn peer_addresses(pod: &CachedPod) -> Option<DualStack<IpAddr>> {
     if pods::is_terminal(pod) || pod.shared().spec.as_ref()?.host_network == Some(true) {
         return None;
     }
-    pod.status.addresses.iter().copied().find_map(|address| match address {
-        IpAddr::V4(address) => Some(address),
-        IpAddr::V6(_) => None,
-    })
+    DualStack::first_of_each(pod.status.addresses.iter().copied())
 }
 
-/// Builds a slice from members that all have the same port.
+fn members_of_pod(pod: &CachedPod, port: u16) -> impl Iterator<Item = Member> + use<> {
+    peer_addresses(pod).into_iter().flat_map(DualStack::iter).map(move |address| (address, port))
+}
+
+/// Returns the name of a member's slice. With pod CIDRs of the default size, a slice covers 16 nodes.
+fn slice_name(id: &str, (address, port): Member) -> String {
+    let prefix_length = match address.family() {
+        Family::V4 => 20,
+        Family::V6 => 60,
+    };
+
+    let range = to_number(IpCidr::new(address, prefix_length).base());
+    let digits = address.family().bytes() * 2;
+    format!("network-policy-{id}-{range:0digits$x}-{port}")
+}
+
+/// Builds a slice from members that all have the same family and port.
 fn build_slice(id: &str, name: &str, members: &[Member]) -> EndpointSlice {
     let endpoints = members.chunks(ENDPOINT_ADDRESSES_MAX).map(|chunk| Endpoint {
         addresses: chunk.iter().map(|(address, _)| address.to_string()).collect(),
         ..Endpoint::default()
     });
     let port = members.first().map(|(_, port)| i32::from(*port)).filter(|port| *port != 0);
+    let family = members.first().map_or(Family::V4, |(address, _)| address.family());
 
     let mut slice = EndpointSlice {
-        address_type: "IPv4".to_owned(),
+        address_type: family.name().to_owned(),
         endpoints: Some(endpoints.collect()),
         ports: port.map(|_| vec![EndpointPort { port, ..EndpointPort::default() }]),
         ..EndpointSlice::default()
@@ -370,6 +379,32 @@ mod tests {
         tasks.shutdown().await;
         let tasks = start(&server, true);
         assert_eq!(settle(&server).await, (2, vec!["10.42.0.2".into()]));
+        tasks.shutdown().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_family_has_its_own_slices() {
+        let server = FakeServer::new(SystemClock::shared());
+        server.put(&Namespace::gvr(), json!({"metadata": {"name": "a"}}));
+        put_pod(&server, "single", "10.42.0.2", "Running", false);
+
+        let addresses = json!([{"ip": "10.42.0.3"}, {"ip": "fd00:42:0:11::3"}]);
+        let pod = json!({"metadata": {"namespace": "a", "name": "dual"}, "spec": {"containers": []},
+            "status": {"phase": "Running", "podIP": "10.42.0.3", "podIPs": addresses}});
+        server.put(&CachedPod::gvr(), pod);
+
+        let policy = json!({"metadata": {"namespace": "a", "name": "p"}, "spec": {
+            "policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}});
+        server.put(&NetworkPolicy::gvr(), policy);
+
+        let tasks = start(&server, true);
+        assert_eq!(settle(&server).await.1, ["10.42.0.2 10.42.0.3", "fd00:42:0:11::3"]);
+        assert_eq!(settle(&server).await.0, 0, "at rest");
+
+        let slices = server.all(&EndpointSlice::gvr());
+        assert!(slices[0]["metadata"]["name"].as_str().unwrap().ends_with("-0a2a0000-0"));
+        assert_eq!(slices[0]["addressType"], "IPv4");
+        assert_eq!(slices[1]["addressType"], "IPv6");
         tasks.shutdown().await;
     }
 

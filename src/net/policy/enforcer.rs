@@ -1,7 +1,7 @@
 //! Keeps the policy table in line with the policies and pods, and holds new pods back until it is.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -16,18 +16,19 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dependencies::Dependencies;
-use super::plan::{self, Inputs, LocalPod};
-use super::table::PolicyTable;
+use super::plan::{self, Inputs, LocalPod, Ruleset};
+use super::table::{PolicyTables, Rulesets};
 use super::{Settings, TABLE, conntrack};
 use crate::client::{ListOptions, SharedClient, Target};
 use crate::model::network_policy::{BY_GROUP, DISABLED_SLICE, SYSTEM_NAMESPACE};
 use crate::net::netlink::Notifications;
 use crate::net::nft::{self, NFTABLES_GROUP};
-use crate::net::peers::plan::Peer;
+use crate::net::peers::plan::IpPeer;
 use crate::net::podnet::hooks::PolicyHooks;
-use crate::net::podnet::ipam::Ipam;
+use crate::net::podnet::ipam::Allocator;
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Informer, Informers, Object};
+use crate::stdx::ip::{Family, HasFamily};
 
 /// How long a new pod waits for a master to list its policies, before the cached ones are used.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,8 +49,8 @@ struct KubeletPods {
 #[derive(Default)]
 struct AppliedState {
     /// Opened when it is first needed.
-    table: Option<PolicyTable>,
-    pods: BTreeMap<Ipv4Addr, LocalPod>,
+    table: Option<PolicyTables>,
+    pods: BTreeMap<IpAddr, LocalPod>,
 }
 
 /// What is known about changes to the table by other programs.
@@ -69,7 +70,7 @@ pub(super) struct Enforcer {
     nodes: Informer<Node>,
     dependencies: Arc<Mutex<Dependencies>>,
     kubelet_pods: watch::Sender<KubeletPods>,
-    ipam: Arc<Mutex<Ipam>>,
+    ipam: Arc<Mutex<Allocator>>,
     /// Locked during a sync, so only on blocking threads.
     applied: Mutex<AppliedState>,
     has_table: AtomicBool,
@@ -86,7 +87,7 @@ impl Enforcer {
     pub(super) fn new(
         settings: Settings,
         informers: &Informers,
-        ipam: Arc<Mutex<Ipam>>,
+        ipam: Arc<Mutex<Allocator>>,
         has_table: bool,
     ) -> Self {
         let policies: Informer<NetworkPolicy> =
@@ -100,7 +101,7 @@ impl Enforcer {
         let of_nodes = dependencies.clone();
 
         let own_name = settings.node_name.clone();
-        let cluster = settings.cluster;
+        let stacks = settings.stacks;
         let wake = Arc::new(Notify::new());
         let on_policy = wake.clone();
         let on_slice = wake.clone();
@@ -113,7 +114,8 @@ impl Enforcer {
                 }
             }),
             nodes.subscribe(move |event| {
-                let addresses = |node: &Arc<Node>| Peer::of(node, cluster);
+                let addresses =
+                    |node: &Arc<Node>| stacks.map(|stack| IpPeer::of(node, stack.cluster));
                 let is_used = of_nodes.lock().has_all_nodes
                     || event.newest().is_some_and(|node| node.name() == own_name);
                 if is_used && event.old.map(addresses) != event.new.map(addresses) {
@@ -270,7 +272,7 @@ impl Enforcer {
                 return Ok(ExternalChange::Possible);
             };
             let own_port = self.own_port.load(Ordering::Relaxed);
-            if batch.any(|it| it.port != own_port && nft::table_of(it.payload) == Some(TABLE)) {
+            if batch.any(|it| it.port != own_port && nft::table_name(it.payload) == Some(TABLE)) {
                 return Ok(ExternalChange::Certain);
             }
         }
@@ -305,7 +307,7 @@ impl Enforcer {
         let AppliedState { table, pods } = &mut *applied;
         let table = match table {
             Some(table) => table,
-            None => table.insert(PolicyTable::open()?),
+            None => table.insert(PolicyTables::open()?),
         };
         self.own_port.store(table.port()?, Ordering::Relaxed);
 
@@ -329,14 +331,14 @@ impl Enforcer {
         }
 
         let current = self.local_pods(pods);
-        let ruleset = plan::plan(&self.inputs(&current));
-        table.apply(&self.settings, ruleset).context("failed to apply network policies")?;
+        let rulesets = self.plan(&current);
+        table.apply(&self.settings, rulesets).context("failed to apply network policies")?;
         if !self.has_table.swap(true, Ordering::Relaxed) {
             // The last policy may have been deleted while the loop saw no table to remove.
             self.wake.notify_one();
         }
 
-        let released: BTreeSet<Ipv4Addr> = pods
+        let released: BTreeSet<IpAddr> = pods
             .iter()
             .filter(|(address, old)| current.get(*address).is_none_or(|new| new.uid != old.uid))
             .map(|(address, _)| *address)
@@ -352,7 +354,7 @@ impl Enforcer {
 
     /// Returns the pods that have an address. One that was deleted but still runs keeps the labels that
     /// it had in `previous`.
-    fn local_pods(&self, previous: &BTreeMap<Ipv4Addr, LocalPod>) -> BTreeMap<Ipv4Addr, LocalPod> {
+    fn local_pods(&self, previous: &BTreeMap<IpAddr, LocalPod>) -> BTreeMap<IpAddr, LocalPod> {
         let leases = self.ipam.lock().leases().clone();
         let kubelet_pods = self.kubelet_pods.borrow().pods.clone();
 
@@ -366,16 +368,27 @@ impl Enforcer {
         pods.collect()
     }
 
-    fn inputs<'a>(&'a self, pods: &'a BTreeMap<Ipv4Addr, LocalPod>) -> Inputs<'a> {
-        let peer = |node: Arc<Node>| Peer::of(&node, self.settings.cluster);
-        Inputs {
-            settings: &self.settings,
-            policies: &self.policies,
-            slices: &self.slices,
-            pods,
-            pod_cidr: self.nodes.get("", &self.settings.node_name).and_then(|it| peer(it).range),
-            nodes: &self.nodes,
-            dependencies: &self.dependencies,
+    fn plan(&self, pods: &BTreeMap<IpAddr, LocalPod>) -> Rulesets {
+        *self.dependencies.lock() = Dependencies::default();
+        let node = self.nodes.get("", &self.settings.node_name);
+
+        // A link cannot turn IPv4 off as it can IPv6, so an IPv6 cluster needs an IPv4 table too.
+        let mut rulesets = Rulesets::from([(Family::V4, Ruleset::default())]);
+        for stack in self.settings.stacks.iter() {
+            let pods = pods.iter().filter(|(address, _)| address.family() == stack.family());
+            let inputs = Inputs {
+                stack,
+                has_cni: self.settings.has_cni,
+                policies: &self.policies,
+                slices: &self.slices,
+                pods: pods.map(|(address, pod)| (*address, pod)).collect(),
+                pod_cidr: node.as_ref().and_then(|node| IpPeer::of(node, stack.cluster).range),
+                nodes: &self.nodes,
+                dependencies: &self.dependencies,
+            };
+            rulesets.insert(stack.family(), plan::plan(&inputs));
         }
+
+        rulesets
     }
 }

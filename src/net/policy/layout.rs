@@ -1,22 +1,26 @@
-//! Encodes the table `ip clusterd-policy`: its base chains, and the changes between two rulesets.
+//! Encodes the table `clusterd-policy` of one family: its base chains, and the changes between two rulesets.
 //!
 //! Packets are filtered in postrouting, before masquerading, and at the end of input. There they have
 //! the client's address and the endpoint's, in both proxy modes: IPVS takes its packets in input and sends
 //! them from output, so they never pass the forward hook. Egress and ingress have separate base chains,
 //! because a connection between two local pods needs the consent of both.
 //!
-//! Pods are identified by address. The table `ip clusterd` drops a pod's packets from any other address.
+//! Pods are identified by address. The table `clusterd` drops a pod's packets from any other address.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
+use super::Settings;
 use super::plan::{Rule, Ruleset, SetKind, pod_chain};
-use super::{Settings, TABLE};
 use crate::model::network_policy::{Direction, Protocol, TENANT_MARK};
 use crate::net::DNS_PORT;
 use crate::net::nft::{Data, DataType, Expr, Hook, SetValue, Transaction, Verdict, register};
+use crate::net::podnet::links::POD_LINK_PREFIX;
+use crate::stdx::ip::{Family, IpCidr, to_octets};
 use crate::stdx::limits::TUNNEL_PORT;
 
+/// Before conntrack.
+const GUARD_HOOK: Hook = Hook { kind: "filter", number: 0, priority: -300 };
 /// After IPVS, which has priority 99.
 const HOST_EGRESS_HOOK: Hook = Hook { kind: "filter", number: 1, priority: 110 };
 const EGRESS_HOOK: Hook = Hook { kind: "filter", number: 4, priority: 0 };
@@ -32,36 +36,52 @@ pub(super) fn isolated_pods_map(direction: Direction) -> &'static str {
     }
 }
 
-/// Returns the transaction that replaces the table, or creates it.
-pub(super) fn replace_table(settings: &Settings, ruleset: &Ruleset) -> Transaction {
-    let mut transaction = Transaction::on(TABLE);
+/// Adds the messages that replace or create the table of the transaction's family.
+pub(super) fn replace_table(transaction: &mut Transaction, settings: &Settings, ruleset: &Ruleset) {
     transaction.add_table().delete_table().add_table();
     for map in DIRECTIONS.map(isolated_pods_map) {
         transaction.add_named_set(map, &[DataType::Address], SetValue::Verdict);
     }
-    add_base_chains(&mut transaction, settings);
-    write_changes(&mut transaction, settings, &Ruleset::default(), ruleset);
-    transaction
+
+    match settings.stacks.get(transaction.ip_family()) {
+        Some(stack) => add_base_chains(transaction, stack.cluster),
+        None => add_unused_family_guard(transaction),
+    }
+    write_changes(transaction, settings, &Ruleset::default(), ruleset);
 }
 
-fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
-    let accept_established = |rule: &mut Expr<'_>| {
-        rule.is_established_or_related().verdict(Verdict::Accept);
-    };
+/// Drops the pods' packets of a family in which they have no address, and which no policy would match.
+fn add_unused_family_guard(transaction: &mut Transaction) {
+    let chain = "guard-prerouting";
+    transaction.add_chain(chain, Some(GUARD_HOOK)).add_rule(chain, |rule| {
+        rule.from_link(POD_LINK_PREFIX).verdict(Verdict::Drop);
+    });
+}
 
+/// Adds a base chain with the rules for the packets that policies do not apply to.
+fn add_base_chain(transaction: &mut Transaction, chain: &str, hook: Hook) {
+    transaction.add_chain(chain, Some(hook)).add_rule(chain, |rule| {
+        rule.is_established_or_related().verdict(Verdict::Accept);
+    });
+
+    // Unlike ARP, neighbour discovery passes the IP hooks.
+    if transaction.ip_family() == Family::V6 {
+        transaction.add_rule(chain, |rule| {
+            rule.is_neighbour_discovery().verdict(Verdict::Accept);
+        });
+    }
+}
+
+fn add_base_chains(transaction: &mut Transaction, cluster: IpCidr) {
     let egress_chains =
         [("egress-input", HOST_EGRESS_HOOK, true), ("egress-postrouting", EGRESS_HOOK, false)];
     for (chain, hook, is_for_host) in egress_chains {
-        transaction.add_chain(chain, Some(hook)).add_rule(chain, accept_established);
+        add_base_chain(transaction, chain, hook);
         // A node would decapsulate a pod's VXLAN packet, whose inner source can be any address.
         transaction.add_rule(chain, |rule| {
-            rule.source_address(register(0)).in_range(register(0), settings.cluster, true);
+            rule.source_address(register(0)).in_cidr(register(0), cluster, true);
             if !is_for_host {
-                rule.destination_address(register(0)).in_range(
-                    register(0),
-                    settings.cluster,
-                    false,
-                );
+                rule.destination_address(register(0)).in_cidr(register(0), cluster, false);
             }
             rule.has_protocol(Protocol::Udp as u8).has_destination_port(TUNNEL_PORT, TUNNEL_PORT);
             rule.verdict(Verdict::Drop);
@@ -72,8 +92,17 @@ fn add_base_chains(transaction: &mut Transaction, settings: &Settings) {
         });
     }
 
+    // For the sake of DHCP, the reverse path check of IPv4 passes broadcasts and multicasts without a source.
+    if transaction.ip_family() == Family::V4 {
+        let no_source = IpCidr::new(Family::V4.unspecified(), 8);
+        transaction.add_rule("egress-input", |rule| {
+            rule.from_link(POD_LINK_PREFIX).source_address(register(0));
+            rule.in_cidr(register(0), no_source, true).verdict(Verdict::Drop);
+        });
+    }
+
     let chain = "ingress-postrouting";
-    transaction.add_chain(chain, Some(INGRESS_HOOK)).add_rule(chain, accept_established);
+    add_base_chain(transaction, chain, INGRESS_HOOK);
     // A pod accepts its own node's connections, such as probes, unless a tenant chose their address.
     transaction.add_rule(chain, |rule| {
         rule.packet_mark_bit(TENANT_MARK, false).source_is_local().verdict(Verdict::Accept);
@@ -92,6 +121,7 @@ pub(super) fn write_changes(
     old: &Ruleset,
     new: &Ruleset,
 ) {
+    let Some(stack) = settings.stacks.get(transaction.ip_family()) else { return };
     write_sets(transaction, old, new);
 
     for name in new.chains.keys().filter(|name| !old.chains.contains_key(*name)) {
@@ -107,7 +137,7 @@ pub(super) fn write_changes(
         new.chains.iter().filter(|(name, rules)| old.chains.get(*name) != Some(*rules))
     {
         for rule in rules {
-            transaction.add_rule(name, |expr| write_rule(expr, rule, settings.dns));
+            transaction.add_rule(name, |expr| write_rule(expr, rule, stack.dns));
         }
     }
 
@@ -130,7 +160,7 @@ fn isolated_only_in(one: &Ruleset, other: &Ruleset, direction: Direction) -> Vec
     one.isolated
         .difference(&other.isolated)
         .filter(|(isolated_in, _)| *isolated_in == direction)
-        .map(|(_, address)| (address.octets().to_vec(), Data::Goto(pod_chain(direction, *address))))
+        .map(|(_, address)| (to_octets(*address), Data::Goto(pod_chain(direction, *address))))
         .collect()
 }
 
@@ -163,12 +193,12 @@ fn write_sets(transaction: &mut Transaction, old: &Ruleset, new: &Ruleset) {
     }
 }
 
-fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: Ipv4Addr) {
+fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: IpAddr) {
     let mut verdict = Verdict::Accept;
     match rule {
         Rule::AcceptHairpin(address) => {
-            expr.source_address(register(0)).equals(register(0), &address.octets());
-            expr.destination_address(register(0)).equals(register(0), &address.octets());
+            expr.source_address(register(0)).equals_address(register(0), *address);
+            expr.destination_address(register(0)).equals_address(register(0), *address);
         }
         Rule::Peers { direction, set, ports } => {
             if let Some(set) = set {
@@ -188,12 +218,13 @@ fn write_rule(expr: &mut Expr<'_>, rule: &Rule, dns: Ipv4Addr) {
             expr.has_protocol(*protocol as u8).has_destination_port(*first, *last);
         }
         Rule::AcceptEndpoints(set) => {
-            expr.destination_address(register(0)).protocol(register(1));
-            expr.destination_port(register(2)).member(set, register(0));
+            let protocol = expr.after_address(register(0));
+            expr.destination_address(register(0)).protocol(protocol);
+            expr.destination_port(protocol + 1).member(set, register(0));
         }
         Rule::AcceptDns(protocol) => {
             expr.has_protocol(*protocol as u8);
-            expr.original_address(register(0)).equals(register(0), &dns.octets());
+            expr.original_address(register(0)).equals_address(register(0), dns);
             expr.original_port(register(0)).equals(register(0), &DNS_PORT.to_be_bytes());
         }
         Rule::Jump(chain) => verdict = Verdict::Jump(chain),

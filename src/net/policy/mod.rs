@@ -1,4 +1,4 @@
-//! Enforces NetworkPolicies for this node's pods, in the nftables table `ip clusterd-policy`.
+//! Enforces NetworkPolicies for this node's pods, in the nftables table `clusterd-policy` of each family.
 //!
 //! `enforcer` collects the inputs: policies, the kubelet's pods, and the peer groups that the leader
 //! publishes (`model::network_policy`). `plan` turns them into chains and sets, `layout` encodes
@@ -8,6 +8,7 @@
 //! The table exists only while the cluster has a policy. It outlives the process, and a new process
 //! leaves it alone until its caches have synced. A pod's rules are applied before its link is created.
 
+mod blocks;
 mod conntrack;
 mod dependencies;
 mod enforcer;
@@ -15,14 +16,13 @@ mod layout;
 mod plan;
 mod table;
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use super::config::NetworkConfig;
-use super::netlink::{Result, Socket};
+use super::config::{IpStack, NetworkConfig};
+use super::netlink::Result;
 use super::podnet;
 use crate::reconcile::Informers;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 use enforcer::Enforcer;
@@ -34,10 +34,8 @@ pub(crate) const TABLE: &str = "clusterd-policy";
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) node_name: String,
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub(crate) cluster: Cidr,
-    /// The address of the cluster DNS server.
-    pub(crate) dns: Ipv4Addr,
+    /// The cluster's addresses. `dns` is the address of the node's own DNS server.
+    pub(crate) stacks: DualStack<IpStack>,
     /// Whether this process runs with `--disable network-policy`. Agents learn it from the leader.
     pub(crate) disabled: bool,
     /// Whether plug-ins allocate the addresses, which then need not follow the nodes' pod CIDRs.
@@ -48,8 +46,9 @@ impl Settings {
     pub(super) fn of(config: &NetworkConfig) -> Self {
         Self {
             node_name: config.node_name.clone(),
-            cluster: config.cluster_cidr,
-            dns: config.node_link_address(),
+            stacks: config
+                .stacks
+                .map(|stack| IpStack { dns: config.node_link_address(stack), ..stack }),
             disabled: config.disable_network_policy,
             has_cni: config.uses_cni(),
         }
@@ -63,7 +62,7 @@ pub(crate) async fn start(
     informers: &Informers,
     tasks: &Tasks,
 ) -> anyhow::Result<podnet::Network> {
-    let has_table = tokio::task::spawn_blocking(inventory).await??.is_some();
+    let has_table = !tokio::task::spawn_blocking(inventory).await??.is_empty();
     let enforcer = Arc::new(Enforcer::new(settings, informers, pods.ipam(), has_table));
 
     let pods = pods.with_policies(enforcer.clone());
@@ -71,13 +70,13 @@ pub(crate) async fn start(
     Ok(pods)
 }
 
-/// Describes the table, if it exists. Blocks.
-pub(crate) fn inventory() -> Result<Option<String>> {
-    let exists = super::nft::tables(&mut Socket::open()?)?.iter().any(|table| table == TABLE);
-    Ok(exists.then(|| format!("nftables table ip {TABLE}")))
+/// Describes the tables that exist. Blocks.
+pub(crate) fn inventory() -> Result<Vec<String>> {
+    let tables = table::PolicyTables::open()?.existing()?;
+    Ok(tables.iter().map(|id| format!("nftables table {id}")).collect())
 }
 
-/// Deletes the table, if it exists. Blocks.
+/// Deletes the tables that exist. Blocks.
 pub(crate) fn remove() -> Result<()> {
-    table::PolicyTable::open()?.remove()
+    table::PolicyTables::open()?.remove()
 }

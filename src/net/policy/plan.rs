@@ -1,4 +1,4 @@
-//! Computes the chains and sets that enforce the policies for this node's pods.
+//! Computes the chains and sets that enforce the policies for this node's pods, in one family.
 //!
 //! ```text
 //! to-pod/ADDRESS            one jump per policy that selects the pod, then drop
@@ -10,7 +10,7 @@
 //! A peer that starts or stops changes set elements, never rules.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -18,18 +18,18 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 
-use super::Settings;
+use super::blocks::AddressRanges;
 use super::dependencies::Dependencies;
 use crate::model::network_policy::{
-    self, AddressBlock, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port,
-    Protocol, SYSTEM_NAMESPACE, hash_name, members_of_slice,
+    self, BY_GROUP, Direction, Member, NamedPort, Peers, PodPeer, Policy, Port, Protocol,
+    SYSTEM_NAMESPACE, hash_name, members_of_slice,
 };
 use crate::model::policy_budget;
-use crate::net::DNS_PORT;
-use crate::net::peers::plan::Peer;
+use crate::net::peers::plan::IpPeer;
+use crate::net::{DNS_PORT, IpStack};
 use crate::object::selector::Operator;
 use crate::reconcile::{Informer, Object};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{HasFamily, IpCidr, to_octets};
 
 /// The label by which policies select the built-in components, as if they were pods in kube-system.
 const COMPONENT_LABEL: &str = "k8s-app";
@@ -53,12 +53,14 @@ pub(super) struct LocalPod {
 
 /// The state that the rules depend on.
 pub(super) struct Inputs<'a> {
-    pub(super) settings: &'a Settings,
+    pub(super) stack: IpStack,
+    pub(super) has_cni: bool,
     pub(super) policies: &'a Informer<NetworkPolicy>,
     pub(super) slices: &'a Informer<EndpointSlice>,
-    pub(super) pods: &'a BTreeMap<Ipv4Addr, LocalPod>,
+    /// The pods' addresses in the family of `stack`.
+    pub(super) pods: BTreeMap<IpAddr, &'a LocalPod>,
     /// This node's pod CIDR.
-    pub(super) pod_cidr: Option<Cidr>,
+    pub(super) pod_cidr: Option<IpCidr>,
     pub(super) nodes: &'a Informer<Node>,
     /// Receives what the plan reads of `slices` and `nodes`.
     pub(super) dependencies: &'a Mutex<Dependencies>,
@@ -68,7 +70,7 @@ pub(super) struct Inputs<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
     /// Accepts a pod's connections to itself through a Service.
-    AcceptHairpin(Ipv4Addr),
+    AcceptHairpin(IpAddr),
     /// Matches the peers in `set`, or all. Then jumps to the chain `ports`, or accepts.
     Peers {
         direction: Direction,
@@ -114,13 +116,15 @@ pub(super) struct Set {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Ruleset {
     /// The pods that are isolated, in each direction. Each has the chain [`pod_chain`].
-    pub(super) isolated: BTreeSet<(Direction, Ipv4Addr)>,
+    pub(super) isolated: BTreeSet<(Direction, IpAddr)>,
     pub(super) chains: BTreeMap<String, Vec<Rule>>,
     pub(super) sets: BTreeMap<String, Set>,
 }
 
 /// Returns the name of an isolated pod's chain.
-pub(super) fn pod_chain(direction: Direction, address: Ipv4Addr) -> String {
+pub(super) fn pod_chain(direction: Direction, address: IpAddr) -> String {
+    // nft cannot parse a name that contains a colon.
+    let address = address.to_string().replace(':', "-");
     match direction {
         Direction::Ingress => format!("to-pod/{address}"),
         Direction::Egress => format!("from-pod/{address}"),
@@ -139,8 +143,6 @@ fn policy_chain(direction: Direction, policy: &NetworkPolicy) -> String {
 }
 
 pub(super) fn plan(inputs: &Inputs<'_>) -> Ruleset {
-    *inputs.dependencies.lock() = Dependencies::default();
-
     let mut planner = Planner { inputs, ruleset: Ruleset::default() };
     let namespaces: BTreeSet<&str> = inputs.pods.values().map(|pod| &*pod.namespace).collect();
     for namespace in namespaces {
@@ -165,7 +167,7 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn add_policy(&mut self, object: &NetworkPolicy, policy: &Policy) {
-        let pods = self.inputs.pods;
+        let pods = &self.inputs.pods;
         for (address, pod) in pods.iter().filter(|(_, pod)| pod.namespace == object.namespace()) {
             let labels = pod.object.as_ref().map(|pod| pod.metadata.labels.as_ref());
             if labels.is_some_and(|labels| !policy.pods.matches_labels(labels)) {
@@ -257,7 +259,7 @@ impl Planner<'_> {
             }
         }
 
-        let keys = range_keys(&merged_ranges(&peers.blocks));
+        let keys = AddressRanges::of(self.inputs.stack.family(), &peers.blocks).keys();
         if !keys.is_empty() {
             let content: Vec<u8> = keys.iter().flatten().copied().collect();
             let name = format!("blocks-{}", hash_name(&content));
@@ -281,14 +283,11 @@ impl Planner<'_> {
 
     /// Returns whether the peers would include the DNS server if it were a pod, or contain its address.
     fn includes_dns(&self, peers: &Peers) -> bool {
-        let ranges = merged_ranges(&peers.blocks);
-        let covers = |cidr: Cidr| {
-            let (start, end) = address_range(cidr);
-            ranges.iter().any(|range| range.0 <= start && end <= range.1)
-        };
+        let stack = self.inputs.stack;
+        let ranges = AddressRanges::of(stack.family(), &peers.blocks);
 
-        covers(Cidr::new(self.inputs.settings.dns, 32))
-            || covers(self.inputs.settings.cluster)
+        ranges.covers(IpCidr::host(stack.dns))
+            || ranges.covers(stack.cluster)
             || peers.pods.iter().any(|peer| self.selects_component(peer, DNS_COMPONENT))
     }
 
@@ -325,10 +324,6 @@ fn dns_protocols(ports: Option<&[Port]>) -> Vec<Protocol> {
     DNS_PORTS.into_iter().filter(is_allowed).map(|(protocol, _)| protocol).collect()
 }
 
-fn address_key(address: &Ipv4Addr) -> Vec<u8> {
-    address.octets().to_vec()
-}
-
 impl Inputs<'_> {
     fn has_slice(&self, name: &str) -> bool {
         self.dependencies.lock().slices.insert(name.to_owned());
@@ -338,21 +333,23 @@ impl Inputs<'_> {
     fn published_members(&self, group_id: &str) -> Vec<Member> {
         self.dependencies.lock().groups.insert(group_id.to_owned());
         let slices = self.slices.by_index(&BY_GROUP, group_id);
-        slices.iter().flat_map(|slice| members_of_slice(slice)).collect()
+
+        let members = slices.iter().flat_map(|slice| members_of_slice(slice));
+        members.filter(|(address, _)| address.family() == self.stack.family()).collect()
     }
 
     /// Returns the members on other nodes. This node knows its own pods sooner than the leader does, and
     /// also while no master is reachable.
     fn remote_members(&self, group_id: &str) -> Vec<Member> {
         let mut members = self.published_members(group_id);
-        members.retain(|(address, _)| match self.settings.has_cni {
+        members.retain(|(address, _)| match self.has_cni {
             true => !self.pods.contains_key(address),
             false => !self.pod_cidr.is_some_and(|cidr| cidr.contains(*address)),
         });
         members
     }
 
-    fn known_pods(&self) -> Vec<(Ipv4Addr, &Pod)> {
+    fn known_pods(&self) -> Vec<(IpAddr, &Pod)> {
         let pods = self.pods.iter();
         pods.filter_map(|(address, pod)| Some((*address, pod.object.as_deref()?))).collect()
     }
@@ -362,18 +359,18 @@ fn gateway_keys(inputs: &Inputs<'_>) -> BTreeSet<Vec<u8>> {
     inputs.dependencies.lock().has_all_nodes = true;
 
     let nodes = inputs.nodes.list("");
-    let peers = nodes.iter().map(|node| Peer::of(node, inputs.settings.cluster));
-    if inputs.settings.has_cni {
+    let peers = nodes.iter().map(|node| IpPeer::of(node, inputs.stack.cluster));
+    if inputs.has_cni {
         // Nodes connect from their own address, or with flannel's VXLAN from the start of their pod CIDR.
-        let sources = peers.flat_map(|peer| [peer.address, peer.range.map(Cidr::base)]);
-        return sources.flatten().map(|address| address_key(&address)).collect();
+        let sources = peers.flat_map(|peer| [peer.address, peer.range.map(IpCidr::base)]);
+        return sources.flatten().map(to_octets).collect();
     }
 
-    peers.filter_map(|peer| Some(address_key(&peer.gateway()?))).collect()
+    peers.filter_map(|peer| peer.gateway()).map(to_octets).collect()
 }
 
 fn pod_keys(inputs: &Inputs<'_>, peer: &PodPeer) -> BTreeSet<Vec<u8>> {
-    let key = |(address, _): &Member| address_key(address);
+    let key = |(address, _): &Member| to_octets(*address);
     if peer.needs_namespace_labels() {
         return inputs.published_members(&peer.group_id()).iter().map(key).collect();
     }
@@ -397,47 +394,10 @@ fn named_port_keys(inputs: &Inputs<'_>, port: &NamedPort) -> BTreeSet<Vec<u8>> {
     }
 
     let key = |(address, number): Member| {
-        let [a, b, c, d] = address.octets();
         let [high, low] = number.to_be_bytes();
-        vec![a, b, c, d, port.protocol as u8, 0, 0, 0, high, low, 0, 0]
+        [to_octets(address), vec![port.protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
     };
     members.into_iter().map(key).collect()
-}
-
-/// Returns the first address of a CIDR and the one after its last.
-fn address_range(cidr: Cidr) -> (u64, u64) {
-    let start = u64::from(u32::from(cidr.base()));
-    (start, start + cidr.size())
-}
-
-/// Returns the addresses of the blocks as sorted ranges that neither overlap nor touch. An exception
-/// applies only to its own block.
-fn merged_ranges(blocks: &[AddressBlock]) -> Vec<(u64, u64)> {
-    let mut ranges = BTreeSet::new();
-    for block in blocks {
-        let (mut start, end) = address_range(block.cidr);
-        let exceptions: BTreeSet<_> = block.except.iter().copied().map(address_range).collect();
-        for (except_start, except_end) in exceptions {
-            ranges.insert((start, except_start.min(end)));
-            start = start.max(except_end);
-        }
-        ranges.insert((start, end));
-    }
-
-    let mut merged: Vec<(u64, u64)> = Vec::new();
-    for (start, end) in ranges.into_iter().filter(|(start, end)| start < end) {
-        match merged.last_mut() {
-            Some(last) if start <= last.1 => last.1 = last.1.max(end),
-            _ => merged.push((start, end)),
-        }
-    }
-    merged
-}
-
-/// Encodes the bounds of ranges. A range that reaches the highest address has no end.
-fn range_keys(ranges: &[(u64, u64)]) -> BTreeSet<Vec<u8>> {
-    let bounds = ranges.iter().flat_map(|(start, end)| [*start, *end]);
-    bounds.filter_map(|bound| Some(u32::try_from(bound).ok()?.to_be_bytes().to_vec())).collect()
 }
 
 #[cfg(test)]
@@ -447,7 +407,7 @@ mod tests {
     use super::*;
     use crate::reconcile::reflector::Sink;
 
-    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 42, 0, 2);
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 0, 2));
 
     /// Plans one policy for one local pod in its namespace, whose labels may be unknown.
     fn plan_policy(spec: Value, labels: Option<Value>) -> Ruleset {
@@ -469,36 +429,21 @@ mod tests {
         let pod = labels.map(|labels| json!({"metadata": {"namespace": "a", "labels": labels}}));
         let object = pod.map(|pod| Arc::new(Pod::from_value(pod).unwrap()));
         let pod = LocalPod { uid: "u".into(), namespace: "a".into(), object };
-        let settings = Settings {
-            node_name: "n".into(),
-            has_cni: false,
+        let stack = IpStack {
             cluster: "10.42.0.0/16".parse().unwrap(),
-            dns: Ipv4Addr::new(10, 43, 0, 10),
-            disabled: false,
+            service: "10.43.0.0/16".parse().unwrap(),
+            dns: "10.43.0.10".parse().unwrap(),
         };
         plan(&Inputs {
-            settings: &settings,
+            stack,
+            has_cni: false,
             policies: &policies,
             slices: &Informer::detached(),
-            pods: &BTreeMap::from([(ADDRESS, pod)]),
+            pods: BTreeMap::from([(ADDRESS, &pod)]),
             pod_cidr: "10.42.0.0/24".parse().ok(),
             nodes: &nodes,
             dependencies,
         })
-    }
-
-    #[test]
-    fn an_exception_applies_only_to_its_own_block() {
-        let block = |cidr: &str, except: &[&str]| AddressBlock {
-            cidr: cidr.parse().unwrap(),
-            except: except.iter().map(|cidr| cidr.parse().unwrap()).collect(),
-        };
-        let first = || block("0.0.0.0/24", &["0.0.0.64/26", "0.0.0.80/28", "0.0.0.0/28"]);
-        assert_eq!(merged_ranges(&[first()]), [(16, 64), (128, 256)]);
-        let blocks = [first(), block("0.0.0.64/27", &[]), block("0.0.0.192/26", &[])];
-        assert_eq!(merged_ranges(&blocks), [(16, 96), (128, 256)]);
-        let everything = range_keys(&merged_ranges(&[block("0.0.0.0/0", &[])]));
-        assert_eq!(everything, BTreeSet::from([vec![0; 4]]));
     }
 
     #[test]
@@ -520,6 +465,7 @@ mod tests {
             (json!({"to": [{"podSelector": app("kube-dns")}]}), &[]),
             (json!({"to": block("10.43.0.10/32", &[])}), both),
             (json!({"to": block("10.42.0.0/16", &[])}), both),
+            (json!({"to": block("::/0", &[])}), &[]),
             (json!({"to": block("0.0.0.0/0", &["10.0.0.0/8"])}), &[]),
         ] {
             let spec = json!({"policyTypes": ["Egress"], "egress": [rule]});
@@ -579,7 +525,6 @@ mod tests {
 
     #[test]
     fn a_plan_depends_only_on_the_peers_of_local_pods() {
-        let dependencies = Mutex::default();
         let ingress = json!({"namespaceSelector": {},
             "podSelector": {"matchLabels": {COMPONENT_LABEL: INGRESS_COMPONENT}}});
         let neighbours = json!({"podSelector": {}});
@@ -589,6 +534,7 @@ mod tests {
         {
             let spec = json!({"podSelector": {"matchLabels": {"app": app}},
                 "policyTypes": ["Ingress"], "ingress": [{"from": [peer]}]});
+            let dependencies = Mutex::default();
             plan_and_record(spec, Some(json!({"app": "web"})), &dependencies);
 
             assert_eq!(dependencies.lock().groups.len(), groups);

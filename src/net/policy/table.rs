@@ -1,6 +1,6 @@
-//! Applies rulesets to the table `ip clusterd-policy`, one transaction each, and verifies the table.
+//! Applies rulesets to the tables `clusterd-policy`, all families in one transaction, and verifies them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::layout::{self, DIRECTIONS, isolated_pods_map};
 use super::plan::{Ruleset, SetKind};
@@ -8,15 +8,19 @@ use super::{Settings, TABLE};
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::Transaction;
 use crate::net::nft::ruleset::{self, TableId};
+use crate::stdx::ip::{Family, to_octets};
 
-/// Manages the table in the network namespace of the thread that opened it. Its methods block.
-pub(super) struct PolicyTable {
+/// The contents of each family's table.
+pub(super) type Rulesets = BTreeMap<Family, Ruleset>;
+
+/// Manages the tables in the network namespace of the thread that opened it. Its methods block.
+pub(super) struct PolicyTables {
     socket: Socket,
-    /// The table's contents, if they are known.
-    applied: Option<Ruleset>,
+    /// The tables' contents, if they are known.
+    applied: Option<Rulesets>,
 }
 
-impl PolicyTable {
+impl PolicyTables {
     pub(super) fn open() -> Result<Self> {
         Ok(Self { socket: Socket::open()?, applied: None })
     }
@@ -26,55 +30,89 @@ impl PolicyTable {
         self.socket.port()
     }
 
-    /// Makes the next [`Self::apply`] replace the table.
+    /// Makes the next [`Self::apply`] replace the tables.
     pub(super) fn request_replacement(&mut self) {
         self.applied = None;
     }
 
-    /// Requests a replacement if the table is not what was applied. Replacing it unconditionally after
+    /// Requests a replacement if a table is not what was applied. Replacing it unconditionally after
     /// lost notifications could lose them again, without end.
     pub(super) fn verify(&mut self, settings: &Settings) {
         let applied = self.applied.take();
         self.applied = applied.filter(|applied| {
-            self.contains(settings, applied).unwrap_or_else(|error| {
-                tracing::debug!(%error, "failed to read the network policy table");
-                false
+            applied.iter().all(|(family, ruleset)| {
+                self.contains(settings, *family, ruleset).unwrap_or_else(|error| {
+                    tracing::debug!(%error, %family, "failed to read the network policy table");
+                    false
+                })
             })
         });
     }
 
-    pub(super) fn apply(&mut self, settings: &Settings, ruleset: Ruleset) -> Result<()> {
+    /// Every call must pass the same families.
+    pub(super) fn apply(&mut self, settings: &Settings, rulesets: Rulesets) -> Result<()> {
         if let Some(applied) = self.applied.take() {
             let mut transaction = Transaction::on(TABLE);
-            layout::write_changes(&mut transaction, settings, &applied, &ruleset);
+            for ((family, new), old) in rulesets.iter().zip(applied.values()) {
+                layout::write_changes(transaction.in_ip_family(*family), settings, old, new);
+            }
+
             match transaction.commit(&mut self.socket, "update network policy rules") {
                 Ok(()) => {
-                    self.applied = Some(ruleset);
+                    self.applied = Some(rulesets);
                     return Ok(());
                 }
-                Err(error) => tracing::info!(%error, "recreating the nftables table `ip {TABLE}`"),
+                Err(error) => tracing::info!(%error, "recreating the nftables table `{TABLE}`"),
             }
         }
 
-        let transaction = layout::replace_table(settings, &ruleset);
-        transaction.commit(&mut self.socket, "create table `ip clusterd-policy`")?;
-        tracing::debug!(chains = ruleset.chains.len(), "created the network policy table");
-        self.applied = Some(ruleset);
+        let mut transaction = Transaction::on(TABLE);
+        for (family, ruleset) in &rulesets {
+            layout::replace_table(transaction.in_ip_family(*family), settings, ruleset);
+        }
+
+        let messages = transaction.len();
+        transaction.commit(&mut self.socket, "create table `clusterd-policy`")?;
+        tracing::debug!(messages, "created the network policy table");
+        self.applied = Some(rulesets);
         Ok(())
     }
 
-    /// Deletes the table. Succeeds if it does not exist.
-    pub(super) fn remove(&mut self) -> Result<()> {
-        self.applied = None;
-        let mut transaction = Transaction::on(TABLE);
-        transaction.add_table().delete_table();
-        transaction.commit(&mut self.socket, "delete table `ip clusterd-policy`")
+    /// Lists the tables that exist.
+    pub(super) fn existing(&mut self) -> Result<Vec<TableId>> {
+        let mut found = Vec::new();
+        for id in Family::ALL.map(|family| TableId::of(family, TABLE)) {
+            if id.exists(&mut self.socket)? {
+                found.push(id);
+            }
+        }
+
+        Ok(found)
     }
 
-    /// Returns whether the table has the chains, the kinds of rules and the set elements of `expected`.
-    fn contains(&mut self, settings: &Settings, expected: &Ruleset) -> Result<bool> {
-        let id = TableId::ip(TABLE);
-        let chains = layout::replace_table(settings, expected).into_chains();
+    /// Deletes the tables that exist. The kernel may not have both families.
+    pub(super) fn remove(&mut self) -> Result<()> {
+        self.applied = None;
+
+        let mut transaction = Transaction::on(TABLE);
+        for id in self.existing()? {
+            transaction.in_family(id.family).add_table().delete_table();
+        }
+        transaction.commit(&mut self.socket, "delete table `clusterd-policy`")
+    }
+
+    /// Returns whether a table has the chains, the kinds of rules and the set elements of `expected`.
+    fn contains(
+        &mut self,
+        settings: &Settings,
+        family: Family,
+        expected: &Ruleset,
+    ) -> Result<bool> {
+        let mut replacement = Transaction::of(family, TABLE);
+        layout::replace_table(&mut replacement, settings, expected);
+
+        let id = TableId::of(family, TABLE);
+        let chains = replacement.into_chains();
         if !ruleset::active_tables(&mut self.socket)?.contains(&id)
             || !ruleset::have_same_structure(&id.chains(&mut self.socket)?, &chains)
         {
@@ -86,17 +124,18 @@ impl PolicyTable {
         };
         for direction in DIRECTIONS {
             let pods = expected.isolated.iter().filter(|pod| pod.0 == direction);
-            let keys: BTreeSet<_> = pods.map(|pod| pod.1.octets().to_vec()).collect();
+            let keys: BTreeSet<_> = pods.map(|pod| to_octets(pod.1)).collect();
             if read_keys(isolated_pods_map(direction))? != keys {
                 return Ok(false);
             }
         }
 
+        let lowest = to_octets(family.unspecified());
         for (name, set) in &expected.sets {
             let mut keys = read_keys(name)?;
-            if set.kind == SetKind::Ranges && !set.keys.contains(&[0_u8; 4][..]) {
+            if set.kind == SetKind::Ranges && !set.keys.contains(&lowest) {
                 // This key only marks the addresses before the first range.
-                keys.remove(&[0_u8; 4][..]);
+                keys.remove(&lowest);
             }
             if keys != set.keys {
                 return Ok(false);

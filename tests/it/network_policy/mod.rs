@@ -1,8 +1,10 @@
 //! Tests of NetworkPolicy against the real kernel: two hosts, and the leader's controller on an in-memory
 //! API server. The tests take the kubelet's part.
 
+mod families;
+
 use std::io::Result as IoResult;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,18 +37,26 @@ const DNS_QUERY: &[u8] =
 /// A pod that serves the TCP ports 80, 81 and 8080, and the UDP ports 80 and 5353.
 struct Pod {
     space: Namespace,
-    address: Ipv4Addr,
+    addresses: Vec<IpAddr>,
     host: usize,
     object: Value,
 }
 
 impl Pod {
+    fn ipv4(&self) -> Ipv4Addr {
+        let found = self.addresses.iter().find_map(|address| match address {
+            IpAddr::V4(address) => Some(*address),
+            IpAddr::V6(_) => None,
+        });
+        found.unwrap()
+    }
+
     fn tcp(&self, port: u16) -> String {
-        format!("tcp {}:{port}", self.address)
+        format!("tcp {}:{port}", self.ipv4())
     }
 
     fn udp(&self, port: u16) -> String {
-        format!("udp {}:{port}", self.address)
+        format!("udp {}:{port}", self.ipv4())
     }
 }
 
@@ -58,7 +68,10 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Option<Self> {
-        let lan = Lan::new(PodNetworkMode::Vxlan)?;
+        Lan::new(PodNetworkMode::Vxlan).map(Self::on)
+    }
+
+    fn on(lan: Lan) -> Self {
         let hosts = [lan.host(1), lan.host(2)];
         let cluster = Self { lan, hosts, leader: Runtime::new().unwrap() };
         for namespace in ["x", "y", "kube-system"] {
@@ -66,7 +79,7 @@ impl Cluster {
         }
         (0..2).for_each(|host| cluster.report_pods(host));
         cluster.start_controller();
-        Some(cluster)
+        cluster
     }
 
     fn start_controller(&self) {
@@ -122,13 +135,15 @@ impl Cluster {
             (PodRef { namespace, name, uid }, space.path.clone(), &self.hosts[host].runtime);
         let attach = runtime.spawn(async move {
             network.prepare(&pod).await.unwrap();
-            network.attach(&pod, &netns, &[]).await.unwrap().ips[0].to_string()
+            network.attach(&pod, &netns, &[]).await.unwrap().ips
         });
-        let address: Ipv4Addr = runtime.block_on(attach).unwrap().parse().unwrap();
-        object["status"] = json!({"phase": "Running", "podIP": address});
+        let addresses = runtime.block_on(attach).unwrap();
+        let entries: Vec<_> = addresses.iter().map(|address| json!({"ip": address})).collect();
+        object["status"] = json!({"phase": "Running", "podIP": addresses[0], "podIPs": entries});
         self.lan.server.put(&core::Pod::gvr(), object.clone());
-        listen(&space, &[80, 81, 8080], &[80, 5353]);
-        Pod { space, address, host, object }
+        let any = if addresses.iter().any(IpAddr::is_ipv6) { "[::]" } else { "0.0.0.0" };
+        listen_on(&space, any, &[80, 81, 8080], &[80, 5353]);
+        Pod { space, addresses, host, object }
     }
 
     fn relabel(&self, pod: &Pod, app: &str) {
@@ -172,9 +187,13 @@ fn selector(key: &str, value: &str) -> Value {
 
 /// Starts TCP servers and UDP echo servers.
 fn listen(space: &Namespace, tcp_ports: &[u16], udp_ports: &[u16]) {
-    tcp_ports.iter().for_each(|port| serve(space, &format!("0.0.0.0:{port}"), "server"));
+    listen_on(space, "0.0.0.0", tcp_ports, udp_ports);
+}
+
+fn listen_on(space: &Namespace, host: &'static str, tcp_ports: &[u16], udp_ports: &[u16]) {
+    tcp_ports.iter().for_each(|port| serve(space, &format!("{host}:{port}"), "server"));
     for &port in udp_ports {
-        let socket = space.run(move || UdpSocket::bind(("0.0.0.0", port)).unwrap());
+        let socket = space.run(move || UdpSocket::bind(format!("{host}:{port}")).unwrap());
         std::thread::spawn(move || {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut buffer) {
@@ -191,7 +210,7 @@ fn probe(target: &str, timeout: Duration) -> IoResult<()> {
     if protocol == "tcp" {
         return TcpStream::connect_timeout(&address, timeout).map(drop);
     }
-    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    let socket = UdpSocket::bind(if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
     socket.set_read_timeout(Some(timeout))?;
     socket.send_to(DNS_QUERY, address)?;
     socket.recv(&mut [0; 512]).map(drop)
@@ -223,7 +242,7 @@ fn ingress_rules_follow_labels_across_hosts_and_through_services() {
     let Some(cluster) = Cluster::new() else { return };
     let (server, near) = (cluster.pod(0, "x/server"), cluster.pod(0, "x/near"));
     let (far, foreign) = (cluster.pod(1, "x/far"), cluster.pod(1, "y/far"));
-    cluster.lan.service(json!({}), &[(server.address, &cluster.hosts[0])]);
+    cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[0])]);
     let service = [format!("tcp {SERVICE}:80"), format!("udp {SERVICE}:53")];
     let expect_clients = |allowed: [bool; 3]| {
         let targets = [server.tcp(80), server.udp(80), service[0].clone(), service[1].clone()];
@@ -253,7 +272,7 @@ fn ingress_rules_follow_labels_across_hosts_and_through_services() {
     allow(&"long".repeat(60), json!([{"namespaceSelector": selector("team", "a")}]));
     expect_clients([true, false, true]);
     cluster.label_namespace("y", json!({"team": "b"}));
-    let except = [format!("{}/32", near.address), format!("{}/32", foreign.address)];
+    let except = [format!("{}/32", near.ipv4()), format!("{}/32", foreign.ipv4())];
     allow("pods", json!([{"ipBlock": {"cidr": "0.0.0.0/0", "except": except}}]));
     expect_clients([false, true, false]);
     cluster.relabel(&server, "unselected");
@@ -311,7 +330,7 @@ fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
     let outsider = cluster.lan.outsider();
     listen(&outsider, &[80], &[]);
     listen(&cluster.hosts[0].space, &[81], &[]);
-    cluster.lan.service(json!({}), &[(server.address, &cluster.hosts[1])]);
+    cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[1])]);
     let expect_targets = |[service, outside, node, dns]: [bool; 4]| {
         expect(&[
             (&client.space, format!("tcp {SERVICE}:80"), service),
@@ -347,7 +366,8 @@ fn egress_rules_cover_services_nodes_dns_and_outside_hosts() {
 /// Connects from the first host as the ingress does for an address that a tenant has chosen.
 fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
     cluster.hosts[0].space.run(move || {
-        let socket = TcpSocket::new_v4().unwrap();
+        let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() };
+        let socket = socket.unwrap();
         socket2::SockRef::from(&socket).set_mark(0x80_0000).unwrap();
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -362,8 +382,8 @@ fn connects_for_a_tenant(cluster: &Cluster, address: SocketAddr) -> bool {
 fn a_tenant_reaches_an_isolated_pod_through_its_node_only_if_the_ingress_is_admitted() {
     let Some(cluster) = Cluster::new() else { return };
     let server = cluster.pod(0, "x/server");
-    cluster.lan.service(json!({}), &[(server.address, &cluster.hosts[0])]);
-    let targets = [format!("{}:80", server.address), format!("{SERVICE}:80")];
+    cluster.lan.service(json!({}), &[(server.ipv4(), &cluster.hosts[0])]);
+    let targets = [format!("{}:80", server.ipv4()), format!("{SERVICE}:80")];
 
     let ingress =
         json!({"namespaceSelector": {}, "podSelector": selector("k8s-app", "clusterd-ingress")});
@@ -407,7 +427,7 @@ fn a_pod_is_isolated_from_its_start_and_without_the_process() {
     cluster.policy("server", "server", json!({"ingress": ingress, "egress": egress}));
     let server = cluster.pod(0, "x/server");
     let rules = cluster.run(0, &format!("nft list table {TABLE}"));
-    assert!(rules.contains(&format!("goto from-pod/{}", server.address)), "{rules}");
+    assert!(rules.contains(&format!("goto from-pod/{}", server.ipv4())), "{rules}");
     let cases = [
         (&stranger.space, server.tcp(80), false),
         (&server.space, friend.tcp(80), false),
@@ -461,9 +481,9 @@ fn a_pod_can_send_only_from_its_own_address() {
         .run(|| std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "2").unwrap());
     expect(&[(&client.space, server.udp(80), true)]);
     // The other pod only provides a routable address.
-    let (other, to) = (cluster.pod(1, "y/other"), (server.address, 9000));
+    let (other, to) = (cluster.pod(1, "y/other"), (server.ipv4(), 9000));
     let receiver = server.space.run(move || UdpSocket::bind(to).unwrap());
-    let sources = [other.address, client.address];
+    let sources = [other.ipv4(), client.ipv4()];
     client.space.run(move || {
         command(&format!("ip address add {}/32 dev eth0", sources[0]));
         for source in sources {
@@ -471,9 +491,9 @@ fn a_pod_can_send_only_from_its_own_address() {
         }
     });
     receiver.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    assert_eq!(receiver.recv_from(&mut [0]).unwrap().1.ip(), client.address);
+    assert_eq!(receiver.recv_from(&mut [0]).unwrap().1.ip(), client.ipv4());
     let addresses =
-        cluster.run(1, &format!("ip -6 address show cld{:08x}", u32::from(client.address)));
+        cluster.run(1, &format!("ip -6 address show cld{:08x}", u32::from(client.ipv4())));
     assert_eq!(addresses, "", "IPv6 would bypass the policies");
     cluster.policy("unused", "absent", json!({"ingress": []}));
     expect(&[
@@ -495,7 +515,7 @@ fn a_deleted_pod_keeps_its_rules_until_its_address_is_released() {
     cluster.leader.block_on(client.delete(&target, &force)).unwrap();
     cluster.report_pods(0);
     expect(&[(&friend.space, server.udp(80), true), (&stranger.space, server.udp(80), false)]);
-    let mentions = |line: &str| cluster.run(0, line).contains(&server.address.to_string());
+    let mentions = |line: &str| cluster.run(0, line).contains(&server.ipv4().to_string());
     let (rules, connections) =
         ("nft list table ip clusterd-policy", "cat /proc/thread-self/net/nf_conntrack");
     assert!(mentions(rules) && mentions(connections));
