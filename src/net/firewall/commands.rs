@@ -4,6 +4,8 @@ use std::fmt;
 
 use super::Requirements;
 use super::packet::{HOOK_FORWARD, Packet};
+use crate::net::nft::family_keyword;
+use crate::stdx::ip::IpCidr;
 
 /// The program that manages the rules which drop a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,9 +48,12 @@ impl Firewall {
     pub(super) fn commands(&self, dropped: &[&DroppedPacket], needs: &Requirements) -> Vec<String> {
         let mut commands = Vec::new();
         for dropped in dropped {
-            let needed = match needs.cluster_cidr.contains(dropped.packet.source) {
-                true => self.allow_pods(dropped, needs),
-                false => vec![self.open_port(dropped)],
+            let family = dropped.packet.family();
+            let needed = match (needs.cluster_cidr.get(family), needs.service_cidr.get(family)) {
+                (Some(pods), Some(services)) if pods.contains(dropped.packet.source) => {
+                    self.allow_pods(dropped, pods, services)
+                }
+                _ => vec![self.open_port(dropped)],
             };
             for command in needed {
                 if !commands.contains(&command) {
@@ -63,9 +68,7 @@ impl Firewall {
         commands
     }
 
-    fn allow_pods(&self, dropped: &DroppedPacket, needs: &Requirements) -> Vec<String> {
-        let pods = needs.cluster_cidr;
-        let services = needs.service_cidr;
+    fn allow_pods(&self, dropped: &DroppedPacket, pods: IpCidr, services: IpCidr) -> Vec<String> {
         let routed = dropped.packet.hook() == HOOK_FORWARD;
         let chain = &dropped.chain;
 
@@ -88,10 +91,13 @@ impl Firewall {
                     .into()
             }
             Self::Nftables(family, table) => {
+                let ip = family_keyword(dropped.packet.family());
                 let second =
                     if routed { format!("daddr {pods}") } else { format!("saddr {services}") };
                 [format!("saddr {pods}"), second]
-                    .map(|matches| insert_nft_rule(family, table, chain, &format!("ip {matches}")))
+                    .map(|matches| {
+                        insert_nft_rule(family, table, chain, &format!("{ip} {matches}"))
+                    })
                     .into()
             }
         }

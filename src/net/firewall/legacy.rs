@@ -1,11 +1,11 @@
-//! Matches the output of `iptables-legacy -S` against a simulated packet.
+//! Matches the output of `iptables-legacy -S` or `ip6tables-legacy -S` against a simulated packet.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, Verdict};
 use super::xtables;
 use crate::net::conntrack::SERVICE_MARK;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::IpCidr;
 
 /// Returns the rules of each chain in `listing` that match the packet.
 pub(super) fn matched_rules(listing: &str, packet: &Packet) -> MatchedRules {
@@ -70,7 +70,7 @@ fn match_rule(words: &[&str], packet: &Packet) -> Option<MatchedRule> {
 
 /// Returns whether one option applies to the packet, or `None` if it is not simulated.
 fn matches_option(option: &str, value: &str, packet: &Packet) -> Option<bool> {
-    let has_address = |address: Ipv4Addr| Some(value.parse::<Cidr>().ok()?.contains(address));
+    let has_address = |address: IpAddr| Some(value.parse::<IpCidr>().ok()?.contains(address));
     let has_link =
         |name: &str| value.strip_suffix('+').map_or(name == value, |p| name.starts_with(p));
     let has_word = |word: &str| value.split(',').any(|listed| listed == word);
@@ -110,8 +110,8 @@ mod tests {
         let packet = Packet {
             input: Interface { name: "cld0a2a0002".into(), index: 9 },
             output: None,
-            source: Ipv4Addr::new(10, 42, 0, 2),
-            destination: Ipv4Addr::new(10, 43, 0, 10),
+            source: [10, 42, 0, 2].into(),
+            destination: [10, 43, 0, 10].into(),
             protocol: UDP,
             port: 53,
             translated: false,

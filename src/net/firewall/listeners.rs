@@ -1,9 +1,11 @@
 //! Finds out from /proc which TCP ports the running node listens on.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use crate::net::DNS_SERVER_PORT;
 use crate::net::host_files::read_or_empty;
+use crate::stdx::ip::from_octets;
 
 /// The state of a listening socket in /proc/net/tcp.
 const LISTEN: &str = "0A";
@@ -25,7 +27,7 @@ pub(crate) fn served_by_node(ports: &[u16]) -> Vec<u16> {
     ports.iter().copied().filter(|&port| listeners.is_held_by(port, &node)).collect()
 }
 
-/// The listening TCP sockets of this network namespace, except those on IPv4 loopback addresses.
+/// The listening TCP sockets of this network namespace, except those on loopback addresses.
 struct Listeners(Vec<Listener>);
 
 struct Listener {
@@ -57,8 +59,7 @@ impl Listener {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (address, port) = fields.get(1)?.split_once(':')?;
 
-        let is_loopback =
-            u32::from_str_radix(address, 16).is_ok_and(|it| it.to_ne_bytes()[0] == 127);
+        let is_loopback = parse_address(address)?.to_canonical().is_loopback();
         if *fields.get(3)? != LISTEN || is_loopback {
             return None;
         }
@@ -66,6 +67,17 @@ impl Listener {
         let port = u16::from_str_radix(port, 16).ok()?;
         Some(Self { port, link: format!("socket:[{}]", fields.get(9)?).into() })
     }
+}
+
+/// The kernel prints an address as 32-bit words in host byte order.
+fn parse_address(digits: &str) -> Option<IpAddr> {
+    let mut octets = Vec::new();
+    for start in (0..digits.len()).step_by(8) {
+        let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
+        octets.extend(word.to_ne_bytes());
+    }
+
+    from_octets(&octets)
 }
 
 struct Process {

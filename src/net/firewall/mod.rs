@@ -7,42 +7,34 @@
 mod commands;
 mod legacy;
 pub(crate) mod listeners;
+mod local_routes;
 mod nftables;
 mod packet;
 mod pod_view;
+mod traffic;
 mod xtables;
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use anyhow::Context as _;
-
-use super::DNS_SERVER_PORT;
 use super::netlink::Socket;
+use super::nft;
 use super::nft::ruleset::{self, FAMILY_INET, TableId};
-use super::nft::{self, FAMILY_IP};
 use super::options::PodNetworkBackend;
-use super::podnet::links::{Links, pod_link};
-use super::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
-use super::podnet::{docker_user, host};
-use crate::stdx::cidr::Cidr;
-use crate::stdx::limits::TUNNEL_PORT;
+use super::podnet::docker_user;
+use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 use commands::{DroppedPacket, Firewall};
-use packet::{
-    HOOK_FORWARD, Interface, MatchedRule, MatchedRules, Packet, TCP, Traversal, UDP, Verdict,
-};
-
-/// An address outside the cluster and the host's networks, from the documentation range.
-const EXTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+use packet::{HOOK_FORWARD, MatchedRule, MatchedRules, Packet, Traversal, Verdict};
+use traffic::{Traffic, required_traffic};
 
 /// The addresses and ports that a node uses.
 #[derive(Clone, Debug)]
 pub(crate) struct Requirements {
-    pub(crate) cluster_cidr: Cidr,
-    pub(crate) service_cidr: Cidr,
-    /// The node's address. The default is that of the default route's interface.
-    pub(crate) node_ip: Option<IpAddr>,
+    pub(crate) cluster_cidr: DualStack<IpCidr>,
+    pub(crate) service_cidr: DualStack<IpCidr>,
+    /// The node's addresses. The default is those of the default route's interface.
+    pub(crate) node_ip: Option<DualStack<IpAddr>>,
     /// The port of the API server; `None` on agents.
     pub(crate) api_port: Option<u16>,
     /// The kubelet port; 0 if there is none.
@@ -70,22 +62,23 @@ impl fmt::Display for Finding {
     }
 }
 
-/// One kind of traffic that the cluster needs.
-struct Traffic {
-    description: String,
-    /// Whether even a single-node cluster is unusable if the firewall drops this traffic.
-    essential: bool,
-    packet: Packet,
-}
-
 /// Evaluates the host's firewall rules. Blocks, and needs root.
 pub(crate) fn inspect(requirements: &Requirements) -> anyhow::Result<Vec<Finding>> {
     super::on_new_thread(|| {
-        let traffic = required_traffic(requirements, find_uplink(requirements.node_ip)?)?;
+        let all = required_traffic(requirements)?;
+
         let mut findings = Vec::new();
-        for table in read_filter_tables()? {
-            findings.extend(table.evaluate(&traffic, requirements));
+        for family in Family::ALL {
+            let traffic: Vec<_> = all.iter().filter(|it| it.packet.family() == family).collect();
+            if traffic.is_empty() {
+                continue;
+            }
+
+            for table in read_filter_tables(family)? {
+                findings.extend(table.evaluate(&traffic, requirements));
+            }
         }
+
         Ok(findings)
     })
 }
@@ -107,88 +100,6 @@ pub(crate) async fn log_findings(requirements: Requirements) {
     }
 }
 
-/// Returns the interface that leads to other hosts, with this host's address on it.
-fn find_uplink(node_ip: Option<IpAddr>) -> anyhow::Result<Option<(Interface, Ipv4Addr)>> {
-    let node_ip = match node_ip {
-        Some(IpAddr::V4(address)) => Some(address),
-        _ => None,
-    };
-
-    let mut links = Links::open()?;
-    let Some((link, subnet)) = host::uplink(&mut links, node_ip)? else { return Ok(None) };
-
-    let first = links.addresses()?.into_iter().find(|assigned| assigned.link == link.index);
-    let address = subnet.and(node_ip).or(first.map(|assigned| assigned.address));
-    Ok(address.map(|address| (Interface { name: link.name, index: link.index }, address)))
-}
-
-fn required_traffic(
-    needs: &Requirements,
-    uplink: Option<(Interface, Ipv4Addr)>,
-) -> anyhow::Result<Vec<Traffic>> {
-    let pod = |number| needs.cluster_cidr.nth(number).context("the cluster CIDR is too small");
-    let source = pod(2)?;
-    let other_pod = pod(3)?;
-    let own_link = |name: String| Interface { name, index: u32::MAX };
-    let dns = Packet {
-        input: own_link(pod_link(source)),
-        output: None,
-        source,
-        destination: needs.service_cidr.nth(10).unwrap_or(needs.service_cidr.base()),
-        protocol: UDP,
-        port: DNS_SERVER_PORT,
-        translated: true,
-        is_marked: false,
-    };
-
-    let mut all = Vec::new();
-    let mut add = |description: &str, essential, packet| {
-        all.push(Traffic { description: description.to_owned(), essential, packet });
-    };
-
-    add("DNS queries of pods", true, dns.clone());
-    let from_pod = Packet { protocol: TCP, port: 443, translated: false, ..dns };
-    if let Some(port) = needs.api_port {
-        let destination = uplink.as_ref().map_or(Ipv4Addr::LOCALHOST, |(_, address)| *address);
-        let packet = Packet { destination, port, translated: true, ..from_pod.clone() };
-        add("API requests of pods", true, packet);
-    }
-
-    let output = Some(own_link(pod_link(other_pod)));
-    let to_pod = Packet { output, destination: other_pod, ..from_pod.clone() };
-    add("traffic between pods", true, to_pod.clone());
-
-    let Some((link, address)) = uplink else { return Ok(all) };
-    let (input, tunnel, tunnel_port) = match needs.pod_network {
-        PodNetworkBackend::Vxlan => (own_link(TUNNEL_LINK.into()), "VXLAN", TUNNEL_PORT),
-        PodNetworkBackend::Wireguard => (own_link(WIREGUARD_LINK.into()), "WireGuard", TUNNEL_PORT),
-        PodNetworkBackend::HostGw | PodNetworkBackend::Cni => (link.clone(), "", 0),
-    };
-    add("traffic from pods on other nodes", false, Packet { input, ..to_pod });
-
-    let outbound =
-        Packet { output: Some(link.clone()), destination: EXTERNAL_ADDRESS, ..from_pod.clone() };
-    add("outbound traffic of pods", false, outbound);
-
-    let neighbour = Ipv4Addr::from(u32::from(address) ^ 1);
-    let from_host = Packet { input: link, source: neighbour, destination: address, ..from_pod };
-    let ports = [
-        ("API", TCP, needs.api_port.unwrap_or(0)),
-        (tunnel, UDP, tunnel_port),
-        ("kubelet", TCP, needs.kubelet_port),
-    ];
-    let ingress_ports = needs.ingress_ports.iter().map(|port| ("ingress", TCP, *port));
-    for (purpose, protocol, port) in ports.into_iter().chain(ingress_ports) {
-        let packet = Packet { protocol, port, ..from_host.clone() };
-        if port != 0 {
-            let protocol = packet.protocol_name();
-            add(&format!("{port}/{protocol} ({purpose}) from other hosts"), false, packet);
-        }
-    }
-
-    Ok(all)
-}
-
 /// A chain that is attached to a netfilter hook.
 struct BaseChain {
     name: String,
@@ -196,8 +107,9 @@ struct BaseChain {
     drops_by_default: bool,
 }
 
-/// A firewall table from nftables or from legacy iptables.
+/// A firewall table from nftables or from legacy iptables, as the packets of one family see it.
 struct FilterTable {
+    family: Family,
     firewall: Firewall,
     base_chains: Vec<BaseChain>,
     matched_rules: Box<dyn Fn(&Packet) -> MatchedRules + Send>,
@@ -205,18 +117,19 @@ struct FilterTable {
     pending_accept_chain: Option<&'static str>,
 }
 
-fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
+fn read_filter_tables(family: Family) -> anyhow::Result<Vec<FilterTable>> {
     let mut socket = Socket::open()?;
     let mut tables = Vec::new();
     for id in ruleset::active_tables(&mut socket)? {
-        let is_ours =
-            [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE].map(TableId::ip).contains(&id);
-        if [FAMILY_IP, FAMILY_INET].contains(&id.family) && !is_ours {
-            tables.push(read_nftables_table(&mut socket, &id)?);
+        let is_ours = [nft::TABLE, nft::CNI_TABLE, super::policy::TABLE]
+            .map(|name| TableId::of(family, name))
+            .contains(&id);
+        if [nft::family_number(family), FAMILY_INET].contains(&id.family) && !is_ours {
+            tables.push(read_nftables_table(&mut socket, family, &id)?);
         }
     }
 
-    if let Some(listing) = docker_user::list_legacy_rules()? {
+    if let Some(listing) = docker_user::list_legacy_rules(family)? {
         let base_chain = |(name, hook): (&str, u32)| BaseChain {
             name: name.to_owned(),
             hook,
@@ -224,11 +137,12 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
         };
         let has_chain = |name: &str| listing.lines().any(|line| line == format!("-N {name}"));
         tables.push(FilterTable {
-            firewall: identify_iptables_frontend("iptables-legacy", has_chain),
+            family,
+            firewall: identify_iptables_frontend(docker_user::legacy_program(family), has_chain),
             base_chains: [("INPUT", packet::HOOK_INPUT), ("FORWARD", HOOK_FORWARD)]
                 .map(base_chain)
                 .into(),
-            pending_accept_chain: docker_user::pending_legacy_chain(&listing),
+            pending_accept_chain: docker_user::pending_legacy_chain(family, &listing),
             matched_rules: Box::new(move |packet| legacy::matched_rules(&listing, packet)),
         });
     }
@@ -236,17 +150,23 @@ fn read_filter_tables() -> anyhow::Result<Vec<FilterTable>> {
     Ok(tables)
 }
 
-fn read_nftables_table(socket: &mut Socket, id: &TableId) -> anyhow::Result<FilterTable> {
+fn read_nftables_table(
+    socket: &mut Socket,
+    family: Family,
+    id: &TableId,
+) -> anyhow::Result<FilterTable> {
     let table = nftables::Table::read(socket, id)?;
 
     let has_chain = |name: &str| table.chains.contains_key(name);
-    let is_filter = *id == TableId::ip(docker_user::TABLE);
+    let is_filter = *id == TableId::of(family, docker_user::TABLE);
     let firewall = if id.name == "firewalld" {
         Firewall::Firewalld
     } else if is_filter && (has_chain("INPUT") || has_chain("FORWARD")) {
-        identify_iptables_frontend("iptables-nft", has_chain)
+        let program = if family == Family::V4 { "iptables-nft" } else { "ip6tables-nft" };
+        identify_iptables_frontend(program, has_chain)
     } else {
-        Firewall::Nftables(if id.family == FAMILY_IP { "ip" } else { "inet" }, id.name.clone())
+        let keyword = if id.family == FAMILY_INET { "inet" } else { nft::family_keyword(family) };
+        Firewall::Nftables(keyword, id.name.clone())
     };
 
     let base_chains = table.chains.iter().filter_map(|(name, chain)| {
@@ -256,10 +176,11 @@ fn read_nftables_table(socket: &mut Socket, id: &TableId) -> anyhow::Result<Filt
     let base_chains = base_chains.collect();
 
     Ok(FilterTable {
+        family,
         firewall,
         base_chains,
         pending_accept_chain: if is_filter {
-            docker_user::pending_nft_chain(socket)?
+            docker_user::pending_nft_chain(socket, family)?
         } else {
             None
         },
@@ -269,7 +190,7 @@ fn read_nftables_table(socket: &mut Socket, id: &TableId) -> anyhow::Result<Filt
 
 /// Recognizes ufw and firewalld by chains that exist only while they are enabled.
 fn identify_iptables_frontend(program: &'static str, has_chain: impl Fn(&str) -> bool) -> Firewall {
-    if has_chain("ufw-user-input") {
+    if has_chain("ufw-user-input") || has_chain("ufw6-user-input") {
         Firewall::Ufw
     } else if has_chain("INPUT_direct") {
         Firewall::Firewalld
@@ -286,7 +207,7 @@ fn firewalld_zone(chain: &str) -> Option<&str> {
 }
 
 impl FilterTable {
-    fn evaluate(&self, traffic: &[Traffic], requirements: &Requirements) -> Option<Finding> {
+    fn evaluate(&self, traffic: &[&Traffic], requirements: &Requirements) -> Option<Finding> {
         let dropped = traffic.iter().map(|traffic| (traffic, self.find_drops(&traffic.packet)));
         let dropped: Vec<_> = dropped.filter(|(_, drops)| !drops.is_empty()).collect();
 
@@ -297,6 +218,7 @@ impl FilterTable {
             _ => format!("{} and {last}", others.join(", ")),
         };
 
+        let over = if self.family == Family::V6 { " over IPv6" } else { "" };
         let action = match self.firewall.saves_rules() {
             true => "run",
             false => "add these rules, also to the firewall's saved configuration",
@@ -304,7 +226,7 @@ impl FilterTable {
 
         let packets: Vec<&DroppedPacket> = dropped.iter().flat_map(|(_, drops)| drops).collect();
         Some(Finding {
-            summary: format!("{} blocks {list}; to allow this, {action}:", self.firewall),
+            summary: format!("{} blocks {list}{over}; to allow this, {action}:", self.firewall),
             blocks_pods: dropped.iter().any(|(traffic, _)| traffic.essential),
             commands: self.firewall.commands(&packets, requirements),
         })

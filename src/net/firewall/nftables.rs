@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::packet::{MatchedRule, MatchedRules, Packet, SOURCE_PORT, TCP, Verdict};
 use super::xtables;
 use crate::net::netlink::{Result, Socket};
-use crate::net::nft::FAMILY_IP;
+use crate::net::nft::family_number;
 use crate::net::nft::ruleset::{Chains, Element, Expression, TableId, nested_verdict};
 
 /// The size of the verdict register and the four 16-byte data registers.
@@ -160,10 +160,7 @@ impl Evaluation<'_> {
 
         let packet = self.packet;
         let header = match expression.number(2)? {
-            1 => {
-                let fixed = [0x45, 0, 0, 60, 0, 0, 0x40, 0, 64, packet.protocol, 0, 0];
-                [&fixed[..], &packet.source.octets(), &packet.destination.octets()].concat()
-            }
+            1 => packet.network_header(),
             2 => {
                 let tcp = [0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN];
                 let rest: &[u8] = if packet.protocol == TCP { &tcp } else { &[] };
@@ -187,13 +184,13 @@ impl Evaluation<'_> {
         };
 
         Some(match key {
-            1 => (libc::ETH_P_IP as u16).to_be_bytes().to_vec(),
+            1 => packet.ether_type().to_be_bytes().to_vec(),
             4 => packet.input.index.to_ne_bytes().to_vec(),
             5 => packet.output.as_ref().map_or(0, |output| output.index).to_ne_bytes().to_vec(),
             6 => padded(&packet.input.name),
             7 => padded(packet.output_name()),
             8 => libc::ARPHRD_ETHER.to_ne_bytes().to_vec(),
-            15 => vec![FAMILY_IP],
+            15 => vec![family_number(packet.family())],
             16 => vec![packet.protocol],
             19 => vec![libc::PACKET_HOST],
             _ => return None,

@@ -4,7 +4,9 @@
 //! then followed, so a packet counts as dropped only if no path accepts it.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
+
+use crate::stdx::ip::{Family, HasFamily, to_octets};
 
 /// The netfilter hooks that are evaluated.
 pub(super) const HOOK_INPUT: u32 = 1;
@@ -27,8 +29,8 @@ pub(super) struct Packet {
     pub(super) input: Interface,
     /// The output interface, if the packet is routed and not addressed to this host.
     pub(super) output: Option<Interface>,
-    pub(super) source: Ipv4Addr,
-    pub(super) destination: Ipv4Addr,
+    pub(super) source: IpAddr,
+    pub(super) destination: IpAddr,
     pub(super) protocol: u8,
     pub(super) port: u16,
     /// Whether the service proxy has translated the destination.
@@ -38,6 +40,25 @@ pub(super) struct Packet {
 }
 
 impl Packet {
+    pub(super) fn family(&self) -> Family {
+        self.source.family()
+    }
+
+    pub(super) fn network_header(&self) -> Vec<u8> {
+        let before_addresses = match self.family() {
+            Family::V4 => vec![0x45, 0, 0, 60, 0, 0, 0x40, 0, 64, self.protocol, 0, 0],
+            Family::V6 => vec![0x60, 0, 0, 0, 0, 40, self.protocol, 64],
+        };
+        [before_addresses, to_octets(self.source), to_octets(self.destination)].concat()
+    }
+
+    pub(super) fn ether_type(&self) -> u16 {
+        match self.family() {
+            Family::V4 => libc::ETH_P_IP as u16,
+            Family::V6 => libc::ETH_P_IPV6 as u16,
+        }
+    }
+
     pub(super) fn hook(&self) -> u32 {
         if self.output.is_some() { HOOK_FORWARD } else { HOOK_INPUT }
     }

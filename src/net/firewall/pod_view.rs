@@ -3,8 +3,8 @@
 //! The ingress is part of the node's process. Its packets skip the forward hook, and those for the node's own
 //! addresses arrive on the loopback interface, which firewalls trust. So a pod's packet is simulated instead.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,40 +12,41 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 
 use super::packet::{Interface, Packet, TCP, UDP};
-use super::{FilterTable, find_uplink, read_filter_tables};
+use super::traffic::{Uplink, needs_scope};
+use super::{FilterTable, local_routes, read_filter_tables};
 use crate::model::network_policy::PodView;
 use crate::net::cni::CniNetwork;
-use crate::net::podnet::ipam::Ipam;
-use crate::net::podnet::links::{Links, pod_link};
+use crate::net::podnet::ipam::Allocator;
+use crate::net::podnet::links::{Links, pod_link_name};
 use crate::net::{Network, on_new_thread};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// How long the rules are used before they are read again.
 const RULES_TTL: Duration = Duration::from_secs(2);
 
 struct FirewallView {
-    ipam: Arc<Mutex<Ipam>>,
+    ipam: Arc<Mutex<Allocator>>,
     cni: Option<CniNetwork>,
-    cluster_cidr: Cidr,
-    service_cidr: Cidr,
-    node_ip: IpAddr,
+    cluster_cidr: DualStack<IpCidr>,
+    service_cidr: DualStack<IpCidr>,
+    node_ips: DualStack<IpAddr>,
     /// Read for the first question, so that a node whose routes lead only to pods never reads them.
-    host: Mutex<Option<HostRules>>,
+    host: Mutex<BTreeMap<Family, HostRules>>,
 }
 
 struct HostRules {
     read_at: Instant,
     tables: Vec<FilterTable>,
-    addresses: BTreeSet<Ipv4Addr>,
+    own_addresses: Vec<IpCidr>,
     uplink: Option<Interface>,
 }
 
 impl Network {
     pub(crate) fn pod_view(
         &self,
-        cluster_cidr: Cidr,
-        service_cidr: Cidr,
-        node_ip: IpAddr,
+        cluster_cidr: DualStack<IpCidr>,
+        service_cidr: DualStack<IpCidr>,
+        node_ips: DualStack<IpAddr>,
     ) -> Arc<dyn PodView> {
         let ipam = self.pods.ipam();
         Arc::new(FirewallView {
@@ -53,14 +54,14 @@ impl Network {
             cni: self.cni.clone(),
             cluster_cidr,
             service_cidr,
-            node_ip,
+            node_ips,
             host: Mutex::default(),
         })
     }
 }
 
 impl PodView for FirewallView {
-    fn is_pod_of(&self, namespace: &str, address: Ipv4Addr) -> bool {
+    fn is_pod_of(&self, namespace: &str, address: IpAddr) -> bool {
         self.ipam.lock().leases().get(&address).is_some_and(|lease| lease.namespace == namespace)
     }
 
@@ -75,39 +76,50 @@ impl PodView for FirewallView {
 
 impl FirewallView {
     fn is_open(&self, address: SocketAddr, protocol: u8) -> bool {
-        let IpAddr::V4(destination) = address.ip().to_canonical() else {
-            // Pods have no IPv6, so none of the node's IPv6 addresses is open to them.
-            return !is_routed_to_self(address);
-        };
+        let destination = address.ip().to_canonical();
+        // No router forwards a pod's packet to a link-local address.
+        if needs_scope(destination) {
+            return false;
+        }
 
         self.simulate(destination, address.port(), protocol).unwrap_or_else(|error| {
             tracing::warn!("cannot inspect the host's firewall for the ingress: {error:#}");
-            destination != self.node_ip && !is_routed_to_self(address)
+            self.node_ips.iter().all(|own| own != destination)
+                && !is_routed_to_self((destination, address.port()).into())
         })
     }
 
-    fn simulate(&self, destination: Ipv4Addr, port: u16, protocol: u8) -> anyhow::Result<bool> {
+    fn simulate(&self, destination: IpAddr, port: u16, protocol: u8) -> anyhow::Result<bool> {
         // Such an address is translated before any filter sees it. The ingress asks for the endpoints too.
-        if self.service_cidr.contains(destination) {
+        if self.service_cidr.iter().any(|cidr| cidr.contains(destination)) {
             return Ok(true);
         }
 
+        let family = destination.family();
         let mut cached = self.host.lock();
-        let host = match cached.take().filter(|host| host.read_at.elapsed() < RULES_TTL) {
-            Some(host) => cached.insert(host),
-            None => cached.insert(on_new_thread(|| HostRules::read(self.node_ip))?),
+        let host = match cached.remove(&family).filter(|host| host.read_at.elapsed() < RULES_TTL) {
+            Some(host) => host,
+            None => on_new_thread(|| HostRules::read(family, self.node_ips.get(family)))?,
         };
+        let host = cached.entry(family).or_insert(host);
 
-        let is_own =
-            host.addresses.contains(&destination) || is_routed_to_self((destination, port).into());
-        if !is_own && self.cluster_cidr.contains(destination) {
+        let is_own = host.own_addresses.iter().any(|cidr| cidr.contains(destination))
+            || is_routed_to_self((destination, port).into());
+        let Some(pods) = self.cluster_cidr.get(family) else {
+            // Pods lack this family, so none of the node's addresses in it is open to them.
+            return Ok(!is_own);
+        };
+        if !is_own && pods.contains(destination) {
             return Ok(true);
         }
 
-        let source = self.cluster_cidr.nth(2).context("the cluster CIDR is too small")?;
+        let source = pods.nth(2).context("the cluster CIDR is too small")?;
         let link = self.cni.as_ref().and_then(CniNetwork::host_interface);
         let packet = Packet {
-            input: Interface { name: link.unwrap_or_else(|| pod_link(source)), index: u32::MAX },
+            input: Interface {
+                name: link.unwrap_or_else(|| pod_link_name(source)),
+                index: u32::MAX,
+            },
             output: (!is_own).then(|| host.uplink.clone().unwrap_or_default()),
             source,
             destination,
@@ -121,19 +133,26 @@ impl FirewallView {
 }
 
 impl HostRules {
-    fn read(node_ip: IpAddr) -> anyhow::Result<Self> {
-        let assigned = Links::open()?.addresses()?;
+    fn read(family: Family, node_ip: Option<IpAddr>) -> anyhow::Result<Self> {
+        let mut links = Links::open()?;
+        let own_addresses = match family {
+            Family::V4 => {
+                links.ip_addresses(family)?.iter().map(|it| IpCidr::host(it.address)).collect()
+            }
+            Family::V6 => local_routes::read()?,
+        };
+
         Ok(Self {
             read_at: Instant::now(),
-            tables: read_filter_tables()?,
-            addresses: assigned.iter().map(|assigned| assigned.address).collect(),
-            uplink: find_uplink(Some(node_ip))?.map(|(link, _)| link),
+            tables: read_filter_tables(family)?,
+            own_addresses,
+            uplink: Uplink::find(&mut links, family, node_ip)?.map(|uplink| uplink.interface),
         })
     }
 }
 
 /// Whether the kernel would use the address as the source of its own packets to it. That also finds the
-/// addresses of `local` routes. Connecting a UDP socket sends nothing.
+/// addresses of IPv4 `local` routes. Connecting a UDP socket sends nothing.
 fn is_routed_to_self(address: SocketAddr) -> bool {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let source = UdpSocket::bind(any).and_then(|socket| {

@@ -2,16 +2,25 @@
 
 use std::process::Command;
 
+use clusterd::net::PodNetworkMode;
+use clusterd::net::podnet::docker_user;
+
+use super::lan::{Families, Lan, until};
 use super::namespace::{Namespace, command};
 use super::podnet::{DNS, fetch, serve};
 use super::proxy::{Node, link};
 
 /// Returns the `firewall` lines of `clusterd check`, and the commands below them.
 fn check(host: &Namespace) -> (String, Vec<String>) {
-    let output = host.run(|| {
+    check_with(host, "--node-ip=192.168.7.1")
+}
+
+fn check_with(host: &Namespace, flags: &'static str) -> (String, Vec<String>) {
+    let output = host.run(move || {
         let data = tempfile::tempdir().unwrap();
         Command::new(env!("CARGO_BIN_EXE_clusterd"))
-            .args(["check", "--node-ip=192.168.7.1", "--docker-host=unix:///nonexistent"])
+            .args(["check", "--docker-host=unix:///nonexistent"])
+            .args(flags.split(' '))
             .arg("--data-dir")
             .arg(data.path())
             .output()
@@ -139,4 +148,55 @@ fn ingress_ports_are_reported_only_while_the_node_listens_on_them() {
     run_all(host, commands);
     assert!(check(host).0.starts_with("ok  "));
     fetch(&outside, "192.168.7.1:443").unwrap();
+}
+
+#[test]
+fn the_printed_commands_open_the_firewall_for_ipv6() {
+    const FLAGS: &str = "--node-ip=fd00:7::1,192.168.7.1 \
+        --cluster-cidr=fd00:42::/56,10.42.0.0/16 --service-cidr=fd00:43::/112,10.43.0.0/16";
+
+    for rules in [iptables_rules("ip6tables-nft"), iptables_rules("ip6tables-legacy"), nft_rules()]
+    {
+        let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V6V4) else { return };
+        let host = lan.host(1);
+        let (client, _) = host.pod_ips("client", &[]);
+        let (server, addresses) = host.pod_ips("server", &[]);
+        run_all(&host.space, rules);
+
+        let (finding, commands) = check_with(&host.space, FLAGS);
+        for blocked in ["FAIL", "DNS", "API requests", "between pods", "8472/udp", "over IPv6"] {
+            assert!(finding.contains(blocked), "{finding}");
+        }
+        assert!(!finding.contains("10250"), "the kubelet port is open: {finding}");
+
+        run_all(&host.space, commands.clone());
+        assert!(check_with(&host.space, FLAGS).0.starts_with("ok  "), "{commands:?}");
+
+        serve(&host.space, "[::]:81", "host");
+        serve(&server, "[::]:8080", "pod");
+        fetch(&client, "[fd00:7::1]:81").unwrap();
+        fetch(&client, format!("[{}]:8080", addresses[0])).unwrap();
+    }
+}
+
+#[test]
+fn pods_pass_the_forward_policy_that_docker_sets_in_ip6tables() {
+    for program in ["ip6tables-nft", "ip6tables-legacy"] {
+        let Some(lan) = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6) else { return };
+        let mut host = lan.host(1);
+        let docker = ["-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-P FORWARD DROP"];
+        run_all(&host.space, docker.map(|line| format!("{program} -w {line}")).into());
+
+        let (client, _) = host.pod_ips("client", &[]);
+        let (server, addresses) = host.pod_ips("server", &[]);
+        let count_rules = move || command(&format!("{program} -w -S")).matches("clusterd").count();
+        until(3, || host.space.run(count_rules));
+
+        serve(&server, "[::]:8080", "pod");
+        fetch(&client, format!("[{}]:8080", addresses[1])).unwrap();
+
+        host.stop();
+        host.space.run(docker_user::remove).unwrap();
+        assert_eq!(host.space.run(count_rules), 0);
+    }
 }
