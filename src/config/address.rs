@@ -1,115 +1,54 @@
-//! Chooses the node's IP address once at startup, and checks that configured addresses are this machine's.
+//! Chooses the node's IP addresses at startup, and checks that configured addresses are this machine's.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
 use std::time::{Duration, Instant};
 
-use super::{AgentOptions, Error, ServerOptions};
+use super::{AgentOptions, Error, ServerOptions, checks, interfaces};
 use crate::client::servers;
-use crate::net;
+use crate::stdx::ip::{DualStack, Family, HasFamily};
 
 /// How long a service waits for an address, because DHCP may finish after the service has started.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it then waits for an address of the second family, which the host may never get.
+const SECOND_ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The uptime after which a host is taken to have all its families, so that restarts do not wait.
+const BOOT_SECONDS: f64 = 120.0;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Prefixes of links that do not lead to other machines: those of container runtimes, of hypervisors and
-/// of clusterd, and the placeholders of the kernel's tunnel drivers.
-const LOCAL_LINK_PREFIXES: [&str; 14] = [
-    "cld", "clusterd", "docker", "veth", "virbr", "cni", "flannel", "tunl0", "sit0", "ip6", "gre0",
-    "gretap0", "erspan0", "ip_vti0",
-];
-
-/// Returns the source address of the route to `to`. Connecting a UDP socket sends no packets.
-///
-/// The source of the route to a floating address is that address while this host has it.
-fn route_source_address(to: impl std::net::ToSocketAddrs) -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(to).ok()?;
-    match socket.local_addr().ok()?.ip() {
-        IpAddr::V4(ip) if !ip.is_unspecified() => net::own_address_for(ip).map(IpAddr::V4),
-        _ => None,
-    }
-}
-
 /// Returns the source address of the route to the first master that has one.
-pub(super) fn toward_masters(urls: &[String]) -> Option<IpAddr> {
-    let mut masters = urls.iter().filter_map(|url| servers::Server::parse(url, None).ok());
-    masters.find_map(|master| route_source_address((master.host.as_str(), master.port)))
-}
+pub(super) fn toward_masters(urls: &[String], family: Family) -> Option<IpAddr> {
+    let masters = urls.iter().filter_map(|url| servers::Server::parse(url, None).ok());
+    let resolved = masters.filter_map(|it| (it.host.as_str(), it.port).to_socket_addrs().ok());
 
-fn on_default_route() -> Option<IpAddr> {
-    route_source_address((Ipv4Addr::new(192, 0, 2, 1), 9))
+    let addresses = resolved.flatten().map(|address| address.ip().to_canonical());
+    addresses.filter(|ip| ip.family() == family).find_map(interfaces::route_source)
 }
 
 /// Returns the source address of the route to a master, else that of the default route, else loopback.
-pub(super) fn default_server_address(masters: &[String]) -> IpAddr {
-    toward_masters(masters).or_else(on_default_route).unwrap_or(Ipv4Addr::LOCALHOST.into())
-}
-
-fn is_external_link(name: &str) -> bool {
-    // Docker names the bridges of its networks `br-` and 12 hexadecimal digits.
-    let is_docker_bridge = name.starts_with("br-") && name.len() == 15;
-    let has_local_prefix = LOCAL_LINK_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    name != "lo" && !is_docker_bridge && !has_local_prefix
-}
-
-/// Returns an address in each network of /proc/net/route that is on an external link, by link name.
-fn attached_networks(table: &str) -> Vec<(&str, Ipv4Addr)> {
-    let mut networks = Vec::new();
-    for line in table.lines().skip(1) {
-        let mut fields = line.split_whitespace();
-        if let (Some(link), Some(network)) = (fields.next(), fields.next())
-            && let Ok(network) = u32::from_str_radix(network, 16)
-            && is_external_link(link)
-        {
-            let network = Ipv4Addr::from(u32::from_be(network) | 1);
-            networks.extend((!network.is_link_local()).then_some((link, network)));
-        }
-    }
-
-    networks.sort();
-    networks
-}
-
-/// Reads a table of /proc/net. If that fails, the machine is taken to have no such entries.
-fn read_network_table(name: &str) -> String {
-    let path = format!("/proc/thread-self/net/{name}");
-    std::fs::read_to_string(&path).unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to read {path}");
-        String::new()
-    })
-}
-
-/// Returns the address of the first external link that has one.
-fn on_external_link() -> Option<IpAddr> {
-    let table = read_network_table("route");
-    let networks = attached_networks(&table);
-
-    let mut sources = networks.iter().filter_map(|(_, ip)| route_source_address((*ip, 9)));
-    sources.find(|ip| !ip.is_loopback())
-}
-
-fn has_external_link() -> bool {
-    read_network_table("dev")
-        .lines()
-        .filter_map(|line| line.split_once(':'))
-        .any(|(name, _)| is_external_link(name.trim()))
+pub(super) fn default_server_address(masters: &[String], family: Family) -> IpAddr {
+    let routed = toward_masters(masters, family).or_else(|| interfaces::on_default_route(family));
+    routed.unwrap_or(family.loopback())
 }
 
 /// Retries `find` until it succeeds or times out. Retries only when clusterd runs as a service; an
 /// interactive run tries once.
 async fn wait_for<T: Send + 'static>(
     what: &str,
+    timeout: Duration,
     find: impl Fn() -> Option<T> + Clone + Send + 'static,
 ) -> Option<T> {
     let attempt = || async { tokio::task::spawn_blocking(find.clone()).await.ok().flatten() };
     let mut found = attempt().await;
-    if found.is_some() || std::env::var_os("NOTIFY_SOCKET").is_none() || !has_external_link() {
+    if found.is_some()
+        || std::env::var_os("NOTIFY_SOCKET").is_none()
+        || !interfaces::has_external_link()
+    {
         return found;
     }
 
-    tracing::info!("waiting up to {ADDRESS_TIMEOUT:?} for {what}");
-    let deadline = Instant::now() + ADDRESS_TIMEOUT;
+    tracing::info!("waiting up to {timeout:?} for {what}");
+    let deadline = Instant::now() + timeout;
     while found.is_none() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         found = attempt().await;
@@ -123,7 +62,7 @@ async fn require_local(flag: &str, ip: IpAddr) -> Result<(), Error> {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => None,
         _ => Some(()),
     };
-    wait_for(&format!("the address {ip}"), is_local).await.ok_or_else(|| {
+    wait_for(&format!("the address {ip}"), ADDRESS_TIMEOUT, is_local).await.ok_or_else(|| {
         Error::Value(format!(
             "{flag} {ip}: no network interface of this machine has this address (see `ip address`); \
              behind NAT, give a server's public address as --advertise-address and --tls-san"
@@ -131,102 +70,176 @@ async fn require_local(flag: &str, ip: IpAddr) -> Result<(), Error> {
     })
 }
 
-/// Chooses the node IP: from `preferred`, else the default route, else an external network interface.
-async fn choose(preferred: impl Fn() -> Option<IpAddr> + Clone + Send + 'static) -> IpAddr {
-    let find = move || match preferred().or_else(on_default_route) {
-        Some(ip) => Some((ip, true)),
-        None => on_external_link().map(|ip| (ip, false)),
-    };
+/// What suggests a node's address, besides the default route.
+#[derive(Clone)]
+struct Hints {
+    masters: Vec<String>,
+    /// The only address that a server listens on.
+    bound: Option<IpAddr>,
+    /// An agent's master on loopback is a local load balancer, which says nothing about its address.
+    is_agent: bool,
+}
 
-    match wait_for("a network address", find).await {
-        Some((ip, true)) if !ip.is_loopback() => ip,
-        Some((ip, false)) => {
+enum Found {
+    Routed(IpAddr),
+    FirstInterface(IpAddr),
+}
+
+impl Hints {
+    fn of_server(server: &ServerOptions) -> Self {
+        Self {
+            masters: server.join.iter().cloned().collect(),
+            bound: Some(server.bind_address).filter(|ip| !ip.is_unspecified()),
+            is_agent: false,
+        }
+    }
+
+    fn routed(&self, family: Family) -> Option<IpAddr> {
+        toward_masters(&self.masters, family)
+            .filter(|ip| !(self.is_agent && ip.is_loopback()))
+            .or_else(|| interfaces::on_default_route(family))
+            .or(self.bound.filter(|ip| ip.family() == family))
+    }
+
+    fn find(&self, family: Family) -> Option<Found> {
+        let routed = self.routed(family).map(Found::Routed);
+        routed.or_else(|| interfaces::on_external_link(family).map(Found::FirstInterface))
+    }
+}
+
+/// Chooses one node IP, in the first of `families` that the host has.
+async fn choose(hints: Hints, families: DualStack<Family>) -> IpAddr {
+    let find = move || families.iter().find_map(|family| hints.find(family));
+
+    match wait_for("a network address", ADDRESS_TIMEOUT, find).await {
+        Some(Found::Routed(ip)) if !ip.is_loopback() => ip,
+        Some(Found::FirstInterface(ip)) => {
             tracing::warn!(%ip, "there is no default route, so the node uses the first interface's address; set --node-ip to choose");
             ip
         }
         _ => {
+            let family = families.primary();
+            let ip = family.loopback();
             tracing::warn!(
-                "found no network address, so the node uses 127.0.0.1 and other machines cannot reach \
-                 it; restart it when the network is up, or set --node-ip"
+                "found no network address, so the node uses {ip} and other machines cannot reach \
+                 it; restart it when the network is up, or set --node-ip. The cluster's primary \
+                 family is {family} (see docs/ipv6.md)"
             );
-            Ipv4Addr::LOCALHOST.into()
+            ip
         }
     }
 }
 
-/// Sets the server's node address, and its advertised address if it listens only on another one.
+/// Adds an address in the cluster's other family, if the host has one. Without `hints`, it must be on the
+/// same interface: a user who has named a private address does not expect a public one beside it.
+async fn add_missing_family(
+    known: DualStack<IpAddr>,
+    families: DualStack<Family>,
+    hints: Option<Hints>,
+) -> DualStack<IpAddr> {
+    let Some(family) = families.iter().find(|family| known.get(*family).is_none()) else {
+        return known;
+    };
+
+    let find = move || {
+        let beside = interfaces::on_same_link(known.primary(), family);
+        beside.or_else(|| hints.as_ref()?.routed(family)).filter(|ip| !ip.is_loopback())
+    };
+    let found = match is_booting() {
+        true => wait_for(&format!("an {family} address"), SECOND_ADDRESS_TIMEOUT, find).await,
+        false => tokio::task::spawn_blocking(find).await.ok().flatten(),
+    };
+
+    if found.is_none() {
+        tracing::info!(
+            "the node has no {family} address; if the host has one, add it to --node-ip"
+        );
+    }
+    DualStack::first_of_each(known.iter().chain(found)).unwrap_or(known)
+}
+
+fn is_booting() -> bool {
+    let uptime = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
+    let seconds = uptime.split(' ').next().and_then(|seconds| seconds.parse::<f64>().ok());
+    seconds.is_some_and(|seconds| seconds < BOOT_SECONDS)
+}
+
+/// Chooses the server's first node address.
 pub(crate) async fn resolve_server_addresses(server: &mut ServerOptions) -> Result<(), Error> {
-    let bound = Some(server.bind_address).filter(|ip| !ip.is_unspecified());
-    if let Some(ip) = bound {
+    let hints = Hints::of_server(server);
+    if let Some(ip) = hints.bound {
         require_local("--bind-address", ip).await?;
     }
 
-    let node_ip = match server.node_ip {
+    if let Some(given) = server.node_ip {
         // With `--disable-agent` the IP is only advertised, so it may be a NAT gateway's.
-        Some(ip) if server.disable_agent => ip,
-        Some(ip) => {
-            warn_unless_local(ip).await;
-            ip
+        if !server.disable_agent {
+            warn_unless_local(given).await;
         }
-        None => {
-            let urls: Vec<String> = server.join.iter().cloned().collect();
-            choose(move || toward_masters(&urls).or_else(on_default_route).or(bound)).await
-        }
-    };
-
-    if server.node_ip.is_none() && server.advertise_address.is_none() {
-        server.advertise_address = bound.filter(|ip| !ip.is_loopback());
+        return Ok(());
     }
-    server.node_ip = Some(node_ip);
+
+    // A master that does not know the cluster's family yet needs some address to join with.
+    let primary = DualStack::single(server.primary_family());
+    let any = DualStack::first_of_each(primary.iter().chain(Family::ALL));
+    let families = any.filter(|_| server.inherits_settings()).unwrap_or(primary);
+
+    server.chosen_ips = Some(DualStack::single(choose(hints, families).await));
     Ok(())
+}
+
+/// Makes sure that the server advertises an address of the cluster's primary family, now that it is known.
+pub(crate) async fn settle_server_family(server: &mut ServerOptions) -> Result<(), Error> {
+    let family = server.primary_family();
+    if server.chosen_ips.is_some_and(|chosen| chosen.get(family).is_none()) {
+        let ip = choose(Hints::of_server(server), DualStack::single(family)).await;
+        server.chosen_ips = Some(DualStack::single(ip));
+    }
+
+    checks::advertised_family(server)
+}
+
+/// Gives the server of a dual-stack cluster its second node address.
+pub(crate) async fn complete_server_addresses(server: &mut ServerOptions) {
+    let hints = server.node_ip.is_none().then(|| Hints::of_server(server));
+    let families = server.cluster_cidr.families();
+    server.chosen_ips = Some(add_missing_family(server.node_ips(), families, hints).await);
 }
 
 /// Warns if the agent's `--node-ip` is not an address of this machine.
 pub(crate) async fn check_agent_address(agent: &AgentOptions) {
-    if let Some(ip) = agent.node_ip {
-        warn_unless_local(ip).await;
+    if let Some(given) = agent.node_ip {
+        warn_unless_local(given).await;
     }
 }
 
 /// Warns about a node IP that no interface has. It is accepted, because 1:1 NAT can forward it.
-async fn warn_unless_local(ip: IpAddr) {
-    if let Err(error) = require_local("--node-ip", ip).await {
-        tracing::warn!("{error}");
+async fn warn_unless_local(addresses: DualStack<IpAddr>) {
+    for ip in addresses.iter() {
+        if let Err(error) = require_local("--node-ip", ip).await {
+            tracing::warn!("{error}");
+        }
     }
 }
 
-/// Returns the agent's node address.
-pub(crate) async fn agent_address(agent: &AgentOptions) -> IpAddr {
-    if let Some(ip) = agent.node_ip {
-        return ip;
+/// Returns the agent's node addresses in a cluster with `families`.
+pub(crate) async fn agent_addresses(
+    agent: &AgentOptions,
+    families: DualStack<Family>,
+) -> Result<DualStack<IpAddr>, Error> {
+    let primary = families.primary();
+    let Some(given) = agent.node_ip else {
+        let hints = Hints { masters: agent.join.clone(), bound: None, is_agent: true };
+        let first = choose(hints.clone(), DualStack::single(primary)).await;
+        return Ok(add_missing_family(DualStack::single(first), families, Some(hints)).await);
+    };
+
+    // The tunnels between the nodes use the primary family.
+    if given.get(primary).is_none() {
+        return Err(Error::Value(format!(
+            "--node-ip {given}: a node needs an {primary} address, because that is the cluster's \
+             primary family"
+        )));
     }
-
-    // A master on loopback is a local load balancer, which says nothing about this machine's address.
-    let urls = agent.join.clone();
-    choose(move || toward_masters(&urls).filter(|ip| !ip.is_loopback())).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_external_links_are_candidates() {
-        let row = |link: &str, network: [u8; 4]| {
-            format!("{link}\t{:08X}\t00000000\t0001\n", u32::from_ne_bytes(network))
-        };
-        let table = [
-            "Iface\tDestination\tGateway\tFlags\n".to_owned(),
-            row("docker0", [172, 17, 0, 0]),
-            row("br-0123456789ab", [172, 18, 0, 0]),
-            row("clusterd-vxlan", [10, 42, 1, 0]),
-            row("eth1", [10, 9, 0, 0]),
-            row("eth0", [169, 254, 0, 0]),
-            row("br-lan", [192, 168, 7, 0]),
-        ];
-        assert_eq!(
-            attached_networks(&table.concat()),
-            [("br-lan", [192, 168, 7, 1].into()), ("eth1", [10, 9, 0, 1].into())]
-        );
-    }
+    Ok(add_missing_family(given, families, None).await)
 }

@@ -17,6 +17,7 @@ use crate::monitoring::options::MonitoringOptions;
 use crate::net::options::NetworkOptions;
 use crate::object::selector::{is_label_value, is_qualified_name};
 use crate::runtime::options::KubeletOptions;
+use crate::stdx::ip::DualStack;
 
 /// The effects that a taint may have.
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
@@ -38,9 +39,10 @@ pub(crate) struct AgentOptions {
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
-    /// IP address of this node [default: the source address of the route to the master]
+    /// IP address of this node, or one of each family [default: the source address of the route to the
+    /// master]
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
-    pub node_ip: Option<IpAddr>,
+    pub node_ip: Option<DualStack<IpAddr>>,
     /// Label for this node (comma-separated or repeated)
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     pub node_label: Vec<String>,
@@ -87,7 +89,7 @@ pub(crate) struct AgentOptions {
 impl AgentOptions {
     /// Checks the constraints that the flag parser cannot, such as those between flags.
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        checks::unicast_address("--node-ip", self.node_ip)?;
+        checks::node_ips(self.node_ip)?;
         self.join.iter().try_for_each(|url| checks::master_url(url))?;
         checks::node_name(&self.node_name()?, self.node_name.is_some())?;
         checks::docker_host(&self.docker_host)?;
@@ -196,10 +198,10 @@ mod tests {
             "--node-label=a b",
             "--node-taint=gpu",
             "--node-taint=gpu:Never",
-            "--node-ip=::1",
+            "--node-ip=fe80::1",
         ] {
             let problem = parse(&[invalid]).validate().unwrap_err().to_string();
-            assert!(invalid == "--node-ip=::1" || problem.contains("--node-"), "{problem}");
+            assert!(problem.contains("--node-"), "{problem}");
         }
     }
 }

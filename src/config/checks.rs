@@ -1,12 +1,12 @@
 //! Checks of addresses, ports, names and paths that the flag parser cannot make.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::Path;
 
 use super::{Error, ServerOptions};
 use crate::ingress::options::IngressOptions;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, HasFamily};
 
 type Check = Result<(), Error>;
 
@@ -17,15 +17,45 @@ pub(super) fn refuse(reason: impl Into<String>) -> Check {
 
 /// Checks that `address` can be the address of one machine.
 pub(super) fn unicast_address(flag: &str, address: Option<IpAddr>) -> Check {
-    match address {
-        Some(IpAddr::V6(ip)) => {
-            refuse(format!("{flag} {ip}: IPv6 addresses are not supported yet"))
-        }
-        Some(IpAddr::V4(ip)) if ip.is_unspecified() || ip.is_multicast() || ip.is_broadcast() => {
-            refuse(format!("{flag} {ip} is not the address of a single machine"))
-        }
-        _ => Ok(()),
+    let Some(ip) = address else { return Ok(()) };
+    let is_broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
+
+    if ip != ip.to_canonical() {
+        refuse(format!("{flag} {ip} is an IPv4 address: write it as {}", ip.to_canonical()))
+    } else if ip.is_unspecified() || ip.is_multicast() || is_broadcast {
+        refuse(format!("{flag} {ip} is not the address of a single machine"))
+    } else if matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
+        refuse(format!("{flag} {ip} is link-local: use a global or unique local address"))
+    } else {
+        Ok(())
     }
+}
+
+pub(super) fn node_ips(addresses: Option<DualStack<IpAddr>>) -> Check {
+    let mut addresses = addresses.into_iter().flat_map(DualStack::iter);
+    addresses.try_for_each(|ip| unicast_address("--node-ip", Some(ip)))
+}
+
+/// Checks that the server can be an endpoint of the `kubernetes` Service, which has the primary family.
+pub(super) fn advertised_family(server: &ServerOptions) -> Check {
+    let family = server.primary_family();
+    let bound = Some(server.bind_address).filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
+    let own = server.node_ip.map(|ips| ips.get(family).unwrap_or(ips.primary()));
+
+    let advertised = match server.advertise_address {
+        Some(ip) => ("--advertise-address", Some(ip)),
+        None => ("--node-ip", own),
+    };
+    for (flag, address) in [advertised, ("--bind-address", bound)] {
+        if let Some(ip) = address.filter(|ip| ip.family() != family) {
+            return refuse(format!(
+                "{flag} {ip}: a master needs an {family} address, because that is the first family \
+                 of --service-cidr {}",
+                server.service_cidr
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the URL of a master.
@@ -40,6 +70,9 @@ pub(super) fn master_url(url: &str) -> Check {
     match has_valid_port && crate::client::servers::Server::parse(url, None).is_ok() {
         true => Ok(()),
         false if url.contains(',') => refuse(format!("--join {url:?}: a server takes one URL")),
+        false if url.matches(':').count() > 2 && !url.contains('[') => refuse(format!(
+            "--join {url:?}: an IPv6 address needs brackets, as in https://[2001:db8::1]:6443"
+        )),
         false => refuse(format!("--join {url:?}: must look like https://HOST:6443")),
     }
 }
@@ -80,52 +113,8 @@ pub(super) fn data_dir(dir: &Path) -> Check {
     refuse(format!("--data-dir {}: {reason}", dir.display()))
 }
 
-/// Checks the pod and Service ranges, and the cluster's DNS settings.
-pub(super) fn cluster_network(server: &ServerOptions) -> Check {
-    let pods = server.cluster_cidr;
-    let services = server.service_cidr;
-    let dns = server.cluster_dns;
-
-    if pods.overlaps(services) {
-        return refuse(format!("--cluster-cidr {pods} and --service-cidr {services} overlap"));
-    }
-    if !(8..=24).contains(&pods.length()) {
-        return refuse(format!(
-            "--cluster-cidr {pods}: must be between /8 and /24, and is divided among the nodes"
-        ));
-    }
-    if !(8..=28).contains(&services.length()) {
-        return refuse(format!("--service-cidr {services} must be between /8 and /28"));
-    }
-
-    for (flag, range) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
-        for (first, length, purpose) in
-            [(0, 8, "reserved"), (127, 8, "loopback"), (224, 4, "multicast")]
-        {
-            if range.overlaps(Cidr::new(Ipv4Addr::new(first, 0, 0, 0), length)) {
-                return refuse(format!(
-                    "{flag} {range} has {purpose} addresses: use a private range"
-                ));
-            }
-        }
-    }
-
-    let misuse = match services.index(dns) {
-        None => Some("outside"),
-        Some(0) => Some("the network address of"),
-        Some(1) => Some("the API's address in"),
-        Some(index) if index + 1 == services.size() => Some("the broadcast address of"),
-        Some(_) => None,
-    };
-    if let Some(misuse) = misuse {
-        let usual = services.nth(10).unwrap_or(dns);
-        return refuse(format!(
-            "--cluster-dns {dns} is {misuse} --service-cidr {services}: use another, such as {usual}"
-        ));
-    }
-
-    if !is_host_name(&server.cluster_domain) {
-        let domain = &server.cluster_domain;
+pub(super) fn cluster_domain(domain: &str) -> Check {
+    if !is_host_name(domain) {
         return refuse(format!(
             "--cluster-domain {domain:?}: must be a DNS name like cluster.local"
         ));
@@ -135,10 +124,13 @@ pub(super) fn cluster_network(server: &ServerOptions) -> Check {
 
 /// Checks the addresses and ports that a server listens on and advertises.
 pub(super) fn server_endpoints(server: &ServerOptions) -> Check {
-    unicast_address("--node-ip", server.node_ip)?;
+    node_ips(server.node_ip)?;
     unicast_address("--advertise-address", server.advertise_address)?;
-    if server.bind_address != IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+    if !server.bind_address.is_unspecified() {
         unicast_address("--bind-address", Some(server.bind_address))?;
+    }
+    if !server.inherits_settings() {
+        advertised_family(server)?;
     }
 
     let mut ports = vec![("--https-port", server.https_port)];

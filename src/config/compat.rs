@@ -10,7 +10,6 @@ use clap::{Args, FromArgMatches};
 use k8s_openapi::api::core::v1::Taint;
 
 use super::agent::{parse_labels, parse_taints};
-use super::server::api_service_ip;
 use super::snapshots::parse_schedule;
 use super::{
     DATA_DIR, DEFAULT_CLUSTER_DNS, Error, EtcdListen, KUBECONFIG, KUBELET_PORT, LogFormat,
@@ -20,6 +19,7 @@ use super::{
 use crate::net::PodNetworkMode;
 use crate::object::schedule::Schedule;
 use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family};
 
 pub use super::{LocalPaths as Places, default_config_file as usual_file};
 
@@ -154,13 +154,14 @@ impl Server {
 
     /// Returns the ClusterIP of the `kubernetes` Service, the first address of the Service CIDR.
     pub fn service_ip(&self) -> Ipv4Addr {
-        api_service_ip(self.service_cidr)
+        self.service_cidr.nth(1).unwrap_or(self.service_cidr.base())
     }
 
     /// Returns `--node-ip`. Falls back to the source address of the route to `--join`, then to that of
     /// the default route, then to loopback.
     pub fn node_ip(&self) -> IpAddr {
-        self.node_ip.unwrap_or_else(|| address::default_server_address(self.join.as_slice()))
+        self.node_ip
+            .unwrap_or_else(|| address::default_server_address(self.join.as_slice(), Family::V4))
     }
 
     fn into_options(self) -> Result<ServerOptions, Error> {
@@ -172,7 +173,7 @@ impl Server {
             token_file: self.token_file,
             data_dir: self.data_dir,
             node_name: self.node_name,
-            node_ip: self.node_ip,
+            node_ip: self.node_ip.map(DualStack::single),
             bind_address: self.bind_address,
             advertise_address: self.advertise_address,
             https_port: self.https_port,
@@ -180,9 +181,9 @@ impl Server {
             tls_san: self.tls_san,
             disable_agent: self.disable_agent,
             write_kubeconfig: self.write_kubeconfig,
-            cluster_cidr: self.cluster_cidr,
-            service_cidr: self.service_cidr,
-            cluster_dns: self.cluster_dns,
+            cluster_cidr: DualStack::single(self.cluster_cidr.into()),
+            service_cidr: DualStack::single(self.service_cidr.into()),
+            cluster_dns: DualStack::single(self.cluster_dns.into()),
             cluster_domain: self.cluster_domain,
             docker_host: self.docker_host,
             proxy_mode: self.proxy_mode,
@@ -268,7 +269,7 @@ impl Agent {
 
     /// Returns `--node-ip`, or the source address of the route to a master, or loopback.
     pub fn node_ip(&self) -> IpAddr {
-        let route_to_master = || address::toward_masters(&self.join);
+        let route_to_master = || address::toward_masters(&self.join, Family::V4);
         self.node_ip.or_else(route_to_master).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, Args as _, Command};
 
 use crate::runtime::options::KubeletOptions;
+use crate::stdx::ip::{DualStack, IpCidr};
 
 /// Why a flag's value is refused.
 #[derive(Debug, thiserror::Error)]
@@ -17,8 +18,6 @@ pub(super) enum ValueError {
     NotBoolean(String),
     #[error("takes one value, not a list of {0}")]
     List(usize),
-    #[error("invalid value {0:?}: must be IPv4, without a port")]
-    NotIpv4(String),
     // The next two omit the value, because it contains a secret.
     #[error("must be a URL without credentials; put them in the headers file")]
     CredentialsInExportUrl,
@@ -70,6 +69,12 @@ pub(super) fn is_repeatable(flag: &Arg) -> bool {
     matches!(flag.get_action(), ArgAction::Append)
 }
 
+/// Returns whether a flag takes a value for each IP family.
+pub(crate) fn is_dual_stack(flag: &Arg) -> bool {
+    let parsed = flag.get_value_parser().type_id();
+    parsed == TypeId::of::<DualStack<IpAddr>>() || parsed == TypeId::of::<DualStack<IpCidr>>()
+}
+
 pub(super) fn is_boolean(flag: &Arg) -> bool {
     is_switch(flag) || flag.get_value_parser().type_id() == TypeId::of::<bool>()
 }
@@ -102,7 +107,8 @@ pub(super) fn normalize(flag: &Arg, values: &[String]) -> Result<Vec<String>, Va
 
     if values.len() > 1 && !is_repeatable(flag) {
         // Flags such as `eviction-hard` take one comma-separated list of pairs.
-        if is_path(flag) || !values.iter().all(|value| value.contains(['=', '<'])) {
+        let are_pairs = !is_path(flag) && values.iter().all(|value| value.contains(['=', '<']));
+        if !are_pairs && !is_dual_stack(flag) {
             return Err(ValueError::List(values.len()));
         }
         values = vec![values.join(",")];
@@ -119,15 +125,14 @@ fn normalize_value(flag: &Arg, value: &str) -> Result<Option<String>, ValueError
 
     let trimmed = value.trim();
     let value = match flag.get_long().unwrap_or_default() {
-        // As in upstream Kubernetes, an empty address or 0.0.0.0 selects the default.
-        "node-ip" | "advertise-address" if ["", "0.0.0.0"].contains(&trimmed) => return Ok(None),
+        // As in upstream Kubernetes, an empty or unspecified address selects the default.
+        "node-ip" | "advertise-address" if ["", "0.0.0.0", "::"].contains(&trimmed) => {
+            return Ok(None);
+        }
         "join" | "manifest-url" | "node-name" | "snapshot-dir" | "snapshot-schedule"
             if trimmed.is_empty() =>
         {
             return Ok(None);
-        }
-        "node-ip" | "cluster-cidr" | "service-cidr" | "cluster-dns" if value.contains(':') => {
-            return Err(ValueError::NotIpv4(value.to_owned()));
         }
         // The parser's message would quote the password.
         "remote-write-url" | "log-export-url" | "manifest-url" if has_user_info(value) => {

@@ -5,14 +5,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use serde_json::{Map, Value};
 
+use super::Error;
 use super::file::{Entry, Form};
 use super::flags::{self, Flags};
-use super::{DEFAULT_CLUSTER_DNS, Error};
-use crate::stdx::cidr::Cidr;
+use super::ranges::{default_dns, default_stack};
+use crate::stdx::ip::{DualStack, HasFamily, IpCidr};
 
 /// The name under which [`Settings`] holds the number of `-v` flags.
 pub(crate) const VERBOSITY: &str = "verbose";
@@ -181,8 +184,8 @@ impl Merged {
                     ));
                 }
                 if name.ends_with("-cidr")
-                    && let Ok(range) = value.parse::<Cidr>()
-                    && !value.starts_with(&format!("{}/", range.base()))
+                    && let Ok(range) = value.parse::<DualStack<IpCidr>>()
+                    && value.split(',').any(has_host_bits)
                 {
                     self.warnings
                         .push(format!("{subject} {value} has host bits set; using {range}"));
@@ -193,20 +196,34 @@ impl Merged {
 
         self.settings.retain(|_, setting| !setting.values.is_empty());
         if flags.contains("cluster-dns") {
-            self.derive_cluster_dns();
+            self.derive_ranges();
         }
         self.fail_on_problems()
     }
 
-    /// Moves the default DNS address into a Service range that does not contain it, as k3s does.
-    fn derive_cluster_dns(&mut self) {
-        let range = self.settings.get("service-cidr").and_then(|range| range.values.first());
-        let range = range.and_then(|range| range.parse::<Cidr>().ok());
-        let range = range.filter(|range| !range.contains(DEFAULT_CLUSTER_DNS));
-        if let Some(address) = range.and_then(|range| range.nth(10)) {
-            let derived = Setting { values: vec![address.to_string()], origin: Origin::Derived };
-            self.settings.entry("cluster-dns".to_owned()).or_insert(derived);
+    /// Gives the ranges that are not set the families of the other range, or as k3s does, the family of the
+    /// node's first address. The DNS addresses follow the Service ranges.
+    fn derive_ranges(&mut self) {
+        let ranges: Option<DualStack<IpCidr>> =
+            self.parsed("cluster-cidr").or_else(|| self.parsed("service-cidr"));
+        let addresses: Option<DualStack<IpAddr>> = self.parsed("node-ip");
+        let of_node = addresses.map(|ips| DualStack::single(ips.primary().family()));
+        let Some(families) = ranges.map(DualStack::families).or(of_node) else { return };
+
+        let defaults = families.map(default_stack);
+        let services = self.parsed("service-cidr").unwrap_or(defaults.map(|stack| stack.service));
+        for (name, value) in [
+            ("cluster-cidr", defaults.map(|stack| stack.cluster).to_string()),
+            ("service-cidr", services.to_string()),
+            ("cluster-dns", services.map(default_dns).to_string()),
+        ] {
+            let derived = Setting { values: vec![value], origin: Origin::Derived };
+            self.settings.entry(name.to_owned()).or_insert(derived);
         }
+    }
+
+    fn parsed<T: FromStr>(&self, name: &str) -> Option<T> {
+        self.settings.get(name)?.values.first()?.parse().ok()
     }
 
     fn fail_on_problems(&self) -> Result<(), Error> {
@@ -292,4 +309,10 @@ impl Merged {
         message += &notes;
         Error::Value(message)
     }
+}
+
+fn has_host_bits(cidr: &str) -> bool {
+    let cidr = cidr.trim();
+    let address = cidr.split('/').next().and_then(|address| address.parse::<IpAddr>().ok());
+    cidr.parse::<IpCidr>().is_ok_and(|range| Some(range.base()) != address)
 }

@@ -48,7 +48,7 @@ pub(crate) struct OidcOptions {
     #[arg(long, value_name = "CLAIM=VALUE", value_parser = parse_required_claim)]
     #[arg(requires = ISSUER_URL, help_heading = HEADING)]
     oidc_required_claim: Vec<(String, String)>,
-    /// Accepted signing algorithms: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384
+    /// Accepted signing algorithms: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, ES512
     #[arg(long, value_name = "ALGORITHM", value_delimiter = ',', value_parser = Algorithm::parse)]
     #[arg(default_value = "RS256", requires = ISSUER_URL, help_heading = HEADING)]
     oidc_signing_algs: Vec<Algorithm>,

@@ -1,6 +1,6 @@
 //! The configuration of `clusterd server`.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{Args, FromArgMatches};
@@ -11,16 +11,17 @@ use super::disable::DisableOptions;
 use super::floating::{self, FloatingOptions};
 use super::machine::MachineOptions;
 use super::oidc::OidcOptions;
+use super::ranges::{self, NodeMaskOptions};
 use super::snapshots::{SnapshotSchedule, parse_schedule};
 use super::volume_backups::VolumeBackupOptions;
 use super::{
-    DATA_DIR, DEFAULT_CLUSTER_DNS, Error, EtcdListen, KUBECONFIG, KUBELET_PORT, LogFormat,
-    ProxyMode, address, node_name_or_host_name,
+    DATA_DIR, Error, EtcdListen, KUBECONFIG, KUBELET_PORT, LogFormat, ProxyMode, address,
+    node_name_or_host_name,
 };
-use crate::api::masters::files::CLUSTER;
+use crate::api::masters::files::{CLUSTER, SETTINGS};
 use crate::backup::format::read_passphrase_file;
 use crate::backup::storage::Storage;
-use crate::controllers::{ControllerOptions, DEFAULT_NODE_PREFIX_LENGTH};
+use crate::controllers::ControllerOptions;
 use crate::ingress::acme::AcmeOptions;
 use crate::ingress::options::IngressOptions;
 use crate::logging::options::LoggingOptions;
@@ -30,7 +31,7 @@ use crate::net::options::{NetworkOptions, PodNetworkBackend};
 use crate::object::node_ports::PortRange;
 use crate::runtime::options::KubeletOptions;
 use crate::scheduler::options::SchedulerOptions;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The flags of `clusterd server`. Every flag is also a key of the configuration file.
 #[derive(Args, Clone, Debug)]
@@ -49,10 +50,13 @@ pub(crate) struct ServerOptions {
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME", env = "CLUSTERD_NODE_NAME")]
     pub node_name: Option<String>,
-    /// IP address of this node [default: the source address of the default route]
+    /// IP address of this node, or one of each family [default: the source address of the default route]
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
-    pub node_ip: Option<IpAddr>,
-    /// Address to listen on
+    pub node_ip: Option<DualStack<IpAddr>>,
+    /// The node's addresses, once they are chosen at startup.
+    #[arg(skip)]
+    pub chosen_ips: Option<DualStack<IpAddr>>,
+    /// Address to listen on; 0.0.0.0 includes IPv6 if the cluster or the node has it
     #[arg(long, value_name = "IP", env = "CLUSTERD_BIND_ADDRESS", default_value = "0.0.0.0")]
     pub bind_address: IpAddr,
     /// IP address at which other machines reach this server [default: the node's IP address]
@@ -73,19 +77,19 @@ pub(crate) struct ServerOptions {
     /// Where to write the administrator's kubeconfig
     #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG", default_value = KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// CIDR range for pod IPs
+    /// CIDR range for pod IPs: IPv4, IPv6, or both with the primary family first
     #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
-    pub cluster_cidr: Cidr,
-    /// CIDR range for Service IPs
+    pub cluster_cidr: DualStack<IpCidr>,
+    /// CIDR range for Service IPs, with the same families as --cluster-cidr
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
-    pub service_cidr: Cidr,
+    pub service_cidr: DualStack<IpCidr>,
     /// Range of the node ports of Services; use the same on every master [default: that of the other
     /// masters, or 30000-32767]
     #[arg(long, value_name = "FIRST-LAST")]
     pub service_node_port_range: Option<PortRange>,
-    /// IP address of the cluster DNS, within the Service CIDR [default: the CIDR's tenth address]
-    #[arg(long, value_name = "IP", default_value_t = DEFAULT_CLUSTER_DNS, hide_default_value = true)]
-    pub cluster_dns: Ipv4Addr,
+    /// IP address of the cluster DNS, within each Service CIDR [default: the CIDR's tenth address]
+    #[arg(long, value_name = "IP", default_value = "10.43.0.10", hide_default_value = true)]
+    pub cluster_dns: DualStack<IpAddr>,
     /// DNS domain of the cluster
     #[arg(long, value_name = "DOMAIN", default_value = "cluster.local")]
     pub cluster_domain: String,
@@ -103,6 +107,10 @@ pub(crate) struct ServerOptions {
     /// How pod traffic reaches other nodes
     #[arg(long, value_enum, default_value = "vxlan")]
     pub pod_network: PodNetworkBackend,
+    /// Whether IPv6 traffic that leaves the cluster gets the node's address [default: what the cluster
+    /// has, at first true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub flannel_ipv6_masq: Option<bool>,
     /// When to take snapshots: a cron expression in UTC, an interval such as 6h, or off [default: 12h]
     #[arg(long, value_name = "CRON|TIME")]
     pub snapshot_schedule: Option<SnapshotSchedule>,
@@ -141,10 +149,8 @@ pub(crate) struct ServerOptions {
     pub kubelet: KubeletOptions,
     #[command(flatten)]
     pub network: NetworkOptions,
-    /// The prefix length of each node's part of --cluster-cidr, 16 to 28
-    #[arg(long, value_name = "BITS", default_value_t = DEFAULT_NODE_PREFIX_LENGTH)]
-    #[arg(value_parser = clap::value_parser!(u8).range(16..=28))]
-    pub node_cidr_mask_size: u8,
+    #[command(flatten)]
+    pub node_masks: NodeMaskOptions,
     #[command(flatten)]
     pub scheduler: SchedulerOptions,
     #[command(flatten)]
@@ -186,34 +192,67 @@ impl ServerOptions {
         node_name_or_host_name(self.node_name.as_deref())
     }
 
-    /// Returns `--node-ip`, or the address that the routes suggest.
-    pub(crate) fn node_ip(&self) -> IpAddr {
-        self.node_ip.unwrap_or_else(|| address::default_server_address(self.join.as_slice()))
+    /// Returns the family of the first Service range.
+    pub(crate) fn primary_family(&self) -> Family {
+        self.service_cidr.primary().family()
+    }
+
+    /// Returns `--node-ip`, or the addresses that the routes suggest.
+    pub(crate) fn node_ips(&self) -> DualStack<IpAddr> {
+        self.chosen_ips.or(self.node_ip).unwrap_or_else(|| {
+            let family = self.primary_family();
+            DualStack::single(address::default_server_address(self.join.as_slice(), family))
+        })
     }
 
     /// Returns the address at which other machines reach this server.
     pub(crate) fn advertised_ip(&self) -> IpAddr {
-        self.advertise_address.unwrap_or_else(|| self.node_ip())
+        let is_reachable = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_loopback();
+        let bound = Some(self.bind_address).filter(|ip| self.node_ip.is_none() && is_reachable(ip));
+
+        self.advertise_address.or(bound).unwrap_or_else(|| {
+            let own = self.node_ips();
+            own.get(self.primary_family()).unwrap_or(own.primary())
+        })
+    }
+
+    /// Returns the URL of the API for clients on this machine. Loopback survives network changes.
+    pub(crate) fn local_url(&self) -> String {
+        let bound = self.bind_address;
+        let is_default = bound.is_unspecified() || (bound.is_ipv4() && bound.is_loopback());
+        self.url_at(if is_default { Family::V4.loopback() } else { bound })
+    }
+
+    fn url_at(&self, ip: IpAddr) -> String {
+        format!("https://{}", SocketAddr::new(ip, self.https_port))
     }
 
     /// Returns the URL at which other machines reach this server.
     pub(crate) fn advertised_url(&self) -> String {
-        format!("https://{}", std::net::SocketAddr::new(self.advertised_ip(), self.https_port))
+        self.url_at(self.advertised_ip())
     }
 
     /// Returns the URL of the API at `--api-vip`.
     pub(crate) fn floating_url(&self) -> Option<String> {
-        self.floating.api_vip.map(|ip| format!("https://{ip}:{}", self.https_port))
+        self.floating.api_vip.map(|ips| self.url_at(ips.primary()))
     }
 
-    /// Returns the URL that other machines should join.
-    pub(crate) fn join_url(&self) -> String {
-        self.floating_url().unwrap_or_else(|| self.advertised_url())
+    /// Returns the URL that other machines should join, for a command line.
+    pub(crate) fn quoted_join_url(&self) -> String {
+        let url = self.floating_url().unwrap_or_else(|| self.advertised_url());
+        // A shell takes brackets for a pattern.
+        if url.contains('[') { format!("'{url}'") } else { url }
     }
 
     /// Returns the ClusterIP of the `kubernetes` Service.
-    pub(crate) fn service_ip(&self) -> Ipv4Addr {
-        api_service_ip(self.service_cidr)
+    pub(crate) fn service_ip(&self) -> IpAddr {
+        let range = self.service_cidr.primary();
+        range.nth(1).unwrap_or(range.base())
+    }
+
+    /// Whether the ranges come from other masters or from a snapshot, so that the flags may omit them.
+    pub(super) fn inherits_settings(&self) -> bool {
+        self.join.is_some() || self.data_dir.join(SETTINGS).exists()
     }
 
     /// Checks the constraints that the flag parser cannot, such as those between flags.
@@ -221,7 +260,7 @@ impl ServerOptions {
         self.check_addresses_and_paths()?;
 
         self.proxy_mode.validate(&self.network)?;
-        self.check_node_cidr_mask_size(warnings)?;
+        ranges::check_node_masks(self, warnings)?;
         self.kubelet.validate().map_err(Error::Value)?;
         warnings.extend(self.kubelet.eviction.warning());
         checks::ingress_ports(&self.ingress, self.kubelet_port)?;
@@ -252,7 +291,8 @@ impl ServerOptions {
 
     /// Checks the server's addresses, paths and name, and when it takes snapshots. It opens no file.
     pub(super) fn check_addresses_and_paths(&self) -> Result<(), Error> {
-        checks::cluster_network(self)?;
+        ranges::check(self)?;
+        checks::cluster_domain(&self.cluster_domain)?;
         checks::server_endpoints(self)?;
         floating::check(self)?;
         checks::data_dir(&self.data_dir)?;
@@ -277,32 +317,4 @@ impl ServerOptions {
 
         checks::node_name(&self.node_name()?, self.node_name.is_some())
     }
-
-    /// Checks that a node's pod CIDR fits into the cluster CIDR. Warns if it has too few addresses.
-    fn check_node_cidr_mask_size(&self, warnings: &mut Vec<String>) -> Result<(), Error> {
-        let cluster = self.cluster_cidr;
-        let length = self.node_cidr_mask_size;
-        if length < cluster.length() {
-            return refuse(format!(
-                "--node-cidr-mask-size {length}: must be at least the prefix length of \
-                 --cluster-cidr {cluster}"
-            ));
-        }
-
-        // The network address, the gateway and the broadcast address are not for pods.
-        let addresses = Cidr::new(cluster.base(), length).size() - 3;
-        let max_pods = self.kubelet.max_pods;
-        if length > DEFAULT_NODE_PREFIX_LENGTH && addresses < u64::from(max_pods) {
-            warnings.push(format!(
-                "--node-cidr-mask-size {length} leaves addresses for {addresses} pods on a node, but \
-                 --max-pods is {max_pods}: lower --max-pods on every node"
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// Returns the ClusterIP of the `kubernetes` Service, the first address of the Service CIDR.
-pub(super) fn api_service_ip(service_cidr: Cidr) -> Ipv4Addr {
-    service_cidr.nth(1).unwrap_or(service_cidr.base())
 }

@@ -86,9 +86,9 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let flags = options.kubelet_options;
     let config = runtime::NodeConfig {
         name: base.name,
-        ip: base.ip,
+        ip: base.ips.primary(),
         data_dir: base.data_dir.join("node"),
-        cluster_dns: Some(cluster.cluster_dns.into()),
+        cluster_dns: Some(cluster.stacks.primary().dns),
         cluster_domain: cluster.cluster_domain,
         labels: options.labels,
         annotations: options.annotations,
@@ -101,6 +101,8 @@ pub async fn start(mut options: Options, tasks: &Tasks) -> anyhow::Result<Starte
     let path = flags.pod_manifest_path.clone();
     let settings = Settings {
         config,
+        node_ips: base.ips,
+        cluster_dns: Some(cluster.stacks.map(|stack| stack.dns)),
         options: flags,
         storage_dir: base.data_dir.join(runtime::volumes::STORAGE),
         cluster_ca: Some(options.ca_pem),

@@ -1,8 +1,8 @@
 //! The settings that must be equal on all nodes, and how masters and agents obtain them.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
@@ -10,13 +10,15 @@ use serde_json::json;
 use crate::api::objects::SharedObjects;
 use crate::api::pki;
 use crate::client::{SharedClient, Target};
+use crate::config::ranges::default_stack;
 use crate::config::{ServerOptions, disable};
 use crate::membership::agent::CLUSTER;
 use crate::membership::outage::MasterOutageTracker;
+use crate::net::IpStack;
 use crate::net::options::PodNetworkBackend;
-use crate::object::{Gvr, Value, meta};
+use crate::object::{Gvr, Value};
 use crate::stdx::backoff::Backoff;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
@@ -24,21 +26,64 @@ use crate::store::Store;
 pub(crate) use crate::object::node_ports::CONFIG_MAP;
 
 /// The keys of the cluster settings ConfigMap, each with its command-line flag.
-pub const SETTINGS: [(&str, &str); 5] = [
-    ("clusterCIDR", "cluster-cidr"),
-    ("serviceCIDR", "service-cidr"),
-    ("clusterDNS", "cluster-dns"),
+pub const SETTINGS: [(&str, &str); 8] = [
+    (PRIMARY.cluster, "cluster-cidr"),
+    (PRIMARY.service, "service-cidr"),
+    (PRIMARY.dns, "cluster-dns"),
     ("clusterDomain", "cluster-domain"),
     ("podNetwork", "pod-network"),
+    (SECONDARY.cluster, "cluster-cidr"),
+    (SECONDARY.service, "service-cidr"),
+    (SECONDARY.dns, "cluster-dns"),
 ];
+
+/// The keys of one family's addresses. Releases without IPv6 read those of the primary family.
+struct StackKeys {
+    cluster: &'static str,
+    service: &'static str,
+    dns: &'static str,
+}
+
+const PRIMARY: StackKeys =
+    StackKeys { cluster: "clusterCIDR", service: "serviceCIDR", dns: "clusterDNS" };
+const SECONDARY: StackKeys = StackKeys {
+    cluster: "secondaryClusterCIDR",
+    service: "secondaryServiceCIDR",
+    dns: "secondaryClusterDNS",
+};
+const MASQUERADE_IPV6: &str = "masqueradeIPv6";
+
+impl StackKeys {
+    fn write(&self, stack: IpStack, data: &mut Value) {
+        data[self.cluster] = stack.cluster.to_string().into();
+        data[self.service] = stack.service.to_string().into();
+        data[self.dns] = stack.dns.to_string().into();
+    }
+
+    fn read(&self, data: &Value) -> anyhow::Result<IpStack> {
+        let stack = IpStack {
+            cluster: required(data, self.cluster)?.parse()?,
+            service: required(data, self.service)?.parse()?,
+            dns: required(data, self.dns)?.parse()?,
+        };
+
+        let is_uniform = [stack.service.family(), stack.dns.family()] == [stack.family(); 2];
+        anyhow::ensure!(is_uniform, "{} and {} must be {}", self.service, self.dns, stack.family());
+        Ok(stack)
+    }
+}
+
+fn required<'a>(data: &'a Value, key: &str) -> anyhow::Result<&'a str> {
+    let text = data[key].as_str().filter(|text| !text.is_empty());
+    text.with_context(|| format!("{key} is missing"))
+}
 
 /// The settings that must be equal on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
-    pub cluster_cidr: Cidr,
-    pub service_cidr: Cidr,
-    /// The ClusterIP of the cluster DNS.
-    pub cluster_dns: Ipv4Addr,
+    pub stacks: DualStack<IpStack>,
+    /// False with `--flannel-ipv6-masq=false`.
+    pub masquerades_ipv6: bool,
     /// The cluster's DNS domain, such as "cluster.local".
     pub cluster_domain: String,
     pub pod_network: PodNetworkBackend,
@@ -51,9 +96,8 @@ pub struct ClusterSettings {
 impl ClusterSettings {
     pub fn of(options: &ServerOptions) -> Self {
         Self {
-            cluster_cidr: options.cluster_cidr,
-            service_cidr: options.service_cidr,
-            cluster_dns: options.cluster_dns,
+            stacks: options.stacks(),
+            masquerades_ipv6: options.flannel_ipv6_masq.unwrap_or(true),
             cluster_domain: options.cluster_domain.clone(),
             pod_network: options.pod_network,
             has_proxy: !options.disable.disable_kube_proxy,
@@ -61,38 +105,66 @@ impl ClusterSettings {
         }
     }
 
+    /// Returns the settings in a master's store, which a new cluster does not have yet.
+    pub fn recorded(objects: &SharedObjects) -> Option<Self> {
+        Self::read(&objects.get("configmaps", "", "kube-system", CONFIG_MAP)?["data"]).ok()
+    }
+
+    pub fn cluster_cidr(&self) -> DualStack<IpCidr> {
+        self.stacks.map(|stack| stack.cluster)
+    }
+
+    pub fn service_cidr(&self) -> DualStack<IpCidr> {
+        self.stacks.map(|stack| stack.service)
+    }
+
+    /// Returns the keys that an IPv4 cluster does not have, and that any master may set.
+    pub fn added_keys(&self) -> Value {
+        let mut data = json!({});
+        if let Some(secondary) = self.stacks.secondary() {
+            SECONDARY.write(secondary, &mut data);
+        }
+        if self.stacks.get(Family::V6).is_some() {
+            data[MASQUERADE_IPV6] = self.masquerades_ipv6.to_string().into();
+        }
+        data
+    }
+
     /// Serializes the cluster settings as the `data` of the ConfigMap [`CONFIG_MAP`].
     pub fn to_config_map_data(&self) -> Value {
-        json!({
-            "clusterCIDR": self.cluster_cidr.to_string(),
-            "serviceCIDR": self.service_cidr.to_string(),
-            "clusterDNS": self.cluster_dns.to_string(),
-            "clusterDomain": self.cluster_domain,
-            "podNetwork": self.pod_network,
-            "builtInProxy": self.has_proxy.to_string(),
-            "builtInDNS": self.has_dns.to_string(),
-        })
+        let mut data = self.added_keys();
+        PRIMARY.write(self.stacks.primary(), &mut data);
+
+        data["clusterDomain"] = json!(self.cluster_domain);
+        data["podNetwork"] = json!(self.pod_network);
+        data["builtInProxy"] = self.has_proxy.to_string().into();
+        data["builtInDNS"] = self.has_dns.to_string().into();
+        data
     }
 
     /// Parses the cluster settings from the `data` of their ConfigMap.
     pub fn read(data: &Value) -> anyhow::Result<Self> {
-        let text = |name: &str| {
-            let text = meta::text(data, &[name]);
-            anyhow::ensure!(!text.is_empty(), "{name} is missing");
-            Ok(text.to_owned())
-        };
+        let primary = DualStack::single(PRIMARY.read(data)?);
+        let secondary = data.get(SECONDARY.cluster).map(|_| SECONDARY.read(data)).transpose()?;
 
         Ok(Self {
-            cluster_cidr: text("clusterCIDR")?.parse()?,
-            service_cidr: text("serviceCIDR")?.parse()?,
-            cluster_dns: text("clusterDNS")?.parse()?,
-            cluster_domain: crate::config::cluster_domain(&text("clusterDomain")?),
-            pod_network: serde_json::from_value(text("podNetwork")?.into())?,
+            stacks: with_secondary(primary, secondary),
+            masquerades_ipv6: data[MASQUERADE_IPV6] != "false",
+            cluster_domain: crate::config::cluster_domain(required(data, "clusterDomain")?),
+            pod_network: serde_json::from_value(required(data, "podNetwork")?.into())?,
             // Earlier releases wrote neither key.
             has_proxy: data["builtInProxy"] != "false",
             has_dns: data["builtInDNS"] != "false",
         })
     }
+}
+
+/// Adds `secondary`, unless `stacks` has its family.
+pub fn with_secondary(
+    stacks: DualStack<IpStack>,
+    secondary: Option<IpStack>,
+) -> DualStack<IpStack> {
+    DualStack::first_of_each(stacks.iter().chain(secondary)).unwrap_or(stacks)
 }
 
 /// What the masters' flags say about monitoring and log search on all nodes. Unlike [`ClusterSettings`],
@@ -126,30 +198,56 @@ impl TelemetrySettings {
     }
 }
 
-/// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value.
+/// Applies the cluster's settings to `options`. Fails if a flag has a different, non-default value. The
+/// flags may add a second family.
 pub fn apply_cluster_settings(
     options: &mut ServerOptions,
     cluster: &ClusterSettings,
 ) -> anyhow::Result<()> {
+    let stacks = options.stacks();
+    if stacks.secondary().is_some() {
+        check_primary_family(stacks, cluster)?;
+    }
+
+    let mut defaults = ClusterSettings::of(&ServerOptions::defaults()?);
+    defaults.stacks = stacks.families().map(default_stack);
+
     let own = ClusterSettings::of(options).to_config_map_data();
-    let defaults = ClusterSettings::of(&ServerOptions::defaults()?).to_config_map_data();
+    let defaults = defaults.to_config_map_data();
     let theirs = cluster.to_config_map_data();
 
     for (name, flag) in SETTINGS {
         let own = &own[name];
         let theirs = &theirs[name];
         anyhow::ensure!(
-            own == theirs || *own == defaults[name],
+            own == theirs || theirs.is_null() || *own == defaults[name],
             "--{flag} is {own}, but the cluster has {theirs}: remove the flag"
         );
     }
 
-    options.cluster_cidr = cluster.cluster_cidr;
-    options.service_cidr = cluster.service_cidr;
-    options.cluster_dns = cluster.cluster_dns;
+    options.set_stacks(with_secondary(cluster.stacks, stacks.secondary()));
     options.cluster_domain.clone_from(&cluster.cluster_domain);
     options.pod_network = cluster.pod_network;
     Ok(())
+}
+
+/// Existing Services and Nodes have their first address in the primary family.
+pub fn check_primary_family(
+    own: DualStack<IpStack>,
+    cluster: &ClusterSettings,
+) -> Result<(), crate::config::Error> {
+    let primary = cluster.stacks.primary();
+    if own.primary().family() == primary.family() {
+        return Ok(());
+    }
+
+    Err(crate::config::Error::Value(format!(
+        "the cluster's primary IP family is {}, and cannot change: --cluster-cidr must start with \
+         {}, and --service-cidr with {}",
+        primary.family(),
+        primary.cluster,
+        primary.service
+    )))
 }
 
 /// Fails if this master's cluster settings differ from the other masters'. Otherwise the effective
@@ -170,17 +268,22 @@ pub fn check_settings(
     for (name, flag) in SETTINGS {
         let own = &own[name];
         let theirs = &known[name];
-        anyhow::ensure!(own == theirs, "--{flag} is {own}, but the other masters have {theirs}");
+
+        // The masters get a second family one at a time.
+        let is_compatible = own == theirs || own.is_null() || theirs.is_null();
+        anyhow::ensure!(is_compatible, "--{flag} is {own}, but the other masters have {theirs}");
     }
     Ok(())
 }
 
 /// Backoff for fetching the cluster settings while no master is reachable.
-const RETRY: Backoff =
-    Backoff::new(std::time::Duration::from_millis(500), std::time::Duration::from_secs(15));
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 
-/// Returns the cluster settings for an agent. Cached settings are used at once and verified in the
-/// background, so the agent can start without a master.
+/// How long an agent with cached settings waits for the current ones.
+const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the cluster settings for an agent. If no master answers promptly, cached settings are used and
+/// verified in the background, so the agent can start without a master.
 pub async fn load_agent_settings(
     client: &SharedClient,
     directory: &Path,
@@ -195,6 +298,16 @@ pub async fn load_agent_settings(
     };
 
     let cluster = ClusterSettings::read(&cached)?;
+
+    let answer = tokio::time::timeout(FIRST_FETCH_TIMEOUT, client.get(&config_map())).await;
+    if let Ok(Ok(object)) = answer
+        && let Ok(current) = ClusterSettings::read(&object["data"])
+    {
+        if current != cluster {
+            pki::write_secret(&file, &object["data"].to_string())?;
+        }
+        return Ok(current);
+    }
 
     let client = client.clone();
     let known = cluster.clone();
@@ -221,9 +334,12 @@ pub async fn load_agent_settings(
     Ok(cluster)
 }
 
+pub fn config_map() -> Target {
+    Target::object(&Gvr::new("", "v1", "configmaps"), "kube-system", CONFIG_MAP)
+}
+
 async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
-    let config_maps = Gvr::new("", "v1", "configmaps");
-    let target = Target::object(&config_maps, "kube-system", CONFIG_MAP);
+    let target = config_map();
     let mut retry = Retry::new(RETRY);
     let mut outage = MasterOutageTracker::default();
 
@@ -242,13 +358,51 @@ async fn fetch(client: &SharedClient) -> anyhow::Result<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use Family::{V4, V6};
+
+    fn stacks(families: &[Family]) -> DualStack<IpStack> {
+        DualStack::first_of_each(families.iter().copied().map(default_stack)).unwrap()
+    }
+
+    fn options(families: &[Family]) -> ServerOptions {
+        let mut options = ServerOptions::defaults().unwrap();
+        options.set_stacks(stacks(families));
+        options
+    }
+
+    #[test]
+    fn adding_ipv6_changes_no_key_that_earlier_releases_read() {
+        let old = ClusterSettings::of(&options(&[V4])).to_config_map_data();
+        let expected = json!({"clusterCIDR": "10.42.0.0/16", "serviceCIDR": "10.43.0.0/16",
+            "clusterDNS": "10.43.0.10", "clusterDomain": "cluster.local", "podNetwork": "vxlan",
+            "builtInProxy": "true", "builtInDNS": "true"});
+        assert_eq!(old, expected);
+
+        let new = ClusterSettings::of(&options(&[V4, V6])).to_config_map_data();
+        for (key, value) in old.as_object().unwrap() {
+            assert_eq!(new[key], *value);
+        }
+    }
+
+    #[test]
+    fn a_joined_master_may_add_a_family_but_not_reorder_them() {
+        let applied = |own: &[Family], cluster: &[Family]| {
+            let mut own = options(own);
+            let result = apply_cluster_settings(&mut own, &ClusterSettings::of(&options(cluster)));
+            result.map(|()| own.stacks())
+        };
+
+        assert_eq!(applied(&[V4], &[V6]).unwrap(), stacks(&[V6]));
+        assert_eq!(applied(&[V4], &[V6, V4]).unwrap(), stacks(&[V6, V4]));
+        assert_eq!(applied(&[V4, V6], &[V4]).unwrap(), stacks(&[V4, V6]));
+        assert!(applied(&[V6, V4], &[V4]).unwrap_err().to_string().contains("cannot change"));
+    }
 
     #[test]
     fn settings_round_trip_through_the_config_map() {
         let cluster = ClusterSettings {
-            cluster_cidr: "10.42.0.0/16".parse().unwrap(),
-            service_cidr: "10.43.0.0/16".parse().unwrap(),
-            cluster_dns: "10.43.0.10".parse().unwrap(),
+            stacks: stacks(&Family::ALL),
+            masquerades_ipv6: false,
             cluster_domain: "cluster.local".to_owned(),
             pod_network: PodNetworkBackend::Wireguard,
             has_proxy: false,
@@ -264,8 +418,11 @@ mod tests {
     fn cluster_settings_override_defaults_but_not_explicit_flags() {
         let mut options = ServerOptions::defaults().unwrap();
         let cluster = ClusterSettings {
-            service_cidr: "10.99.0.0/16".parse().unwrap(),
-            cluster_dns: "10.99.0.10".parse().unwrap(),
+            stacks: DualStack::single(IpStack {
+                service: "10.99.0.0/16".parse().unwrap(),
+                dns: "10.99.0.10".parse().unwrap(),
+                ..default_stack(Family::V4)
+            }),
             pod_network: PodNetworkBackend::Wireguard,
             ..ClusterSettings::of(&options)
         };

@@ -13,6 +13,7 @@ use crate::ingress::options::IngressOptions;
 use crate::net::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::DualStack;
 use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::Tasks;
 use crate::{ingress, net};
@@ -23,7 +24,7 @@ const INGRESS_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node's identity, network settings and API access, which is all that traffic needs.
 pub(super) struct TrafficOptions {
     pub name: String,
-    pub ip: IpAddr,
+    pub ips: DualStack<IpAddr>,
     /// The node stores its files in subdirectories of this directory.
     pub data_dir: PathBuf,
     /// The port published in the Node object; 0 if the kubelet does not listen.
@@ -58,7 +59,7 @@ impl TrafficOptions {
         Ok(Self {
             client: client_for(&format!("system:node:{name}")),
             name,
-            ip: options.node_ip(),
+            ips: options.node_ips(),
             data_dir: options.data_dir.clone(),
             kubelet_port: options.kubelet_port,
             api_port: Some(options.https_port),
@@ -124,14 +125,15 @@ fn start_ingress(
 ) -> ingress::proxy::Proxy {
     let context = ingress::node::NodeContext {
         node_name: options.name.clone(),
-        node_ip: options.ip,
+        node_ips: options.ips,
+        families: options.cluster.stacks.families(),
         cluster_domain: options.cluster.cluster_domain.clone(),
         informers: options.informers.clone(),
         clock: options.clock.clone(),
     };
 
     let cluster = &options.cluster;
-    let pods = network.pod_view(cluster.cluster_cidr, cluster.service_cidr, options.ip);
+    let pods = network.pod_view(cluster.cluster_cidr(), cluster.service_cidr(), options.ips);
     ingress::node::start(context, options.ingress.clone(), pods, tasks)
 }
 
@@ -144,10 +146,9 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
     let resolv_conf = options.resolv_conf.clone();
     let config = net::NetworkConfig {
         node_name: options.name.clone(),
-        node_ip: Some(options.ip),
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        cluster_dns: cluster.cluster_dns,
+        node_ips: Some(options.ips),
+        stacks: cluster.stacks,
+        masquerades_ipv6: cluster.masquerades_ipv6,
         cluster_domain: cluster.cluster_domain.clone(),
         directory: options.data_dir.join("network"),
         resolv_conf: resolv_conf.unwrap_or_else(|| net::RESOLV_CONF.into()),
@@ -166,9 +167,9 @@ async fn start_network(options: &TrafficOptions, tasks: &Tasks) -> anyhow::Resul
         net::Network::start(config, &options.informers, tasks, options.clock.clone()).await?;
 
     let firewall = net::firewall::Requirements {
-        cluster_cidr: cluster.cluster_cidr,
-        service_cidr: cluster.service_cidr,
-        node_ip: Some(options.ip),
+        cluster_cidr: cluster.cluster_cidr(),
+        service_cidr: cluster.service_cidr(),
+        node_ip: Some(options.ips),
         api_port: options.api_port,
         kubelet_port: options.kubelet_port,
         pod_network: cluster.pod_network,

@@ -36,6 +36,7 @@ mod ingress_control;
 mod ingress_features;
 mod input;
 mod install;
+mod ip_families;
 mod ipvs;
 mod join;
 mod logging;

@@ -77,11 +77,8 @@ const API_SERVER_ARGUMENTS: [(&str, &str); 4] = [
 ];
 
 /// Upstream flags in `kube-controller-manager-arg` that map to clusterd's own server flags.
-const CONTROLLER_ARGUMENTS: [(&str, &str); 3] = [
-    ("cluster-cidr", "cluster-cidr"),
-    ("node-cidr-mask-size-ipv4", "node-cidr-mask-size"),
-    ("service-cluster-ip-range", "service-cidr"),
-];
+const CONTROLLER_ARGUMENTS: [(&str, &str); 2] =
+    [("cluster-cidr", "cluster-cidr"), ("service-cluster-ip-range", "service-cidr")];
 
 /// Flags whose names are clusterd's own. An upstream flag of the same name, such as `config`, means
 /// something else or is listed above.

@@ -4,7 +4,6 @@
 //! delays startup. If the port is in use, the agent runs without it. Until the cluster has signed a
 //! serving certificate, the agent uses a self-signed one, as upstream's kubelet does by default.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,11 +50,8 @@ async fn listen(
     directory: &Path,
     tasks: &Tasks,
 ) -> anyhow::Result<Listener> {
-    let socket = sockets::listen_permanently(
-        Purpose::Kubelet,
-        (Ipv4Addr::UNSPECIFIED, port).into(),
-        BACKLOG,
-    )?;
+    let ip = sockets::any_address(owner.ips.families());
+    let socket = sockets::listen_permanently(Purpose::Kubelet, (ip, port).into(), BACKLOG)?;
 
     let mut roots = rustls::RootCertStore::empty();
     for authority in CertificateDer::pem_slice_iter(owner.ca_pem.as_bytes()) {

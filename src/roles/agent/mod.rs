@@ -21,7 +21,7 @@ use crate::client::http::Http;
 use crate::client::kubeconfig::Access;
 use crate::client::node::SharedNodeStreams;
 use crate::client::watch_cache::CachingClient;
-use crate::config::AgentOptions;
+use crate::config::{AgentOptions, address};
 use crate::logging::NodeLogs;
 use crate::membership::agent::identity::Files;
 use crate::membership::agent::masters::MasterList;
@@ -109,16 +109,16 @@ async fn start(agent: &Agent) -> anyhow::Result<()> {
     let masters = masters.spawn_updater(discovered, http.clone(), tasks);
 
     let cluster = settings::load_agent_settings(&client, &directory, tasks).await?;
-    let ip = crate::config::address::agent_address(options).await;
+    let ips = address::agent_addresses(options, cluster.stacks.families()).await?;
     let rotation = ca_rotation::for_agent(&name, &options.data_dir, &identity, &http, &informers);
     let ca_pem = identity.client_tls_options().ca_pem;
-    let owner = Owner { name: name.clone(), ip, ca_pem, http: http.clone(), clock: clock.clone() };
+    let owner = Owner { name: name.clone(), ips, ca_pem, http: http.clone(), clock: clock.clone() };
     let port = options.kubelet_port;
     let kubelet = kubelet_port::try_open_listener(port, owner, &directory, tasks).await;
 
     let base = TrafficOptions {
         name: name.clone(),
-        ip,
+        ips,
         data_dir: options.data_dir.clone(),
         kubelet_port: if kubelet.is_some() { port } else { 0 },
         api_port: None,

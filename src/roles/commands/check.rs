@@ -1,7 +1,7 @@
 //! `clusterd check`: verifies the host's prerequisites and lists what clusterd has created on it.
 
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
@@ -17,6 +17,8 @@ use crate::roles::exit_code::EXIT_FAILURE;
 use crate::roles::settings::ClusterSettings;
 use crate::runtime::engine::docker::DockerEngine;
 use crate::runtime::engine::{Engine, EngineFeatures, Limitation};
+use crate::stdx::ip::Family;
+use crate::stdx::sockets;
 use crate::store::encryption_of;
 
 /// Minimum free space for the data directory: the datastore's reserved disk space plus room for container
@@ -134,8 +136,9 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
         requirement("docker", docker),
         requirement("cgroups", check_cgroups(Path::new("/sys/fs/cgroup"))),
         requirement("overlay", check_overlayfs()),
-        requirement("forwarding", check_ip_forwarding()),
     ];
+    let families = options.cluster_cidr.families();
+    results.extend(families.iter().map(|it| requirement("forwarding", check_ip_forwarding(it))));
 
     // Only masters need listening ports.
     if !is_agent(check) {
@@ -143,7 +146,8 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
             ("API port", options.https_port, "--https-port"),
             ("node port", options.kubelet_port, "--kubelet-port"),
         ] {
-            results.push(requirement(what, check_port_available(port, running, flag)));
+            let address = SocketAddr::new(sockets::any_address(families), port);
+            results.push(requirement(what, check_port_available(address, running, flag)));
         }
     }
 
@@ -153,7 +157,7 @@ pub(super) async fn check_prerequisites(check: &CheckOptions) -> anyhow::Result<
     results.extend(encryption.map(|outcome| requirement("encryption", outcome)));
 
     results.push(requirement("DNS port", check_dns_port(net::DNS_SERVER_PORT)));
-    results.extend(check_kernel_modules(options.pod_network));
+    results.extend(check_kernel_modules(options));
     results.extend(options.ipvs_scheduler().map(|it| requirement("IPVS", check_ipvs(it))));
 
     if options.pod_network == PodNetworkBackend::Cni {
@@ -172,11 +176,9 @@ fn is_agent(check: &CheckOptions) -> bool {
 }
 
 /// Takes the settings that an agent or a joined master has received from the cluster.
-fn apply_cached_cluster_settings(options: &mut HostOptions) {
+pub(super) fn apply_cached_cluster_settings(options: &mut HostOptions) {
     if let Some(cluster) = read_cached_cluster_settings(&options.data_dir) {
-        options.cluster_cidr = cluster.cluster_cidr;
-        options.service_cidr = cluster.service_cidr;
-        options.pod_network = cluster.pod_network;
+        options.adopt(&cluster);
     }
 }
 
@@ -352,8 +354,9 @@ fn check_default_route(has_node_ip: bool) -> Outcome {
 }
 
 /// Returns `None` if nftables is unavailable, which the network check reports.
-fn check_kernel_modules(pod_network: PodNetworkBackend) -> Option<CheckResult> {
-    let missing = net::modules::find_missing(pod_network).ok()?;
+fn check_kernel_modules(options: &HostOptions) -> Option<CheckResult> {
+    let missing =
+        net::modules::find_missing(options.pod_network, options.cluster_cidr.families()).ok()?;
     let describe = |modules: &[&str], needed_by: &str| {
         Unmet(format!(
             "{needed_by} need {}: install the running kernel's modules, or reboot if the kernel was \
@@ -423,25 +426,29 @@ fn check_overlayfs() -> Outcome {
     }
 }
 
-fn check_ip_forwarding() -> Outcome {
-    let path = "/proc/sys/net/ipv4/ip_forward";
-    match std::fs::read_to_string(path) {
-        Ok(text) if text.trim() == "1" => Met("IPv4 forwarding is enabled".to_owned()),
-        Ok(_) => {
-            let writable = rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
-            match writable {
-                true => {
-                    Met("IPv4 forwarding is disabled; the node enables it at startup".to_owned())
-                }
-                false => Unmet(format!("{path} is 0 and read-only: sysctl net.ipv4.ip_forward=1")),
-            }
+fn check_ip_forwarding(family: Family) -> Outcome {
+    let setting = match family {
+        Family::V4 => "net.ipv4.ip_forward",
+        Family::V6 => "net.ipv6.conf.all.forwarding",
+    };
+    let path = format!("/proc/sys/{}", setting.replace('.', "/"));
+
+    match std::fs::read_to_string(&path) {
+        Ok(text) if text.trim() == "1" => Met(format!("{family} forwarding is enabled")),
+        Ok(_) if rustix::fs::access(&path, rustix::fs::Access::WRITE_OK).is_ok() => {
+            Met(format!("{family} forwarding is disabled; the node enables it at startup"))
+        }
+        Ok(_) => Unmet(format!("{path} is 0 and read-only: sysctl {setting}=1")),
+        Err(error) if family == Family::V6 && error.kind() == std::io::ErrorKind::NotFound => {
+            Unmet("the kernel has no IPv6: boot it without ipv6.disable=1".to_owned())
         }
         Err(error) => Unmet(format!("cannot read {path}: {error}")),
     }
 }
 
-fn check_port_available(port: u16, running: bool, flag: &str) -> Outcome {
-    match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+fn check_port_available(address: SocketAddr, running: bool, flag: &str) -> Outcome {
+    let port = address.port();
+    match TcpListener::bind(address) {
         Ok(_) => Met(format!("{port} is free")),
         Err(_) if running => Met(format!("{port} is in use by the running server")),
         Err(error) => Unmet(format!(
@@ -523,14 +530,14 @@ mod tests {
         assert!(message.contains("memory") && message.contains("subtree_control"), "{message}");
         assert!(!check_clock(0).is_met() && check_clock(CLOCK_MIN_SECONDS).is_met());
         let taken = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        let number = taken.local_addr().unwrap().port();
+        let address = taken.local_addr().unwrap();
         assert!(
-            check_port_available(number, false, "--https-port")
+            check_port_available(address, false, "--https-port")
                 .unwrap_unmet()
                 .contains("--https-port")
         );
-        assert!(check_port_available(number, true, "--https-port").is_met());
-        assert!(check_dns_port(number).unwrap_unmet().contains("ss -lntup"));
+        assert!(check_port_available(address, true, "--https-port").is_met());
+        assert!(check_dns_port(address.port()).unwrap_unmet().contains("ss -lntup"));
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! The flags of `clusterd check` and `clusterd uninstall`, which describe what a role uses on this host.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
 
 use crate::config::{self, ProxyMode};
 use crate::net::options::{IpvsScheduler, NetworkOptions, PodNetworkBackend};
-use crate::stdx::cidr::Cidr;
+use crate::roles::settings::ClusterSettings;
+use crate::stdx::ip::{DualStack, IpCidr};
 
 /// The flags shared by `check` and `uninstall`.
 #[derive(Args, Clone, Debug)]
@@ -37,10 +38,10 @@ pub struct HostOptions {
     pub ingress_https_port: u16,
     /// CIDR range for pod IPs
     #[arg(long, value_name = "CIDR", default_value = "10.42.0.0/16")]
-    pub cluster_cidr: Cidr,
+    pub cluster_cidr: DualStack<IpCidr>,
     /// CIDR range for Service IPs
     #[arg(long, value_name = "CIDR", default_value = "10.43.0.0/16")]
-    pub service_cidr: Cidr,
+    pub service_cidr: DualStack<IpCidr>,
     /// Path of the administrator's kubeconfig
     #[arg(long, value_name = "PATH", env = "CLUSTERD_WRITE_KUBECONFIG",
           default_value = config::KUBECONFIG)]
@@ -57,12 +58,12 @@ pub struct HostOptions {
     #[command(flatten)]
     pub network: NetworkOptions,
     /// IP address of the cluster DNS [default: the Service CIDR's tenth address]
-    #[arg(long, value_name = "IP", default_value_t = config::DEFAULT_CLUSTER_DNS)]
+    #[arg(long, value_name = "IP", default_value = "10.43.0.10")]
     #[arg(hide_default_value = true)]
-    pub cluster_dns: Ipv4Addr,
+    pub cluster_dns: DualStack<IpAddr>,
     /// IP address of this node
     #[arg(long, value_name = "IP", env = "CLUSTERD_NODE_IP")]
-    pub node_ip: Option<IpAddr>,
+    pub node_ip: Option<DualStack<IpAddr>>,
     /// Configuration file of the server or agent; command-line flags override it [default:
     /// /etc/clusterd/config.yaml]
     #[arg(long, value_name = "FILE", env = "CLUSTERD_CONFIG")]
@@ -70,6 +71,19 @@ pub struct HostOptions {
 }
 
 impl HostOptions {
+    /// Takes the cluster's settings. A second family that only the flags have is about to be added.
+    pub fn adopt(&mut self, cluster: &ClusterSettings) {
+        for (own, theirs) in [
+            (&mut self.cluster_cidr, cluster.cluster_cidr()),
+            (&mut self.service_cidr, cluster.service_cidr()),
+        ] {
+            *own = DualStack::first_of_each(theirs.iter().chain(own.secondary())).unwrap_or(theirs);
+        }
+
+        self.cluster_dns = cluster.stacks.map(|stack| stack.dns);
+        self.pod_network = cluster.pod_network;
+    }
+
     /// Returns the scheduler if the Service proxy uses IPVS.
     pub fn ipvs_scheduler(&self) -> Option<IpvsScheduler> {
         self.proxy_mode.ipvs_scheduler(&self.network)

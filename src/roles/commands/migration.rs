@@ -11,6 +11,7 @@ use super::output::Output;
 use crate::api::bootstrap;
 use crate::api::trial::TrialServer;
 use crate::config::ServerOptions;
+use crate::config::ranges::default_stack;
 use crate::controllers::helm;
 use crate::ctl::TempDir;
 use crate::ctl::migration::{Accepted, Check, Destination, K3S_DNS_ADDRESS, K3S_SERVICE_CIDR};
@@ -19,6 +20,7 @@ use crate::model::migration::{Findings, Inventory};
 use crate::object::node_ports::PortRange;
 use crate::object::{Gvk, Status, Value};
 use crate::roles::{node_ports, settings};
+use crate::stdx::ip::Family;
 use crate::stdx::tasks::Tasks;
 
 #[derive(Args, Debug)]
@@ -40,13 +42,13 @@ struct NewCluster(TrialServer);
 
 impl NewCluster {
     async fn start(directory: &Path, tasks: &Tasks) -> anyhow::Result<Self> {
-        // A node port outside the default range needs only a setting, which a rule names.
+        // IPv6, or a node port outside the default range, needs only a setting, which a rule names.
         let mut node_config = json!({"clusterDNS": K3S_DNS_ADDRESS});
         node_ports::settings(&ServerOptions::defaults()?, Some(PortRange::ALL))
             .add_to(&mut node_config);
 
         let defaults = bootstrap::Options {
-            service_cidr: K3S_SERVICE_CIDR.to_owned(),
+            service_cidr: format!("{K3S_SERVICE_CIDR},{}", default_stack(Family::V6).service),
             ca_pem: String::new(),
             front_proxy_ca_pem: String::new(),
             node_config: (settings::CONFIG_MAP, node_config),

@@ -228,6 +228,10 @@ fn accept_any_text(flag: Arg) -> Arg {
     let flag = if is_empty { flag.env(None::<&str>) } else { flag };
 
     match flag.get_action().takes_values() {
+        // As in k3s, such a flag may be given once for each family.
+        true if config::is_dual_stack(&flag) => {
+            flag.action(ArgAction::Append).value_parser(clap::value_parser!(String))
+        }
         true => flag.value_parser(clap::value_parser!(String)),
         false => flag,
     }

@@ -119,7 +119,20 @@ fn refusals_name_the_file_the_key_and_the_cause() {
         ("write-kubeconfig: /", "is a directory"),
         ("write-kubeconfig-mode: rw", "octal"),
         ("node-ip: 224.0.0.1", "single machine"),
-        ("node-ip: 10.0.0.1,2001:db8::1", "IPv4"),
+        ("node-ip: [10.0.0.1, 10.0.0.2]", "two IPv4 values"),
+        ("node-ip: 10.0.0.1,fe80::1", "link-local"),
+        ("node-ip: ::ffff:10.0.0.1", "write it as 10.0.0.1"),
+        ("node-ip: 10.0.0.1\ncluster-cidr: fd00:42::/56", "needs an IPv6 address"),
+        ("advertise-address: fd00::1", "needs an IPv4 address"),
+        ("cluster-cidr: fd00:42::/56\nservice-cidr: 10.43.0.0/16", "same IP families"),
+        ("cluster-cidr: 10.42.0.0/16,fd00:43::/56", "overlap"),
+        ("cluster-cidr: fe80::/56", "link-local"),
+        ("service-cidr: fd00:43::/56", "between /64 and /124"),
+        ("cluster-dns: 10.43.0.10,fd00:43::a", "no IPv6 range"),
+        ("node-cidr-mask-size: 64", "between /16 and /28"),
+        ("node-cidr-mask-size: 25\nnode-cidr-mask-size-ipv4: 26", "keep one"),
+        ("node-cidr-mask-size-ipv6: 80\ncluster-cidr: fd00:42::/56", "at most 16 more"),
+        ("join: https://fd00::1:6443", "needs brackets"),
         ("node-name: a_b", "RFC 1123"),
         ("node-label: a b", "key=value"),
         ("cluster-dns: 10.43.0.0", "network address"),
@@ -222,7 +235,16 @@ fn a_k3s_file_works_and_its_secrets_stay_in_memory() {
 
 #[test]
 fn a_node_cidr_must_fit_into_the_cluster_cidr_and_should_hold_all_pods() {
-    assert_eq!(server_flags("node-cidr-mask-size: 25", &[]).node_cidr_mask_size, 25);
+    for (file, lengths) in [
+        ("node-cidr-mask-size: 25", "25"),
+        ("node-cidr-mask-size: 25\ncluster-cidr: 10.42.0.0/16,fd00:42::/56", "25,64"),
+        ("node-cidr-mask-size: 60\ncluster-cidr: fd00:42::/56", "60"),
+        ("cluster-cidr: fd00:42::/64", "72"),
+    ] {
+        let pools = server(file).pod_cidr_pools();
+        assert_eq!(pools.map(|pool| pool.node_prefix_length).to_string(), lengths, "{file}");
+    }
+
     let problem = refusal("server", "cluster-cidr: 10.42.0.0/22\nnode-cidr-mask-size: 20");
     assert!(problem.contains("at least the prefix length of --cluster-cidr"), "{problem}");
     let warnings = load_role("server", "node-cidr-mask-size: 26", &[]).unwrap().warnings;
@@ -272,7 +294,7 @@ fn uninstall_uses_the_file_of_either_role() {
 async fn a_node_ip_behind_nat_is_accepted() {
     let mut options = server("node-ip: 203.0.113.77");
     config::address::resolve_server_addresses(&mut options).await.unwrap();
-    assert_eq!(options.node_ip, Some([203, 0, 113, 77].into()));
+    assert_eq!(options.node_ips().to_string(), "203.0.113.77");
 }
 
 #[test]
@@ -304,7 +326,7 @@ fn flags_in_the_spelling_of_k3s_override_the_file_and_become_keys() {
     let given = load_role("server", "max-pods: 9\ndisable: servicelb", &flags).unwrap().given;
     assert_eq!(given["max-pods"], "7");
     assert_eq!(given["service-node-port-range"], "80-90");
-    assert_eq!(given["node-cidr-mask-size"], "25");
+    assert_eq!(given["node-cidr-mask-size-ipv4"], "25");
     assert_eq!(given["pod-network"], "host-gw");
     assert_eq!(given["disable"], serde_json::json!(["servicelb", "helm-controller"]));
 
@@ -317,4 +339,37 @@ fn flags_in_the_spelling_of_k3s_override_the_file_and_become_keys() {
     ] {
         assert_eq!(load_role("server", "", &[flag]).err().unwrap(), message);
     }
+}
+
+#[test]
+fn two_families_are_given_with_a_comma_as_a_list_or_by_repetition() {
+    for (file, flags) in [
+        ("cluster-cidr: fd00:1::/56, 10.1.0.0/16", &[][..]),
+        ("cluster-cidr: ['FD00:1:0::/56', 10.1.0.0/16]", &[]),
+        ("", &["--cluster-cidr=fd00:1::/56", "--cluster-cidr=10.1.0.0/16"]),
+    ] {
+        let server = server_flags(file, flags);
+        assert_eq!(server.cluster_cidr.to_string(), "fd00:1::/56,10.1.0.0/16");
+        assert_eq!(server.service_cidr.to_string(), "fd00:43::/112,10.43.0.0/16");
+        assert!(load_role("server", file, flags).unwrap().warnings.is_empty());
+    }
+
+    let server = server("service-cidr: 10.43.0.0/16,fd00:9::/108\ncluster-dns: 10.43.0.53");
+    assert_eq!(server.stacks().map(|stack| stack.dns).to_string(), "10.43.0.53,fd00:9::a");
+}
+
+#[test]
+fn an_ipv6_node_address_selects_ipv6_and_gets_brackets() {
+    let server = server("node-ip: fd00::1\nbind-address: fd00::1");
+
+    assert_eq!(server.cluster_cidr.to_string(), "fd00:42::/56");
+    assert_eq!(server.local_url(), "https://[fd00::1]:6443");
+    assert_eq!(server.quoted_join_url(), "'https://[fd00::1]:6443'");
+}
+
+#[test]
+fn ipv6_masquerading_is_a_switch_that_can_be_turned_off() {
+    assert_eq!(server("").flannel_ipv6_masq, None);
+    assert_eq!(server("flannel-ipv6-masq: false").flannel_ipv6_masq, Some(false));
+    assert_eq!(server_flags("", &["--flannel-ipv6-masq"]).flannel_ipv6_masq, Some(true));
 }

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 
-use super::ca_rotation;
+use super::{ca_rotation, families};
 use crate::api::authz::rbac::aggregation;
 use crate::api::bootstrap;
 use crate::api::masters::records;
@@ -19,7 +20,7 @@ use crate::api::pki::Pki;
 use crate::client::SharedClient;
 use crate::config::{ServerOptions, disable};
 use crate::controllers::{
-    self, ClientFor, ControllerContext, OptionalControllers, floating, helm, manifests, volume_data,
+    self, ClientFor, ManagerContext, OptionalControllers, floating, helm, manifests, volume_data,
 };
 use crate::ingress::acme::AcmeConfig;
 use crate::ingress::control;
@@ -33,6 +34,7 @@ use crate::roles::traffic::{Traffic, TrafficOptions};
 use crate::roles::{node, node_ports, settings};
 use crate::stdx::background_job::Registry;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::IpCidr;
 use crate::stdx::tasks::Tasks;
 use crate::store::Store;
 use crate::{backup, federation, runtime, scheduler};
@@ -111,7 +113,7 @@ pub enum Placement {
 type Start = for<'a> fn(&'a Dependencies, &'a Tasks) -> BoxFuture<'a, anyhow::Result<()>>;
 
 /// All components, in start order.
-const ALL: [(&str, Placement, Start); 23] = [
+const ALL: [(&str, Placement, Start); 24] = [
     ("default objects", Placement::Leader, |deps, tasks| {
         Box::pin(create_default_objects(deps, tasks))
     }),
@@ -152,6 +154,9 @@ const ALL: [(&str, Placement, Start); 23] = [
         Box::pin(record_floating_flags(deps, tasks))
     }),
     ("node port range", Placement::ControlPlane, |deps, _| Box::pin(check_node_port_range(deps))),
+    ("IP families", Placement::ControlPlane, |deps, _| {
+        Box::pin(families::record(deps, deps.client(&bootstrap::apiserver_user().name)))
+    }),
     ("manifests", Placement::ControlPlane, |deps, tasks| Box::pin(start_manifests(deps, tasks))),
     ("upgrade service", Placement::ControlPlane, |deps, tasks| {
         Box::pin(serve_upgrades(deps, tasks))
@@ -173,7 +178,9 @@ pub async fn start(placement: Placement, deps: &Dependencies, tasks: &Tasks) -> 
 impl Dependencies {
     /// Returns a copy of the dependencies whose API writes fail once the Raft term `term` has ended.
     pub fn in_term(&self, term: u64) -> Self {
-        Self { term: Some(term), ..self.clone() }
+        let mut deps = Self { term: Some(term), ..self.clone() };
+        families::adopt_as_leader(&mut deps);
+        deps
     }
 
     fn client(&self, user: &str) -> SharedClient {
@@ -225,18 +232,18 @@ async fn start_role_aggregation(deps: &Dependencies, tasks: &Tasks) -> anyhow::R
 }
 
 async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
-    let context = ControllerContext {
+    let context = ManagerContext {
         informers: deps.informers.clone(),
         client_for: deps.client_factory(),
         clock: deps.clock.clone(),
         kinds: deps.kinds.clone(),
         root_ca: deps.defaults.ca_pem.clone(),
         servers: controllers::ApiServers {
-            service_ip: deps.options.service_ip().into(),
+            service_ip: deps.options.service_ip(),
             addresses: deps.masters.clone(),
             port: deps.options.https_port,
         },
-        cluster_cidr: deps.options.cluster_cidr,
+        pod_cidrs: deps.options.pod_cidr_pools(),
         sign: deps.sign.clone(),
     };
 
@@ -246,8 +253,7 @@ async fn start_controllers(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result
         network_policy: !deps.options.disable.contains(disable::NETWORK_POLICY),
         failover_after: deps.options.failover.failover_after,
     };
-    let mask_size = deps.options.node_cidr_mask_size;
-    controllers::run_with_options(&context, optional, deps.options.controllers, mask_size, tasks);
+    controllers::run_with_options(&context, optional, deps.options.controllers, tasks);
 
     if !deps.options.disable.contains(disable::QUEUES) {
         controllers::queues::start(&context, tasks);
@@ -303,21 +309,33 @@ fn reserved_ip_predicate(deps: &Dependencies) -> controllers::kubelet_serving::R
     let options = deps.options.clone();
     let store = deps.store.clone();
     let cidrs = deps.informers.of::<k8s_openapi::api::networking::v1::ServiceCIDR>();
+    let nodes = deps.informers.of::<Node>();
 
     Box::new(move |ip| {
-        let masters = records::list(&store);
         let cidrs = cidrs.list("");
-        let ranges = cidrs.iter().filter_map(|cidr| cidr.spec.as_ref()?.cidrs.as_ref()).flatten();
-        let mut ranges = ranges.filter_map(|range| range.parse::<crate::stdx::cidr::Cidr>().ok());
+        let added = cidrs.iter().filter_map(|cidr| cidr.spec.as_ref()?.cidrs.as_ref()).flatten();
+        let added = added.filter_map(|range| range.parse::<IpCidr>().ok());
+        let mut ranges =
+            added.chain(options.service_cidr.iter()).chain(options.cluster_cidr.iter());
 
-        options.service_cidr.contains(ip)
+        // A master's record has only the advertised address. Its Node has that of the other family.
+        let mut masters = records::list(&store).into_values().filter(|master| !master.removed);
+        let is_of_master = masters.any(|master| {
+            master.ip() == Some(ip)
+                || nodes.get("", &master.name).is_some_and(|node| has_internal_ip(&node, ip))
+        });
+
+        is_of_master
             || ranges.any(|range| range.contains(ip))
-            || options.cluster_cidr.contains(ip)
-            || options.tls_san.contains(&ip.to_string())
-            || options.node_ip() == ip
-            || options.advertise_address == Some(ip.into())
-            || masters.values().any(|master| !master.removed && master.ip() == Some(ip.into()))
+            || options.tls_san.iter().any(|name| name.parse() == Ok(ip))
+            || options.node_ips().iter().any(|own| own == ip)
+            || options.advertised_ip() == ip
     })
+}
+
+fn has_internal_ip(node: &Node, ip: IpAddr) -> bool {
+    let mut addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses.any(|it| it.type_ == "InternalIP" && it.address.parse() == Ok(ip))
 }
 
 async fn start_scheduler(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
@@ -368,13 +386,12 @@ async fn start_helm(deps: &Dependencies, tasks: &Tasks) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let host = super::admin_kubeconfig_host(options);
     let context = helm::Context {
         client: deps.client(helm::USER),
         informers: deps.informers.clone(),
         clock: deps.clock.clone(),
         sign: deps.sign.clone(),
-        server_url: format!("https://{host}:{}", options.https_port),
+        server_url: options.local_url(),
         ca_pem: deps.defaults.ca_pem.clone(),
         data_dir: options.data_dir.clone(),
     };

@@ -8,6 +8,7 @@ mod authentication;
 mod ca_rotation;
 pub(super) mod components;
 mod etcd;
+mod families;
 mod host_claims;
 mod listeners;
 mod open;
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 
 use self::api::{build_api, component_client_factory, resource_lookup, served_kinds};
 use self::components::Placement;
-use self::listeners::{api_tls_config, kubelet_listener, listen};
+use self::listeners::{Ports, api_tls_config, kubelet_listener};
 use self::open::open_data_dir;
 use self::telemetry::Telemetry;
 use crate::api::audit::AuditLog;
@@ -35,6 +36,7 @@ use crate::api::server::{Api, Listener, Protocol};
 use crate::api::{aggregation, bootstrap, pki, server};
 use crate::config::{self, ServerOptions};
 use crate::controllers::token_secrets::SignToken;
+use crate::membership::member_state::MemberState;
 use crate::membership::peers::Peers;
 use crate::membership::tunnel::master::TunnelAcceptor;
 use crate::membership::tunnel::node::Credentials;
@@ -47,7 +49,7 @@ use crate::roles::settings;
 use crate::roles::traffic::Traffic;
 use crate::stdx::accept;
 use crate::stdx::clock::SharedClock;
-use crate::stdx::sockets::{self, Purpose};
+use crate::stdx::sockets;
 use crate::stdx::tasks::Tasks;
 use crate::store::{Keyspace, Store};
 use crate::{backup, runtime};
@@ -199,15 +201,12 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     let login = options.oidc.load(&options.cluster_domain)?;
     let audit = options.audit.open()?;
 
-    let socket = listen(&options, Purpose::Api, options.https_port, "--https-port")?;
-    let kubelet = match options.disable_agent || options.kubelet_port == 0 {
-        true => None,
-        false => Some(listen(&options, Purpose::Kubelet, options.kubelet_port, "--kubelet-port")?),
-    };
+    let ports = Ports::open(&options)?;
     let etcd = etcd::listen(options.etcd_listen)?;
 
     let (master, state) = open_data_dir(options, groups).await?;
     let Master { options, store, pki, peers, .. } = &master;
+    let Ports { api: socket, kubelet } = ports.with_all_families(options)?;
     reload::record_process(&options.data_dir);
 
     let (api, access) = build_api(&master, login, tasks)?;
@@ -233,7 +232,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     }
     let traffic = quorum::wait_while_serving(&master, &state, &api, tasks).await?;
     encryption::spawn_key_rotator(store, &id_text(state.member), &peers.record().name, tasks);
-    settings::check_settings(&master.settings, &master.objects, store)?;
+    check_current_settings(&master, &state)?;
 
     let kubelet = kubelet.map(|socket| kubelet_listener(socket, pki, &master.clock)).transpose()?;
     let admin = component_client_factory(&api)(&bootstrap::apiserver_user().name, None);
@@ -255,7 +254,7 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     wait_for_bootstrap(store, &deps.bootstrapped).await?;
     api.release();
 
-    let url = format!("https://{}:{}", admin_kubeconfig_host(options), options.https_port);
+    let url = options.local_url();
     let floating_url = options.floating_url();
     let path = options.write_kubeconfig.clone();
     let kubeconfig =
@@ -268,6 +267,14 @@ async fn start(options: ServerOptions, groups: &TaskGroups) -> anyhow::Result<Ru
     components::start(Placement::Node, &deps, tasks).await?;
     announce_ready(options, started_at);
     Ok(RunningServer { api, store: store.clone() })
+}
+
+/// Compares the flags with the store once it has caught up. When it was opened, it may have been behind.
+fn check_current_settings(master: &Master, state: &MemberState) -> anyhow::Result<()> {
+    if let Some(recorded) = settings::ClusterSettings::recorded(&master.objects) {
+        families::check(&master.options, &recorded, families::decides_alone(state, &master.store))?;
+    }
+    settings::check_settings(&master.settings, &master.objects, &master.store)
 }
 
 /// Waits until this master has created the cluster's default API objects, or another master is the leader
@@ -352,16 +359,6 @@ fn backup_source(master: &Master) -> backup::Source {
     }
 }
 
-/// Returns the host for the administrator's kubeconfig. Loopback is preferred because it survives network
-/// changes.
-fn admin_kubeconfig_host(options: &ServerOptions) -> String {
-    if options.bind_address.is_unspecified() || options.bind_address.is_loopback() {
-        "127.0.0.1".to_owned()
-    } else {
-        options.bind_address.to_string()
-    }
-}
-
 /// Returns the credentials of the local node for its tunnels to other masters.
 fn node_credentials(pki: &Arc<pki::Pki>) -> Credentials {
     let pki = pki.clone();
@@ -385,7 +382,7 @@ fn announce_ready(options: &ServerOptions, started_at: std::time::Instant) {
         return;
     }
 
-    let url = options.join_url();
+    let url = options.quoted_join_url();
     let token = options.data_dir.join(token::cluster::FILE);
     eprintln!("clusterd is ready. Try:\n  export KUBECONFIG={path}\n  clusterd ctl get nodes");
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 
-use super::{Master, TaskGroups, backup_source};
+use super::{Master, TaskGroups, backup_source, families};
 use crate::api::masters::files::{STORE, has_store};
 use crate::api::masters::records::MemberRecord;
 use crate::api::objects::{SharedObjects, StoreObjects};
 use crate::api::pki;
 use crate::backup;
 use crate::backup::upgrade::{self, UpgradeSnapshots};
-use crate::config::ServerOptions;
+use crate::config::{ServerOptions, address, ranges};
 use crate::membership::addresses::AddressBook;
 use crate::membership::endpoints::version::{SaveSnapshot, VersionEndpoint};
 use crate::membership::member_state::{self, MemberState};
@@ -22,6 +22,7 @@ use crate::membership::upgrade::endpoint::UpgradeEndpoint;
 use crate::membership::upgrade::remote::Hosts;
 use crate::roles::settings::{self, ClusterSettings};
 use crate::stdx::clock::{SharedClock, SystemClock};
+use crate::stdx::ip::{DualStack, Family};
 use crate::stdx::tasks::Tasks;
 use crate::store::{self, Store};
 
@@ -36,7 +37,8 @@ pub(super) async fn open_data_dir(
 
     backup::finish_pending_restore(&options.data_dir)?;
     options.tls_san.extend(backup::restored_master_names(&options.data_dir)?);
-    options.tls_san.extend(options.floating.api_vip.map(|address| address.to_string()));
+    let floating = options.floating.api_vip.into_iter().flat_map(DualStack::iter);
+    options.tls_san.extend(floating.map(|address| address.to_string()));
     let external = &options.kubelet.external;
     options.tls_san.extend(external.node_external_ip.iter().map(ToString::to_string));
     options.tls_san.extend_from_slice(&external.node_external_dns);
@@ -44,7 +46,7 @@ pub(super) async fn open_data_dir(
     let is_new = !has_store(&options.data_dir)?;
     let clock = SystemClock::shared();
 
-    let record = MemberRecord {
+    let mut record = MemberRecord {
         name: options.node_name()?,
         url: options.advertised_url(),
         ..MemberRecord::default()
@@ -59,7 +61,8 @@ pub(super) async fn open_data_dir(
     if let Some(stored) = &state.settings {
         settings::apply_cluster_settings(&mut options, &ClusterSettings::read(stored)?)?;
     }
-    let settings = ClusterSettings::of(&options);
+    address::settle_server_family(&mut options).await?;
+    record.url = options.advertised_url();
 
     let book = Arc::new(AddressBook::open(&options.data_dir)?);
     let own = LocalMember {
@@ -72,10 +75,14 @@ pub(super) async fn open_data_dir(
     let store = open_store(&options, &state, &peers, &groups.storage).await?;
     state.finish_join()?;
 
+    let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
+    let settings = effective_settings(&mut options, &state, &objects, &store)?;
+    options.check_floating_against_cidrs()?;
+    address::complete_server_addresses(&mut options).await;
+
     // Open the PKI only while holding the store's lock, so that a second process cannot renew the
     // certificates of a running one.
     let pki = Arc::new(open_pki(&options, state.member, &clock)?);
-    let objects: SharedObjects = Arc::new(StoreObjects::new(store.clone()));
     let nodes = Arc::new(NodeRegistry::with_startup_grace());
     let master = Master { options, settings, clock, store, objects, pki, nodes, peers };
 
@@ -89,6 +96,30 @@ pub(super) async fn open_data_dir(
 
     master.peers.start(&master.store, &master.pki);
     Ok((master, state))
+}
+
+/// Completes `options` with what the cluster has recorded.
+fn effective_settings(
+    options: &mut ServerOptions,
+    state: &MemberState,
+    objects: &SharedObjects,
+    store: &Store,
+) -> anyhow::Result<ClusterSettings> {
+    // The store of a master that is joining is still empty.
+    let received = || ClusterSettings::read(state.settings.as_ref()?).ok();
+    let Some(recorded) = ClusterSettings::recorded(objects).or_else(received) else {
+        return Ok(ClusterSettings::of(options));
+    };
+
+    families::check(options, &recorded, families::decides_alone(state, store))?;
+    families::check_host(options, &recorded)?;
+    let settings = families::adopt(options, &recorded);
+
+    // The node masks have so far been compared only with the ranges of the flags.
+    if options.cluster_cidr.get(Family::V6).is_some() {
+        ranges::check_node_masks(options, &mut Vec::new())?;
+    }
+    Ok(settings)
 }
 
 fn upgrade_snapshots(master: &Master) -> UpgradeSnapshots {
@@ -170,9 +201,11 @@ fn make_dir(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn open_pki(options: &ServerOptions, member: u64, clock: &SharedClock) -> anyhow::Result<pki::Pki> {
-    let node_ip = options.node_ip();
-    let mut addresses = vec![node_ip];
-    addresses.extend(options.advertise_address.filter(|ip| *ip != node_ip));
+    let mut addresses: Vec<_> = options.node_ips().iter().collect();
+    let advertised = options.advertised_ip();
+    if !addresses.contains(&advertised) {
+        addresses.push(advertised);
+    }
     addresses.extend(&options.kubelet.external.node_external_ip);
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
 
@@ -181,7 +214,7 @@ fn open_pki(options: &ServerOptions, member: u64, clock: &SharedClock) -> anyhow
         hostname,
         node_name: options.node_name()?,
         addresses,
-        service_ip: options.service_ip().into(),
+        service_ip: options.service_ip(),
         domain: options.cluster_domain.clone(),
         sans: options.tls_san.clone(),
         member,

@@ -5,7 +5,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 
 use crate::model::floating::ADDRESS_REQUESTS;
 use crate::model::migration::Finding;
-use crate::model::migration::Verdict::{CannotMove, NeedsStep, NotNeeded};
+use crate::model::migration::Verdict::{NeedsStep, NotNeeded};
 use crate::object::Value;
 use crate::object::ingress::{HTTP_PORT, HTTPS_PORT};
 use crate::object::node_ports::PortRange;
@@ -20,7 +20,9 @@ pub(super) fn check_service_range(object: &Value) -> Finding {
     let ranges = spec.and_then(|spec| spec.cidrs).unwrap_or_default().join(",");
 
     if ranges.contains(':') {
-        CannotMove.because("clusterd has no IPv6", "Give the Services and their clients IPv4.")
+        let step =
+            format!("Set `service-cidr: {ranges}` and the old `cluster-cidr` (docs/ipv6.md).");
+        NeedsStep.because("IPv6 is off by default", step)
     } else if ranges == K3S_SERVICE_CIDR {
         NotNeeded.because("clusterd has the same default", "Leave these behind.")
     } else {
@@ -34,7 +36,21 @@ pub(super) fn check_service(object: &Value) -> Vec<Finding> {
 
     let mut findings = check_load_balancer(&service);
     findings.extend(check_node_ports(&service));
+    findings.extend(check_families(&service));
     findings
+}
+
+fn check_families(service: &Service) -> Option<Finding> {
+    let spec = service.spec.as_ref()?;
+    // Such a Service lists both families in any cluster.
+    if spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none() {
+        return None;
+    }
+
+    let needs_ipv6 = spec.ip_family_policy.as_deref() == Some("RequireDualStack")
+        || spec.ip_families.iter().flatten().any(|family| family == "IPv6");
+    let step = "Give cluster-cidr and service-cidr an IPv6 range (docs/ipv6.md).";
+    needs_ipv6.then(|| NeedsStep.because("it needs IPv6", step))
 }
 
 fn check_node_ports(service: &Service) -> Option<Finding> {

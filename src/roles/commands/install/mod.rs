@@ -17,11 +17,11 @@ use clap::Args as _;
 use super::host_options::CheckOptions;
 use super::{check, host};
 use crate::config;
-use crate::membership::agent::{self, identity::read_token};
+use crate::membership::agent::identity::read_token;
 use crate::membership::token::JoinToken;
 use crate::net::firewall;
 use crate::roles::configuration::{self, Configuration, RoleOptions};
-use crate::roles::settings::ClusterSettings;
+use crate::stdx::ip::Family;
 use config_file::ConfigUpdate;
 use options::Role;
 use unit::Installation;
@@ -93,9 +93,10 @@ pub async fn run(options: InstallOptions) -> anyhow::Result<i32> {
         readiness::restart_and_wait(&configuration.role).await
     };
     // Only now does an agent know the cluster's address ranges. A firewall may also explain a failure.
-    print_firewall_commands(&check_options(&configuration.role)?);
+    let checks = check_options(&configuration.role)?;
+    print_firewall_commands(&checks);
     started?;
-    print!("{}", next_steps(&configuration.role));
+    print!("{}", next_steps(configuration.role, &checks));
     Ok(0)
 }
 
@@ -127,17 +128,11 @@ fn check_options(role: &RoleOptions) -> anyhow::Result<CheckOptions> {
             host.node_ip = agent.node_ip;
             host.proxy_mode = agent.proxy_mode;
             host.network = agent.network.clone();
-
-            if let Ok(cluster) = cached_cluster_settings(&host.data_dir) {
-                host.cluster_cidr = cluster.cluster_cidr;
-                host.service_cidr = cluster.service_cidr;
-                host.cluster_dns = cluster.cluster_dns;
-                host.pod_network = cluster.pod_network;
-            }
             checks.agent = true;
         }
     }
 
+    check::apply_cached_cluster_settings(&mut checks.host);
     Ok(checks)
 }
 
@@ -212,21 +207,30 @@ fn uses_s3(role: &RoleOptions) -> bool {
     server.snapshot_dir.as_ref().is_some_and(|place| place.starts_with("s3://"))
 }
 
-fn next_steps(role: &RoleOptions) -> String {
+fn next_steps(role: RoleOptions, checks: &CheckOptions) -> String {
     let logs = "Logs:\n    journalctl -u clusterd -f\n";
-    let RoleOptions::Server(server) = role else {
+    let RoleOptions::Server(mut server) = role else {
         return format!(
             "\nThe agent is ready. On a master, `clusterd ctl get nodes` lists it.\n{logs}"
         );
     };
 
-    let url = server.join_url();
+    // A master that has joined may have another primary family than its flags.
+    server.service_cidr = checks.host.service_cidr;
+
+    let address = "$(clusterd ctl get service sample -o 'jsonpath={.spec.clusterIP}')";
+    let sample_url = match server.primary_family() {
+        Family::V4 => format!("http://{address}/"),
+        Family::V6 => format!("\"http://[{address}]/\""),
+    };
+
+    let url = server.quoted_join_url();
     format!(
         "\nThe server is ready. As root, run a sample that needs no registry:\n    \
          export KUBECONFIG={}\n    \
          clusterd sample | clusterd ctl apply -f -\n    \
          clusterd ctl rollout status deployment/sample\n    \
-         curl -sS http://$(clusterd ctl get service sample -o 'jsonpath={{.spec.clusterIP}}')/\n\
+         curl -sS {sample_url}\n\
          To add a node, run `clusterd token create >token`, copy it to the new host and run:\n    \
          clusterd install agent --join {url} --token-file token\n\
          {logs}",
@@ -252,10 +256,4 @@ fn print_firewall_commands(checks: &CheckOptions) {
         }
         Err(error) => eprintln!("warning: {error:#}"),
     }
-}
-
-/// Returns the settings that an agent has received from its master.
-fn cached_cluster_settings(data_dir: &Path) -> anyhow::Result<ClusterSettings> {
-    let bytes = std::fs::read(data_dir.join(agent::DIRECTORY).join(agent::CLUSTER))?;
-    ClusterSettings::read(&serde_json::from_slice(&bytes)?)
 }
