@@ -1,10 +1,11 @@
 //! Divides the pool's addresses among Services and Gateways. A pure function of what they have and ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use crate::controllers::load_balancer::Port;
 use crate::model::floating::{POOL_ADDRESSES_MAX, Settings};
+use crate::stdx::ip::{Family, HasFamily};
 
 /// With whom a claim may share its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,12 +21,13 @@ pub(super) enum Sharing {
 }
 
 /// A Service's or a Gateway's need for one address.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Claim {
     /// Such as "Service default/web".
     pub(super) claimant: String,
-    pub(super) requested: Option<Ipv4Addr>,
-    pub(super) current: Option<Ipv4Addr>,
+    pub(super) family: Family,
+    pub(super) requested: Option<IpAddr>,
+    pub(super) current: Option<IpAddr>,
     pub(super) sharing: Sharing,
     pub(super) ports: BTreeSet<Port>,
     /// Identifies the pods of a Service.
@@ -37,21 +39,25 @@ pub(super) struct Claim {
 /// Why a claim gets no address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("{0:?} is not one IPv4 address")]
+    #[error("{0:?} is not an IP address, or one for IPv4 and one for IPv6")]
     InvalidRequest(String),
     #[error("the Service requests both {0} and {1}: keep one")]
-    AmbiguousRequest(Ipv4Addr, Ipv4Addr),
+    AmbiguousRequest(IpAddr, IpAddr),
+    #[error("the Service requests {0}, whose family is not in its spec.ipFamilies")]
+    OtherFamily(IpAddr),
+    #[error("--load-balancer-pool has no {0} range: add one on the masters")]
+    NoRange(Family),
     #[error("{0} is outside --load-balancer-pool")]
-    OutsidePool(Ipv4Addr),
+    OutsidePool(IpAddr),
     #[error("{address} is the address of {owner}")]
-    Reserved { address: Ipv4Addr, owner: String },
+    Reserved { address: IpAddr, owner: String },
     #[error("{address} is taken by the {claimant}: {obstacle}")]
-    Taken { address: Ipv4Addr, claimant: String, obstacle: Obstacle },
+    Taken { address: IpAddr, claimant: String, obstacle: Obstacle },
     #[error(
-        "all addresses of --load-balancer-pool are in use: add a range on the masters, or let \
+        "all {0} addresses of --load-balancer-pool are in use: add a range on the masters, or let \
          Services share an address"
     )]
-    Exhausted,
+    Exhausted(Family),
     #[error(
         "the limit of {POOL_ADDRESSES_MAX} addresses is reached: let Services share an address"
     )]
@@ -70,6 +76,19 @@ pub(super) enum Obstacle {
 }
 
 impl Claim {
+    pub(super) fn new(claimant: String, family: Family, sharing: Sharing) -> Self {
+        Self {
+            claimant,
+            family,
+            requested: None,
+            current: None,
+            sharing,
+            ports: BTreeSet::new(),
+            selector: String::new(),
+            is_local: false,
+        }
+    }
+
     fn obstacle(&self, other: &Self) -> Option<Obstacle> {
         let is_shared = match self.sharing {
             Sharing::Never => false,
@@ -92,12 +111,12 @@ impl Claim {
 struct Allocator<'a> {
     settings: &'a Settings,
     /// The addresses that the cluster uses for something else, with a description.
-    reserved: &'a BTreeMap<Ipv4Addr, String>,
-    holders: BTreeMap<Ipv4Addr, Vec<&'a Claim>>,
+    reserved: &'a BTreeMap<IpAddr, String>,
+    holders: BTreeMap<IpAddr, Vec<&'a Claim>>,
 }
 
 impl<'a> Allocator<'a> {
-    fn check(&self, claim: &Claim, address: Ipv4Addr) -> Result<(), Refusal> {
+    fn check(&self, claim: &Claim, address: IpAddr) -> Result<(), Refusal> {
         if let Some(owner) = self.reserved.get(&address) {
             return Err(Refusal::Reserved { address, owner: owner.clone() });
         }
@@ -120,27 +139,33 @@ impl<'a> Allocator<'a> {
         Ok(())
     }
 
-    fn take(&mut self, claim: &'a Claim, address: Ipv4Addr) -> Result<Ipv4Addr, Refusal> {
+    fn take(&mut self, claim: &'a Claim, address: IpAddr) -> Result<IpAddr, Refusal> {
         self.check(claim, address)?;
         self.holders.entry(address).or_default().push(claim);
         Ok(address)
     }
 
-    fn keep_current(&mut self, claim: &'a Claim) -> Option<Ipv4Addr> {
+    fn keep_current(&mut self, claim: &'a Claim) -> Option<IpAddr> {
         let current =
             claim.current.filter(|ip| claim.requested.is_none_or(|wanted| wanted == *ip))?;
         self.take(claim, current).ok()
     }
 
-    fn take_any(&mut self, claim: &'a Claim) -> Result<Ipv4Addr, Refusal> {
+    fn take_any(&mut self, claim: &'a Claim) -> Result<IpAddr, Refusal> {
+        let family = claim.family;
+        if !self.settings.has_pool_of(family) {
+            return Err(Refusal::NoRange(family));
+        }
+
         let has_key = matches!(claim.sharing, Sharing::Key(_));
-        let mut used = self.holders.keys().copied().filter(|_| has_key);
+        let mut used = self.holders.keys().copied().filter(|ip| has_key && ip.family() == family);
         let shared = used.find(|address| self.check(claim, *address).is_ok());
 
-        let mut all = self.settings.pool.iter().flat_map(|range| range.allocatable());
+        let ranges = self.settings.pool.iter().filter(|range| range.family() == family);
+        let mut all = ranges.flat_map(|range| range.allocatable());
         let is_free =
-            |ip: &Ipv4Addr| !self.holders.contains_key(ip) && !self.reserved.contains_key(ip);
-        let address = shared.or_else(|| all.find(is_free)).ok_or(Refusal::Exhausted)?;
+            |ip: &IpAddr| !self.holders.contains_key(ip) && !self.reserved.contains_key(ip);
+        let address = shared.or_else(|| all.find(is_free)).ok_or(Refusal::Exhausted(family))?;
         self.take(claim, address)
     }
 }
@@ -150,8 +175,8 @@ impl<'a> Allocator<'a> {
 pub(super) fn allocate(
     claims: &[&Claim],
     settings: &Settings,
-    reserved: &BTreeMap<Ipv4Addr, String>,
-) -> Vec<Result<Ipv4Addr, Refusal>> {
+    reserved: &BTreeMap<IpAddr, String>,
+) -> Vec<Result<IpAddr, Refusal>> {
     let mut allocator = Allocator { settings, reserved, holders: BTreeMap::new() };
     let mut results: Vec<_> =
         claims.iter().map(|claim| allocator.keep_current(claim).map(Ok)).collect();
@@ -170,23 +195,23 @@ pub(super) fn allocate(
 mod tests {
     use super::*;
 
-    fn ip(last: u8) -> Option<Ipv4Addr> {
-        Some(Ipv4Addr::new(10, 0, 0, last))
+    fn ip(last: u8) -> Option<IpAddr> {
+        Some(IpAddr::from([10, 0, 0, last]))
     }
 
     fn on_port(port: i32, sharing: Sharing) -> Claim {
         let ports = [("TCP".to_owned(), port)].into();
-        Claim { claimant: format!("Service ns/{port}"), ports, sharing, ..Claim::default() }
+        Claim { ports, ..Claim::new(format!("Service ns/{port}"), Family::V4, sharing) }
     }
 
-    /// Allocates from 10.0.0.1 to 10.0.0.4, of which the first is a node's.
+    /// Allocates from 10.0.0.1 to 10.0.0.4, of which the first is a node's, and from fd00::/64.
     fn outcome(claims: &[Claim]) -> Vec<String> {
-        let pool = ["10.0.0.1-10.0.0.4".parse().unwrap()].into();
+        let pool = ["10.0.0.1-10.0.0.4".parse().unwrap(), "fd00::/64".parse().unwrap()].into();
         let reserved = [(ip(1).unwrap(), "the node a".to_owned())].into();
         let claims: Vec<&Claim> = claims.iter().collect();
 
         let results = allocate(&claims, &Settings { pool, ..Settings::default() }, &reserved);
-        let text = |result: Result<Ipv4Addr, Refusal>| match result {
+        let text = |result: Result<IpAddr, Refusal>| match result {
             Ok(address) => address.to_string(),
             Err(refusal) => refusal.to_string(),
         };
@@ -211,7 +236,7 @@ mod tests {
         assert_eq!(results[2..4], ["10.0.0.3", "10.0.0.2"]);
         assert_eq!(results[4], "10.0.0.1 is the address of the node a");
         assert_eq!(results[5], "10.0.0.9 is outside --load-balancer-pool");
-        assert_eq!(results[6], Refusal::Exhausted.to_string());
+        assert_eq!(results[6], Refusal::Exhausted(Family::V4).to_string());
     }
 
     #[test]
@@ -234,11 +259,21 @@ mod tests {
 
     #[test]
     fn gateways_share_only_an_address_that_they_name() {
-        let gateway = Claim { sharing: Sharing::Gateway, current: ip(2), ..Claim::default() };
+        let gateway =
+            Claim { current: ip(2), ..Claim::new(String::new(), Family::V4, Sharing::Gateway) };
         let naming = Claim { requested: ip(2), ..gateway.clone() };
         assert_eq!(
             outcome(&[gateway.clone(), gateway, naming]),
             ["10.0.0.2", "10.0.0.3", "10.0.0.2"]
         );
+    }
+
+    #[test]
+    fn a_key_shares_one_address_of_each_family() {
+        let ipv4 = |port| on_port(port, Sharing::Key("dns".to_owned()));
+        let ipv6 = |port| Claim { family: Family::V6, ..ipv4(port) };
+
+        let results = outcome(&[ipv4(53), ipv6(54), ipv6(53), ipv4(54), ipv6(53)]);
+        assert_eq!(results, ["10.0.0.2", "fd00::1", "fd00::1", "10.0.0.2", "fd00::2"]);
     }
 }

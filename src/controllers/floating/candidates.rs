@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -12,13 +12,12 @@ use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report, 
 use crate::model::host_reachability::is_unreachable;
 use crate::object::ingress::{NodePorts, ServingNodes};
 use crate::reconcile::Object;
+use crate::stdx::ip::{Family, HasFamily, to_number};
 
 /// The address survives the loss of all but one of them without the masters.
 const CANDIDATES: usize = 3;
 /// Candidates that turn out to be on another network do not count, up to this many in all.
 const ATTEMPTS_MAX: usize = 16;
-/// A Node does not say how large its subnet is. Sharing this many bits with an address is as good as more.
-const SUBNET_BITS: u32 = 24;
 /// A kubelet says this in its Ready condition when the host is about to power off.
 const SHUTTING_DOWN: &str = "shutting down";
 
@@ -52,7 +51,7 @@ impl Health {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Host {
     pub(super) name: String,
-    pub(super) addresses: Vec<Ipv4Addr>,
+    pub(super) addresses: Vec<IpAddr>,
     pub(super) health: Health,
     pub(super) serves_ingress: bool,
     pub(super) serves_services: bool,
@@ -81,21 +80,30 @@ impl Host {
     }
 
     /// Whether it has not found that it cannot have the address.
-    fn is_usable(&self, address: Ipv4Addr) -> bool {
+    fn is_usable(&self, address: IpAddr) -> bool {
         !self.report.problems.get(&address).is_some_and(Problem::is_local)
     }
 
     /// Orders the hosts for an address: first those that seem to be on its network, and then by a hash, which
     /// spreads the addresses.
-    fn preference(&self, address: Ipv4Addr) -> impl Ord + use<> {
-        let common =
-            self.addresses.iter().map(|own| (own.to_bits() ^ address.to_bits()).leading_zeros());
-        let closeness = common.max().unwrap_or(0).min(SUBNET_BITS);
+    fn preference(&self, address: IpAddr) -> impl Ord + use<> {
+        let of_family = self.addresses.iter().filter(|own| own.family() == address.family());
+        let closeness = of_family.map(|own| closeness(*own, address)).max();
 
         // The multiplications carry the small differences between names and addresses into the high bits.
         let hash = stable_hash(&self.name).wrapping_mul(0x9e37_79b1);
-        (Reverse(closeness), hash.wrapping_mul(address.to_bits().wrapping_mul(2) | 1))
+        (Reverse(closeness), hash.wrapping_mul((to_number(address) as u32).wrapping_mul(2) | 1))
     }
+}
+
+/// Grows with the common prefix of two addresses of one family. A Node does not say how large its subnet
+/// is, so sharing a /24 or a /64 is as good as more.
+fn closeness(own: IpAddr, address: IpAddr) -> u32 {
+    let host_bits = match address.family() {
+        Family::V4 => 8,
+        Family::V6 => 64,
+    };
+    ((to_number(own) ^ to_number(address)) >> host_bits).leading_zeros()
 }
 
 /// An address that must float.
@@ -114,7 +122,7 @@ fn prefer(hosts: &mut Vec<&Host>, is_preferred: impl Fn(&Host) -> bool) {
 }
 
 /// Returns the candidates in order. Those that are eligible stay candidates, so the address stays too.
-fn choose<'a>(address: Ipv4Addr, need: &Need, hosts: &'a [Host]) -> Vec<&'a Host> {
+fn choose<'a>(address: IpAddr, need: &Need, hosts: &'a [Host]) -> Vec<&'a Host> {
     let serves = |host: &&Host| match need.purpose {
         Purpose::Service => host.serves_services,
         Purpose::Ingress | Purpose::Api => host.serves_ingress,
@@ -150,7 +158,7 @@ fn choose<'a>(address: Ipv4Addr, need: &Need, hosts: &'a [Host]) -> Vec<&'a Host
 /// Returns the epoch of the candidates: the one that they have, or a greater one if anything changes.
 ///
 /// A new epoch is at least the time, so that it also exceeds that of an earlier use of the address.
-fn epoch(address: Ipv4Addr, chosen: &[&Host], hosts: &[Host], now: u32) -> u32 {
+fn epoch(address: IpAddr, chosen: &[&Host], hosts: &[Host], now: u32) -> u32 {
     let current: Vec<_> = hosts.iter().filter_map(|host| host.assignments.get(address)).collect();
     let latest = current.iter().map(|assignment| assignment.epoch).max().unwrap_or(0);
 
@@ -163,7 +171,7 @@ fn epoch(address: Ipv4Addr, chosen: &[&Host], hosts: &[Host], now: u32) -> u32 {
 
 /// Returns the assignments by node name. `now` is the Unix time.
 pub(super) fn assign(
-    needs: &BTreeMap<Ipv4Addr, Need>,
+    needs: &BTreeMap<IpAddr, Need>,
     hosts: &[Host],
     now: u32,
 ) -> BTreeMap<String, Vec<Assignment>> {
@@ -190,7 +198,7 @@ pub(super) enum Fault {
 }
 
 /// Returns what the candidates have found wrong with an address. It is enough that one is on its network.
-pub(super) fn fault(address: Ipv4Addr, candidates: &[&Host]) -> Option<Fault> {
+pub(super) fn fault(address: IpAddr, candidates: &[&Host]) -> Option<Fault> {
     if candidates.is_empty() {
         return Some(Fault::NoCandidate);
     }
@@ -210,12 +218,12 @@ pub(super) fn fault(address: Ipv4Addr, candidates: &[&Host]) -> Option<Fault> {
 mod tests {
     use super::*;
 
-    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 200);
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 200));
 
     fn hosts(count: u8) -> Vec<Host> {
         let host = |number: u8| Host {
             name: format!("n{number}"),
-            addresses: vec![Ipv4Addr::new(10, 0, 0, number)],
+            addresses: vec![IpAddr::from([10, 0, 0, number])],
             health: Health::Ready,
             serves_services: true,
             ..Host::default()
@@ -271,7 +279,7 @@ mod tests {
     #[test]
     fn nodes_on_other_networks_are_tried_last_and_do_not_count() {
         let mut hosts = hosts(30);
-        hosts[1..].iter_mut().for_each(|host| host.addresses = vec![Ipv4Addr::new(10, 9, 0, 1)]);
+        hosts[1..].iter_mut().for_each(|host| host.addresses = vec![IpAddr::from([10, 9, 0, 1])]);
 
         for _ in 0..hosts.len() {
             for index in settle(&mut hosts, None).split_off(1) {
@@ -290,7 +298,18 @@ mod tests {
     fn addresses_are_spread_over_the_nodes() {
         let hosts = hosts(3);
         let need = Need { purpose: Purpose::Service, local_nodes: None };
-        let first = |last: u8| &choose(Ipv4Addr::new(10, 0, 0, last), &need, &hosts)[0].name;
+        let first = |last: u8| &choose(IpAddr::from([10, 0, 0, last]), &need, &hosts)[0].name;
         assert_eq!((200..212).map(first).collect::<BTreeSet<_>>().len(), 3);
+    }
+
+    #[test]
+    fn an_ipv6_address_goes_to_the_nodes_of_its_subnet_first() {
+        let mut hosts = hosts(8);
+        hosts[2].addresses.push("fd00:2::2".parse().unwrap());
+        hosts[5].addresses.push("fd00:1::5".parse().unwrap());
+
+        let need = Need { purpose: Purpose::Service, local_nodes: None };
+        let chosen = choose("fd00:1::f:1".parse().unwrap(), &need, &hosts);
+        assert_eq!(chosen[..2], [&hosts[5], &hosts[2]]);
     }
 }

@@ -1,18 +1,21 @@
 //! Reads what Services and Gateways ask of the pool, also from the annotations of MetalLB and kube-vip.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
 use super::allocate::{Claim, Refusal, Sharing};
+use crate::controllers::common::service_pods::ip_families;
 use crate::controllers::load_balancer::{current_ingress, ports};
 use crate::model::floating::{
     ADDRESS_REQUESTS, CLASS_POOL_ANNOTATION, GATEWAY_CONTROLLER, GatewayGrant, KUBE_VIP_REQUEST,
     Settings,
 };
 use crate::reconcile::{Object, custom_kind};
+use crate::stdx::ip::{DualStack, Family, HasFamily};
 
 const SHARING_KEYS: [&str; 3] = [
     "clusterd.io/allow-shared-ip",
@@ -25,19 +28,32 @@ pub(super) fn is_local(service: &Service) -> bool {
     policy == Some("Local")
 }
 
-fn requested_address(service: &Service) -> Result<Option<Ipv4Addr>, Refusal> {
+fn requested_addresses(service: &Service) -> Result<BTreeMap<Family, IpAddr>, Refusal> {
     let field = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
     let texts = ADDRESS_REQUESTS.iter().filter_map(|name| service.annotation(name)).chain(field);
 
-    let mut requested = None;
+    let mut requested = BTreeMap::new();
     for text in texts.map(str::trim).filter(|text| !text.is_empty()) {
         let invalid = |_| Refusal::InvalidRequest(text.chars().take(100).collect());
-        let address: Ipv4Addr = text.parse().map_err(invalid)?;
-        if let Some(other) = requested.replace(address).filter(|other| *other != address) {
-            return Err(Refusal::AmbiguousRequest(other, address));
+        let addresses: DualStack<IpAddr> = text.parse().map_err(invalid)?;
+
+        for address in addresses.iter().map(|address| address.to_canonical()) {
+            let other = requested.insert(address.family(), address);
+            if let Some(other) = other.filter(|other| *other != address) {
+                return Err(Refusal::AmbiguousRequest(other, address));
+            }
         }
     }
     Ok(requested)
+}
+
+fn requires_dual_stack(service: &Service) -> bool {
+    let policy = service.spec.as_ref().and_then(|spec| spec.ip_family_policy.as_deref());
+    policy == Some("RequireDualStack")
+}
+
+fn first_in_pool(addresses: &[IpAddr], family: Family, settings: &Settings) -> Option<IpAddr> {
+    addresses.iter().copied().find(|ip| ip.family() == family && settings.is_in_pool(*ip))
 }
 
 fn sharing(service: &Service) -> Sharing {
@@ -49,9 +65,19 @@ fn sharing(service: &Service) -> Sharing {
     }
 }
 
-pub(super) fn service_claim(service: &Service, settings: &Settings) -> Result<Claim, Refusal> {
-    let published = current_ingress(service);
-    let mut published = published.iter().filter_map(|text| text.parse().ok());
+/// Returns a claim for each of the Service's families, in their order.
+pub(super) fn service_claims(
+    service: &Service,
+    settings: &Settings,
+) -> Result<Vec<Claim>, Refusal> {
+    let families = ip_families(service);
+    let requested = requested_addresses(service)?;
+    if let Some(address) = requested.values().find(|ip| families.get(ip.family()).is_none()) {
+        return Err(Refusal::OtherFamily(*address));
+    }
+
+    let published: Vec<IpAddr> =
+        current_ingress(service).iter().filter_map(|text| text.parse().ok()).collect();
 
     // A Service without a selector has endpoints of its own.
     let selector = match service.spec.as_ref().and_then(|spec| spec.selector.as_ref()) {
@@ -59,15 +85,23 @@ pub(super) fn service_claim(service: &Service, settings: &Settings) -> Result<Cl
         None => service.key().to_string(),
     };
 
-    Ok(Claim {
+    // A Service that only prefers two families is content with the one that the pool has.
+    let needs_all = families.secondary().is_none() || requires_dual_stack(service);
+    let needed = families.iter().filter(|family| {
+        needs_all || requested.contains_key(family) || settings.has_pool_of(*family)
+    });
+
+    let claims = needed.map(|family| Claim {
         claimant: format!("Service {}", service.key()),
-        requested: requested_address(service)?,
-        current: published.find(|address| settings.is_in_pool(*address)),
+        family,
+        requested: requested.get(&family).copied(),
+        current: first_in_pool(&published, family, settings),
         sharing: sharing(service),
         ports: ports(service),
-        selector,
+        selector: selector.clone(),
         is_local: is_local(service),
-    })
+    });
+    Ok(claims.collect())
 }
 
 /// The fields of a GatewayClass that say who gives its Gateways their addresses.
@@ -121,7 +155,7 @@ custom_kind!(
 );
 custom_kind!(Gateway, "gateway.networking.k8s.io", "v1", "gateways", NamespaceResourceScope);
 
-fn parse_all(addresses: &[Address]) -> impl Iterator<Item = Ipv4Addr> {
+fn parse_all(addresses: &[Address]) -> impl Iterator<Item = IpAddr> {
     addresses.iter().filter_map(|address| address.value.parse().ok())
 }
 
@@ -131,6 +165,10 @@ pub(super) enum GatewayNeed {
     Shared,
     /// It has no claims if it is not ours, or if its addresses are the user's business.
     Claims(Vec<Claim>),
+}
+
+fn gateway_claim(gateway: &Gateway, family: Family) -> Claim {
+    Claim::new(format!("Gateway {}", gateway.key()), family, Sharing::Gateway)
 }
 
 pub(super) fn gateway_need(
@@ -145,14 +183,14 @@ pub(super) fn gateway_need(
         return GatewayNeed::Shared;
     }
 
-    let claimant = format!("Gateway {}", gateway.key());
-    let claim = Claim { claimant, sharing: Sharing::Gateway, ..Claim::default() };
-
     if gateway.spec.addresses.iter().any(|address| !address.value.is_empty()) {
         let named = parse_all(&gateway.spec.addresses);
         let ours = named.filter(|ip| settings.is_in_pool(*ip) || settings.api.contains(ip));
-        let claims =
-            ours.map(|ip| Claim { requested: Some(ip), current: Some(ip), ..claim.clone() });
+        let claims = ours.map(|ip| Claim {
+            requested: Some(ip),
+            current: Some(ip),
+            ..gateway_claim(gateway, ip.family())
+        });
         return GatewayNeed::Claims(claims.collect());
     }
     if !settings.has_pool() || class.annotation(CLASS_POOL_ANNOTATION).is_some() {
@@ -160,11 +198,17 @@ pub(super) fn gateway_need(
     }
 
     // `kubectl replace` removes the annotation, but not the status.
-    let current = match GatewayGrant::of(gateway) {
-        Some(GatewayGrant::Address(address)) => Some(address),
-        _ => parse_all(&gateway.status.addresses).find(|address| settings.is_in_pool(*address)),
+    let current: Vec<IpAddr> = match GatewayGrant::of(gateway) {
+        Some(GatewayGrant::Address(addresses)) => addresses.iter().collect(),
+        _ => parse_all(&gateway.status.addresses).collect(),
     };
-    GatewayNeed::Claims(vec![Claim { current, ..claim }])
+
+    let families = Family::ALL.into_iter().filter(|family| settings.has_pool_of(*family));
+    let claims = families.map(|family| Claim {
+        current: first_in_pool(&current, family, settings),
+        ..gateway_claim(gateway, family)
+    });
+    GatewayNeed::Claims(claims.collect())
 }
 
 #[cfg(test)]
@@ -176,12 +220,13 @@ mod tests {
     fn claim(annotations: Value, field: &str) -> Result<Claim, Refusal> {
         let service = json!({"metadata": {"name": "s", "namespace": "ns", "annotations": annotations},
             "spec": {"loadBalancerIP": field}});
-        service_claim(&serde_json::from_value(service).unwrap(), &Settings::default())
+        let service = serde_json::from_value(service).unwrap();
+        Ok(service_claims(&service, &Settings::default())?.remove(0))
     }
 
     #[test]
     fn requests_and_keys_come_from_the_field_or_the_annotations() {
-        let address = Some(Ipv4Addr::new(10, 0, 0, 5));
+        let address = Some(IpAddr::from([10, 0, 0, 5]));
         assert_eq!(claim(json!({}), "").unwrap().requested, None);
         assert_eq!(claim(json!({}), "10.0.0.5").unwrap().requested, address);
 
@@ -190,7 +235,9 @@ mod tests {
             let two = claim(json!({name: "10.0.0.5"}), "10.0.0.6");
             assert!(matches!(two, Err(Refusal::AmbiguousRequest(..))));
             let dual = claim(json!({name: "10.0.0.5,fd00::5"}), "");
-            assert!(matches!(dual, Err(Refusal::InvalidRequest(_))));
+            assert!(matches!(dual, Err(Refusal::OtherFamily(_))));
+            let repeated = claim(json!({name: "10.0.0.5,10.0.0.6"}), "");
+            assert!(matches!(repeated, Err(Refusal::InvalidRequest(_))));
         }
         for name in SHARING_KEYS {
             assert_eq!(

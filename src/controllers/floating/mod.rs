@@ -13,7 +13,7 @@ mod record;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ struct FloatingController {
     classes: Informer<GatewayClass>,
     /// When each notice became an event, by the object's uid and the message.
     reported: Mutex<HashMap<(String, String), Duration>>,
-    address_jobs: Mutex<BTreeMap<Ipv4Addr, BackgroundJob>>,
+    address_jobs: Mutex<BTreeMap<IpAddr, BackgroundJob>>,
     pool_job: BackgroundJob,
 }
 
@@ -153,7 +153,7 @@ impl FloatingController {
         let slice = self.slices.get(API_SLICE.0, API_SLICE.1)?;
         let settings = self.settings.current();
         let addresses: Vec<_> =
-            settings.api.union(&settings.ingress).map(Ipv4Addr::to_string).collect();
+            settings.api.union(&settings.ingress).map(IpAddr::to_string).collect();
         let text = Some(addresses.join(",")).filter(|text| !text.is_empty());
 
         let is_outdated = slice.annotation(RESERVED_ANNOTATION) != text.as_deref();
@@ -195,7 +195,7 @@ impl FloatingController {
         events
     }
 
-    fn update_jobs(&self, faults: BTreeMap<Ipv4Addr, Option<Fault>>, starved: Option<String>) {
+    fn update_jobs(&self, faults: BTreeMap<IpAddr, Option<Fault>>, starved: Option<String>) {
         match starved {
             Some(message) => self.pool_job.failed(message),
             None => self.pool_job.clear_failure(),

@@ -1,7 +1,7 @@
 //! Computes all writes and events of floating addresses from the cached objects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::allocate::{Claim, Refusal, allocate};
 use super::candidates::{Fault, Health, Host, Need, assign, fault};
-use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, service_claim};
+use super::claims::{Gateway, GatewayClass, GatewayNeed, gateway_need, is_local, service_claims};
 use crate::client::PatchKind;
 use crate::controllers::load_balancer::current_ingress;
 use crate::model::floating::{
@@ -18,6 +18,7 @@ use crate::model::floating::{
 };
 use crate::reconcile::change::reference_to;
 use crate::reconcile::{Change, EventType, Object};
+use crate::stdx::ip::DualStack;
 
 pub(super) struct Snapshot<'a> {
     pub(super) settings: Settings,
@@ -47,7 +48,7 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     pub(super) notices: Vec<Notice>,
     /// Every address that floats, with what is wrong with it.
-    pub(super) faults: BTreeMap<Ipv4Addr, Option<Fault>>,
+    pub(super) faults: BTreeMap<IpAddr, Option<Fault>>,
     /// The first object that gets no address because the pool is too small.
     pub(super) starved: Option<String>,
 }
@@ -55,12 +56,12 @@ pub(super) struct Plan {
 struct Planner<'a> {
     snapshot: &'a Snapshot<'a>,
     plan: Plan,
-    needs: BTreeMap<Ipv4Addr, Need>,
+    needs: BTreeMap<IpAddr, Need>,
     /// The objects that have each address.
-    users: BTreeMap<Ipv4Addr, Vec<ObjectReference>>,
+    users: BTreeMap<IpAddr, Vec<ObjectReference>>,
 }
 
-fn reserved_addresses(settings: &Settings, hosts: &[Host]) -> BTreeMap<Ipv4Addr, String> {
+fn reserved_addresses(settings: &Settings, hosts: &[Host]) -> BTreeMap<IpAddr, String> {
     let mut reserved = BTreeMap::new();
     for host in hosts {
         reserved.extend(host.addresses.iter().map(|ip| (*ip, format!("the node {}", host.name))));
@@ -88,12 +89,12 @@ pub(super) fn plan(snapshot: &Snapshot<'_>) -> Plan {
 }
 
 impl Planner<'_> {
-    fn plan_pool(&mut self, reserved: &BTreeMap<Ipv4Addr, String>) {
+    fn plan_pool(&mut self, reserved: &BTreeMap<IpAddr, String>) {
         let Snapshot { settings, services, gateways, classes, .. } = self.snapshot;
 
         // Without a pool, `load_balancer` gives Services the nodes' addresses.
         let services = services.iter().filter(|_| settings.has_pool());
-        let of_services: Vec<_> = services.map(|it| (it, service_claim(it, settings))).collect();
+        let of_services: Vec<_> = services.map(|it| (it, service_claims(it, settings))).collect();
         let mut of_gateways = Vec::new();
         for gateway in gateways {
             let class =
@@ -102,7 +103,8 @@ impl Planner<'_> {
         }
 
         // Services come first, because a user can write what a Gateway has, but not a Service's status.
-        let mut claims: Vec<&Claim> = of_services.iter().flat_map(|(_, claim)| claim).collect();
+        let mut claims: Vec<&Claim> =
+            of_services.iter().flat_map(|(_, own)| own).flatten().collect();
         for (_, need) in &of_gateways {
             if let GatewayNeed::Claims(own) = need {
                 claims.extend(own);
@@ -110,34 +112,32 @@ impl Planner<'_> {
         }
         let mut results = allocate(&claims, settings, reserved).into_iter();
 
-        for (service, claim) in &of_services {
-            match claim {
-                Ok(claim) => {
-                    let result = results.next().unwrap_or(Err(Refusal::Exhausted));
-                    self.plan_service(service, result, claim.is_local);
-                }
-                Err(refusal) => self.plan_service(service, Err(refusal.clone()), false),
-            }
+        for (service, claims) in &of_services {
+            let results = match claims {
+                Ok(claims) => results.by_ref().take(claims.len()).collect(),
+                Err(refusal) => vec![Err(refusal.clone())],
+            };
+            self.plan_service(service, &results);
         }
         for (gateway, need) in &of_gateways {
             let grant = match need {
                 GatewayNeed::Shared => Some(GatewayGrant::Shared),
                 GatewayNeed::Claims(claims) => {
                     let results: Vec<_> = results.by_ref().take(claims.len()).collect();
-                    self.grant_to_gateway(gateway, claims, results.into_iter().collect())
+                    self.grant_to_gateway(gateway, claims, &results)
                 }
             };
             self.annotate_gateway(gateway, grant);
         }
     }
 
-    fn add_user(&mut self, address: Ipv4Addr, user: &impl Object, purpose: Purpose) -> &mut Need {
+    fn add_user(&mut self, address: IpAddr, user: &impl Object, purpose: Purpose) -> &mut Need {
         self.users.entry(address).or_default().push(reference_to(user));
         self.needs.entry(address).or_insert(Need { purpose, local_nodes: None })
     }
 
     fn refuse<T: Object>(&mut self, object: &T, refusal: &Refusal) {
-        if matches!(refusal, Refusal::Exhausted | Refusal::TooMany) {
+        if matches!(refusal, Refusal::Exhausted(_) | Refusal::TooMany) {
             let message = || format!("the {} {} has no address: {refusal}", T::KIND, object.key());
             self.plan.starved.get_or_insert_with(message);
         }
@@ -150,24 +150,23 @@ impl Planner<'_> {
         });
     }
 
-    fn plan_service(
-        &mut self,
-        service: &Service,
-        result: Result<Ipv4Addr, Refusal>,
-        is_local: bool,
-    ) {
-        match &result {
-            Ok(address) => {
-                let local_nodes = is_local.then(|| (self.snapshot.endpoint_nodes)(service));
-                let need = self.add_user(*address, service, Purpose::Service);
-                need.local_nodes = local_nodes.or(need.local_nodes.take());
+    /// A Service that is refused an address of one family keeps that of the other.
+    fn plan_service(&mut self, service: &Service, results: &[Result<IpAddr, Refusal>]) {
+        let local_nodes = is_local(service).then(|| (self.snapshot.endpoint_nodes)(service));
+        for result in results {
+            match result {
+                Ok(address) => {
+                    let need = self.add_user(*address, service, Purpose::Service);
+                    need.local_nodes = local_nodes.clone().or(need.local_nodes.take());
+                }
+                Err(refusal) => self.refuse(service, refusal),
             }
-            Err(refusal) => self.refuse(service, refusal),
         }
 
-        let address = result.ok().map(|address| address.to_string());
-        if current_ingress(service) != address.as_slice() {
-            let ingress = address.map(|ip| json!([{"ip": ip}]));
+        let addresses: Vec<String> = results.iter().flatten().map(IpAddr::to_string).collect();
+        if current_ingress(service) != addresses {
+            let ingress: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
+            let ingress = (!ingress.is_empty()).then_some(ingress);
             let body = json!({"metadata": {"resourceVersion": service.metadata.resource_version},
                 "status": {"loadBalancer": {"ingress": ingress}}});
             let target = service.target().sub("status");
@@ -179,21 +178,24 @@ impl Planner<'_> {
         &mut self,
         gateway: &Gateway,
         claims: &[Claim],
-        result: Result<Vec<Ipv4Addr>, Refusal>,
+        results: &[Result<IpAddr, Refusal>],
     ) -> Option<GatewayGrant> {
-        match result {
-            Ok(addresses) => {
-                for address in &addresses {
-                    self.add_user(*address, gateway, Purpose::Ingress);
-                }
-                let is_allocated = claims.iter().any(|claim| claim.requested.is_none());
-                addresses.first().copied().filter(|_| is_allocated).map(GatewayGrant::Address)
-            }
-            Err(refusal) => {
-                self.refuse(gateway, &refusal);
-                Some(GatewayGrant::Refused(refusal.to_string()))
+        let is_allocated = claims.iter().any(|claim| claim.requested.is_none());
+        let addresses = results.iter().flatten().copied();
+        let allocated = DualStack::first_of_each(addresses.clone()).filter(|_| is_allocated);
+
+        // A Gateway needs all addresses that it names. If it names none, one family is enough.
+        if let Some(refusal) = results.iter().find_map(|result| result.as_ref().err()) {
+            self.refuse(gateway, refusal);
+            if allocated.is_none() {
+                return Some(GatewayGrant::Refused(refusal.to_string()));
             }
         }
+
+        for address in addresses {
+            self.add_user(address, gateway, Purpose::Ingress);
+        }
+        allocated.map(GatewayGrant::Address)
     }
 
     fn annotate_gateway(&mut self, gateway: &Gateway, grant: Option<GatewayGrant>) {
@@ -224,7 +226,7 @@ impl Planner<'_> {
     }
 
     fn plan_notices(&mut self, hosts: &[Host], assignments: &BTreeMap<String, Vec<Assignment>>) {
-        let mut candidates: BTreeMap<Ipv4Addr, Vec<&Host>> = BTreeMap::new();
+        let mut candidates: BTreeMap<IpAddr, Vec<&Host>> = BTreeMap::new();
         for host in hosts {
             for assignment in assignments.get(&host.name).into_iter().flatten() {
                 candidates.entry(assignment.address).or_default().push(host);

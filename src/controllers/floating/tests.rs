@@ -7,14 +7,17 @@ use crate::object::Gvr;
 use crate::object::ingress::NODE_PORTS_ANNOTATION;
 use crate::stdx::clock::SystemClock;
 
-const INGRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 20);
-const POOL: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 21);
+const INGRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 20));
+const POOL: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 21));
 
 /// Starts a leader. Its pool has one address besides the ingress's.
 fn lead(server: &FakeServer, master: &str, has_flags: bool) -> Tasks {
     let pool = ["10.0.0.20-10.0.0.21".parse().unwrap()].into();
     let settings = Settings { ingress: [INGRESS].into(), pool, ..Settings::default() };
-    let settings = if has_flags { settings } else { Settings::default() };
+    lead_with(server, master, if has_flags { settings } else { Settings::default() })
+}
+
+fn lead_with(server: &FakeServer, master: &str, settings: Settings) -> Tasks {
     let own = OwnFlags { master: master.to_owned(), settings };
 
     let tasks = Tasks::new();
@@ -93,4 +96,30 @@ async fn addresses_outlast_leaders_and_end_with_the_flags() {
     assert_eq!(node(&server).metadata.annotations.unwrap().len(), 1);
     assert!(server.all(&ConfigMap::gvr()).is_empty());
     tasks.shutdown().await;
+}
+
+/// Runs a leader with this pool, and returns the addresses of the only Service.
+async fn allocate_from(server: &FakeServer, ranges: &[&str]) -> Value {
+    let pool = ranges.iter().map(|range| range.parse().unwrap()).collect();
+    let tasks = lead_with(server, "first", Settings { pool, ..Settings::default() });
+    settle().await;
+    tasks.shutdown().await;
+
+    server.all(&Service::gvr())[0]["status"]["loadBalancer"]["ingress"].clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_gets_an_address_of_each_family_that_the_pool_has() {
+    for (policy, is_warned) in [("PreferDualStack", false), ("RequireDualStack", true)] {
+        let server = FakeServer::new(SystemClock::shared());
+        let service = json!({"metadata": {"name": "web", "namespace": "ns"}, "spec": {
+            "type": "LoadBalancer", "ipFamilyPolicy": policy, "ipFamilies": ["IPv6", "IPv4"]}});
+        server.put(&Service::gvr(), service);
+
+        assert_eq!(allocate_from(&server, &["10.0.0.21"]).await, json!([{"ip": POOL}]));
+        assert_eq!(reasons(&server).contains("AllocationFailed"), is_warned);
+
+        let both = allocate_from(&server, &["10.0.0.16/28", "fd00:1::/64"]).await;
+        assert_eq!(both, json!([{"ip": "fd00:1::1"}, {"ip": POOL}]));
+    }
 }

@@ -1,25 +1,27 @@
-//! The addresses of a Gateway: those of the nodes, fixed ones, or one from its class's pool.
+//! The addresses of a Gateway: those of the nodes, fixed ones, or one of each family from its class's pool.
 //!
 //! An address from a pool is recorded only in the Gateway's status. The assignment is deterministic, so
 //! nodes compute the same one as the leader. A floating address is allocated by `controllers::floating`,
 //! which records it in an annotation.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::conditions::Problem;
 use super::resources::{Gateway, GatewayClass};
-use crate::model::floating::{CLASS_POOL_ANNOTATION as POOL_ANNOTATION, GatewayGrant};
+use crate::model::floating::{
+    AddressRange, CLASS_POOL_ANNOTATION as POOL_ANNOTATION, GatewayGrant,
+};
 use crate::reconcile::Object;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Addresses {
     /// The nodes' addresses, shared with Ingresses and other Gateways.
     Nodes,
     /// Addresses at which only this Gateway is served, and others that name the same ones.
-    Dedicated(Vec<Ipv4Addr>),
+    Dedicated(Vec<IpAddr>),
     /// The Gateway has no address and is not served.
     Unassigned(Problem),
 }
@@ -27,64 +29,86 @@ pub(super) enum Addresses {
 /// An item of a class's address pool that cannot be assigned to Gateways.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "annotation {POOL_ANNOTATION}: {0:?} is not a unicast IPv4 address or range, such as \
+    "annotation {POOL_ANNOTATION}: {0:?} is not a unicast IP address or range, such as \
      192.168.1.240/29"
 )]
 pub(super) struct InvalidRange(String);
 
 /// Parses the address pool of a class. It is empty without the annotation.
-pub(super) fn parse_pool(class: &GatewayClass) -> Result<Vec<Cidr>, InvalidRange> {
+pub(super) fn parse_pool(class: &GatewayClass) -> Result<Vec<IpCidr>, InvalidRange> {
     let Some(text) = class.annotation(POOL_ANNOTATION) else { return Ok(Vec::new()) };
     text.split(',').map(|item| parse_range(item.trim())).collect()
 }
 
-fn parse_range(item: &str) -> Result<Cidr, InvalidRange> {
-    let single = item.parse().map(|address| Cidr::new(address, 32));
-    let range = single.ok().or_else(|| item.parse::<Cidr>().ok());
+fn parse_range(item: &str) -> Result<IpCidr, InvalidRange> {
+    let single = item.parse().map(IpCidr::host);
+    let range = single.ok().or_else(|| item.parse::<IpCidr>().ok());
 
     range
         .filter(|range| range.length() >= 8 && is_unicast(range.base()))
         .ok_or_else(|| InvalidRange(item.to_owned()))
 }
 
-fn is_unicast(address: Ipv4Addr) -> bool {
-    !(address.is_unspecified() || address.is_multicast() || address.is_broadcast())
+fn is_unicast(address: IpAddr) -> bool {
+    let is_special = match address {
+        IpAddr::V4(address) => address.is_broadcast(),
+        // A connection's own address is never in the mapped form.
+        IpAddr::V6(address) => address.to_ipv4_mapped().is_some(),
+    };
+    !(is_special || address.is_unspecified() || address.is_multicast())
 }
 
 /// Assigns addresses to Gateways, which come oldest first, each with the pool of its class.
-pub(super) fn assign_addresses(gateways: &[(Arc<Gateway>, Vec<Cidr>)]) -> Vec<Addresses> {
-    let mut assigned: Vec<_> =
+pub(super) fn assign_addresses(gateways: &[(Arc<Gateway>, Vec<IpCidr>)]) -> Vec<Addresses> {
+    let requested: Vec<_> =
         gateways.iter().map(|(gateway, pool)| requested_addresses(gateway, pool)).collect();
 
     let mut used = BTreeSet::new();
-    for addresses in &assigned {
+    for addresses in &requested {
         if let Some(Addresses::Dedicated(addresses)) = addresses {
             used.extend(addresses.iter().copied());
         }
     }
 
-    // A Gateway keeps the address in its status, before any new one is allocated.
-    for ((gateway, pool), slot) in gateways.iter().zip(&mut assigned) {
-        if slot.is_none() {
-            let current = gateway.status.addresses.iter().filter_map(|own| own.value.parse().ok());
-            let mut current = current.filter(|ip| pool.iter().any(|range| range.contains(*ip)));
-            *slot = current.find(|ip| used.insert(*ip)).map(|ip| Addresses::Dedicated(vec![ip]));
-        }
+    // A Gateway keeps the addresses in its status, before any new one is allocated.
+    let mut kept = Vec::new();
+    for ((gateway, pool), requested) in gateways.iter().zip(&requested) {
+        kept.push(match requested {
+            Some(_) => Vec::new(),
+            None => keep_addresses(gateway, pool, &mut used),
+        });
     }
 
-    let pools = gateways.iter().map(|(_, pool)| pool);
-    let finish = |(slot, pool): (Option<Addresses>, &Vec<Cidr>)| {
-        slot.unwrap_or_else(|| allocate_address(pool, &mut used))
-    };
-    assigned.into_iter().zip(pools).map(finish).collect()
+    let mut assigned = Vec::new();
+    for (((_, pool), requested), kept) in gateways.iter().zip(requested).zip(kept) {
+        assigned.push(requested.unwrap_or_else(|| allocate_addresses(kept, pool, &mut used)));
+    }
+    assigned
+}
+
+fn has_family(addresses: &[IpAddr], family: Family) -> bool {
+    addresses.iter().any(|address| address.family() == family)
+}
+
+fn keep_addresses(gateway: &Gateway, pool: &[IpCidr], used: &mut BTreeSet<IpAddr>) -> Vec<IpAddr> {
+    let current =
+        gateway.status.addresses.iter().filter_map(|own| own.value.parse::<IpAddr>().ok());
+
+    let mut kept = Vec::new();
+    for address in current.filter(|ip| pool.iter().any(|range| range.contains(*ip))) {
+        if !has_family(&kept, address.family()) && used.insert(address) {
+            kept.push(address);
+        }
+    }
+    kept
 }
 
 /// Returns the addresses that follow from the spec, or `None` if the Gateway needs one from the pool.
-fn requested_addresses(gateway: &Gateway, pool: &[Cidr]) -> Option<Addresses> {
+fn requested_addresses(gateway: &Gateway, pool: &[IpCidr]) -> Option<Addresses> {
     let mut addresses = Vec::new();
     for address in gateway.spec.addresses.iter().filter(|address| !address.value.is_empty()) {
         let Some(ip) = address.value.parse().ok().filter(|ip| is_unicast(*ip)) else {
-            let message = format!("{:?} is not a unicast IPv4 address", address.value);
+            let message = format!("{:?} is not a unicast IP address", address.value);
             return Some(Addresses::Unassigned(Problem::new("AddressNotUsable", message)));
         };
         addresses.push(ip);
@@ -97,8 +121,8 @@ fn requested_addresses(gateway: &Gateway, pool: &[Cidr]) -> Option<Addresses> {
                 if addresses.is_empty() { "AddressNotAssigned" } else { "AddressNotUsable" };
             return Some(Addresses::Unassigned(Problem::new(reason, message)));
         }
-        Some(GatewayGrant::Address(address)) if addresses.is_empty() => {
-            return Some(Addresses::Dedicated(vec![address]));
+        Some(GatewayGrant::Address(granted)) if addresses.is_empty() => {
+            return Some(Addresses::Dedicated(granted.iter().collect()));
         }
         _ => {}
     }
@@ -113,17 +137,42 @@ fn requested_addresses(gateway: &Gateway, pool: &[Cidr]) -> Option<Addresses> {
     Some(Addresses::Dedicated(addresses))
 }
 
-fn allocate_address(pool: &[Cidr], used: &mut BTreeSet<Ipv4Addr>) -> Addresses {
+/// Adds a free address of each family that `addresses` lacks.
+fn allocate_addresses(
+    mut addresses: Vec<IpAddr>,
+    pool: &[IpCidr],
+    used: &mut BTreeSet<IpAddr>,
+) -> Addresses {
     for range in pool {
-        for address in (0..range.size()).filter_map(|index| range.nth(index)) {
-            // These are usually the network and broadcast addresses of the surrounding subnet.
-            let is_reserved = range.size() > 1 && matches!(address.octets()[3], 0 | 255);
-            if !is_reserved && used.insert(address) {
-                return Addresses::Dedicated(vec![address]);
-            }
+        if !has_family(&addresses, range.family()) {
+            addresses.extend(AddressRange::from(*range).allocatable().find(|ip| used.insert(*ip)));
         }
+    }
+    if !addresses.is_empty() {
+        return Addresses::Dedicated(addresses);
     }
 
     let message = format!("all addresses in the class's annotation {POOL_ANNOTATION} are in use");
     Addresses::Unassigned(Problem::new("AddressNotAssigned", message))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_gateway_keeps_its_address_and_gains_one_of_a_new_family() {
+        let pool = Vec::from(["10.0.0.7", "fd00:1::/64"].map(|it| parse_range(it).unwrap()));
+        let gateways = [json!([]), json!([{"value": "10.0.0.7"}])].map(|addresses| {
+            let gateway = json!({"metadata": {}, "status": {"addresses": addresses}});
+            (Arc::new(serde_json::from_value(gateway).unwrap()), pool.clone())
+        });
+
+        let expected = ["fd00:1::1", "10.0.0.7,fd00:1::2"].map(|list| {
+            Addresses::Dedicated(list.split(',').map(|ip| ip.parse().unwrap()).collect())
+        });
+        assert_eq!(assign_addresses(&gateways), expected);
+    }
 }

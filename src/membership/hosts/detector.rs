@@ -3,7 +3,7 @@
 //! It counts missed probes and reads no clock, so a master that was paused or starved concludes nothing.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use super::echo::Replies;
 
@@ -18,14 +18,14 @@ const ROUTINE_PROBES_MAX: usize = 256;
 const SUSPECTS_MAX: usize = 128;
 
 struct Host {
-    address: Ipv4Addr,
+    address: IpAddr,
     /// Only the silence of a host that is known to answer means anything.
     is_known_to_answer: bool,
     misses: u32,
 }
 
 impl Host {
-    fn new(address: Ipv4Addr) -> Self {
+    fn new(address: IpAddr) -> Self {
         Self { address, is_known_to_answer: false, misses: 0 }
     }
 
@@ -37,7 +37,7 @@ impl Host {
 #[derive(Debug)]
 pub(super) struct Probe {
     pub(super) node: String,
-    pub(super) address: Ipv4Addr,
+    pub(super) address: IpAddr,
     /// Whether the host is silent if it misses this probe too.
     pub(super) is_last: bool,
 }
@@ -65,7 +65,7 @@ impl Detector {
     /// connection, for as long as its node exists.
     pub(super) fn update_hosts(
         &mut self,
-        connected: &BTreeMap<String, Ipv4Addr>,
+        connected: &BTreeMap<String, IpAddr>,
         exists: impl Fn(&str) -> bool,
     ) {
         self.hosts.retain(|node, host| match connected.get(node) {
@@ -80,7 +80,7 @@ impl Detector {
         }
     }
 
-    pub(super) fn address_of(&self, node: &str) -> Option<Ipv4Addr> {
+    pub(super) fn address_of(&self, node: &str) -> Option<IpAddr> {
         self.hosts.get(node).map(|host| host.address)
     }
 
@@ -172,13 +172,14 @@ impl Detector {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::ip::to_number;
 
     fn name(number: u32) -> String {
         format!("n{number}")
     }
 
-    fn connected(count: u32) -> BTreeMap<String, Ipv4Addr> {
-        (0..count).map(|number| (name(number), Ipv4Addr::from_bits(number))).collect()
+    fn connected(count: u32) -> BTreeMap<String, IpAddr> {
+        (0..count).map(|number| (name(number), IpAddr::from(number.to_be_bytes()))).collect()
     }
 
     fn detector(count: u32) -> Detector {
@@ -193,7 +194,8 @@ mod tests {
         assert!(probes.len() <= ROUTINE_PROBES_MAX + SUSPECTS_MAX);
 
         let addresses = probes.iter().map(|probe| probe.address);
-        let (missed, answered) = addresses.partition(|address| dead.contains(&address.to_bits()));
+        let (missed, answered) =
+            addresses.partition(|address| dead.contains(&(to_number(*address) as u32)));
         detector.record(&probes, &Replies { answered, missed })
     }
 
@@ -266,7 +268,7 @@ mod tests {
     fn a_new_address_has_to_answer_first() {
         let mut detector = detector(1);
         round(&mut detector, &[]);
-        detector.update_hosts(&BTreeMap::from([(name(0), Ipv4Addr::from_bits(7))]), |_| true);
+        detector.update_hosts(&BTreeMap::from([(name(0), IpAddr::from([0, 0, 0, 7]))]), |_| true);
         assert_eq!(rounds_until_silent(&mut detector, &[7]), None);
     }
 

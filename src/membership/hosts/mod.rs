@@ -16,7 +16,7 @@ mod verdicts;
 mod witness;
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,7 +98,7 @@ pub(crate) fn start(context: HostsContext, tasks: &Tasks) {
 
 struct Monitor {
     context: HostsContext,
-    addresses: watch::Receiver<BTreeMap<String, Ipv4Addr>>,
+    addresses: watch::Receiver<BTreeMap<String, IpAddr>>,
     detector: Arc<Mutex<Detector>>,
     witness: Arc<Witness>,
     recorder: Recorder,

@@ -8,7 +8,7 @@ mod pool;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::pool::AddressRange;
 pub(crate) use self::settings::{CONFIG_MAP, NAMESPACE, Settings, SettingsCache};
 use crate::reconcile::Object;
+use crate::stdx::ip::DualStack;
 
 /// On a Node: its [`Assignments`].
 pub(crate) const ASSIGNMENTS_ANNOTATION: &str = "clusterd.io/floating-addresses";
@@ -77,7 +78,7 @@ pub(crate) enum Purpose {
 /// Makes a host a candidate for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Assignment {
-    pub(crate) address: Ipv4Addr,
+    pub(crate) address: IpAddr,
     pub(crate) purpose: Purpose,
     /// Of equally fit candidates, the one with the lowest rank takes a free address.
     pub(crate) rank: u8,
@@ -98,7 +99,7 @@ impl Assignments {
         node.annotation(ASSIGNMENTS_ANNOTATION).and_then(decode).unwrap_or_default()
     }
 
-    pub(crate) fn get(&self, address: Ipv4Addr) -> Option<&Assignment> {
+    pub(crate) fn get(&self, address: IpAddr) -> Option<&Assignment> {
         self.addresses.iter().find(|assignment| assignment.address == address)
     }
 }
@@ -139,9 +140,9 @@ impl Problem {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    pub(crate) owned: BTreeSet<Ipv4Addr>,
+    pub(crate) owned: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) problems: BTreeMap<Ipv4Addr, Problem>,
+    pub(crate) problems: BTreeMap<IpAddr, Problem>,
 }
 
 impl Report {
@@ -153,8 +154,8 @@ impl Report {
 /// What the leader has decided about a Gateway's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GatewayGrant {
-    /// It named no address, and has this one from the pool.
-    Address(Ipv4Addr),
+    /// It named no address, and has these from the pool.
+    Address(DualStack<IpAddr>),
     /// It named the ingress's address, which it shares with Ingresses and other Gateways.
     Shared,
     /// It has no address, for this reason.
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn documents_round_trip_and_other_versions_are_ignored() {
-        let address = Ipv4Addr::new(10, 0, 0, 9);
+        let address = IpAddr::from([10, 0, 0, 9]);
         let problem = Problem::InUse { mac: "02:00:00:00:00:01".to_owned() };
         let report = Report { owned: [address].into(), problems: [(address, problem)].into() };
         assert_eq!(decode(&encode(&report)), Some(report));

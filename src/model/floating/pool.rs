@@ -1,57 +1,81 @@
 //! The address ranges of `--load-balancer-pool`.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr, to_number};
 
-/// Consecutive IPv4 addresses, including both ends.
+/// Consecutive addresses of one family, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct AddressRange {
-    first: Ipv4Addr,
-    last: Ipv4Addr,
+    first: IpAddr,
+    last: IpAddr,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ParseRangeError {
     #[error(
-        "must be an IPv4 address, a CIDR like 192.168.1.240/28 or a range like \
+        "must be an IP address, a CIDR like 192.168.1.240/28 or fd00:1::f:0/112, or a range like \
          192.168.1.240-192.168.1.250"
     )]
     Syntax,
     #[error("the first address is greater than the last")]
     Reversed,
+    #[error("the first and the last address are of different families")]
+    MixedFamilies,
     #[error("a CIDR starts at its first address: write {0}, or a range like FIRST-LAST")]
-    HostBits(Cidr),
+    HostBits(IpCidr),
 }
 
 impl AddressRange {
-    pub(crate) fn single(address: Ipv4Addr) -> Self {
+    pub(crate) fn single(address: IpAddr) -> Self {
         Self { first: address, last: address }
     }
 
-    pub(crate) fn contains(self, address: Ipv4Addr) -> bool {
+    pub(crate) fn contains(self, address: IpAddr) -> bool {
         (self.first..=self.last).contains(&address)
     }
 
-    pub(crate) fn overlaps(self, cidr: Cidr) -> bool {
+    pub(crate) fn overlaps(self, cidr: IpCidr) -> bool {
         self.contains(cidr.base()) || cidr.contains(self.first)
     }
 
-    /// Iterates over the addresses that are given out without being asked for. Those that end in 0 or 255
-    /// are usually the network and broadcast addresses of the surrounding subnet.
-    pub(crate) fn allocatable(self) -> impl Iterator<Item = Ipv4Addr> {
+    /// Iterates over the addresses that are given out without being asked for. An IPv6 range is
+    /// practically endless, so stop at the first free one.
+    pub(crate) fn allocatable(self) -> impl Iterator<Item = IpAddr> {
         let is_single = self.first == self.last;
-        let all = self.first..=self.last;
-        all.filter(move |address| is_single || !matches!(address.octets()[3], 0 | 255))
+        let numbers = to_number(self.first)..=to_number(self.last);
+
+        let all = numbers.map(move |number| self.family().address(number));
+        all.filter(move |address| is_single || !is_usually_reserved(*address))
     }
 }
 
-fn parse_address(text: &str) -> Result<Ipv4Addr, ParseRangeError> {
+/// Whether this is the network or broadcast address of a /24, or the routers' anycast address of a /64.
+fn is_usually_reserved(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => matches!(address.octets()[3], 0 | 255),
+        IpAddr::V6(address) => address.segments()[4..] == [0; 4],
+    }
+}
+
+impl HasFamily for AddressRange {
+    fn family(&self) -> Family {
+        self.first.family()
+    }
+}
+
+impl From<IpCidr> for AddressRange {
+    fn from(cidr: IpCidr) -> Self {
+        Self { first: cidr.base(), last: cidr.last() }
+    }
+}
+
+fn parse_address(text: &str) -> Result<IpAddr, ParseRangeError> {
     text.trim().parse().map_err(|_| ParseRangeError::Syntax)
 }
 
@@ -60,17 +84,21 @@ impl FromStr for AddressRange {
 
     fn from_str(text: &str) -> Result<Self, ParseRangeError> {
         if let Some((address, _)) = text.split_once('/') {
-            let cidr: Cidr = text.trim().parse().map_err(|_| ParseRangeError::Syntax)?;
+            let cidr: IpCidr = text.trim().parse().map_err(|_| ParseRangeError::Syntax)?;
 
             // Rounding down would give out addresses that the user did not name.
             if cidr.base() != parse_address(address)? {
                 return Err(ParseRangeError::HostBits(cidr));
             }
-            return Ok(Self { first: cidr.base(), last: cidr.base() | !cidr.mask() });
+            return Ok(cidr.into());
         }
 
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let range = Self { first: parse_address(first)?, last: parse_address(last)? };
+        if range.first.family() != range.last.family() {
+            return Err(ParseRangeError::MixedFamilies);
+        }
+
         if range.first > range.last { Err(ParseRangeError::Reversed) } else { Ok(range) }
     }
 }
@@ -114,7 +142,7 @@ mod tests {
 
         assert_eq!(parse("10.0.0.9-10.0.0.3"), Err(ParseRangeError::Reversed));
         assert!(matches!(parse("10.0.0.240/24"), Err(ParseRangeError::HostBits(_))));
-        for text in ["", "10.0.0.1-9", "10.0.0.0/33", "fd00::/64", "010.0.0.1"] {
+        for text in ["", "10.0.0.1-9", "10.0.0.0/33", "fd00::/129", "010.0.0.1"] {
             assert_eq!(parse(text), Err(ParseRangeError::Syntax), "{text}");
         }
     }
@@ -128,5 +156,15 @@ mod tests {
         assert!(range.overlaps("10.0.1.0/24".parse().unwrap()));
         assert!(range.overlaps("10.0.0.0/8".parse().unwrap()));
         assert!(!range.overlaps("10.0.2.0/24".parse().unwrap()));
+    }
+
+    #[test]
+    fn an_ipv6_range_may_be_a_whole_subnet() {
+        let range: AddressRange = "FD00:1::/64".parse().unwrap();
+        assert_eq!(range.to_string().parse(), Ok(range));
+        assert_eq!(range.allocatable().next(), "fd00:1::1".parse().ok());
+
+        assert!(!range.overlaps(IpCidr::all(Family::V4)));
+        assert_eq!(parse("10.0.0.1-fd00::1"), Err(ParseRangeError::MixedFamilies));
     }
 }

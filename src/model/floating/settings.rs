@@ -5,13 +5,14 @@
 //! both the old and the new addresses work.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 
 use super::{AddressRange, decode};
 use crate::reconcile::{Informer, Informers};
+use crate::stdx::ip::{Family, HasFamily};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
 /// The ConfigMap, which exists only while a master has one of the flags.
@@ -21,8 +22,8 @@ pub(crate) const CONFIG_MAP: &str = "clusterd-floating-addresses";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
-    pub(crate) api: BTreeSet<Ipv4Addr>,
-    pub(crate) ingress: BTreeSet<Ipv4Addr>,
+    pub(crate) api: BTreeSet<IpAddr>,
+    pub(crate) ingress: BTreeSet<IpAddr>,
     pub(crate) pool: BTreeSet<AddressRange>,
 }
 
@@ -35,7 +36,11 @@ impl Settings {
         !self.pool.is_empty()
     }
 
-    pub(crate) fn is_in_pool(&self, address: Ipv4Addr) -> bool {
+    pub(crate) fn has_pool_of(&self, family: Family) -> bool {
+        self.pool.iter().any(|range| range.family() == family)
+    }
+
+    pub(crate) fn is_in_pool(&self, address: IpAddr) -> bool {
         self.pool.iter().any(|range| range.contains(address))
     }
 }

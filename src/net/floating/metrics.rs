@@ -1,16 +1,16 @@
 //! The series that tell which floating addresses this host has.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use parking_lot::Mutex;
 
 use crate::stdx::metrics::ScrapeTimeFamily;
 
 /// A master's API address and its node's addresses have separate speakers.
-static OWNED: Mutex<BTreeSet<Ipv4Addr>> = Mutex::new(BTreeSet::new());
+static OWNED: Mutex<BTreeSet<IpAddr>> = Mutex::new(BTreeSet::new());
 
-pub(super) fn replace_owned(old: &BTreeSet<Ipv4Addr>, new: &BTreeSet<Ipv4Addr>) {
+pub(super) fn replace_owned(old: &BTreeSet<IpAddr>, new: &BTreeSet<IpAddr>) {
     let mut owned = OWNED.lock();
     owned.retain(|address| !old.contains(address));
     owned.extend(new);

@@ -1,8 +1,8 @@
-//! Floating addresses: IPv4 addresses that move between the hosts of one Ethernet network.
+//! Floating addresses: addresses that move between the hosts of one Ethernet network.
 //!
-//! The candidates for an address elect its owner on that network (`election`, `arp`), so a move needs neither
-//! a leader nor a quorum. The owner has the address on its interface with a short lifetime (`interfaces`),
-//! which `speaker` renews. If the process dies or stalls, the kernel removes the address.
+//! The candidates for an address elect its owner on that network (`election`, over `arp` or `ndp`), so a
+//! move needs neither a leader nor a quorum. The owner has the address on its interface with a short lifetime
+//! (`interfaces`), which `speaker` renews. If the process dies or stalls, the kernel removes the address.
 //!
 //! The candidates for the API's address are the masters that have the flag. Those for the other addresses
 //! are chosen by the leader (`node`, `model::floating`).
@@ -10,11 +10,14 @@
 mod arp;
 mod election;
 mod interfaces;
+mod message;
 pub(crate) mod metrics;
+mod ndp;
 mod node;
+mod socket;
 mod speaker;
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use tokio::sync::watch;
 
@@ -25,23 +28,35 @@ pub(crate) use self::speaker::FitnessCheck;
 use super::netlink::Result;
 use crate::model::floating::{Assignment, Assignments, Purpose, Report, stable_hash};
 use crate::stdx::background_job::{BackgroundJob, JobKind};
+use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-/// Makes this master a candidate for the API's address.
-pub(crate) fn start_api(address: Ipv4Addr, cluster_id: &str, fitness: FitnessCheck, tasks: &Tasks) {
-    let addresses = vec![Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 }];
+/// Makes this master a candidate for the API's addresses. Each has its own election.
+pub(crate) fn start_api(
+    api: DualStack<IpAddr>,
+    cluster_id: &str,
+    fitness: FitnessCheck,
+    tasks: &Tasks,
+) {
+    let addresses = api
+        .iter()
+        .map(|address| Assignment { address, purpose: Purpose::Api, rank: 0, epoch: 0 })
+        .collect();
     let (_, assignments) =
         watch::channel(Assignments { cluster: stable_hash(cluster_id), addresses });
     let reports = speaker::start(assignments, fitness, tasks);
 
-    let job = BackgroundJob::with_target(JobKind::FLOATING_ADDRESS, address);
-    tasks.spawn_loop("API address problems", RESTART, move || {
-        report_api_problems(address, reports.clone(), job.clone())
-    });
+    for address in api.iter() {
+        let reports = reports.clone();
+        let job = BackgroundJob::with_target(JobKind::FLOATING_ADDRESS, address);
+        tasks.spawn_loop("API address problems", RESTART, move || {
+            report_api_problems(address, reports.clone(), job.clone())
+        });
+    }
 }
 
 async fn report_api_problems(
-    address: Ipv4Addr,
+    address: IpAddr,
     mut reports: watch::Receiver<Option<Report>>,
     job: BackgroundJob,
 ) -> anyhow::Result<()> {
@@ -58,7 +73,7 @@ async fn report_api_problems(
     }
 }
 
-pub(super) fn own_address_for(source: Ipv4Addr) -> Option<Ipv4Addr> {
+pub(super) fn own_address_for(source: IpAddr) -> Option<IpAddr> {
     let addresses = Kernel::open().and_then(|kernel| kernel.addresses()).unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to list the host's addresses");
         Vec::new()
@@ -67,8 +82,8 @@ pub(super) fn own_address_for(source: Ipv4Addr) -> Option<Ipv4Addr> {
         return Some(source);
     }
 
-    let mut fixed = addresses.iter().filter(|own| !own.is_floating());
-    fixed.find(|own| own.network().contains(source)).map(|own| own.address)
+    let fixed = addresses.iter().filter(|own| !own.is_floating() && own.network().contains(source));
+    fixed.min_by_key(|own| own.is_temporary()).map(|own| own.address)
 }
 
 fn floating_addresses(kernel: &Kernel) -> Result<Vec<HostAddress>> {
@@ -80,7 +95,7 @@ pub(super) fn inventory() -> Result<Vec<String>> {
     let addresses = floating_addresses(&Kernel::open()?)?;
     Ok(addresses
         .iter()
-        .map(|own| format!("floating address {} {}", own.address, own.label))
+        .map(|own| format!("floating address {} {}", own.address, own.label).trim_end().to_owned())
         .collect())
 }
 

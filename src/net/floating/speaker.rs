@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -13,13 +13,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::arp::{self, ArpSocket, Content, Heard};
 use super::election::{AddressChange, Election, FAST_STEP, Fitness, STEP, Standing};
 use super::interfaces::{HostNetworks, Interface, Kernel};
+use super::message::{Content, Heard};
 use super::metrics;
+use super::socket::{NeighbourSocket, Scope};
 use crate::model::floating::{Assignment, Assignments, Problem, Purpose, Report};
 use crate::net::netlink::Result;
 use crate::stdx::data_plane::DataPlane;
+use crate::stdx::ip::HasFamily;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How often the host's interfaces are read again.
@@ -131,11 +133,10 @@ struct Speaker {
     assignments: Assignments,
     networks: HostNetworks,
     next_scan: Duration,
-    /// The sockets, by the index of their interface.
-    sockets: BTreeMap<u32, ArpSocket>,
-    candidacies: BTreeMap<Ipv4Addr, Candidacy>,
+    sockets: BTreeMap<Scope, NeighbourSocket>,
+    candidacies: BTreeMap<IpAddr, Candidacy>,
     /// The assigned addresses that have no candidacy.
-    problems: BTreeMap<Ipv4Addr, Problem>,
+    problems: BTreeMap<IpAddr, Problem>,
 }
 
 impl Speaker {
@@ -206,8 +207,9 @@ impl Speaker {
     fn assign(&mut self, assignment: Assignment, cluster: u32) -> std::result::Result<(), Problem> {
         let address = assignment.address;
         let interface = self.networks.interface_for(address)?;
-        if let Entry::Vacant(entry) = self.sockets.entry(interface.index) {
-            entry.insert(ArpSocket::open(interface.index).map_err(|error| Problem::Failed {
+        let scope = Scope { link: interface.index, family: address.family() };
+        if let Entry::Vacant(entry) = self.sockets.entry(scope) {
+            entry.insert(NeighbourSocket::open(scope).map_err(|error| Problem::Failed {
                 message: format!("failed to open a packet socket on {}: {error}", interface.name),
             })?);
         }
@@ -231,7 +233,7 @@ impl Speaker {
     }
 
     /// Ends a candidacy at once.
-    fn withdraw(&mut self, address: Ipv4Addr) {
+    fn withdraw(&mut self, address: IpAddr) {
         if let Some(candidacy) = self.candidacies.remove(&address)
             && let Err(error) = self.kernel.remove(&candidacy.interface.floating(address))
         {
@@ -241,14 +243,14 @@ impl Speaker {
 
     /// Closes the sockets that have no address, and tells the others theirs.
     fn update_sockets(&mut self) -> Result<()> {
-        let mut by_interface: BTreeMap<u32, Vec<Ipv4Addr>> = BTreeMap::new();
+        let mut by_scope: BTreeMap<Scope, Vec<IpAddr>> = BTreeMap::new();
         for (address, candidacy) in &self.candidacies {
-            by_interface.entry(candidacy.interface.index).or_default().push(*address);
+            by_scope.entry(candidacy.scope()).or_default().push(*address);
         }
 
-        self.sockets.retain(|index, _| by_interface.contains_key(index));
-        for (index, socket) in &self.sockets {
-            socket.listen_for(&by_interface[index])?;
+        self.sockets.retain(|scope, _| by_scope.contains_key(scope));
+        for (scope, socket) in &self.sockets {
+            socket.listen_for(&by_scope[scope])?;
         }
         Ok(())
     }
@@ -275,7 +277,7 @@ impl Speaker {
                 candidacy.fitness = (self.channels.fitness)(candidacy.assignment.purpose);
             }
 
-            let socket = &self.sockets[&candidacy.interface.index];
+            let socket = &self.sockets[&candidacy.scope()];
             if let Err(error) = candidacy.step(now, &self.kernel, socket) {
                 failures.push((*address, Problem::Failed { message: error.to_string() }));
             }
@@ -313,6 +315,10 @@ impl Speaker {
 }
 
 impl Candidacy {
+    fn scope(&self) -> Scope {
+        Scope { link: self.interface.index, family: self.assignment.address.family() }
+    }
+
     fn hear(&mut self, now: Duration, heard: &Heard) {
         match heard.content {
             Content::InUse => self.election.hear_holder(now, heard.sender),
@@ -324,7 +330,7 @@ impl Candidacy {
         }
     }
 
-    fn step(&mut self, now: Duration, kernel: &Kernel, socket: &ArpSocket) -> Result<()> {
+    fn step(&mut self, now: Duration, kernel: &Kernel, socket: &NeighbourSocket) -> Result<()> {
         let Assignment { address, purpose, rank, epoch } = self.assignment;
         let actions = self.election.step(now, Standing { fitness: self.fitness, rank, epoch });
 
@@ -343,20 +349,12 @@ impl Candidacy {
             None => {}
         }
 
-        let mac = self.interface.mac;
-        let announcements = actions.announce.then(|| arp::announcements(mac, address));
-        let hello = actions.hello.map(|hello| arp::hello(mac, address, self.cluster, &hello));
-        for frame in announcements.into_iter().flatten().chain(hello) {
-            match socket.send(&frame) {
-                Err(error) if !is_packet_loss(&error) => return Err(error.into()),
-                _ => {}
-            }
+        if actions.announce {
+            socket.announce(&self.interface, address)?;
+        }
+        if let Some(hello) = actions.hello {
+            socket.send_hello(&self.interface, address, self.cluster, &hello)?;
         }
         Ok(())
     }
-}
-
-/// Whether a frame was dropped because a queue is full or the cable is out. Elections allow for that.
-fn is_packet_loss(error: &std::io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN))
 }

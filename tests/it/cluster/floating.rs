@@ -1,5 +1,6 @@
 //! Floating addresses, as a client on the hosts' network sees them.
 
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -7,11 +8,12 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::{Cluster, WAIT_TIMEOUT, output, pod};
-use crate::net::namespace::command;
+use crate::net::namespace::{command, has_ipv6};
 use crate::support::lan::{Lan, Master, eventually};
 use crate::support::wait::within;
 
 const API_ADDRESS: &str = "10.96.8.100";
+const API_IPV6_ADDRESS: &str = "fd00:96::100";
 const INGRESS_ADDRESS: &str = "10.97.0.201";
 const POOL_ADDRESS: &str = "10.97.0.210";
 
@@ -80,6 +82,47 @@ fn the_api_address_waits_for_a_foreign_owner_and_leaves_a_failed_master() {
     let deaf = api_owner(&lan, &[0, 1, 2]);
     lan.masters[deaf].drop_incoming();
     assert_ne!(api_owner(&lan, &[0, 1, 2]), deaf);
+}
+
+fn has_ipv6_api_address(master: &Master) -> bool {
+    master.space.run(|| command("ip -6 -o address").contains(API_IPV6_ADDRESS))
+}
+
+#[test]
+fn an_ipv6_address_moves_without_a_quorum_and_is_no_source() {
+    let Some(mut lan) = Lan::new(2).filter(|_| has_ipv6()) else { return };
+    lan.client.run(|| command("ip address add fd00:96::200/64 dev cable nodad"));
+    for master in &mut lan.masters {
+        master.address = format!("fd00:96::{}", master.number);
+        let add = format!("ip address add {}/64 dev cable nodad", master.address);
+        master.space.run(|| command("ip -4 address flush dev cable"));
+        master.space.run(move || command(&add));
+    }
+
+    let cidrs = "--cluster-cidr fd00:42::/56 --service-cidr fd00:43::/112";
+    let flags = format!("{cidrs} --api-vip {API_IPV6_ADDRESS}");
+    lan.masters[0].start(&flags);
+    lan.masters[0].ready();
+
+    let token = lan.masters[1].path("token");
+    std::fs::write(&token, lan.masters[0].must("token create --master")).unwrap();
+    let join = format!("--join https://[{API_IPV6_ADDRESS}]:6443 --token-file {}", token.display());
+    lan.masters[1].start(&format!("{flags} {join}"));
+    lan.masters[1].ready();
+
+    let owner = eventually("one master has the address", || {
+        let mut owners = lan.masters.iter().filter(|master| has_ipv6_api_address(master));
+        owners.next().filter(|_| owners.next().is_none())
+    });
+    let route = owner.space.run(|| command("ip route get fd00:96::101"));
+    assert!(route.contains(&format!("src {} ", owner.address)), "{route}");
+
+    let api = SocketAddr::new(API_IPV6_ADDRESS.parse().unwrap(), 6443);
+    let connect = move || TcpStream::connect_timeout(&api, Duration::from_millis(300)).ok();
+    eventually("the owner answers", || lan.client.run(connect));
+
+    owner.space.run(|| command("ip link set cable down"));
+    eventually("the other master answers", || lan.client.run(connect));
 }
 
 impl Cluster {

@@ -1,6 +1,6 @@
 //! Decides whether this host owns one address. A pure state machine, which needs no leader.
 //!
-//! Every candidate broadcasts a [`Hello`] inside an ARP probe for the address, so it hears both the other
+//! Every candidate broadcasts a [`Hello`] inside a probe for the address, so it hears both the other
 //! candidates and any kernel that has the address. That gives three rules:
 //!
 //! - When several probes in a row get no answer, the best standby takes the address.
@@ -103,7 +103,7 @@ pub(super) enum AddressChange {
 #[derive(Debug, Default)]
 pub(super) struct Actions {
     pub(super) change: Option<AddressChange>,
-    /// Whether to send gratuitous ARP.
+    /// Whether to send gratuitous ARP or an unsolicited advertisement.
     pub(super) announce: bool,
     pub(super) hello: Option<Hello>,
 }
@@ -225,7 +225,7 @@ impl Election {
         }
     }
 
-    /// Records an ARP packet in which another machine uses the address.
+    /// Records a frame in which another machine uses the address.
     pub(super) fn hear_holder(&mut self, now: Duration, mac: Mac) {
         let since = self.holder.and_then(|holder| holder.unexplained_since).unwrap_or(now);
         self.holder = Some(Holder { mac, seen_at: now, unexplained_since: Some(since) });
