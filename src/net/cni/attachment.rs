@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -12,10 +12,12 @@ use super::chain::{Call, Chain};
 use super::conflist::sorted_files;
 use super::sandbox::Sandbox;
 use super::wiring::Wiring;
-use crate::client::node::{PodRef, PortMapping};
-use crate::net::podnet::ipam::Lease;
+use crate::client::node::{IpPortMapping, PodRef};
+use crate::net::config::IpStack;
+use crate::net::podnet::ipam::PodLease;
 use crate::net::podnet::links::POD_INTERFACE;
 use crate::object::Value;
+use crate::stdx::ip::{DualStack, HasFamily};
 use crate::stdx::{files, ids};
 
 /// The records' directory in the data directory.
@@ -27,7 +29,7 @@ pub(super) struct Attachment {
     version: u64,
     /// The container ID for the plug-ins. Each ADD has its own.
     pub(super) id: String,
-    pub(super) pod: Lease,
+    pub(super) pod: PodLease,
     pub(super) sandbox: Sandbox,
     pub(super) chain: Chain,
     capabilities: Value,
@@ -41,7 +43,7 @@ impl Attachment {
     pub(super) fn new(
         pod: &PodRef,
         netns: &Path,
-        ports: &[PortMapping],
+        ports: &[IpPortMapping],
         chain: Chain,
         capabilities: Value,
     ) -> io::Result<Self> {
@@ -50,7 +52,7 @@ impl Attachment {
         Ok(Self {
             version: FORMAT_VERSION,
             id: format!("{}-{}", pod.uid, ids::suffix(8)),
-            pod: Lease::new(pod, sandbox.inode, ports),
+            pod: PodLease::new(pod, sandbox.inode, ports),
             sandbox,
             chain,
             capabilities,
@@ -64,7 +66,7 @@ impl Attachment {
     }
 
     pub(super) fn call(&self) -> Call<'_> {
-        let Lease { namespace, name, uid, .. } = &self.pod;
+        let PodLease { namespace, name, uid, .. } = &self.pod;
         let id = &self.id;
 
         Call {
@@ -89,11 +91,10 @@ impl Attachment {
         first_v4.into_iter().chain(all.filter(IpAddr::is_ipv6).take(1)).collect()
     }
 
-    pub(super) fn ipv4_address(&self) -> Option<Ipv4Addr> {
-        match self.addresses().first()? {
-            IpAddr::V4(address) => Some(*address),
-            IpAddr::V6(_) => None,
-        }
+    /// Returns the addresses in the cluster's families. Our rules and our DNS know no others.
+    pub(super) fn addresses_in(&self, stacks: DualStack<IpStack>) -> Option<DualStack<IpAddr>> {
+        let addresses = DualStack::first_of_each(self.addresses())?;
+        DualStack::first_of_each(stacks.iter().filter_map(|stack| addresses.get(stack.family())))
     }
 
     pub(super) fn file(&self, directory: &Path) -> PathBuf {

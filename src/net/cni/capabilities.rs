@@ -6,11 +6,12 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::conflist::ConfList;
-use crate::client::node::PortMapping;
+use crate::client::node::IpPortMapping;
 use crate::object::Value;
 use crate::object::quantity::Quantity;
+use crate::object::well_known::annotation::{EGRESS_BANDWIDTH, INGRESS_BANDWIDTH};
 use crate::reconcile::Object as _;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, IpCidr};
 
 pub(super) const PORT_MAPPINGS: &str = "portMappings";
 const BANDWIDTH: &str = "bandwidth";
@@ -19,7 +20,7 @@ const POD_ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 
 /// Each direction with the annotation that limits it.
 const BANDWIDTH_ANNOTATIONS: [(&str, &str); 2] =
-    [("ingress", "kubernetes.io/ingress-bandwidth"), ("egress", "kubernetes.io/egress-bandwidth")];
+    [("ingress", INGRESS_BANDWIDTH), ("egress", EGRESS_BANDWIDTH)];
 const BITS_PER_SECOND: RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
 /// A packet that is larger than the burst is never sent. This holds a jumbo frame.
 const BURST_BITS_MIN: i64 = 80_000;
@@ -36,8 +37,8 @@ pub(super) enum CapabilityError {
 pub(super) fn values(
     list: &ConfList,
     pod: &Pod,
-    ports: &[PortMapping],
-    pod_cidr: Option<Cidr>,
+    ports: &[IpPortMapping],
+    pod_cidrs: Option<DualStack<IpCidr>>,
 ) -> Result<Value, CapabilityError> {
     let mut values = json!({});
 
@@ -49,8 +50,10 @@ pub(super) fn values(
         values[BANDWIDTH] = bandwidth(pod)?;
     }
     if list.has_capability(IP_RANGES) {
-        let subnet = pod_cidr.ok_or(CapabilityError::NoPodCidr)?;
-        values[IP_RANGES] = json!([[{"subnet": subnet.to_string()}]]);
+        // A pod gets an address from each inner list.
+        let subnets = pod_cidrs.ok_or(CapabilityError::NoPodCidr)?;
+        values[IP_RANGES] =
+            subnets.iter().map(|subnet| json!([{"subnet": subnet.to_string()}])).collect();
     }
     if list.has_capability(POD_ANNOTATIONS) {
         values[POD_ANNOTATIONS] = json!(pod.metadata.annotations.clone().unwrap_or_default());
@@ -86,7 +89,7 @@ fn bandwidth(pod: &Pod) -> Result<Value, CapabilityError> {
     Ok(limits)
 }
 
-fn port_mapping(port: &PortMapping) -> Value {
+fn port_mapping(port: &IpPortMapping) -> Value {
     json!({
         "hostPort": port.host_port,
         "containerPort": port.pod_port,

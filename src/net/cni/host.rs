@@ -1,6 +1,6 @@
 //! Moves a host to and from CNI plug-ins, and serves `check` and `uninstall`.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -10,42 +10,58 @@ use super::attachment::Attachment;
 use super::chain::Chain;
 use super::conflist::type_of;
 use super::{plugin, rules, wiring};
-use crate::net::config::NetworkConfig;
+use crate::net::config::{IpStack, NetworkConfig};
 use crate::net::options::CniOptions;
 use crate::net::podnet::host;
-use crate::net::podnet::links::{Links, ROUTE_PROTOCOL, address_of_link};
+use crate::net::podnet::links::{Links, ROUTE_PROTOCOL, is_pod_link_name};
 use crate::net::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
+use crate::stdx::ip::{DualStack, HasFamily};
 
 /// Pods of the other network would keep running without their policies.
 const HOW_TO_SWITCH: &str = "restore --pod-network, or reboot the host to change it";
 
 /// Sets up what Services and DNS need, and removes what the built-in pod network has left. Returns the source
-/// address of the host's connections to Services. Blocks.
+/// addresses of the host's connections to Services. Blocks.
 pub(in crate::net) fn prepare_host(
     links: &mut Links,
     config: &NetworkConfig,
-) -> anyhow::Result<Ipv4Addr> {
-    let has_pods = links.links()?.iter().any(|link| address_of_link(&link.name).is_some());
+) -> anyhow::Result<DualStack<IpAddr>> {
+    let has_pods = links.links()?.iter().any(|link| is_pod_link_name(&link.name));
     anyhow::ensure!(!has_pods, "pods are running on the built-in network: {HOW_TO_SWITCH}");
-    host::check_service_route_overlap(links, config.service_cidr)?;
-    host::enable_forwarding()?;
+    for stack in config.stacks.iter() {
+        host::check_service_route_overlap(links, stack.service)?;
+    }
 
-    let node_link = links.ensure_node_link()?;
     links.remove_link(TUNNEL_LINK)?;
     links.remove_link(WIREGUARD_LINK)?;
-    for route in links.routes()? {
+
+    let mut sources = Vec::new();
+    for stack in config.stacks.iter() {
+        sources.push(prepare_family(links, config, stack)?);
+    }
+    DualStack::first_of_each(sources).context("the cluster has no IP family")
+}
+
+fn prepare_family(
+    links: &mut Links,
+    config: &NetworkConfig,
+    stack: IpStack,
+) -> anyhow::Result<IpAddr> {
+    let family = stack.family();
+    let node_link = host::prepare_node_link(links, family)?;
+    for route in links.ip_routes(family)? {
         if route.protocol == ROUTE_PROTOCOL && route.link != node_link {
-            links.remove_route(&route)?;
+            links.remove_ip_route(&route)?;
         }
     }
-    links.set_addresses(node_link, &[config.node_link_address()])?;
+    links.set_ip_addresses(node_link, family, &[config.node_link_address(stack)])?;
 
     // Every plug-in lets pods answer the node's address. A host behind NAT does not have that address.
-    let mut assigned = links.addresses()?.into_iter().map(|assigned| assigned.address);
-    let node_ip = assigned.find(|&it| config.node_ip == Some(it.into()) && !it.is_loopback());
-    let source = node_ip.unwrap_or(config.node_link_address());
+    let mut assigned = links.ip_addresses(family)?.into_iter().map(|assigned| assigned.address);
+    let node_ip = assigned.find(|&it| config.node_ip(family) == Some(it) && !it.is_loopback());
+    let source = node_ip.unwrap_or(config.node_link_address(stack));
 
-    links.add_route(config.service_cidr, node_link, None, Some(source))?;
+    links.add_ip_route(stack.service, node_link, None, Some(source))?;
     Ok(source)
 }
 

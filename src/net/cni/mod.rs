@@ -5,7 +5,7 @@
 //! `network` is the kubelet's side, and `upkeep` the background work: readiness, CHECK and GC.
 //!
 //! Our NetworkPolicy rules need what the built-in pod network provides: all of a pod's packets pass the
-//! host's IPv4 hooks, with the pod's own address. `wiring` verifies the first, and `rules` enforces the
+//! host's IP hooks, with the pod's own addresses. `wiring` verifies the first, and `rules` enforces the
 //! second. A pod for which that is impossible does not start, unless our enforcement is turned off.
 
 mod attachment;
@@ -15,6 +15,7 @@ mod conflist;
 mod host;
 mod network;
 mod plugin;
+mod pod_rules;
 mod rules;
 mod sandbox;
 #[cfg(test)]

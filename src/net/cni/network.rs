@@ -19,12 +19,13 @@ use super::chain::Chain;
 use super::plugin;
 use super::rules::{self, Rules};
 use super::wiring::{self, Unenforceable};
-use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::client::node::{IpPortMapping, PodAddresses, PodNetwork, PodRef, PortMapping};
 use crate::net::config::NetworkConfig;
-use crate::net::peers::plan::Peer;
-use crate::net::podnet::ipam::Lease;
-use crate::net::podnet::{self, docker_user};
+use crate::net::peers::plan::IpPeer;
+use crate::net::podnet::ipam::PodLease;
+use crate::net::podnet::{self, docker_user::ForwardRules};
 use crate::reconcile::{EventType, Informer, Object as _, Recorder};
+use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 /// The pod network of a node with CNI plug-ins.
 #[derive(Clone)]
@@ -80,7 +81,7 @@ impl CniNetwork {
         }
 
         let network = Self(Arc::new(State {
-            rules: Mutex::new(Rules::open(config.cluster_cidr)?),
+            rules: Mutex::new(Rules::open(config.stacks.map(|stack| stack.cluster))?),
             config,
             registry,
             nodes,
@@ -147,21 +148,28 @@ impl CniNetwork {
         let mut pods = rules::Pods::new();
         for attachment in self.attachments() {
             let Some(wiring) = &attachment.wiring else { continue };
-            let Some(address) = attachment.ipv4_address() else { continue };
+            let Some(addresses) = attachment.addresses_in(self.config.stacks) else { continue };
 
             // Without such a plug-in, host ports are the Service proxy's job, whoever that is.
             let mut lease = attachment.pod.clone();
             if attachment.chain.list.has_capability(PORT_MAPPINGS) || !self.config.has_proxy {
                 lease.ports.clear();
             }
-            leases.insert(address, lease);
+            leases.extend(addresses.iter().map(|address| (address, lease.clone())));
 
             let is_tied = ties_addresses && wiring.obstacle.is_none();
-            pods.insert(address, wiring.port.clone().filter(|_| is_tied));
+            let port = wiring.port.clone().filter(|_| is_tied);
+            pods.insert(addresses.primary(), rules::Pod { addresses, port });
         }
 
         self.registry.set_external_leases(leases);
         Ok(rules.apply(pods)?)
+    }
+
+    fn pod_cidrs(&self) -> Option<DualStack<IpCidr>> {
+        let node = self.nodes.get("", &self.config.node_name)?;
+        let stacks = self.config.stacks.iter();
+        DualStack::first_of_each(stacks.filter_map(|stack| IpPeer::of(&node, stack.cluster).range))
     }
 
     /// Creates the record of an ADD.
@@ -169,7 +177,7 @@ impl CniNetwork {
         &self,
         pod: &PodRef,
         netns: &Path,
-        ports: &[PortMapping],
+        ports: &[IpPortMapping],
     ) -> anyhow::Result<Attachment> {
         let chain = self.load_chain().await?;
         if self.may_enforce_policies() {
@@ -178,9 +186,7 @@ impl CniNetwork {
 
         let object = self.kubelet_pods.lock().iter().find(|it| it.uid() == pod.uid).cloned();
         let object = object.unwrap_or_default();
-        let node = self.nodes.get("", &self.config.node_name);
-        let pod_cidr = node.and_then(|node| Peer::of(&node, self.config.cluster_cidr).range);
-        let values = capabilities::values(&chain.list, &object, ports, pod_cidr)?;
+        let values = capabilities::values(&chain.list, &object, ports, self.pod_cidrs())?;
 
         let attachment = Attachment::new(pod, netns, ports, chain, values)?;
         if capabilities::is_bandwidth_ignored(&attachment.chain.list, &object) {
@@ -192,6 +198,13 @@ impl CniNetwork {
 
     /// Runs ADD. After a failure, the caller must release the pod.
     async fn add(&self, attachment: Attachment) -> anyhow::Result<()> {
+        if self.config.stacks.get(Family::V6).is_some() {
+            let netns =
+                attachment.sandbox.namespace().context("the sandbox has exited")?.to_owned();
+            let enabled = spawn_blocking(move || wiring::enable_ipv6(&netns)).await?;
+            enabled.context("cannot turn on IPv6 in the sandbox")?;
+        }
+
         let directory = self.config.cni_directory.clone();
         let mut attachment =
             spawn_blocking(move || attachment.save(&directory).map(|()| attachment)).await??;
@@ -207,23 +220,24 @@ impl CniNetwork {
 
     /// Verifies what the plug-ins have done, and records that the pod uses it. Blocks.
     fn put_to_use(&self, mut attachment: Attachment) -> anyhow::Result<()> {
-        let has_address = !attachment.addresses().is_empty();
-        let result = attachment.result.as_ref().filter(|_| has_address);
+        let stacks = self.config.stacks;
+        let addresses = attachment.addresses();
+        let result = attachment.result.as_ref().filter(|_| !addresses.is_empty());
         let result = result.context("the CNI plug-ins returned no address for eth0")?;
 
-        let address = attachment.ipv4_address();
-        if let Some(address) = address
-            && let Some(other) = self.registry.ipam().lock().leases().get(&address)
-        {
-            anyhow::bail!("the CNI plug-ins returned {address}, which the pod {} has", other.uid);
+        for address in &addresses {
+            if let Some(other) = self.registry.ipam().lock().leases().get(address) {
+                let uid = &other.uid;
+                anyhow::bail!("the CNI plug-ins returned {address}, which the pod {uid} has");
+            }
         }
 
         let netns = attachment.sandbox.namespace().context("the sandbox has exited")?;
-        let mut wiring = wiring::complete(netns)?;
+        let mut wiring = wiring::complete(netns, stacks.families())?;
         let checked = wiring::check_plugin(&attachment.chain.list).and(wiring::check_addresses(
             result,
-            address,
-            self.config.cluster_cidr,
+            &addresses,
+            stacks.map(|stack| stack.cluster),
         ));
         wiring.obstacle = checked.err().map(|error| error.0).or(wiring.obstacle);
         if let Some(obstacle) = wiring.obstacle.clone().filter(|_| self.may_enforce_policies()) {
@@ -236,7 +250,9 @@ impl CniNetwork {
         if let Some(policies) = &self.registry.policies {
             policies.apply_to_new_pod(&attachment.pod.namespace)?;
         }
-        if let Err(error) = docker_user::ensure_before_pod() {
+
+        let mut forward_rules = stacks.families().iter().map(ForwardRules::of);
+        if let Err(error) = forward_rules.try_for_each(ForwardRules::ensure_before_pod) {
             tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
         }
 
@@ -250,9 +266,9 @@ impl CniNetwork {
         unused.wiring = None;
         self.remember(&unused);
         if let Some(resolvers) = &self.registry.resolvers
-            && let Some(address) = unused.ipv4_address()
+            && let Some(addresses) = unused.addresses_in(self.config.stacks)
         {
-            resolvers.detach(address);
+            resolvers.detach(addresses.primary());
         }
 
         // A full disk must not keep pods from being deleted.
@@ -285,7 +301,7 @@ impl CniNetwork {
         Ok(())
     }
 
-    pub(super) fn warn_about_pod(&self, pod: &Lease, reason: &str, message: String) {
+    pub(super) fn warn_about_pod(&self, pod: &PodLease, reason: &str, message: String) {
         let reference = ObjectReference {
             namespace: Some(pod.namespace.clone()),
             ..reference("Pod", &pod.name, &pod.uid)
@@ -318,6 +334,16 @@ impl PodNetwork for CniNetwork {
         netns: &Path,
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses> {
+        let ports: Vec<IpPortMapping> = ports.iter().map(Into::into).collect();
+        self.attach_dual_stack(pod, netns, &ports).await
+    }
+
+    async fn attach_dual_stack(
+        &self,
+        pod: &PodRef,
+        netns: &Path,
+        ports: &[IpPortMapping],
+    ) -> anyhow::Result<PodAddresses> {
         let turn = self.turn(&pod.uid).await;
 
         let in_use = self.attachment(&pod.uid).filter(|it| it.wiring.is_some());
@@ -333,11 +359,11 @@ impl PodNetwork for CniNetwork {
         }
 
         let attachment = self.attachment(&pod.uid).context("the pod has been detached")?;
-        if let Some(address) = attachment.ipv4_address() {
+        if let Some(addresses) = attachment.addresses_in(self.config.stacks) {
             let registry = self.registry.clone();
             let pod = pod.clone();
             let netns = File::open(netns)?;
-            spawn_blocking(move || registry.attach_resolver(&pod, address, netns)).await?;
+            spawn_blocking(move || registry.attach_resolver(&pod, addresses, netns)).await?;
         }
         Ok(PodAddresses { ips: attachment.addresses() })
     }

@@ -1,25 +1,25 @@
-//! The tables `ip clusterd-cni` and `bridge clusterd-cni`.
+//! The tables `clusterd-cni` of the families `ip`, `ip6` and `bridge`.
 //!
 //! They mark the pods' connections for `podnet::docker_user`. While we enforce policies, they also tie each
-//! pod to its address. On a bridge, that means its MAC address and ARP too, and no frames that the policy
-//! rules would miss: IPv6, VLAN tags, broadcasts and multicasts.
+//! pod to its addresses (`pod_rules`). An IPv6 cluster has the `ip` table too, to drop its pods' IPv4.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use super::pod_rules::PodChain;
 use super::wiring::Port;
 use crate::net::conntrack::SERVICE_MARK;
 use crate::net::netlink::{Result, Socket};
 use crate::net::nft::ruleset::{self, TableId};
 use crate::net::nft::{
-    CNI_TABLE, Data, DataType, FAMILY_BRIDGE, FAMILY_IP, Hook, SetValue, Transaction, Verdict,
-    interface_key, register,
+    CNI_TABLE, Data, DataType, FAMILY_BRIDGE, FAMILY_IP, FAMILY_IP6, Hook, SetValue, Transaction,
+    Verdict, family_number, interface_key, register,
 };
 use crate::net::podnet::disable_ipv6;
 use crate::net::proxy::layout::{
     FORWARD, LOOPBACK, POSTROUTING, PREROUTING, PRIORITY_KEEP_SOURCE, PRIORITY_RAW,
 };
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr, to_octets};
 
 /// The addresses of the node's pods.
 const PODS: &str = "pods";
@@ -27,22 +27,26 @@ const PODS: &str = "pods";
 const FROM_POD: &str = "from-pod";
 const TO_POD: &str = "to-pod";
 
-const IPV4: u16 = libc::ETH_P_IP as u16;
-const ARP: u16 = libc::ETH_P_ARP as u16;
+/// The node's pods, by their first address.
+pub(super) type Pods = BTreeMap<IpAddr, Pod>;
 
-/// The node's pods by address, each with its port if it is to be tied to the address.
-pub(super) type Pods = BTreeMap<Ipv4Addr, Option<Port>>;
+#[derive(PartialEq)]
+pub(super) struct Pod {
+    pub(super) addresses: DualStack<IpAddr>,
+    /// Set if the pod is to be tied to its addresses.
+    pub(super) port: Option<Port>,
+}
 
 /// Manages the tables. Its methods block.
 pub(super) struct Rules {
     socket: Socket,
-    cluster: Cidr,
+    cluster: DualStack<IpCidr>,
     /// The tables' contents, if they are known.
     applied: Option<Pods>,
 }
 
 impl Rules {
-    pub(super) fn open(cluster: Cidr) -> Result<Self> {
+    pub(super) fn open(cluster: DualStack<IpCidr>) -> Result<Self> {
         Ok(Self { socket: Socket::open()?, cluster, applied: None })
     }
 
@@ -73,13 +77,15 @@ impl Rules {
     }
 
     fn commit(&mut self, mut transaction: Transaction, old: &Pods, new: &Pods) -> Result<()> {
-        for (address, port) in old.iter().filter(|(key, port)| new.get(key) != Some(port)) {
-            delete_pod(&mut transaction, *address, port.as_ref());
+        for (_, pod) in old.iter().filter(|(key, pod)| new.get(key) != Some(pod)) {
+            delete_pod(&mut transaction, pod);
         }
 
-        for (address, port) in new.iter().filter(|(key, port)| old.get(key) != Some(port)) {
-            add_pod(&mut transaction, *address, port.as_ref());
-            if let Some(port) = port {
+        for (_, pod) in new.iter().filter(|(key, pod)| old.get(key) != Some(pod)) {
+            add_pod(&mut transaction, pod);
+            if let Some(port) = &pod.port
+                && pod.addresses.get(Family::V6).is_none()
+            {
                 disable_ipv6(&port.name);
             }
         }
@@ -98,8 +104,8 @@ struct Parts {
 impl Parts {
     fn of(pods: &Pods) -> Self {
         Self {
-            has_ports: pods.values().any(Option::is_some),
-            has_bridge: pods.values().flatten().any(|port| port.bridge.is_some()),
+            has_ports: pods.values().any(|pod| pod.port.is_some()),
+            has_bridge: pods.values().flat_map(|pod| &pod.port).any(|port| port.bridge.is_some()),
         }
     }
 }
@@ -108,31 +114,16 @@ fn filter_hook(number: u32, priority: i32) -> Option<Hook> {
     Some(Hook { kind: "filter", number, priority })
 }
 
-fn add_tables(transaction: &mut Transaction, parts: Parts, cluster: Cidr) {
-    transaction.in_family(FAMILY_IP).add_table().add_interface_map(FROM_POD);
-    transaction.add_named_set(PODS, &[DataType::Address], SetValue::None);
-
-    // portmap sets `route_localnet`, which would open the host's loopback servers to pods.
-    transaction.add_chain("prerouting", filter_hook(PREROUTING, PRIORITY_RAW));
-    transaction.add_rule("prerouting", |rule| {
-        rule.not_from_link(LOOPBACK).destination_address(register(0));
-        rule.in_range(register(0), Cidr::new(Ipv4Addr::LOCALHOST, 8), true).verdict(Verdict::Drop);
-    });
-    transaction.add_rule("prerouting", |rule| _ = rule.dispatch_by_input_link(FROM_POD));
-
-    // Before iptables' FORWARD chain, which has the priority 0.
-    transaction.add_chain("forward", filter_hook(FORWARD, -1));
-    transaction.add_rule("forward", |rule| {
-        rule.source_address(register(0)).member(PODS, register(0));
-        rule.mark_connection(SERVICE_MARK, register(0));
-    });
-    transaction.add_rule("forward", |rule| {
-        rule.destination_address(register(0)).member(PODS, register(0));
-        rule.mark_connection(SERVICE_MARK, register(0));
-    });
+fn add_tables(transaction: &mut Transaction, parts: Parts, cluster: DualStack<IpCidr>) {
+    add_ip_table(transaction, Family::V4);
+    if cluster.get(Family::V6).is_some() {
+        add_ip_table(transaction, Family::V6);
+    }
 
     if parts.has_ports {
-        add_keep_source_chain(transaction, cluster);
+        for cidr in cluster.iter() {
+            add_keep_source_chain(transaction.in_ip_family(cidr.family()), cidr);
+        }
     }
 
     if parts.has_bridge {
@@ -145,9 +136,36 @@ fn add_tables(transaction: &mut Transaction, parts: Parts, cluster: Cidr) {
     }
 }
 
+fn add_ip_table(transaction: &mut Transaction, family: Family) {
+    transaction.in_ip_family(family).add_table().add_interface_map(FROM_POD);
+    transaction.add_named_set(PODS, &[DataType::Address], SetValue::None);
+
+    transaction.add_chain("prerouting", filter_hook(PREROUTING, PRIORITY_RAW));
+    if family == Family::V4 {
+        // portmap sets `route_localnet`, which would open the host's loopback servers to pods.
+        let loopback = IpCidr::new(Ipv4Addr::LOCALHOST.into(), 8);
+        transaction.add_rule("prerouting", |rule| {
+            rule.not_from_link(LOOPBACK).destination_address(register(0));
+            rule.in_cidr(register(0), loopback, true).verdict(Verdict::Drop);
+        });
+    }
+    transaction.add_rule("prerouting", |rule| _ = rule.dispatch_by_input_link(FROM_POD));
+
+    // Before iptables' FORWARD chain, which has the priority 0.
+    transaction.add_chain("forward", filter_hook(FORWARD, -1));
+    transaction.add_rule("forward", |rule| {
+        rule.source_address(register(0)).member(PODS, register(0));
+        rule.mark_connection(SERVICE_MARK, register(0));
+    });
+    transaction.add_rule("forward", |rule| {
+        rule.destination_address(register(0)).member(PODS, register(0));
+        rule.mark_connection(SERVICE_MARK, register(0));
+    });
+}
+
 /// `ipMasq` hides a pod behind its node's address, also from the policies of pods on other nodes. A
 /// connection is translated only once, so translating its source to itself prevents that.
-fn add_keep_source_chain(transaction: &mut Transaction, cluster: Cidr) {
+fn add_keep_source_chain(transaction: &mut Transaction, cluster: IpCidr) {
     let chain = "keep-source";
     let hook = Hook { kind: "nat", number: POSTROUTING, priority: PRIORITY_KEEP_SOURCE };
     transaction.add_chain(chain, Some(hook));
@@ -156,77 +174,73 @@ fn add_keep_source_chain(transaction: &mut Transaction, cluster: Cidr) {
         rule.destination_address(register(0)).member(PODS, register(0)).verdict(Verdict::Accept);
     });
     transaction.add_rule(chain, |rule| {
-        rule.destination_address(register(0)).in_range(register(0), cluster, true);
+        rule.destination_address(register(0)).in_cidr(register(0), cluster, true);
         rule.source_address(register(0)).member(PODS, register(0));
         rule.source_address(register(0)).translate_source_address(register(0));
     });
 }
 
-fn pod_chain(map: &str, address: Ipv4Addr) -> String {
-    format!("{map}/{address}")
+/// A verdict map in the table of one nftables family.
+struct PortMap {
+    table: u8,
+    name: &'static str,
 }
 
-/// Selects the table that sees a port, and returns the maps in which the port has a chain.
-fn select_table(transaction: &mut Transaction, port: &Port) -> &'static [&'static str] {
-    if port.bridge.is_some() {
-        transaction.in_family(FAMILY_BRIDGE);
-        &[FROM_POD, TO_POD]
-    } else {
-        transaction.in_family(FAMILY_IP);
-        &[FROM_POD]
-    }
-}
-
-fn add_pod(transaction: &mut Transaction, address: Ipv4Addr, port: Option<&Port>) {
-    transaction.in_family(FAMILY_IP).add_elements(PODS, &[(address.octets().into(), Data::None)]);
-    let Some(port) = port else { return };
-
-    for &map in select_table(transaction, port) {
-        let chain = pod_chain(map, address);
-        transaction.add_chain(&chain, None);
-        match map {
-            FROM_POD => accept_from_pod(transaction, &chain, address, port),
-            _ => accept_to_pod(transaction, &chain, address),
-        }
-
-        transaction.add_rule(&chain, |rule| _ = rule.verdict(Verdict::Drop));
-        transaction.add_elements(map, &[(interface_key(&port.name), Data::Goto(chain))]);
-    }
-}
-
-fn accept_from_pod(transaction: &mut Transaction, chain: &str, address: Ipv4Addr, port: &Port) {
-    transaction.add_rule(chain, |rule| {
+impl Pod {
+    /// Returns the maps in which the pod's port has a chain. Only the bridge table sees a bridge's ports.
+    fn maps(&self, port: &Port) -> Vec<PortMap> {
         if port.bridge.is_some() {
-            rule.has_source_mac(&port.pod_mac).has_ether_type(IPV4);
+            return [FROM_POD, TO_POD].map(|name| PortMap { table: FAMILY_BRIDGE, name }).into();
         }
-        rule.source_address(register(0)).equals(register(0), &address.octets());
-        rule.verdict(Verdict::Accept);
-    });
 
-    if port.bridge.is_some() {
-        transaction.add_rule(chain, |rule| {
-            rule.has_source_mac(&port.pod_mac).has_ether_type(ARP).has_arp_sender(address);
-            rule.verdict(Verdict::Accept);
-        });
+        let ipv6 = self.addresses.get(Family::V6).map(|_| FAMILY_IP6);
+        [FAMILY_IP].into_iter().chain(ipv6).map(|table| PortMap { table, name: FROM_POD }).collect()
+    }
+
+    /// nft cannot parse a name with a colon.
+    fn chain(&self, map: &PortMap) -> String {
+        format!("{}/{}", map.name, self.addresses.primary()).replace(':', "_")
     }
 }
 
-fn accept_to_pod(transaction: &mut Transaction, chain: &str, address: Ipv4Addr) {
-    transaction.add_rule(chain, |rule| {
-        rule.has_ether_type(IPV4).destination_address(register(0));
-        rule.equals(register(0), &address.octets()).verdict(Verdict::Accept);
-    });
-    transaction.add_rule(chain, |rule| _ = rule.has_ether_type(ARP).verdict(Verdict::Accept));
+fn add_pod(transaction: &mut Transaction, pod: &Pod) {
+    for address in pod.addresses.iter() {
+        let element = (to_octets(address), Data::None);
+        transaction.in_ip_family(address.family()).add_elements(PODS, &[element]);
+    }
+    let Some(port) = &pod.port else { return };
+
+    for map in pod.maps(port) {
+        let name = pod.chain(&map);
+        transaction.in_family(map.table).add_chain(&name, None);
+
+        let addresses = pod.addresses.iter();
+        let seen =
+            addresses.filter(|ip| [FAMILY_BRIDGE, family_number(ip.family())].contains(&map.table));
+        for address in seen {
+            let chain = PodChain { name: &name, port, address };
+            match map.name {
+                FROM_POD => chain.accept_from_pod(transaction),
+                _ => chain.accept_to_pod(transaction),
+            }
+        }
+
+        transaction.add_rule(&name, |rule| _ = rule.verdict(Verdict::Drop));
+        transaction.add_elements(map.name, &[(interface_key(&port.name), Data::Goto(name))]);
+    }
 }
 
-fn delete_pod(transaction: &mut Transaction, address: Ipv4Addr, port: Option<&Port>) {
-    let element = (address.octets().into(), Data::None);
-    transaction.in_family(FAMILY_IP).delete_elements(PODS, &[element]);
-    let Some(port) = port else { return };
+fn delete_pod(transaction: &mut Transaction, pod: &Pod) {
+    for address in pod.addresses.iter() {
+        let element = (to_octets(address), Data::None);
+        transaction.in_ip_family(address.family()).delete_elements(PODS, &[element]);
+    }
+    let Some(port) = &pod.port else { return };
 
-    for map in select_table(transaction, port) {
-        transaction.delete_elements(map, &[(interface_key(&port.name), Data::None)]);
-        transaction.delete_chain(&pod_chain(map, address));
+    for map in pod.maps(port) {
+        transaction.in_family(map.table);
+        transaction.delete_elements(map.name, &[(interface_key(&port.name), Data::None)]);
+        transaction.delete_chain(&pod.chain(&map));
     }
 }
 
@@ -248,7 +262,11 @@ fn delete_tables(socket: &mut Socket) -> Result<Transaction> {
 /// Describes the tables that exist. Blocks.
 pub(in crate::net) fn inventory() -> Result<Vec<String>> {
     let tables = existing_tables(&mut Socket::open()?)?;
-    let families = tables.iter().map(|it| if it.family == FAMILY_IP { "ip" } else { "bridge" });
+    let families = tables.iter().map(|it| match it.family {
+        FAMILY_IP => "ip",
+        FAMILY_IP6 => "ip6",
+        _ => "bridge",
+    });
     Ok(families.map(|family| format!("nftables table {family} {CNI_TABLE}")).collect())
 }
 

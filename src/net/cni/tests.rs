@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::attachment::Attachment;
 use super::capabilities;
 use super::chain::Chain;
+use super::wiring::check_addresses;
 use crate::client::node::PodRef;
 use crate::net::options::CniOptions;
 
@@ -240,5 +241,26 @@ fn bandwidth_annotations_are_converted_or_refused() {
 
     for rate in ["fast", "999", "2P", "-1M"] {
         assert!(values(rate).is_err(), "{rate}");
+    }
+}
+
+#[test]
+fn policies_need_at_most_one_address_in_each_cluster_cidr() {
+    let mut attachment = Host::new("1.0.0").attachment();
+    let dual = "10.42.0.0/16,fd00:42::/56";
+
+    for (cluster, addresses, is_enforceable) in [
+        (dual, "10.42.0.2 fd00:42::2", true),
+        (dual, "10.42.0.2", true),
+        (dual, "fd00:42::2 fd00:42::3", false),
+        (dual, "10.42.0.2 fd00:9::2", false),
+        ("10.42.0.0/16", "10.42.0.2 fd00:42::2", false),
+    ] {
+        let ips: Value = addresses.split(' ').map(|ip| json!({"address": ip})).collect();
+        let result = json!({"ips": ips});
+        attachment.result = Some(result.clone());
+
+        let checked = check_addresses(&result, &attachment.addresses(), cluster.parse().unwrap());
+        assert_eq!(checked.is_ok(), is_enforceable, "{addresses} in {cluster}");
     }
 }

@@ -12,7 +12,7 @@ use super::wiring::{self, Unenforceable};
 use crate::net::config::NetworkConfig;
 use crate::net::netlink::Notifications;
 use crate::net::nft::{self, CNI_TABLE, NFTABLES_GROUP};
-use crate::net::podnet::{self, docker_user};
+use crate::net::podnet::{self, docker_user::ForwardRules};
 use crate::reconcile::{Informers, Recorder};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -118,7 +118,11 @@ async fn restore_rules(
             own.rules.lock().request_replacement();
             own.publish()?;
             // The place of these rules depends on whether the table exists.
-            docker_user::ensure()
+            own.config
+                .stacks
+                .families()
+                .iter()
+                .try_for_each(|family| ForwardRules::of(family).ensure().map(drop))
         })
         .await??;
 

@@ -1,7 +1,7 @@
 //! Finds out how the plug-ins have connected a pod, and whether our policy rules can see its packets.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::conflist::{ConfList, type_of};
 use crate::net::netlink;
 use crate::net::podnet::connection::Connection;
-use crate::net::podnet::in_namespace;
 use crate::net::podnet::links::{Links, POD_INTERFACE};
+use crate::net::podnet::{in_namespace, ipv6};
 use crate::object::Value;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 /// The plug-ins that are known to leave forwarding to the kernel. Others may bypass netfilter, as with eBPF.
 const FILTERABLE_PLUGINS: [&str; 3] = ["bridge", "ptp", "flannel"];
@@ -56,24 +56,34 @@ pub(super) fn check_plugin(list: &ConfList) -> Result<(), Unenforceable> {
     }
 }
 
-/// Policies know a pod by one address in the cluster CIDR.
+/// Policies know a pod by at most one address in each cluster CIDR. `addresses` are the first of each family.
 pub(super) fn check_addresses(
     result: &Value,
-    address: Option<Ipv4Addr>,
-    cluster: Cidr,
+    addresses: &[IpAddr],
+    cluster: DualStack<IpCidr>,
 ) -> Result<(), Unenforceable> {
-    let is_single = result["ips"].as_array().is_some_and(|all| all.len() == 1);
-    match address.filter(|_| is_single) {
-        Some(address) if cluster.contains(address) => Ok(()),
-        Some(_) => {
-            Err(Unenforceable(format!("the pod's address is outside --cluster-cidr {cluster}")))
-        }
-        None => Err(Unenforceable("the pod has an IPv6 address, or several addresses".to_owned())),
+    if result["ips"].as_array().is_none_or(|all| all.len() != addresses.len()) {
+        return Err(Unenforceable("the pod has several addresses of one family".to_owned()));
     }
+
+    if !addresses.iter().all(|address| cluster.iter().any(|cidr| cidr.contains(*address))) {
+        return Err(Unenforceable(format!(
+            "the pod has an address outside --cluster-cidr {cluster}"
+        )));
+    }
+    Ok(())
+}
+
+/// Some versions of Docker turn IPv6 off in a sandbox that has no network of theirs. Blocks.
+pub(super) fn enable_ipv6(netns: &Path) -> anyhow::Result<()> {
+    in_namespace(&File::open(netns)?, || {
+        ["all", "default", "lo"].into_iter().try_for_each(ipv6::enable)
+    })??;
+    Ok(())
 }
 
 /// Brings the pod's loopback interface up, and makes its bridge pass packets to netfilter. Blocks.
-pub(super) fn complete(netns: &Path) -> anyhow::Result<Wiring> {
+pub(super) fn complete(netns: &Path, families: DualStack<Family>) -> anyhow::Result<Wiring> {
     let of_pod = in_namespace(&File::open(netns)?, || {
         const LOOPBACK_INDEX: u32 = 1;
         Links::open()?.up(LOOPBACK_INDEX, "lo")?;
@@ -93,7 +103,7 @@ pub(super) fn complete(netns: &Path) -> anyhow::Result<Wiring> {
 
     if let Some(bridge) = &port.bridge {
         if load_bridge_netfilter() {
-            filter_bridged_packets(&kernel, bridge)?;
+            filter_bridged_packets(&kernel, bridge, families)?;
         } else {
             tracing::warn!("Services on {bridge} need the kernel module br_netfilter");
             obstacle = Some("the kernel module br_netfilter is missing".to_owned());
@@ -126,10 +136,19 @@ fn load_bridge_netfilter() -> bool {
     Path::new(BRIDGE_NETFILTER).exists()
 }
 
-/// Sets the bridge's own option, which holds whatever the sysctl `bridge-nf-call-iptables` says.
-fn filter_bridged_packets(kernel: &Connection, bridge: &str) -> netlink::Result<()> {
-    let option = InfoData::Bridge(vec![InfoBridge::NfCallIpTables(true)]);
-    let info = vec![LinkInfo::Kind(InfoKind::Bridge), LinkInfo::Data(option)];
+/// Sets the bridge's own options, which hold whatever the sysctls `bridge-nf-call-*` say.
+fn filter_bridged_packets(
+    kernel: &Connection,
+    bridge: &str,
+    families: DualStack<Family>,
+) -> netlink::Result<()> {
+    let options = families.iter().map(|family| match family {
+        Family::V4 => InfoBridge::NfCallIpTables(true),
+        Family::V6 => InfoBridge::NfCallIp6Tables(true),
+    });
+    let options = InfoData::Bridge(options.collect());
+
+    let info = vec![LinkInfo::Kind(InfoKind::Bridge), LinkInfo::Data(options)];
     let change =
         LinkUnspec::new_with_name(bridge).append_extra_attribute(LinkAttribute::LinkInfo(info));
 

@@ -1,9 +1,10 @@
 //! `--pod-network cni` with Docker and the reference plug-ins, which are in `CNI_PATH`.
 
+mod ipv6;
 mod server;
 
 use std::fs;
-use std::net::{TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -83,40 +84,45 @@ fn check_traffic(server: &mut Server) {
 
     // The next process knows the pods only from its records.
     server.start("");
-    check_policy(server, &client, &web);
+    let targets = [SERVICE.to_owned(), format!("{}:80", web.address), format!("{NODE_IP}:8081")];
+    check_policy(server, &client, &targets);
 
     command("nft delete table ip clusterd-cni");
     until("the table is restored", || command("nft list tables").contains("ip clusterd-cni"));
-    check_other_source_is_dropped(&client, &web);
+    check_other_source_is_dropped(&client, &web, "10.42.0.200");
     assert_eq!(server.wait_for_pod("web").address, web.address);
 }
 
 /// Leaves `web` open to `client`.
-fn check_policy(server: &Server, client: &Pod, web: &Pod) {
+fn check_policy(server: &Server, client: &Pod, targets: &[String]) {
     let friends = json!({"podSelector": {"matchLabels": {"friend": "yes"}}});
     server.create(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "web"}, "spec": {"podSelector": {"matchLabels": {"app": "web"}},
             "ingress": [{"from": [friends]}, {"ports": [{"protocol": "UDP"}]}]}}));
 
-    until("the policy applies", || command("nft list tables").contains("clusterd-policy"));
-    for target in [SERVICE.to_owned(), format!("{}:80", web.address), format!("{NODE_IP}:8081")] {
-        assert!(!connects(client, &target), "{target}");
+    for target in targets {
+        let family = if target.starts_with('[') { "ip6" } else { "ip" };
+        let table = format!("{family} clusterd-policy");
+        until("the policy applies", || command("nft list tables").contains(&table));
+        assert!(!connects(client, target), "{target}");
     }
 
     server.ctl("label pod client friend=yes");
-    until("the client is admitted", || connects(client, SERVICE));
+    until("the client is admitted", || targets.iter().all(|target| connects(client, target)));
 }
 
-fn check_other_source_is_dropped(client: &Pod, web: &Pod) {
-    let receiver = web.space.run(|| UdpSocket::bind("0.0.0.0:99").unwrap());
+fn check_other_source_is_dropped(client: &Pod, web: &Pod, other: &'static str) {
+    let target = SocketAddr::new(web.address.parse().unwrap(), 99);
+    let receiver = web.space.run(move || UdpSocket::bind(target).unwrap());
     receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
 
     let own = client.address.clone();
-    let target = format!("{}:99", web.address);
     client.space.run(move || {
-        command("ip address add 10.42.0.200/32 dev lo");
-        for source in ["10.42.0.200", own.as_str()] {
-            UdpSocket::bind((source, 0)).unwrap().send_to(b"x", &target).unwrap();
+        command(&format!("ip address add {other} dev lo"));
+        for source in [other, own.as_str()] {
+            let socket =
+                within(TIMEOUT, "the address is usable", || UdpSocket::bind((source, 0)).ok());
+            socket.send_to(b"x", target).unwrap();
         }
     });
 

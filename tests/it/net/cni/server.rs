@@ -1,6 +1,7 @@
 //! A real server with `--pod-network cni`, in the network namespace of the calling thread.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -15,6 +16,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_clusterd");
 /// Installed as `scripted`. It runs the commands in `bin/scripted.COMMAND`.
 const SCRIPTED_PLUGIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cni-plugin");
 pub const NODE_IP: &str = "10.98.9.1";
+pub const NODE_IPV6: &str = "fd00:98::1";
 
 /// It is uninstalled on drop.
 pub struct Server {
@@ -65,6 +67,16 @@ impl Server {
         server
     }
 
+    /// Sets keys of the configuration file, for the next start.
+    pub fn set(&self, settings: &[(&str, &str)]) {
+        let mut config: Value =
+            serde_json::from_slice(&fs::read(self.path("config.yaml")).unwrap()).unwrap();
+        for (key, value) in settings {
+            config[*key] = json!(value);
+        }
+        self.write("config.yaml", &config.to_string());
+    }
+
     /// Starts the server, after killing it if it runs.
     pub fn start(&mut self, flags: &str) {
         self.kill();
@@ -93,10 +105,14 @@ impl Server {
     }
 
     /// Writes a network whose first plug-in allocates from the node's pod CIDR.
-    pub fn configure(&self, mut plugins: Value) {
+    pub fn configure(&self, plugins: Value) {
+        self.configure_with_routes(plugins, json!([{"dst": "10.0.0.0/8", "gw": "10.42.0.1"}]));
+    }
+
+    pub fn configure_with_routes(&self, mut plugins: Value, routes: Value) {
         plugins[0]["capabilities"] = json!({"ipRanges": true});
         plugins[0]["ipam"] = json!({"type": "host-local", "dataDir": self.path("ipam"),
-            "routes": [{"dst": "10.0.0.0/8", "gw": "10.42.0.1"}]});
+            "routes": routes});
 
         let list = json!({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins});
         self.write("net.d/10-pods.conflist", &list.to_string());
@@ -105,7 +121,7 @@ impl Server {
     /// Returns the number of addresses that host-local has given out.
     pub fn allocated(&self) -> usize {
         let files = fs::read_dir(self.path("ipam/pods")).unwrap().flatten();
-        files.filter(|file| file.file_name().to_string_lossy().starts_with("10.")).count()
+        files.filter(|file| file.file_name().to_string_lossy().parse::<IpAddr>().is_ok()).count()
     }
 
     fn command(&self, line: &str) -> Command {
