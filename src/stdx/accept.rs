@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::retry::Retry;
+use super::sockets;
 use super::tasks::{RESTART, Tasks};
 
 /// Delay after a failed accept (such as `EMFILE`), to avoid a busy loop.
@@ -66,7 +67,7 @@ pub(crate) async fn wait_for_http_connections() {
 }
 
 /// Accepts connections and serves each in its own task, until the task group shuts down. `name`
-/// identifies the listener in logs.
+/// identifies the listener in logs. An IPv4 peer of an IPv6 socket is reported with its IPv4 address.
 pub fn accept<F, Fut>(
     name: &'static str,
     socket: impl Into<Arc<TcpListener>>,
@@ -86,10 +87,11 @@ pub fn accept<F, Fut>(
         let connections = connections.clone();
 
         async move {
+            let kept_ipv4 = sockets::kept_ipv4_of(&socket)?;
             let mut retry = Retry::every(ACCEPT_RETRY_DELAY);
             loop {
                 let accepted = tokio::select! {
-                    accepted = socket.accept() => accepted,
+                    accepted = sockets::accept_from_either(&socket, kept_ipv4.as_ref()) => accepted,
                     () = stop.cancelled() => return Ok(()),
                     () = HANDOVER.cancelled() => break,
                 };

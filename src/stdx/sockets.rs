@@ -3,16 +3,20 @@
 //! A component that asks for an address first gets the inherited socket, if there is one: from the previous
 //! process after a reload, or from systemd after a crash. The registry keeps a duplicate of every socket,
 //! so that connections wait in the backlog while no component accepts them.
+//!
+//! The address `::` stands for both families. Usually that is one socket. An inherited socket on `0.0.0.0`
+//! cannot be replaced without losing connections, so it is kept beside a new one for IPv6 only.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
+use super::ip::{DualStack, Family};
 use super::{descriptors, systemd};
 
 /// `None` in processes that are neither a server nor an agent.
@@ -59,6 +63,12 @@ pub(crate) struct Claim {
     inode: u64,
 }
 
+impl Claim {
+    fn of(socket: &Socket) -> io::Result<Self> {
+        Ok(Self { inode: descriptors::inode(socket)? })
+    }
+}
+
 impl Drop for Claim {
     fn drop(&mut self) {
         release_if(|entry| entry.inode == self.inode);
@@ -68,7 +78,62 @@ impl Drop for Claim {
 /// A port that closes when this is dropped.
 pub(crate) struct Port {
     pub listener: TcpListener,
-    _claim: Claim,
+    kept_ipv4: Option<TcpListener>,
+    _claims: Vec<Claim>,
+}
+
+impl Port {
+    /// Returns the next connection of either family, and its peer's canonical address.
+    pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        accept_from_either(&self.listener, self.kept_ipv4.as_ref()).await
+    }
+}
+
+/// The sockets that serve one address.
+struct Bound {
+    socket: Socket,
+    kept_ipv4: Option<Socket>,
+}
+
+/// What to bind.
+#[derive(Clone, Copy)]
+struct Request {
+    purpose: Purpose,
+    address: SocketAddr,
+    /// `None` for UDP.
+    backlog: Option<i32>,
+}
+
+impl Request {
+    fn kind(self) -> Type {
+        if self.backlog.is_some() { Type::STREAM } else { Type::DGRAM }
+    }
+
+    fn claim_or_bind(self) -> io::Result<Bound> {
+        match REGISTRY.lock().as_mut() {
+            Some(registry) => registry.claim_or_bind(self),
+            None => Ok(Bound { socket: self.bind(false)?, kept_ipv4: None }),
+        }
+    }
+
+    fn bind(self, is_ipv6_only: bool) -> io::Result<Socket> {
+        let domain = Domain::for_address(self.address);
+        let socket = Socket::new(domain, self.kind().nonblocking(), None)?;
+        if self.address.is_ipv6() {
+            // The default depends on the sysctl net.ipv6.bindv6only.
+            socket.set_only_v6(is_ipv6_only)?;
+        }
+
+        // Not SO_REUSEPORT, which would share the port with another program instead of failing. With UDP,
+        // SO_REUSEADDR would do that too.
+        socket.set_reuse_address(self.backlog.is_some())?;
+        socket.bind(&self.address.into())?;
+
+        if let Some(backlog) = self.backlog {
+            socket.listen(backlog)?;
+        }
+        Ok(socket)
+    }
 }
 
 /// A UDP port that closes when this is dropped.
@@ -92,6 +157,10 @@ impl Entry {
         let inode = descriptors::inode(&socket)?;
         socket.set_nonblocking(true)?;
         Ok(Self { purpose, kind: socket.r#type()?, address, inode, socket, is_claimed: false })
+    }
+
+    fn serves(&self, purpose: Purpose, kind: Type, address: SocketAddr) -> bool {
+        self.purpose == purpose && self.kind == kind && self.address == address
     }
 
     /// The name in systemd's store, if the socket belongs there.
@@ -123,13 +192,42 @@ impl Registry {
         address: SocketAddr,
     ) -> io::Result<Vec<Socket>> {
         let mut sockets = Vec::new();
-        for entry in self.entries.iter_mut().filter(|entry| !entry.is_claimed) {
-            if entry.purpose == purpose && entry.kind == kind && entry.address == address {
+        for entry in &mut self.entries {
+            if !entry.is_claimed && entry.serves(purpose, kind, address) {
                 sockets.push(entry.socket.try_clone()?);
                 entry.is_claimed = true;
             }
         }
         Ok(sockets)
+    }
+
+    fn claim_or_bind(&mut self, request: Request) -> io::Result<Bound> {
+        let Request { purpose, address, .. } = request;
+        let kind = request.kind();
+
+        // It may be claimed already: a master listens on IPv4 before it has read the cluster's families.
+        let ipv4 = ipv4_counterpart(address).and_then(|ipv4| {
+            self.entries.iter().position(|entry| entry.serves(purpose, kind, ipv4))
+        });
+
+        let socket = match self.claim(purpose, kind, address)?.pop() {
+            Some(socket) => socket,
+            None => {
+                let bound = request.bind(ipv4.is_some());
+                let socket = bound.map_err(|error| match ipv4 {
+                    // The inherited socket is not what is in the way.
+                    Some(_) => error,
+                    None => self.explain_conflict(address.port(), error),
+                })?;
+                self.add(purpose, &socket)?;
+                socket
+            }
+        };
+
+        let Some(index) = ipv4 else { return Ok(Bound { socket, kept_ipv4: None }) };
+        let kept = &mut self.entries[index];
+        kept.is_claimed = true;
+        Ok(Bound { socket, kept_ipv4: Some(kept.socket.try_clone()?) })
     }
 
     fn add(&mut self, purpose: Purpose, socket: &Socket) -> io::Result<()> {
@@ -189,66 +287,99 @@ fn start(sockets: Vec<Inherited>, is_shared: bool) {
     *REGISTRY.lock() = Some(Registry { entries, is_shared });
 }
 
-/// Listens on a TCP address for as long as the result lives.
-pub(crate) fn listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io::Result<Port> {
-    let socket = claim_or_listen(purpose, address, backlog)?;
-    let claim = Claim { inode: descriptors::inode(&socket)? };
-    Ok(Port { listener: TcpListener::from_std(socket.into())?, _claim: claim })
+/// Returns the address on which a listener gets the clients of all `families`.
+pub(crate) fn any_address(families: DualStack<Family>) -> IpAddr {
+    families.get(Family::V6).unwrap_or(Family::V4).unspecified()
 }
 
-/// Listens on a TCP address until the service stops, even if the result is dropped earlier.
+/// Turns an IPv4-mapped address, which a socket on `::` reports for IPv4, into the IPv4 address.
+pub(crate) fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
+/// Parses a link-local address with its interface, such as `fe80::1%eth0`, as resolv.conf has them.
+pub(crate) fn parse_scoped(text: &str, port: u16) -> Option<SocketAddr> {
+    let (address, interface) = text.split_once('%')?;
+    let index = interface.parse().ok().or_else(|| {
+        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).ok()?;
+        rustix::net::netdevice::name_to_index(&socket, interface).ok()
+    })?;
+
+    Some(SocketAddrV6::new(address.parse().ok()?, port, 0, index).into())
+}
+
+/// Returns `0.0.0.0:PORT` for `[::]:PORT`.
+fn ipv4_counterpart(address: SocketAddr) -> Option<SocketAddr> {
+    let is_any = address.ip() == Family::V6.unspecified();
+    is_any.then(|| SocketAddr::new(Family::V4.unspecified(), address.port()))
+}
+
+fn into_listener(socket: Socket) -> io::Result<TcpListener> {
+    TcpListener::from_std(socket.into())
+}
+
+/// Listens on a TCP address for as long as the result lives.
+pub(crate) fn listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io::Result<Port> {
+    let request = Request { purpose, address, backlog: Some(backlog) };
+    let Bound { socket, kept_ipv4 } = request.claim_or_bind()?;
+
+    Ok(Port {
+        _claims: kept_ipv4.iter().chain([&socket]).map(Claim::of).collect::<io::Result<_>>()?,
+        listener: into_listener(socket)?,
+        kept_ipv4: kept_ipv4.map(into_listener).transpose()?,
+    })
+}
+
+/// Listens on a TCP address until the service stops, even if the result is dropped earlier. Serve `::` with
+/// [`super::accept::accept`], which also accepts from a kept IPv4 socket.
 pub(crate) fn listen_permanently(
     purpose: Purpose,
     address: SocketAddr,
     backlog: i32,
 ) -> io::Result<TcpListener> {
-    TcpListener::from_std(claim_or_listen(purpose, address, backlog)?.into())
+    let request = Request { purpose, address, backlog: Some(backlog) };
+    into_listener(request.claim_or_bind()?.socket)
 }
 
-fn claim_or_listen(purpose: Purpose, address: SocketAddr, backlog: i32) -> io::Result<Socket> {
-    let mut registry = REGISTRY.lock();
-    let Some(registry) = registry.as_mut() else { return bind_tcp(address, backlog) };
-    if let Some(socket) = registry.claim(purpose, Type::STREAM, address)?.pop() {
-        return Ok(socket);
+/// Returns the IPv4 socket that was kept beside `listener`, if there is one.
+pub(super) fn kept_ipv4_of(listener: &TcpListener) -> io::Result<Option<TcpListener>> {
+    let Some(address) = ipv4_counterpart(listener.local_addr()?) else { return Ok(None) };
+
+    let registry = REGISTRY.lock();
+    let mut entries = registry.iter().flat_map(|registry| &registry.entries);
+    let kept = entries.find(|it| it.is_claimed && it.kind == Type::STREAM && it.address == address);
+    kept.map(|entry| into_listener(entry.socket.try_clone()?)).transpose()
+}
+
+pub(super) async fn accept_from_either(
+    listener: &TcpListener,
+    kept_ipv4: Option<&TcpListener>,
+) -> io::Result<(TcpStream, SocketAddr)> {
+    let (stream, peer) = match kept_ipv4 {
+        None => listener.accept().await?,
+        Some(kept) => tokio::select! {
+            accepted = listener.accept() => accepted?,
+            accepted = kept.accept() => accepted?,
+        },
+    };
+
+    Ok((stream, canonical(peer)))
+}
+
+/// Binds a UDP address for as long as the result lives. No other program can share it. A kept IPv4 socket
+/// comes first, and must be read too.
+pub(crate) fn bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<Vec<UdpPort>> {
+    let Bound { socket, kept_ipv4 } =
+        Request { purpose, address, backlog: None }.claim_or_bind()?;
+
+    let mut ports = Vec::new();
+    for socket in kept_ipv4.into_iter().chain([socket]) {
+        let claim = Claim::of(&socket)?;
+        let socket = tokio::net::UdpSocket::from_std(socket.into())?;
+        ports.push(UdpPort { socket, _claim: claim });
     }
-
-    let bound = bind_tcp(address, backlog);
-    let socket = bound.map_err(|error| registry.explain_conflict(address.port(), error))?;
-    registry.add(purpose, &socket)?;
-    Ok(socket)
-}
-
-fn bind_tcp(address: SocketAddr, backlog: i32) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
-    // Not SO_REUSEPORT, which would share the port with another program instead of failing.
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(backlog)?;
-    Ok(socket)
-}
-
-/// Binds a UDP address for as long as the result lives. No other program can share it.
-pub(crate) fn bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<UdpPort> {
-    let socket = claim_or_bind_udp(purpose, address)?;
-    let claim = Claim { inode: descriptors::inode(&socket)? };
-    Ok(UdpPort { socket: tokio::net::UdpSocket::from_std(socket.into())?, _claim: claim })
-}
-
-fn claim_or_bind_udp(purpose: Purpose, address: SocketAddr) -> io::Result<Socket> {
-    let mut registry = REGISTRY.lock();
-    if let Some(registry) = registry.as_mut()
-        && let Some(socket) = registry.claim(purpose, Type::DGRAM, address)?.pop()
-    {
-        return Ok(socket);
-    }
-
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
-    let bound = socket.bind(&address.into());
-    let Some(registry) = registry.as_mut() else { return bound.map(|()| socket) };
-
-    bound.map_err(|error| registry.explain_conflict(address.port(), error))?;
-    registry.add(purpose, &socket)?;
-    Ok(socket)
+    Ok(ports)
 }
 
 /// Returns the inherited UDP sockets of an address, or else `count` new ones, which stay open until the
@@ -332,8 +463,12 @@ fn release_if(is_released: impl Fn(&Entry) -> bool) {
 mod tests {
     use super::*;
 
+    fn tcp(address: &str) -> Request {
+        Request { purpose: Purpose::Ingress, address: address.parse().unwrap(), backlog: Some(8) }
+    }
+
     fn registry_with_ingress(is_shared: bool) -> (Registry, SocketAddr) {
-        let socket = bind_tcp("127.0.0.1:0".parse().unwrap(), 1).unwrap();
+        let socket = tcp("127.0.0.1:0").bind(false).unwrap();
         let entry = Entry::new(Purpose::Ingress, socket).unwrap();
         let address = entry.address;
         (Registry { entries: vec![entry], is_shared }, address)
@@ -363,5 +498,47 @@ mod tests {
         let error = restarted.explain_conflict(address.port(), in_use());
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         assert!(restarted.entries.is_empty());
+    }
+
+    #[tokio::test]
+    async fn adding_ipv6_keeps_the_inherited_ipv4_socket_and_its_backlog() {
+        if tcp("[::1]:0").bind(false).is_err() {
+            return;
+        }
+
+        // This reserves the port in both families. It does not listen, so the others can bind it too.
+        let reserved = Socket::new(Domain::IPV6, Type::STREAM, None).unwrap();
+        reserved.set_only_v6(false).unwrap();
+        reserved.set_reuse_address(true).unwrap();
+        reserved.bind(&tcp("[::]:0").address.into()).unwrap();
+        let port = reserved.local_addr().unwrap().as_socket().unwrap().port();
+
+        let inherited = tcp(&format!("0.0.0.0:{port}")).bind(false).unwrap();
+        let entries = vec![Entry::new(Purpose::Ingress, inherited).unwrap()];
+        let mut registry = Registry { entries, is_shared: true };
+
+        for _reload in 0..2 {
+            registry.entries.iter_mut().for_each(|entry| entry.is_claimed = false);
+            let waiting = TcpStream::connect((Family::V4.loopback(), port)).await.unwrap();
+
+            let bound = registry.claim_or_bind(tcp(&format!("[::]:{port}"))).unwrap();
+            let listener = into_listener(bound.socket).unwrap();
+            let kept = into_listener(bound.kept_ipv4.unwrap()).unwrap();
+            assert_eq!(registry.entries.iter().filter(|entry| entry.is_claimed).count(), 2);
+
+            let (_, peer) = accept_from_either(&listener, Some(&kept)).await.unwrap();
+            assert_eq!(peer, waiting.local_addr().unwrap());
+
+            let client = TcpStream::connect((Family::V6.loopback(), port)).await.unwrap();
+            let (_, peer) = accept_from_either(&listener, Some(&kept)).await.unwrap();
+            assert_eq!(peer, client.local_addr().unwrap());
+        }
+    }
+
+    #[test]
+    fn an_interface_is_given_by_name_or_index() {
+        assert_eq!(parse_scoped("fe80::1%lo", 53), "[fe80::1%1]:53".parse().ok());
+        assert_eq!(parse_scoped("fe80::1%7", 53), "[fe80::1%7]:53".parse().ok());
+        assert_eq!(parse_scoped("fe80::1%no-such-link", 53), None);
     }
 }
