@@ -18,17 +18,19 @@ use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::answer::{DATAGRAM_BYTES_MAX, Response, Transport, limit};
 use super::metrics::ForwardEvent;
+use super::netns::NetworkNamespace;
 use super::overrides::Overrides;
-use super::pods::{NetworkNamespace, OwnServers, PodResolver, PodResolvers};
+use super::pods::{OwnServers, PodResolver, PodResolvers, is_own_address};
 use super::wire::{Code, HEADER, Name, Question, Record, kind, question, record};
 use crate::stdx::clock::SharedClock;
-use crate::stdx::connector;
+use crate::stdx::ip::{DualStack, HasFamily as _};
+use crate::stdx::{connector, sockets};
 
 /// Maximum number of in-flight upstream queries. Further queries get SERVFAIL.
 const IN_FLIGHT_MAX: usize = 1_000;
@@ -94,7 +96,7 @@ impl Overload {
 /// A caching DNS forwarder.
 pub struct Forwarder {
     config: PathBuf,
-    own_address: IpAddr,
+    own_addresses: DualStack<IpAddr>,
     clock: SharedClock,
     in_flight: Semaphore,
     overload: Mutex<Overload>,
@@ -110,9 +112,18 @@ impl Forwarder {
     /// Creates a forwarder that uses the name servers in the resolv.conf at `config`, which is reloaded
     /// when it changes. `own_address` is skipped, to avoid a loop on hosts that use the cluster DNS.
     pub fn new(config: PathBuf, own_address: IpAddr, clock: SharedClock) -> Self {
+        Self::for_server(config, DualStack::single(own_address), clock)
+    }
+
+    /// Like [`Self::new`], for a server that may have an address in each family.
+    pub(super) fn for_server(
+        config: PathBuf,
+        own_addresses: DualStack<IpAddr>,
+        clock: SharedClock,
+    ) -> Self {
         Self {
             config,
-            own_address,
+            own_addresses,
             clock,
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             overload: Mutex::default(),
@@ -324,7 +335,7 @@ impl Forwarder {
                 String::new()
             });
 
-            servers.list = parse_name_servers(&text, self.own_address);
+            servers.list = parse_name_servers(&text, self.own_addresses);
             tracing::info!(servers = ?servers.list, %path, "loaded upstream DNS servers");
         }
 
@@ -414,9 +425,9 @@ async fn query_own_servers(
 }
 
 /// Parses the name servers of a resolv.conf. Also accepts an address with a port (`1.2.3.4:5353`).
-fn parse_name_servers(text: &str, own_address: IpAddr) -> Vec<SocketAddr> {
+fn parse_name_servers(text: &str, own_addresses: DualStack<IpAddr>) -> Vec<SocketAddr> {
     let servers = text.lines().filter_map(parse_name_server);
-    servers.filter(|server| server.ip() != own_address).take(SERVERS_MAX).collect()
+    servers.filter(|server| !is_own_address(own_addresses, server.ip())).take(SERVERS_MAX).collect()
 }
 
 fn parse_name_server(line: &str) -> Option<SocketAddr> {
@@ -426,7 +437,7 @@ fn parse_name_server(line: &str) -> Option<SocketAddr> {
     let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
 
     let plain = address.parse().map(|ip| SocketAddr::new(ip, PORT));
-    plain.or_else(|_| address.parse()).ok()
+    plain.or_else(|_| address.parse()).ok().or_else(|| sockets::parse_scoped(address, PORT))
 }
 
 /// Queries one server over UDP. Retries over TCP if the response is truncated and the client uses TCP.
@@ -457,15 +468,10 @@ async fn query_udp(
     sent: &[u8],
     question: &Question,
 ) -> io::Result<Vec<u8>> {
-    let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     // A new connected socket per query has a random source port and only receives from this server.
     let socket = match netns {
-        None => UdpSocket::bind(any).await?,
-        Some(netns) => {
-            let socket = netns.open(move || std::net::UdpSocket::bind(any)).await?;
-            socket.set_nonblocking(true)?;
-            UdpSocket::from_std(socket)?
-        }
+        None => UdpSocket::bind((server.family().unspecified(), 0)).await?,
+        Some(netns) => netns.udp_socket(server.family()).await?,
     };
 
     socket.connect(server).await?;
@@ -487,10 +493,9 @@ async fn query_tcp(
     sent: &[u8],
     question: &Question,
 ) -> io::Result<Vec<u8>> {
-    let create = if server.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
     let mut stream = match netns {
         None => connector::dial(server).await?,
-        Some(netns) => netns.open(create).await?.connect(server).await?,
+        Some(netns) => netns.connect(server).await?,
     };
 
     let framed = [&(sent.len() as u16).to_be_bytes()[..], sent].concat();
@@ -567,9 +572,12 @@ mod tests {
     #[test]
     fn name_servers_are_read_without_our_own_address() {
         let text = "# made by hand\nnameserver 10.43.0.10\nnameserver 1.1.1.1 # one\n\
+            nameserver fd00:43::a\nnameserver ::ffff:10.43.0.10\n\
             search .\nnameserver fd00::1\r\nnameserver 127.0.0.1:5353\nnameserver 9.9.9.9\n";
-        let found: Vec<String> =
-            parse_name_servers(text, OWN).iter().map(SocketAddr::to_string).collect();
+        let found: Vec<String> = parse_name_servers(text, "10.43.0.10,fd00:43::a".parse().unwrap())
+            .iter()
+            .map(SocketAddr::to_string)
+            .collect();
         assert_eq!(found, ["1.1.1.1:53", "[fd00::1]:53", "127.0.0.1:5353"]);
     }
 

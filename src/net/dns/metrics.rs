@@ -7,12 +7,13 @@ use std::time::Instant;
 
 use super::answer::Transport;
 use super::wire::{HEADER, kind};
+use crate::stdx::ip::Family;
 use crate::stdx::metrics::{AtomicHistogram, ScrapeTimeFamily};
 
 /// The record types that have their own label value. The last stands for all others.
 const TYPES: [(u16, &str); 11] = [
     (kind::A, "A"),
-    (28, "AAAA"),
+    (kind::AAAA, "AAAA"),
     (kind::SRV, "SRV"),
     (kind::PTR, "PTR"),
     (kind::TXT, "TXT"),
@@ -26,7 +27,8 @@ const TYPES: [(u16, &str); 11] = [
 /// Response codes by their number. The last stands for all higher ones.
 const CODES: [&str; 7] =
     ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "other"];
-const PROTOCOLS: [&str; 2] = ["udp", "tcp"];
+/// The labels `family` (1 is IPv4) and `proto` of the ways in which a query can arrive.
+const PROTOCOLS: [[&str; 2]; 4] = [["1", "udp"], ["1", "tcp"], ["2", "udp"], ["2", "tcp"]];
 const BUCKETS: [f64; 9] = [0.00025, 0.001, 0.004, 0.016, 0.064, 0.256, 1.024, 4.096, 8.192];
 /// The labels of a CoreDNS with one server block.
 const SERVER: [(&str, &str); 2] = [("server", "dns://:53"), ("zone", ".")];
@@ -89,8 +91,9 @@ impl Tally {
     }
 
     /// Adds the counts to the metrics.
-    pub(super) fn finish(self, transport: Transport) {
-        let protocol = usize::from(transport == Transport::Tcp);
+    pub(super) fn finish(self, transport: Transport, family: Family) {
+        let protocol =
+            2 * usize::from(family == Family::V6) + usize::from(transport == Transport::Tcp);
         let types = REQUESTS[protocol].iter().zip(self.types);
         for (counter, count) in types.chain(RESPONSES.iter().zip(self.codes)) {
             if count > 0 {
@@ -119,9 +122,9 @@ pub(crate) fn write(out: &mut String) {
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
 
     let mut requests = ScrapeTimeFamily::new("coredns_dns_requests_total", "Number of queries.");
-    for (protocol, counters) in PROTOCOLS.into_iter().zip(&REQUESTS) {
+    for ([family, protocol], counters) in PROTOCOLS.into_iter().zip(&REQUESTS) {
         for ((_, name), counter) in TYPES.into_iter().zip(counters) {
-            let labels = [("family", "1"), ("proto", protocol), ("type", name)];
+            let labels = [("family", family), ("proto", protocol), ("type", name)];
             if load(counter) > 0.0 {
                 requests.add_extended_sample(&SERVER, &labels, load(counter));
             }

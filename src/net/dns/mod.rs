@@ -6,16 +6,22 @@
 //! sockets.
 
 pub mod answer;
+mod compat;
+mod docker_resolver;
 pub mod forward;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod metrics;
+mod netns;
 mod node_names;
-pub(super) mod overrides;
+mod overrides;
 pub(super) mod pods;
 pub mod records;
 pub mod server;
+mod startup;
 #[cfg(test)]
 mod tests;
 pub mod wire;
 pub mod zone;
+
+pub(super) use startup::{DnsRecords, start};

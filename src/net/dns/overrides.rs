@@ -2,7 +2,7 @@
 //! servers of stub domains. They come from the Node objects and from the two ConfigMaps of [`dns_config`].
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,23 +12,22 @@ use tokio::sync::Notify;
 
 use super::answer::{Response, Transport};
 use super::node_names::NodeNames;
+use super::pods::is_own_address;
 use super::server::Server;
 use super::wire::{self, Code, HEADER, Name, Question, kind};
 use super::zone::{TTL_SECONDS, record_bytes};
 use crate::net::config::NetworkConfig;
-use crate::net::peers::plan::Peer;
 use crate::object::dns_config::custom::{self, CustomConfig, Upstream};
 use crate::object::dns_config::rewrite::Rewrites;
 use crate::object::dns_config::{self, DnsConfig};
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers, Object as _};
+use crate::stdx::ip::{DualStack, Family, HasFamily as _, to_octets};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// How long after startup queries wait for the overrides. A master of an older release never sends the
 /// ConfigMaps.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
-/// The record type of IPv6 addresses.
-const AAAA: u16 = 28;
 
 /// The name servers that replace those of the host.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -48,9 +47,9 @@ impl NameServers {
         }
     }
 
-    fn insert(&mut self, domain: &str, mut upstream: Upstream, own_address: Ipv4Addr) {
+    fn insert(&mut self, domain: &str, mut upstream: Upstream, own_addresses: DualStack<IpAddr>) {
         if let Upstream::Servers(servers) = &mut upstream {
-            servers.retain(|server| server.ip() != own_address);
+            servers.retain(|server| !is_own_address(own_addresses, server.ip()));
         }
 
         self.by_domain.extend(wire::name(domain).map(|domain| (domain, upstream)));
@@ -63,8 +62,8 @@ pub(super) struct Overrides {
     addresses: HashMap<Name, Vec<IpAddr>>,
     /// The addresses of all names below a domain.
     wildcards: HashMap<Name, Vec<IpAddr>>,
-    /// The first name of each IPv4 address, for reverse lookups.
-    names: HashMap<Ipv4Addr, Name>,
+    /// The first name of each address, for reverse lookups.
+    names: HashMap<IpAddr, Name>,
     nodes: Arc<RwLock<NodeNames>>,
     pub(super) servers: NameServers,
     /// `None` if there is no rule.
@@ -73,12 +72,12 @@ pub(super) struct Overrides {
 
 impl Overrides {
     /// Builds the overrides. `config` takes precedence over `custom`, and both over the nodes. The name
-    /// server `own_address` is skipped, because it would cause a loop.
+    /// servers `own_addresses` are skipped, because they would cause a loop.
     pub(super) fn new(
         config: &DnsConfig,
         custom: &CustomConfig,
         nodes: Arc<RwLock<NodeNames>>,
-        own_address: Ipv4Addr,
+        own_addresses: DualStack<IpAddr>,
     ) -> Self {
         let rewrites = (!custom.rewrites.is_empty()).then(|| custom.rewrites.clone());
         let mut this = Self { nodes, rewrites, ..Self::default() };
@@ -90,13 +89,13 @@ impl Overrides {
         }
 
         for (domain, upstream) in &custom.forwards {
-            this.servers.insert(domain, upstream.clone(), own_address);
+            this.servers.insert(domain, upstream.clone(), own_addresses);
         }
 
         let stubs = config.stub_domains.iter().map(|(domain, servers)| (domain.as_str(), servers));
         for (domain, servers) in stubs.chain([("", &config.upstream_servers)]) {
             if !servers.is_empty() {
-                this.servers.insert(domain, Upstream::Servers(servers.clone()), own_address);
+                this.servers.insert(domain, Upstream::Servers(servers.clone()), own_addresses);
             }
         }
 
@@ -115,9 +114,7 @@ impl Overrides {
         if let Some(domain) = text.strip_prefix("*.").and_then(wire::name) {
             self.wildcards.entry(domain).or_default().push(address);
         } else if let Some(name) = wire::name(text) {
-            if let IpAddr::V4(address) = address {
-                self.names.entry(address).or_insert_with(|| name.clone());
-            }
+            self.names.entry(address).or_insert_with(|| name.clone());
             self.addresses.entry(name).or_default().push(address);
         }
     }
@@ -126,15 +123,15 @@ impl Overrides {
         if let Some(addresses) = self.addresses.get(name) {
             return Some(addresses.clone());
         }
-        if let Some(address) = self.nodes.read().address_of(name) {
-            return Some(vec![address.into()]);
+        if let Some(addresses) = self.nodes.read().addresses_of(name) {
+            return Some(addresses.iter().collect());
         }
 
         let mut domains = std::iter::successors(wire::parent(name), |name| wire::parent(name));
         domains.find_map(|domain| self.wildcards.get(domain)).cloned()
     }
 
-    fn find_name(&self, address: Ipv4Addr) -> Option<Name> {
+    fn find_name(&self, address: IpAddr) -> Option<Name> {
         if let Some(name) = self.names.get(&address) {
             return Some(name.clone());
         }
@@ -150,15 +147,12 @@ impl Overrides {
         transport: Transport,
     ) -> Option<Vec<u8>> {
         let records: Vec<(u16, Vec<u8>)> = match question.kind {
-            kind::A | AAAA | kind::ANY => {
-                let encode = |address: &IpAddr| match address {
-                    IpAddr::V4(address) => (kind::A, address.octets().to_vec()),
-                    IpAddr::V6(address) => (AAAA, address.octets().to_vec()),
-                };
-                self.find_addresses(&question.name)?.iter().map(encode).collect()
+            kind::A | kind::AAAA | kind::ANY => {
+                let addresses = self.find_addresses(&question.name)?.into_iter();
+                addresses.map(|address| (wire::address_kind(address), to_octets(address))).collect()
             }
             kind::PTR => {
-                let name = self.find_name(wire::address_of_reverse(&question.name)?)?;
+                let name = self.find_name(wire::parse_reverse_name(&question.name)?)?;
                 vec![(kind::PTR, name.to_vec())]
             }
             _ => return None,
@@ -208,6 +202,17 @@ fn watch_config_map(name: &str, informers: &Informers, tasks: &Tasks) -> Informe
     Informer::start_optional(tasks, informers.client(), dns_config::NAMESPACE, "", &by_name)
 }
 
+/// Returns a node's internal addresses in the families that pods have.
+fn node_addresses(node: &Node, families: DualStack<Family>) -> Option<DualStack<IpAddr>> {
+    let entries = node.status.as_ref()?.addresses.iter().flatten();
+    let addresses = entries
+        .filter(|entry| entry.type_ == "InternalIP")
+        .filter_map(|entry| entry.address.parse::<IpAddr>().ok())
+        .filter(|address| !address.is_loopback() && families.get(address.family()).is_some());
+
+    DualStack::first_of_each(addresses)
+}
+
 /// The parsed form of a ConfigMap, which is kept while the other one changes.
 #[derive(Default)]
 struct Parsed<T> {
@@ -237,12 +242,12 @@ impl OverrideSync {
         let on_node = nodes.clone();
         let on_config_map = wake.clone();
         let on_custom_map = wake.clone();
-        let cluster = self.config.cluster_cidr;
+        let families = self.config.stacks.families();
         let _subscriptions = [
             self.nodes.subscribe(move |event| {
                 let Some(node) = event.newest() else { return };
-                let address = event.new.and_then(|node| Peer::of(node, cluster).address);
-                on_node.write().set(node.name(), address.filter(|it| !it.is_loopback()));
+                let addresses = event.new.and_then(|node| node_addresses(node, families));
+                on_node.write().set(node.name(), addresses);
             }),
             self.config_maps.subscribe(move |_| on_config_map.notify_one()),
             self.custom_maps.subscribe(move |_| on_custom_map.notify_one()),
@@ -260,7 +265,7 @@ impl OverrideSync {
                 &config.value,
                 &custom.value,
                 nodes.clone(),
-                self.config.cluster_dns,
+                self.config.stacks.map(|stack| stack.dns),
             );
             self.server.forwarder.set_overrides(overrides);
             wake.notified().await;

@@ -1,39 +1,32 @@
 //! Docker's resolver for the pods of stacks: the address 127.0.0.11, short names, and their own name servers.
 //!
-//! A rule in the pod's network namespace sends 127.0.0.11 to the cluster's DNS, so it needs no socket, and
-//! other nodes answer while this process is down. The server knows the pod by its address. Queries to the
-//! pod's own name servers are sent from its namespace, so they reach only what the pod can reach.
+//! The server knows the pod by either of its addresses. Queries to the pod's own name servers are sent from
+//! its namespace, so they reach only what the pod can reach.
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::docker_resolver::{self, Relays};
+use super::netns::NetworkNamespace;
 use super::wire;
 use crate::net::DNS_PORT;
-use crate::net::netlink::Socket;
-use crate::net::nft::{self, Hook, Transaction, register};
 use crate::net::podnet::hooks::ResolverHooks;
-use crate::net::podnet::in_namespace;
-use crate::net::podnet::links::POD_INTERFACE;
-use crate::net::proxy::layout::{OUTPUT, POSTROUTING, PRIORITY_DNAT, PRIORITY_SNAT};
-use crate::net::proxy::plan::Protocol;
 use crate::object::annotations::{DNS_SERVERS, STACK_LABEL, dns_servers};
 use crate::reconcile::Object;
 use crate::stdx::budget::{Charge, Exceeded, Pool, Resource, Tenant};
-use crate::stdx::cidr::Cidr;
 use crate::stdx::data_plane::DataPlane;
+use crate::stdx::ip::{DualStack, Family, HasFamily as _};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 
-/// The address of Docker's embedded DNS server.
-const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Pending queries to pods' own name servers. They leave half of a socket's queue to all other queries.
 const QUERIES_MAX: usize = 512;
 /// Also ends a loop through a name server that forwards to the cluster's DNS.
@@ -44,21 +37,23 @@ const ATTACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pods of this node that have Docker's resolver.
 pub(crate) struct PodResolvers {
-    cluster_dns: Ipv4Addr,
+    cluster_dns: DualStack<IpAddr>,
     /// By UID. These pods may not be attached yet.
     wanted: Mutex<HashMap<String, Arc<Pod>>>,
     /// Whether the kubelet has filled `wanted`.
     has_pods: AtomicBool,
-    attached: RwLock<HashMap<Ipv4Addr, Arc<PodResolver>>>,
+    attached: RwLock<HashMap<IpAddr, Arc<PodResolver>>>,
     /// Spares the queries of a node without stacks the lock.
     is_used: AtomicBool,
     queries: Pool,
+    relays: Relays,
 }
 
 /// How names outside the cluster domain are resolved for one pod.
 pub(super) struct PodResolver {
     namespace: String,
     pub own_servers: Option<OwnServers>,
+    _stop_relay: DropGuard,
 }
 
 pub(super) struct OwnServers {
@@ -67,7 +62,7 @@ pub(super) struct OwnServers {
 }
 
 impl PodResolvers {
-    pub(crate) fn new(cluster_dns: Ipv4Addr) -> Self {
+    pub(crate) fn new(cluster_dns: DualStack<IpAddr>, tasks: &Tasks) -> Self {
         let resource = Resource::Count("pending DNS queries");
         Self {
             cluster_dns,
@@ -76,6 +71,7 @@ impl PodResolvers {
             attached: RwLock::default(),
             is_used: AtomicBool::new(false),
             queries: Pool::new(resource, QUERIES_MAX, QUERIES_PER_NAMESPACE_MAX),
+            relays: Relays::new(tasks.data_plane()),
         }
     }
 
@@ -111,7 +107,7 @@ impl PodResolvers {
 }
 
 /// Returns the address of a pod that runs on the pod network.
-fn running_address(pod: &Pod) -> Option<Ipv4Addr> {
+fn running_address(pod: &Pod) -> Option<IpAddr> {
     let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
     status.pod_ip.as_ref().filter(|_| status.pod_ip != status.host_ip)?.parse().ok()
 }
@@ -125,40 +121,53 @@ impl ResolverHooks for PodResolvers {
         self.has_pods.store(true, Ordering::Release);
     }
 
-    fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()> {
+    fn attach(&self, uid: &str, addresses: DualStack<IpAddr>, netns: File) -> anyhow::Result<()> {
         let Some(pod) = self.wanted.lock().get(uid).cloned() else { return Ok(()) };
-        let netns = NetworkNamespace(Arc::new(netns));
+        let netns = NetworkNamespace::new(netns);
 
-        let addresses = self.name_servers(&pod);
-        let own_servers =
-            (!addresses.is_empty()).then(|| OwnServers { addresses, netns: netns.clone() });
-        let resolver = PodResolver { namespace: pod.namespace().to_owned(), own_servers };
-        self.attached.write().insert(address, Arc::new(resolver));
+        let servers = self.name_servers(&pod);
+        let detached = CancellationToken::new();
+        let resolver = Arc::new(PodResolver {
+            namespace: pod.namespace().to_owned(),
+            own_servers: (!servers.is_empty())
+                .then(|| OwnServers { addresses: servers, netns: netns.clone() }),
+            _stop_relay: detached.clone().drop_guard(),
+        });
+        self.attached.write().extend(addresses.iter().map(|address| (address, resolver.clone())));
         self.is_used.store(true, Ordering::Relaxed);
 
-        in_namespace(&netns.0, || redirect_docker_resolver(self.cluster_dns))?
+        let reachable = self.cluster_dns.iter().filter(|it| addresses.get(it.family()).is_some());
+        let reachable = DualStack::first_of_each(reachable).unwrap_or(self.cluster_dns);
+        match reachable.get(Family::V4).unwrap_or(reachable.primary()) {
+            IpAddr::V4(server) => docker_resolver::redirect_to_cluster(&netns, server),
+            IpAddr::V6(server) => self.relays.start(netns, server, pod.namespace(), detached),
+        }
     }
 
-    fn detach(&self, address: Ipv4Addr) {
-        self.attached.write().remove(&address);
+    fn detach(&self, address: IpAddr) {
+        let mut attached = self.attached.write();
+        if let Some(removed) = attached.remove(&address) {
+            attached.retain(|_, resolver| !Arc::ptr_eq(resolver, &removed));
+        }
     }
 }
 
 impl PodResolvers {
     /// Returns the pod's own name servers, except those that are this server.
     fn name_servers(&self, pod: &Pod) -> Vec<SocketAddr> {
-        let own = [DOCKER_RESOLVER, self.cluster_dns].map(IpAddr::V4);
-        let servers = dns_servers(pod.annotation(DNS_SERVERS).unwrap_or(""));
-        servers.filter(|ip| !own.contains(ip)).map(|ip| SocketAddr::new(ip, DNS_PORT)).collect()
+        dns_servers(pod.annotation(DNS_SERVERS).unwrap_or(""))
+            .map(|ip| ip.to_canonical())
+            .filter(|ip| *ip != docker_resolver::ADDRESS && !is_own_address(self.cluster_dns, *ip))
+            .map(|ip| SocketAddr::new(ip, DNS_PORT))
+            .collect()
     }
 
     pub(super) fn of_client(&self, client: IpAddr) -> Option<Arc<PodResolver>> {
-        match client {
-            IpAddr::V4(address) if self.is_used.load(Ordering::Relaxed) => {
-                self.attached.read().get(&address).cloned()
-            }
-            _ => None,
+        if !self.is_used.load(Ordering::Relaxed) {
+            return None;
         }
+
+        self.attached.read().get(&client).cloned()
     }
 
     /// Charges one query to the pod's own name servers to its namespace.
@@ -176,50 +185,7 @@ impl PodResolver {
     }
 }
 
-/// The network namespace of a pod.
-#[derive(Clone)]
-pub(super) struct NetworkNamespace(Arc<File>);
-
-impl NetworkNamespace {
-    /// Creates a socket that belongs to the namespace.
-    pub(super) async fn open<T: Send + 'static>(
-        &self,
-        create: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let netns = self.clone();
-        tokio::task::spawn_blocking(move || in_namespace(&netns.0, create)).await??
-    }
-}
-
-/// Sends port 53 of Docker's resolver address to the cluster's DNS, in this thread's network namespace.
-fn redirect_docker_resolver(cluster_dns: Ipv4Addr) -> anyhow::Result<()> {
-    // The queries have a loopback source until they are masqueraded.
-    std::fs::write(format!("/proc/sys/net/ipv4/conf/{POD_INTERFACE}/route_localnet"), "1")?;
-
-    let mut socket = Socket::open()?;
-    if nft::tables(&mut socket)?.iter().any(|table| table == nft::TABLE) {
-        return Ok(());
-    }
-
-    let output = Hook { kind: "nat", number: OUTPUT, priority: PRIORITY_DNAT };
-    let postrouting = Hook { kind: "nat", number: POSTROUTING, priority: PRIORITY_SNAT };
-    let mut transaction = Transaction::on(nft::TABLE);
-    transaction.add_table();
-    transaction.add_chain("output", Some(output)).add_chain("postrouting", Some(postrouting));
-
-    for protocol in [Protocol::Udp, Protocol::Tcp] {
-        transaction.add_rule("output", |rule| {
-            rule.destination_address(register(0)).equals(register(0), &DOCKER_RESOLVER.octets());
-            rule.has_protocol(protocol as u8).has_destination_port(DNS_PORT, DNS_PORT);
-            rule.constant(&cluster_dns.octets(), register(1));
-            rule.translate_destination_address(register(1));
-        });
-    }
-    transaction.add_rule("postrouting", |rule| {
-        let loopback = Cidr::new(Ipv4Addr::LOCALHOST, 8);
-        rule.source_address(register(0)).in_range(register(0), loopback, true);
-        rule.destination_address(register(0)).equals(register(0), &cluster_dns.octets());
-        rule.masquerade();
-    });
-    Ok(transaction.commit(&mut socket, "redirect 127.0.0.11 in a pod")?)
+/// Whether a name server is this one, so that a query to it would loop.
+pub(super) fn is_own_address(cluster_dns: DualStack<IpAddr>, server: IpAddr) -> bool {
+    cluster_dns.iter().any(|own| own == server.to_canonical())
 }

@@ -4,21 +4,23 @@
 //! Records are computed per Service, so a change re-encodes only that Service's names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::ServiceSpec;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-use super::wire::{Name, name, reverse};
-use crate::net::proxy::plan::{ServiceState, addresses};
+pub use super::compat::{Record, Records, plan};
+use super::wire::{Name, name, reverse_name};
+use crate::net::proxy::planner::{ServiceState, cluster_ips};
 use crate::object::annotations::{DNS_ALIASES, DNS_ALIASES_MAX};
 use crate::reconcile::Object;
+use crate::stdx::ip::Family;
 
 /// The type and data of a DNS record, without its owner name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Record {
-    /// An IPv4 address.
-    A(Ipv4Addr),
+pub(super) enum RecordData {
+    /// An A or AAAA record.
+    Address(IpAddr),
     /// An alias, for an ExternalName Service.
     Cname(Name),
     /// A PTR record: the name that a reverse lookup returns.
@@ -31,8 +33,8 @@ pub enum Record {
         among: u16,
         /// The target host name.
         target: Name,
-        /// The target's IPv4 address.
-        address: Ipv4Addr,
+        /// One of the target's addresses. The zone merges records that differ only in this.
+        address: IpAddr,
     },
     /// A TXT record with one string.
     Txt(String),
@@ -41,14 +43,14 @@ pub enum Record {
 }
 
 /// Records by owner name. A name with an empty set exists but has no records (NODATA).
-pub type Records = BTreeMap<Name, BTreeSet<Record>>;
+pub(super) type RecordsByName = BTreeMap<Name, BTreeSet<RecordData>>;
 
 /// Port name, lower-case protocol and port number.
 type Port = (String, String, u16);
 
 /// Returns the records of a Service in `zone`, such as "cluster.local".
-pub fn plan(state: &ServiceState, zone: &str) -> Records {
-    let mut records = RecordsBuilder { records: Records::new() };
+pub(super) fn of_service(state: &ServiceState, zone: &str) -> RecordsByName {
+    let mut records = RecordsBuilder { records: RecordsByName::new() };
     let metadata = &state.service.metadata;
     let (Some(service), Some(namespace)) = (&metadata.name, &metadata.namespace) else {
         return records.records;
@@ -58,22 +60,21 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
     let fqdn = format!("{service}.{namespace}.svc.{zone}");
     if spec.type_.as_deref() == Some("ExternalName") {
         let target = spec.external_name.as_deref().and_then(name);
-        records.add(&fqdn, target.map(Record::Cname));
+        records.add(&fqdn, target.map(RecordData::Cname));
         return records.records;
     }
 
-    let addresses = addresses(spec);
     if spec.cluster_ip.as_deref() == Some("None") {
         add_headless(&mut records, state, &fqdn);
     } else {
         add_hostnames(&mut records, state, &fqdn);
     }
 
-    for address in &addresses {
-        records.add(&fqdn, Some(Record::A(*address)));
-        records.add_for_owner_name(reverse(*address), name(&fqdn).map(Record::Ptr));
+    for address in cluster_ips(spec) {
+        records.add(&fqdn, Some(RecordData::Address(address)));
+        records.add_for_owner_name(reverse_name(address), name(&fqdn).map(RecordData::Ptr));
         for port in service_ports(spec) {
-            records.add_srv(&fqdn, &fqdn, *address, &port, addresses.len());
+            records.add_srv(&fqdn, &fqdn, address, &port, 1);
         }
     }
 
@@ -86,7 +87,8 @@ pub fn plan(state: &ServiceState, zone: &str) -> Records {
 /// Gives each alias the addresses of the Service. Services that share an alias are merged by the zone.
 fn add_aliases(records: &mut RecordsBuilder, aliases: &str, fqdn: &str, domain: &str) {
     let own = name(fqdn).and_then(|owner| records.records.get(&owner)).into_iter().flatten();
-    let addresses: Vec<_> = own.filter(|record| matches!(record, Record::A(_))).cloned().collect();
+    let addresses: Vec<_> =
+        own.filter(|record| matches!(record, RecordData::Address(_))).cloned().collect();
     for alias in aliases.split(',').take(DNS_ALIASES_MAX) {
         if let Some(owner) = name(&format!("{}.{domain}", alias.trim())) {
             records.records.entry(owner).or_default().extend(addresses.iter().cloned());
@@ -102,27 +104,28 @@ fn service_ports(spec: &ServiceSpec) -> impl Iterator<Item = Port> {
     })
 }
 
-/// Returns the Service's IPv4 EndpointSlices.
-fn ipv4_slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> {
-    state.slices.iter().map(|slice| &**slice).filter(|slice| slice.address_type == "IPv4")
+/// Returns the Service's IPv4 and IPv6 EndpointSlices.
+fn address_slices(state: &ServiceState) -> impl Iterator<Item = &EndpointSlice> {
+    let slices = state.slices.iter().map(|slice| &**slice);
+    slices.filter(|slice| Family::from_name(&slice.address_type).is_some())
 }
 
 /// Returns the address and optional hostname of each ready endpoint.
-fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (Ipv4Addr, Option<&String>)> {
+fn ready_addresses(slice: &EndpointSlice) -> impl Iterator<Item = (IpAddr, Option<&String>)> {
     let endpoints = slice.endpoints.iter().flatten().filter(|endpoint| is_endpoint_ready(endpoint));
     endpoints.flat_map(|endpoint| {
         let host = endpoint.hostname.as_ref().filter(|host| !host.is_empty());
-        let addresses = endpoint.addresses.iter().filter_map(|text| text.parse::<Ipv4Addr>().ok());
+        let addresses = endpoint.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
         addresses.map(move |address| (address, host))
     })
 }
 
-/// Adds A records for endpoints with a hostname behind a ClusterIP Service. The specification does not
+/// Adds addresses for endpoints with a hostname behind a ClusterIP Service. The specification does not
 /// require this, but CoreDNS does it and StatefulSets rely on it.
 fn add_hostnames(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) {
-    for (address, host) in ipv4_slices(state).flat_map(ready_addresses) {
+    for (address, host) in address_slices(state).flat_map(ready_addresses) {
         if let Some(host) = host {
-            records.add(&format!("{host}.{fqdn}"), Some(Record::A(address)));
+            records.add(&format!("{host}.{fqdn}"), Some(RecordData::Address(address)));
         }
     }
 }
@@ -131,8 +134,8 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
     // With no ready endpoints the name still exists: return NODATA, not NXDOMAIN.
     records.add(fqdn, None);
 
-    let mut found: BTreeMap<(Ipv4Addr, String), BTreeSet<Port>> = BTreeMap::new();
-    for slice in ipv4_slices(state) {
+    let mut found: BTreeMap<(IpAddr, String), BTreeSet<Port>> = BTreeMap::new();
+    for slice in address_slices(state) {
         let ports = slice.ports.iter().flatten().filter_map(|port| {
             let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
             let number = u16::try_from(port.port?).ok()?;
@@ -145,21 +148,25 @@ fn add_headless(records: &mut RecordsBuilder, state: &ServiceState, fqdn: &str) 
         }
     }
 
-    let among = found.len();
+    // An endpoint with a hostname is one target, even if it has an address in each family.
+    let among = found.keys().map(|(_, host)| host).collect::<BTreeSet<_>>().len();
     for ((address, host), ports) in found {
         let target = format!("{host}.{fqdn}");
-        records.add(fqdn, Some(Record::A(address)));
-        records.add(&target, Some(Record::A(address)));
-        records.add_for_owner_name(reverse(address), name(&target).map(Record::Ptr));
+        records.add(fqdn, Some(RecordData::Address(address)));
+        records.add(&target, Some(RecordData::Address(address)));
+        records.add_for_owner_name(reverse_name(address), name(&target).map(RecordData::Ptr));
         for port in &ports {
             records.add_srv(fqdn, &target, address, port, among);
         }
     }
 }
 
-/// Returns the IP-based host name, such as `10-42-0-7`, for an endpoint without a `hostname`.
-fn dashed_hostname(address: Ipv4Addr) -> String {
-    address.to_string().replace('.', "-")
+/// Returns the IP-based host name, such as `10-42-0-7` or `fd00-42--7`, for an endpoint without a `hostname`.
+fn dashed_hostname(address: IpAddr) -> String {
+    let dashed = address.to_string().replace(['.', ':'], "-");
+
+    // A host name cannot end with a dash.
+    if dashed.ends_with('-') { dashed + "0" } else { dashed }
 }
 
 fn is_endpoint_ready(endpoint: &Endpoint) -> bool {
@@ -167,26 +174,26 @@ fn is_endpoint_ready(endpoint: &Endpoint) -> bool {
 }
 
 struct RecordsBuilder {
-    records: Records,
+    records: RecordsByName,
 }
 
 impl RecordsBuilder {
-    fn add(&mut self, owner: &str, record: Option<Record>) {
+    fn add(&mut self, owner: &str, record: Option<RecordData>) {
         if let Some(owner) = name(owner) {
             self.add_for_owner_name(owner, record);
         }
     }
 
-    fn add_for_owner_name(&mut self, owner: Name, record: Option<Record>) {
+    fn add_for_owner_name(&mut self, owner: Name, record: Option<RecordData>) {
         self.records.entry(owner).or_default().extend(record);
     }
 
     /// Adds SRV records at the Service's name and, for a named port, at `_port._protocol`.
-    fn add_srv(&mut self, fqdn: &str, target: &str, address: Ipv4Addr, port: &Port, among: usize) {
+    fn add_srv(&mut self, fqdn: &str, target: &str, address: IpAddr, port: &Port, among: usize) {
         let (port_name, protocol, number) = port;
         let Some(target) = name(target) else { return };
         let among = u16::try_from(among.max(1)).unwrap_or(u16::MAX);
-        let record = Record::Srv { port: *number, among, target, address };
+        let record = RecordData::Srv { port: *number, among, target, address };
 
         self.add(fqdn, Some(record.clone()));
         if !port_name.is_empty() {
@@ -212,7 +219,7 @@ pub(super) mod tests {
         }
     }
 
-    fn owner_names(records: &Records) -> Vec<String> {
+    fn owner_names(records: &RecordsByName) -> Vec<String> {
         let text = |label: &[u8]| String::from_utf8_lossy(label).into_owned();
         let join = |name: &Name| crate::net::dns::wire::labels(name).map(text).collect::<Vec<_>>();
         records.keys().map(|name| join(name).join(".")).collect()
@@ -221,7 +228,8 @@ pub(super) mod tests {
     #[test]
     fn cluster_ip_service_has_a_srv_and_ptr_records() {
         let spec = json!({"clusterIP": "10.43.1.1", "ports": [{"name": "http", "port": 80}]});
-        let records = plan(&service(spec, json!([{"addresses": ["10.42.0.2"]}])), "cluster.local");
+        let records =
+            of_service(&service(spec, json!([{"addresses": ["10.42.0.2"]}])), "cluster.local");
         let mut names = owner_names(&records);
         names.sort();
         assert_eq!(
@@ -239,14 +247,14 @@ pub(super) mod tests {
         for (cluster_ip, address) in [("10.43.1.1", [10, 43, 1, 1]), ("None", [10, 42, 0, 2])] {
             let endpoints = json!([{"addresses": ["10.42.0.2"]}]);
             let mut state = service(json!({"clusterIP": cluster_ip}), endpoints);
-            let before = plan(&state, "cluster.local").len();
+            let before = of_service(&state, "cluster.local").len();
             Arc::make_mut(&mut state.service).metadata.annotations =
                 Some([(DNS_ALIASES.to_owned(), "My_web, a.b,,x..y".to_owned())].into());
-            let records = plan(&state, "cluster.local");
+            let records = of_service(&state, "cluster.local");
             assert_eq!(records.len(), before + 2);
             for alias in ["my_web", "a.b"] {
                 let owner = name(&format!("{alias}.default.svc.cluster.local")).unwrap();
-                assert_eq!(records[&owner], BTreeSet::from([Record::A(address.into())]));
+                assert_eq!(records[&owner], BTreeSet::from([RecordData::Address(address.into())]));
             }
         }
     }
@@ -256,9 +264,10 @@ pub(super) mod tests {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "hostname": "web-0"},
             {"addresses": ["10.42.0.3"]},
             {"addresses": ["10.42.0.4"], "hostname": "web-1", "conditions": {"ready": false}}]);
-        let records = plan(&service(json!({"clusterIP": "10.43.1.1"}), endpoints), "cluster.local");
+        let records =
+            of_service(&service(json!({"clusterIP": "10.43.1.1"}), endpoints), "cluster.local");
         let at = |text: &str| records.get(&name(text).unwrap()).cloned().unwrap_or_default();
-        let only = |address: [u8; 4]| BTreeSet::from([Record::A(address.into())]);
+        let only = |address: [u8; 4]| BTreeSet::from([RecordData::Address(address.into())]);
         assert_eq!(at("web-0.web.default.svc.cluster.local"), only([10, 42, 0, 2]));
         assert_eq!(at("web.default.svc.cluster.local"), only([10, 43, 1, 1]));
         assert_eq!(records.len(), 3, "expected two A records and one PTR record");
@@ -269,14 +278,15 @@ pub(super) mod tests {
         let endpoints = json!([{"addresses": ["10.42.0.2"], "hostname": "web-0"},
             {"addresses": ["10.42.0.3"]},
             {"addresses": ["10.42.0.4"], "conditions": {"ready": false}}]);
-        let records = plan(&service(json!({"clusterIP": "None"}), endpoints), "cluster.local");
+        let records =
+            of_service(&service(json!({"clusterIP": "None"}), endpoints), "cluster.local");
         let at = |text: &str| records.get(&name(text).unwrap()).map(BTreeSet::len);
         assert_eq!(at("web-0.web.default.svc.cluster.local"), Some(1));
         assert_eq!(at("10-42-0-3.web.default.svc.cluster.local"), Some(1));
         assert_eq!(at("10-42-0-4.web.default.svc.cluster.local"), None);
         assert_eq!(at("_http._tcp.web.default.svc.cluster.local"), Some(2));
         assert_eq!(at("2.0.42.10.in-addr.arpa"), Some(1));
-        let empty = plan(&service(json!({"clusterIP": "None"}), json!([])), "cluster.local");
+        let empty = of_service(&service(json!({"clusterIP": "None"}), json!([])), "cluster.local");
         assert_eq!(empty.len(), 1, "the Service itself exists");
     }
 }

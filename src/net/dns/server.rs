@@ -1,4 +1,4 @@
-//! The DNS server's sockets: one UDP socket per core and one TCP listener.
+//! The DNS server's sockets: one UDP socket per core and one TCP listener, for each family.
 //!
 //! With SO_REUSEPORT the kernel spreads clients over the UDP sockets, and the snapshot is read without a
 //! lock. Forwarded queries run concurrently with the receive loop and do not block it.
@@ -31,6 +31,7 @@ use super::pods::PodResolver;
 use super::wire::{self, Code, HEADER, Question};
 use super::zone::Snapshot;
 use crate::stdx::data_plane::DataPlane;
+use crate::stdx::ip::{Family, HasFamily as _};
 use crate::stdx::sockets::{self, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
@@ -97,7 +98,7 @@ impl Server {
         };
 
         tally.add(request, &response);
-        tally.finish(transport);
+        tally.finish(transport, client.map_or(Family::V4, |client| client.family()));
         Some(response)
     }
 
@@ -166,15 +167,22 @@ pub fn start(
     address: SocketAddrV4,
     tasks: &Tasks,
 ) -> io::Result<SocketAddrV4> {
-    let listener = sockets::listen_permanently(Purpose::Dns, address.into(), BACKLOG)?;
-    let bound = match listener.local_addr()? {
-        SocketAddr::V4(bound) => bound,
-        SocketAddr::V6(_) => address,
-    };
+    let bound = listen(server, address.into(), tasks)?;
+    Ok(SocketAddrV4::new(*address.ip(), bound.port()))
+}
+
+/// Like [`start`], for an address of either family.
+pub(super) fn listen(
+    server: Arc<Server>,
+    address: SocketAddr,
+    tasks: &Tasks,
+) -> io::Result<SocketAddr> {
+    let listener = sockets::listen_permanently(Purpose::Dns, address, BACKLOG)?;
+    let bound = listener.local_addr()?;
 
     let data_plane = tasks.data_plane();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let group = sockets::bind_udp_group(Purpose::Dns, bound.into(), cores)?;
+    let group = sockets::bind_udp_group(Purpose::Dns, bound, cores)?;
     let count = group.len();
     for (index, socket) in group.into_iter().enumerate() {
         let socket = Arc::new(register_for_reading(socket)?);
@@ -316,7 +324,9 @@ fn serve_batch(
     }
 
     send_udp_responses(socket.get_ref(), &responses);
-    tally.finish(Transport::Udp);
+    if let Some((_, client)) = responses.first() {
+        tally.finish(Transport::Udp, client.family());
+    }
     has_more
 }
 

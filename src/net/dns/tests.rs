@@ -1,6 +1,6 @@
 //! Tests of the whole DNS server. Responses are decoded with hickory, an independent implementation.
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,13 +15,14 @@ use tokio::net::{TcpStream, UdpSocket};
 use super::answer::Transport;
 use super::forward::Forwarder;
 use super::overrides::Overrides;
-use super::records::{plan, tests::service};
+use super::records::{of_service, plan, tests::service};
 use super::server::{Server, start};
 use super::zone::{Zone, ZoneConfig};
 use crate::object::dns_config::DnsConfig;
 use crate::object::dns_config::custom::CustomConfig;
 use crate::reconcile::ObjectKey;
 use crate::stdx::clock::SystemClock;
+use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::Tasks;
 
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
@@ -269,9 +270,12 @@ fn set_overrides(server: &Server, data: &[(&str, &str)]) {
     let custom = CustomConfig::parse(data.iter().copied());
     let nodes = Arc::new(parking_lot::RwLock::new(super::node_names::NodeNames::default()));
     for (name, host) in [("node-1", 1), ("node-2", 2), ("web.default.svc.cluster.local", 3)] {
-        nodes.write().set(name, Some(Ipv4Addr::new(192, 168, 7, host)));
+        nodes.write().set(name, format!("192.168.7.{host}").parse().ok());
     }
-    server.forwarder.set_overrides(Overrides::new(&config, &custom, nodes, OWN));
+    nodes.write().set("dual", "192.168.7.4,fd00:7::4".parse().ok());
+
+    let own = DualStack::single(OWN.into());
+    server.forwarder.set_overrides(Overrides::new(&config, &custom, nodes, own));
 }
 
 /// Returns the data of the answer records, or the response code of an error.
@@ -399,4 +403,85 @@ async fn a_burst_of_local_and_forwarded_queries_is_answered_completely() {
         assert!(answered.insert(buffer[0]), "a query was answered twice");
     }
     tasks.shutdown().await;
+}
+
+/// Has the dual-stack Services `web` and `db`, which is headless, and the IPv6 Service `six`.
+fn dual_stack_server() -> Arc<Server> {
+    let addresses = "10.43.0.10,fd00:43::a".parse().unwrap();
+    let ranges = vec!["fd00:42::/56".parse().unwrap()];
+    let mut zone = Zone::for_cluster("cluster.local", addresses, ranges).unwrap();
+
+    let ports = json!([{"name": "http", "port": 80}]);
+    let ipv6_slice = json!({"addressType": "IPv6", "ports": [{"name": "http", "port": 8080}],
+        "endpoints": [{"addresses": ["fd00:42::2"], "hostname": "db-0"},
+            {"addresses": ["fd00:42:0:1::"]}]});
+    for (name, spec) in [
+        ("web", json!({"clusterIPs": ["10.43.1.1", "fd00:43::101"], "ports": ports})),
+        ("six", json!({"clusterIP": "fd00:43::6"})),
+        ("db", json!({"clusterIP": "None"})),
+    ] {
+        let mut state = service(spec, json!([{"addresses": ["10.42.0.2"], "hostname": "db-0"}]));
+        state.slices.push(Arc::new(serde_json::from_value(ipv6_slice.clone()).unwrap()));
+        Arc::make_mut(&mut state.service).metadata.name = Some(name.to_owned());
+        zone.replace(ObjectKey::new("default", name), of_service(&state, "cluster.local"));
+    }
+    zone.complete();
+
+    let server = test_server(PathBuf::from("/nowhere"));
+    server.snapshot.store(Arc::new(zone.snapshot()));
+    set_overrides(&server, &[("hosts", "fd00::5 alias.example.org")]);
+    server
+}
+
+#[tokio::test]
+async fn names_have_the_addresses_of_each_family_and_no_data_for_a_missing_one() {
+    let server = dual_stack_server();
+
+    for (name, ipv4, ipv6) in [
+        ("web.default.svc.cluster.local.", "10.43.1.1", "fd00:43::101"),
+        ("six.default.svc.cluster.local.", "", "fd00:43::6"),
+        ("db-0.db.default.svc.cluster.local.", "10.42.0.2", "fd00:42::2"),
+        ("fd00-42-0-1--0.db.default.svc.cluster.local.", "", "fd00:42:0:1::"),
+        ("fd00-42--7.default.pod.cluster.local.", "", "fd00:42::7"),
+        ("10-42-0-7.default.pod.cluster.local.", "10.42.0.7", ""),
+        ("ns.dns.cluster.local.", "10.43.0.10", "fd00:43::a"),
+        ("dual.", "192.168.7.4", "fd00:7::4"),
+    ] {
+        assert_eq!(answer_data(&server, name, RecordType::A).await, ipv4, "{name}");
+        assert_eq!(answer_data(&server, name, RecordType::AAAA).await, ipv6, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn resolves_the_reverse_names_of_ipv6_addresses() {
+    let server = dual_stack_server();
+
+    for (address, expected) in [
+        ("fd00:43::101", "web.default.svc.cluster.local."),
+        ("fd00:42::2", "db-0.db.default.svc.cluster.local."),
+        ("fd00:7::4", "dual."),
+        ("fd00::5", "alias.example.org."),
+        ("fd00:42::99", "NXDomain"),
+        // This goes to the host's name servers, of which there are none.
+        ("2001:db8::1", "ServFail"),
+    ] {
+        let name = Name::from(address.parse::<IpAddr>().unwrap()).to_string();
+        assert_eq!(answer_data(&server, &name, RecordType::PTR).await, expected, "{address}");
+    }
+}
+
+#[tokio::test]
+async fn a_dual_stack_target_has_one_srv_record_and_both_addresses() {
+    let server = dual_stack_server();
+
+    for (service, targets, addresses) in [("web", 1, 2), ("db", 2, 3)] {
+        let name = format!("_http._tcp.{service}.default.svc.cluster.local.");
+        let request = encode_query(&name, RecordType::SRV, None);
+        let response = server.respond(&request, Transport::Tcp).await.unwrap();
+        let message = Message::from_vec(&response).unwrap();
+
+        assert_eq!(message.answers.len(), targets, "{service}");
+        assert_eq!(message.additionals.len(), addresses, "{service}");
+        assert!(message.answers[0].data.to_string().starts_with(&format!("0 {} ", 100 / targets)));
+    }
 }

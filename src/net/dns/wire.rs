@@ -3,7 +3,7 @@
 //! There is no message type. A response is the request's question followed by pre-encoded records, so
 //! nothing has to be decoded into objects or compressed per query.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Size of the DNS header in bytes.
 pub const HEADER: usize = 12;
@@ -11,6 +11,8 @@ pub const HEADER: usize = 12;
 const NAME_BYTES_MAX: usize = 255;
 /// Size of an EDNS OPT record without options.
 pub const OPT_BYTES: usize = 11;
+/// The encoded parent of all reverse names of IPv6 addresses.
+pub(super) const IP6_ARPA: &[u8] = b"\x03ip6\x04arpa\0";
 
 /// DNS record type codes.
 pub mod kind {
@@ -21,6 +23,7 @@ pub mod kind {
     pub const SOA: u16 = 6;
     pub const PTR: u16 = 12;
     pub const TXT: u16 = 16;
+    pub(crate) const AAAA: u16 = 28;
     pub const SRV: u16 = 33;
     pub const OPT: u16 = 41;
     pub const ANY: u16 = 255;
@@ -95,6 +98,38 @@ pub fn address_of_reverse(name: &[u8]) -> Option<Ipv4Addr> {
 
     let rest = (all.next(), all.next(), all.next());
     (rest == (Some(b"in-addr"), Some(b"arpa"), None)).then(|| Ipv4Addr::new(a, b, c, d))
+}
+
+/// Returns the type of the record that holds an address.
+pub(super) fn address_kind(address: IpAddr) -> u16 {
+    if address.is_ipv4() { kind::A } else { kind::AAAA }
+}
+
+/// Returns the `in-addr.arpa` or `ip6.arpa` name of an address.
+pub(super) fn reverse_name(address: IpAddr) -> Name {
+    match address {
+        IpAddr::V4(address) => reverse(address),
+        IpAddr::V6(address) => {
+            let digits = format!("{:032x}", address.to_bits());
+            let labels = digits.bytes().rev().flat_map(|digit| [1, digit]);
+            labels.chain(IP6_ARPA.iter().copied()).collect()
+        }
+    }
+}
+
+/// The inverse of [`reverse_name`].
+pub(super) fn parse_reverse_name(name: &[u8]) -> Option<IpAddr> {
+    // Each of the 32 digits is a label of two bytes.
+    let Some(digits) = name.strip_suffix(IP6_ARPA).filter(|digits| digits.len() == 64) else {
+        return address_of_reverse(name).map(IpAddr::V4);
+    };
+
+    let mut bits = 0_u128;
+    for label in digits.rchunks(2) {
+        let [1, digit] = *label else { return None };
+        bits = (bits << 4) | u128::from(char::from(digit).to_digit(16)?);
+    }
+    Some(Ipv6Addr::from_bits(bits).into())
 }
 
 /// The parsed question of a request.

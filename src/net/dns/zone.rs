@@ -5,13 +5,14 @@
 //! of the zone.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use super::records::{Record, Records};
-use super::wire::{Name, kind, labels, name, parent};
+pub use super::compat::ZoneConfig;
+use super::records::{RecordData, RecordsByName};
+use super::wire::{IP6_ARPA, Name, address_kind, kind, labels, name, parent, parse_reverse_name};
 use crate::reconcile::ObjectKey;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, IpCidr, to_octets};
 
 /// The TTL of cluster records, which is CoreDNS's default for this zone.
 pub const TTL_SECONDS: u32 = 5;
@@ -21,17 +22,6 @@ const SPEC_VERSION: &str = "1.1.0";
 const OWNER: [u8; 2] = [0xc0, 12];
 /// The SOA's refresh, retry, expire and negative caching times, in seconds.
 const SOA_TIMES: [u32; 4] = [7_200, 1_800, 86_400, TTL_SECONDS];
-
-/// Static configuration of the zone.
-#[derive(Clone, Debug)]
-pub struct ZoneConfig {
-    /// The cluster domain, such as "cluster.local".
-    pub domain: String,
-    /// The cluster DNS address.
-    pub address: Ipv4Addr,
-    /// CIDRs for which reverse lookups are authoritative. Addresses without a record get NXDOMAIN.
-    pub ranges: Vec<Cidr>,
-}
 
 /// The records of one type at one name.
 #[derive(Debug)]
@@ -59,11 +49,11 @@ pub struct Snapshot {
     nodes: imbl::HashMap<Name, Arc<Node>>,
     /// The cluster domain in wire format.
     pub zone: Name,
-    /// The parent domain of pod A records, `pod.<zone>`.
+    /// The parent domain of pod address records, `pod.<zone>`.
     pods: Name,
     /// The RDATA of the SOA record.
     pub soa: Arc<[u8]>,
-    ranges: Arc<[Cidr]>,
+    ranges: Arc<[IpCidr]>,
     /// Whether the initial sync of Services has finished. Only then may a missing name get NXDOMAIN.
     pub complete: bool,
 }
@@ -94,18 +84,14 @@ impl Snapshot {
             return self.resolve_pod_name(query_name).unwrap_or(Lookup::Nothing(self.zone.len()));
         }
 
-        match super::wire::address_of_reverse(query_name) {
-            Some(address) if self.ranges.iter().any(|range| range.contains(address)) => {
-                // Use the reverse zone of the address's /16 as the SOA owner.
-                let [a, b, ..] = address.octets();
-                let zone = name(&format!("{b}.{a}.in-addr.arpa")).unwrap_or_default();
-                Lookup::Nothing(zone.len())
-            }
-            _ => Lookup::Outside,
+        let Some(address) = parse_reverse_name(query_name) else { return Lookup::Outside };
+        match self.ranges.iter().find(|range| range.contains(address)) {
+            Some(range) => Lookup::Nothing(reverse_apex_len(address, *range)),
+            None => Lookup::Outside,
         }
     }
 
-    /// Resolves names of the form `10-42-0-7.NAMESPACE.pod.ZONE`.
+    /// Resolves names of the forms `10-42-0-7.NAMESPACE.pod.ZONE` and `fd00-42--7.NAMESPACE.pod.ZONE`.
     fn resolve_pod_name(&self, query_name: &[u8]) -> Option<Lookup> {
         if query_name == &*self.pods || parent(query_name)? == &*self.pods {
             return Some(Lookup::Empty);
@@ -114,9 +100,13 @@ impl Snapshot {
             return None;
         }
 
-        let label = labels(query_name).next()?;
-        let text = std::str::from_utf8(label).ok()?.replace('-', ".");
-        text.parse().ok().map(Lookup::Pod)
+        let label = std::str::from_utf8(labels(query_name).next()?).ok()?;
+        if let Ok(address) = label.replace('-', ".").parse() {
+            return Some(Lookup::Pod(address));
+        }
+
+        let record = RecordData::Address(IpAddr::V6(label.replace('-', ":").parse().ok()?));
+        Some(Lookup::Node(Arc::new(encode_records(&BTreeSet::from([&record])))))
     }
 
     /// Returns the number of names.
@@ -127,6 +117,18 @@ impl Snapshot {
     /// Returns whether the snapshot has no names.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
+    }
+}
+
+/// Returns the length in bytes of the SOA's owner for an address in `range`: the reverse zone of its /16 in
+/// IPv4, and that of the range in IPv6.
+fn reverse_apex_len(address: IpAddr, range: IpCidr) -> usize {
+    match address {
+        IpAddr::V4(address) => {
+            let [a, b, ..] = address.octets();
+            name(&format!("{b}.{a}.in-addr.arpa")).unwrap_or_default().len()
+        }
+        IpAddr::V6(_) => 2 * usize::from(range.length().div_ceil(4)) + IP6_ARPA.len(),
     }
 }
 
@@ -148,7 +150,7 @@ fn parse_name(text: String) -> anyhow::Result<Name> {
 /// The records that one Service has at a name, sorted.
 struct Owner {
     service: Arc<ObjectKey>,
-    records: Box<[Record]>,
+    records: Box<[RecordData]>,
 }
 
 /// Merges the records of all Services into snapshots.
@@ -162,10 +164,14 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// Creates a zone with the static records: NS, the name server's address and `dns-version`.
-    pub fn new(config: &ZoneConfig) -> anyhow::Result<Self> {
-        let domain = &config.domain;
-        let zone = parse_name(domain.clone())?;
+    /// Creates a zone with the static records: NS, the name server's addresses and `dns-version`. It is
+    /// authoritative for reverse lookups in `ranges`.
+    pub(super) fn for_cluster(
+        domain: &str,
+        addresses: DualStack<IpAddr>,
+        ranges: Vec<IpCidr>,
+    ) -> anyhow::Result<Self> {
+        let zone = parse_name(domain.to_owned())?;
         let server = format!("ns.dns.{domain}");
 
         let mut soa = parse_name(server.clone())?.to_vec();
@@ -178,7 +184,7 @@ impl Zone {
             zone: zone.clone(),
             pods: parse_name(format!("pod.{domain}"))?,
             soa: soa.into(),
-            ranges: config.ranges.clone().into(),
+            ranges: ranges.into(),
             complete: false,
         };
         let mut this = Self {
@@ -189,16 +195,16 @@ impl Zone {
         };
 
         let one = |record| BTreeSet::from([record]);
-        let fixed = Records::from([
-            (zone, one(Record::Ns(parse_name(server.clone())?))),
-            (parse_name(server)?, one(Record::A(config.address))),
+        let fixed = RecordsByName::from([
+            (zone, one(RecordData::Ns(parse_name(server.clone())?))),
+            (parse_name(server)?, addresses.iter().map(RecordData::Address).collect()),
             (parse_name(format!("svc.{domain}"))?, BTreeSet::new()),
             (
                 parse_name(format!("dns-version.{domain}"))?,
-                one(Record::Txt(SPEC_VERSION.to_owned())),
+                one(RecordData::Txt(SPEC_VERSION.to_owned())),
             ),
         ]);
-        this.set(ObjectKey::default(), fixed);
+        this.replace(ObjectKey::default(), fixed);
         Ok(this)
     }
 
@@ -213,7 +219,7 @@ impl Zone {
     }
 
     /// Replaces the records of one Service.
-    pub fn set(&mut self, service: ObjectKey, records: Records) {
+    pub(super) fn replace(&mut self, service: ObjectKey, records: RecordsByName) {
         let service = Arc::new(service);
         let old = self.by_service.remove(&service).unwrap_or_default();
 
@@ -231,7 +237,12 @@ impl Zone {
         }
     }
 
-    fn has_records(&self, name: &Name, service: &ObjectKey, records: &BTreeSet<Record>) -> bool {
+    fn has_records(
+        &self,
+        name: &Name,
+        service: &ObjectKey,
+        records: &BTreeSet<RecordData>,
+    ) -> bool {
         let mut owners = self.owners.get(name).into_iter().flatten();
         owners.any(|owner| *owner.service == *service && owner.records.iter().eq(records))
     }
@@ -240,7 +251,7 @@ impl Zone {
         &mut self,
         name: &Name,
         service: &Arc<ObjectKey>,
-        new_records: Option<&BTreeSet<Record>>,
+        new_records: Option<&BTreeSet<RecordData>>,
     ) {
         let owners = self.owners.entry(name.clone()).or_insert_with(|| Vec::with_capacity(1));
         let existed = !owners.is_empty();
@@ -251,7 +262,7 @@ impl Zone {
         }
 
         let exists = !owners.is_empty();
-        let all: BTreeSet<&Record> = owners.iter().flat_map(|owner| &owner.records).collect();
+        let all: BTreeSet<&RecordData> = owners.iter().flat_map(|owner| &owner.records).collect();
         let node = encode_records(&all);
         if !exists {
             self.owners.remove(name);
@@ -304,28 +315,28 @@ impl Zone {
 }
 
 /// Encodes the records of one name.
-fn encode_records(records: &BTreeSet<&Record>) -> Node {
+fn encode_records(records: &BTreeSet<&RecordData>) -> Node {
     let mut node = Node::default();
     let mut targets = HashSet::new();
 
     for record in records {
         let (kind, data) = match record {
-            Record::A(address) => (kind::A, address.octets().to_vec()),
-            Record::Cname(target) => (kind::CNAME, target.to_vec()),
-            Record::Ptr(target) => (kind::PTR, target.to_vec()),
-            Record::Ns(target) => (kind::NS, target.to_vec()),
-            Record::Txt(text) => {
+            RecordData::Address(address) => (address_kind(*address), to_octets(*address)),
+            RecordData::Cname(target) => (kind::CNAME, target.to_vec()),
+            RecordData::Ptr(target) => (kind::PTR, target.to_vec()),
+            RecordData::Ns(target) => (kind::NS, target.to_vec()),
+            RecordData::Txt(text) => {
                 let text = &text.as_bytes()[..text.len().min(255)];
                 (kind::TXT, [&[text.len() as u8], text].concat())
             }
-            Record::Srv { port, among, target, .. } => {
+            RecordData::Srv { port, among, target, .. } => {
                 let weight = (100 / among).max(1);
                 let fixed = [0, weight, *port].map(u16::to_be_bytes).concat();
                 (kind::SRV, [&fixed[..], target].concat())
             }
         };
 
-        if let Record::Cname(target) = record {
+        if let RecordData::Cname(target) = record {
             node.alias = Some(target.clone());
         }
 
@@ -334,11 +345,18 @@ fn encode_records(records: &BTreeSet<&Record>) -> Node {
             node.sets.len() - 1
         });
         let set = &mut node.sets[at];
-        set.records.push(record_bytes(&OWNER, kind, TTL_SECONDS, &data));
-        if let Record::Srv { target, address, .. } = record
+
+        // The SRV records for the addresses of one target are adjacent, and are one record on the wire.
+        let bytes = record_bytes(&OWNER, kind, TTL_SECONDS, &data);
+        if set.records.last() != Some(&bytes) {
+            set.records.push(bytes);
+        }
+
+        if let RecordData::Srv { target, address, .. } = record
             && targets.insert((target, address))
         {
-            set.additional.push(record_bytes(target, kind::A, TTL_SECONDS, &address.octets()));
+            let octets = to_octets(*address);
+            set.additional.push(record_bytes(target, address_kind(*address), TTL_SECONDS, &octets));
         }
     }
 
@@ -390,8 +408,8 @@ mod tests {
         let mut zone = test_zone();
         let before = zone.snapshot().len();
         let owner = parse_dns_name("_http._tcp.web.default.svc.cluster.local");
-        let records = Records::from([(owner, BTreeSet::from([Record::Txt("x".into())]))]);
-        zone.set(ObjectKey::new("default", "web"), records);
+        let records = RecordsByName::from([(owner, BTreeSet::from([RecordData::Txt("x".into())]))]);
+        zone.replace(ObjectKey::new("default", "web"), records);
         let snapshot = zone.snapshot();
         for text in ["_tcp.web.default.svc.cluster.local", "default.svc.cluster.local"] {
             assert!(matches!(snapshot.find(&parse_dns_name(text)), Lookup::Node(_)), "{text}");
@@ -400,7 +418,7 @@ mod tests {
             snapshot.find(&parse_dns_name("other.svc.cluster.local")),
             Lookup::Nothing(_)
         ));
-        zone.set(ObjectKey::new("default", "web"), Records::new());
+        zone.replace(ObjectKey::new("default", "web"), RecordsByName::new());
         assert_eq!(zone.snapshot().len(), before);
         assert!(snapshot.len() > before, "an older snapshot does not change");
     }
@@ -409,9 +427,9 @@ mod tests {
     fn an_alias_with_dots_does_not_create_its_parent_domains() {
         let mut zone = test_zone();
         let in_namespace = |text: &str| parse_dns_name(&format!("{text}.shop.svc.cluster.local"));
-        let address = BTreeSet::from([Record::A([10, 43, 1, 1].into())]);
-        let records = Records::from([(in_namespace("app.example.com"), address)]);
-        zone.set(ObjectKey::new("shop", "app"), records);
+        let address = BTreeSet::from([RecordData::Address([10, 43, 1, 1].into())]);
+        let records = RecordsByName::from([(in_namespace("app.example.com"), address)]);
+        zone.replace(ObjectKey::new("shop", "app"), records);
         let snapshot = zone.snapshot();
         assert!(matches!(snapshot.find(&in_namespace("app.example.com")), Lookup::Node(_)));
         assert!(matches!(snapshot.find(&in_namespace("example.com")), Lookup::Nothing(_)));
@@ -423,15 +441,16 @@ mod tests {
         let owner = parse_dns_name("2.0.42.10.in-addr.arpa");
         for service in ["a", "b"] {
             let target = parse_dns_name(&format!("web.{service}.ns.svc.cluster.local"));
-            let records = Records::from([(owner.clone(), BTreeSet::from([Record::Ptr(target)]))]);
-            zone.set(ObjectKey::new("ns", service), records);
+            let records =
+                RecordsByName::from([(owner.clone(), BTreeSet::from([RecordData::Ptr(target)]))]);
+            zone.replace(ObjectKey::new("ns", service), records);
         }
         let count = |zone: &Zone| match zone.snapshot().find(&owner) {
             Lookup::Node(node) => node.sets[0].records.len(),
             _ => 0,
         };
         assert_eq!(count(&zone), 2);
-        zone.set(ObjectKey::new("ns", "a"), Records::new());
+        zone.replace(ObjectKey::new("ns", "a"), RecordsByName::new());
         assert_eq!(count(&zone), 1);
     }
 

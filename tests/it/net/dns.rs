@@ -1,6 +1,7 @@
 //! Tests that a node's DNS server follows Node objects and the ConfigMaps that customize it.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,13 @@ use clusterd::net::dns::wire;
 use clusterd::object::Gvr;
 use serde_json::json;
 
-use super::lan::{Lan, until};
+use super::lan::{Families, Lan, until};
 use super::namespace::Namespace;
 use super::podnet::DNS;
+
+const DOCKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const A: u8 = 1;
+const AAAA: u8 = 28;
 
 /// Returns the last address in the response to an A query.
 fn resolve(space: &Namespace, name: &str) -> Option<Ipv4Addr> {
@@ -19,16 +24,24 @@ fn resolve(space: &Namespace, name: &str) -> Option<Ipv4Addr> {
 }
 
 fn resolve_at(server: Ipv4Addr, space: &Namespace, name: &str) -> Option<Ipv4Addr> {
+    ask(server.into(), space, query(name, A))?.last_chunk::<4>().copied().map(Ipv4Addr::from)
+}
+
+fn query(name: &str, kind: u8) -> Vec<u8> {
     let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    let query = [&header[..], &wire::name(name).unwrap()[..], &[0, 1, 0, 1][..]].concat();
+    [&header[..], &wire::name(name).unwrap()[..], &[0, kind, 0, 1][..]].concat()
+}
+
+/// Returns the response, if it has an answer.
+fn ask(server: IpAddr, space: &Namespace, query: Vec<u8>) -> Option<Vec<u8>> {
     space.run(move || {
-        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let socket =
+            UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         socket.send_to(&query, (server, 53)).unwrap();
         let mut response = [0; 512];
         let length = socket.recv(&mut response).ok()?;
-        let address = Ipv4Addr::from(*response[..length].last_chunk::<4>()?);
-        (response[7] > 0).then_some(address)
+        (response[7] > 0).then(|| response[..length].to_vec())
     })
 }
 
@@ -104,7 +117,6 @@ fn pods_follow_the_blocks_of_coredns_custom() {
 
 #[test]
 fn the_pods_of_a_stack_have_dockers_resolver() {
-    const DOCKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
     let Some(lan) = Lan::new(PodNetworkMode::HostGw) else { return };
     let host = lan.host(1);
     let outside = lan.outsider();
@@ -140,4 +152,47 @@ fn the_pods_of_a_stack_have_dockers_resolver() {
     let (other, _) = host.pod("other", &[]);
     assert_eq!(resolve(&other, "db"), None);
     assert_eq!(resolve(&other, "printer.lan"), None);
+}
+
+fn ask_docker_over_tcp(space: &Namespace, query: Vec<u8>) -> Vec<u8> {
+    space.run(move || {
+        let mut stream = TcpStream::connect((DOCKER, 53)).unwrap();
+        stream.write_all(&[&[0, query.len() as u8], &query[..]].concat()).unwrap();
+        stream.shutdown(std::net::Shutdown::Write).unwrap();
+
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).unwrap();
+        response
+    })
+}
+
+#[test]
+fn a_pod_with_ipv6_is_known_at_each_address_and_has_dockers_resolver() {
+    let db: Ipv6Addr = "fd00:43::101".parse().unwrap();
+
+    for families in [Families::V6, Families::V6V4] {
+        let Some(lan) = Lan::with_families(PodNetworkMode::HostGw, families) else { return };
+        let service = json!({"metadata": {"name": "db", "namespace": "shop"},
+            "spec": {"clusterIP": db, "ports": [{"port": 9}]}});
+        lan.server.put(&Gvr::new("", "v1", "services"), service);
+
+        let host = lan.host(1);
+        let object = json!({"metadata": {"uid": "app", "name": "app", "namespace": "shop",
+            "annotations": {"clusterd.io/dns-servers": "::1"}}});
+        host.pod_network().set_pods(vec![Arc::new(serde_json::from_value(object).unwrap())], true);
+        let (pod, _) = host.pod_ips("app", &[]);
+        serve_dns(&pod, "[::]:53");
+
+        for server in ["fd00:43::a".parse::<IpAddr>().unwrap(), DOCKER.into()] {
+            let answer = || ask(server, &pod, query("db", AAAA));
+            until(true, || answer().is_some_and(|it| it.ends_with(&db.octets())));
+            assert_eq!(ask(server, &pod, query("db", A)), None);
+        }
+        assert!(ask_docker_over_tcp(&pod, query("db", AAAA)).ends_with(&db.octets()));
+        assert_eq!(resolve_at(DOCKER, &pod, "printer.lan"), Some(Ipv4Addr::new(192, 0, 2, 7)));
+
+        // A relay that stayed would keep the pod's namespace alive.
+        host.detach("app");
+        until(true, || pod.run(|| UdpSocket::bind((DOCKER, 10053)).is_ok()));
+    }
 }
