@@ -1,6 +1,7 @@
 //! The built-in ingress controller and Gateway API implementation.
 
 pub(crate) mod acme;
+mod addresses;
 pub(crate) mod claims;
 pub(crate) mod control;
 pub(crate) mod filters;

@@ -1,21 +1,23 @@
 //! The flags of the built-in ingress, which servers and agents share.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
 use ipnet::IpNet;
 
-const DEFAULT_BIND_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+use super::addresses;
+
 const DEFAULT_HTTP_PORT: u16 = 80;
 const DEFAULT_HTTPS_PORT: u16 = 443;
 
 /// The ingress flags. `Default` must equal the flags' defaults.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct IngressOptions {
-    /// Address on which the ingress listens; :: accepts IPv6 and IPv4 clients
-    #[arg(long, value_name = "IP", default_value_t = DEFAULT_BIND_ADDRESS)]
-    pub ingress_bind_address: IpAddr,
+    /// Address on which the ingress listens; :: accepts IPv6 and IPv4 clients [default: 0.0.0.0, or :: if
+    /// the cluster or the node IP has IPv6]
+    #[arg(long, value_name = "IP")]
+    pub ingress_bind_address: Option<IpAddr>,
     /// Port on which the ingress serves HTTP
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_HTTP_PORT)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
@@ -38,7 +40,7 @@ pub(crate) struct IngressOptions {
 impl Default for IngressOptions {
     fn default() -> Self {
         Self {
-            ingress_bind_address: DEFAULT_BIND_ADDRESS,
+            ingress_bind_address: None,
             ingress_http_port: DEFAULT_HTTP_PORT,
             ingress_https_port: DEFAULT_HTTPS_PORT,
             ingress_trusted_proxies: Vec::new(),
@@ -48,14 +50,9 @@ impl Default for IngressOptions {
     }
 }
 
-/// Parses a CIDR or a single address. `std` parses the address, because `ipnet` accepts octets with leading
-/// zeros, which other programs read as octal.
 fn parse_range(text: &str) -> Result<IpNet, String> {
-    let parse = || match text.trim().split_once('/') {
-        Some((address, length)) => IpNet::new(address.parse().ok()?, length.parse().ok()?).ok(),
-        None => text.trim().parse::<IpAddr>().ok().map(IpNet::from),
-    };
-    parse().ok_or_else(|| "use an address or a range like 192.168.1.0/24".to_owned())
+    addresses::parse_range(text.trim())
+        .ok_or_else(|| "use an address or a range like 192.168.1.0/24".to_owned())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! Requests to the server use the proxy in `HTTPS_PROXY`, unless `NO_PROXY` excludes it.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,9 +77,8 @@ impl Transport {
         let mut checks: Vec<BoxFuture<'static, bool>> = Vec::new();
         for node in nodes.iter().filter(|node| node.is_ready) {
             for (host, expected) in challenges {
-                let address = node.internal_address;
-                let port = node.ports.http;
-                let url = format!("http://{address}:{port}{}", challenge_path(expected));
+                let address = SocketAddr::new(node.internal_address, node.ports.http);
+                let url = format!("http://{address}{}", challenge_path(expected));
                 let request = self.nodes.get(url).header(HOST, host);
                 let expected = expected.clone();
                 let check = async move {

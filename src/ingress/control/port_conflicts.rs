@@ -3,6 +3,7 @@
 //! Their traffic is translated before it reaches a socket, so the node binds the port without an error.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 
@@ -41,23 +42,27 @@ pub(super) fn node_name(pod: &CachedPod) -> Option<&str> {
     Some(pod.node_name.as_str()).filter(|name| !name.is_empty())
 }
 
-fn has_external_address(service: &Service, address: &str) -> bool {
+fn has_external_address(service: &Service, address: IpAddr) -> bool {
     let status = service.status.iter().filter_map(|status| status.load_balancer.as_ref());
     let published = status.flat_map(|status| status.ingress.iter().flatten());
     let external = service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten());
-    published.filter_map(|it| it.ip.as_ref()).chain(external).any(|it| it == address)
+    published.filter_map(|it| it.ip.as_ref()).chain(external).any(|it| it.parse() == Ok(address))
 }
 
 /// Describes what receives the traffic for a listener's port on a node, if the ingress does not.
 pub(super) fn port_owner(caches: &Caches, node: &ServingNode, listener: u16) -> Option<String> {
     let port = node.ports.host_port(listener);
-    let address = node.address.to_string();
+    node.addresses.iter().find_map(|address| owner_at(caches, node, address, port))
+}
+
+fn owner_at(caches: &Caches, node: &ServingNode, address: IpAddr, port: u16) -> Option<String> {
     let services = caches.services.by_index(&SERVICES_BY_EXTERNAL_PORT, &port.to_string());
-    if let Some(service) = services.iter().find(|it| has_external_address(it, &address)) {
+    if let Some(service) = services.iter().find(|it| has_external_address(it, address)) {
         return Some(format!("port {port} is taken by the Service {}", service.key()));
     }
 
-    let wanted = HostPort { ip: address, protocol: "TCP".to_owned(), port: port.into() };
+    let wanted =
+        HostPort { ip: address.to_string(), protocol: "TCP".to_owned(), port: port.into() };
     let pods = caches.pods.by_index(&PODS_BY_HOST_PORT, &port.to_string());
     let pod = pods.iter().find(|pod| {
         node_name(pod) == Some(node.name.as_str())

@@ -191,3 +191,19 @@ async fn a_secret_that_is_still_invalid_after_a_write_is_reported_again() {
         assert_eq!(event.unwrap()["count"], count);
     }
 }
+
+#[test]
+fn ipv6_addresses_are_published_only_where_the_ingress_listens_on_them() {
+    for (addresses, pod_cidr, expected) in [
+        (["10.0.0.1", "fd00::1"], "10.42.0.0/24", "10.0.0.1"),
+        (["10.0.0.1", "fd00::1"], "fd00:42::/64", "10.0.0.1 fd00::1"),
+        (["fd00::1", "10.0.0.1"], "10.42.0.0/24", "fd00::1 10.0.0.1"),
+    ] {
+        let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
+        let node = json!({"metadata": {"annotations": {NODE_PORTS_ANNOTATION: "80,443"}},
+            "spec": {"podCIDRs": [pod_cidr]}, "status": {"addresses": addresses}});
+        let node = ServingNode::from_node(&serde_json::from_value(node).unwrap()).unwrap();
+
+        assert_eq!(nodes::published_addresses(&[node]).join(" "), expected);
+    }
+}

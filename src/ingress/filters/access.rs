@@ -14,6 +14,7 @@ use super::error::FilterError;
 use super::external_auth::ExternalAuth;
 use super::headers::is_plain_success;
 use super::{FilterState, RequestInfo, error_response};
+use crate::ingress::addresses::parse_range;
 
 /// A list of IPv4 and IPv6 ranges.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,14 +34,6 @@ impl AddressRanges {
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|range| range.contains(&address.to_canonical()))
-    }
-}
-
-/// Addresses are parsed by `std`, which refuses octets with leading zeros.
-fn parse_range(entry: &str) -> Option<IpNet> {
-    match entry.split_once('/') {
-        Some((address, length)) => IpNet::new(address.parse().ok()?, length.parse().ok()?).ok(),
-        None => entry.parse::<IpAddr>().ok().map(IpNet::from),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,8 +16,10 @@ use parking_lot::Mutex;
 use super::redirect::redirect_response;
 use super::variables::{self, Template, TemplateError, TooLong};
 use super::{RequestInfo, error_response, headers, rewrite};
+use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::{AddressGuard, SubrequestClient, SubrequestError};
 use crate::ingress::table::{Backend, ObjectName, ServicePort};
+use crate::stdx::sockets;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESS_TTL: Duration = Duration::from_secs(30);
@@ -56,7 +58,7 @@ enum AuthError {
     NoEndpoint { service: ObjectName, port: ServicePort },
     #[error("cannot resolve {host} (name a Service as NAME.NAMESPACE.svc): {source}")]
     Resolve { host: String, source: io::Error },
-    #[error("{host} has only loopback or link-local addresses")]
+    #[error("{host} has only loopback or link-local addresses, or others reserved for the node")]
     NodeLocal { host: String },
     #[error(transparent)]
     Request(#[from] SubrequestError),
@@ -71,7 +73,7 @@ pub(super) enum AuthUrlError {
     InvalidScheme,
     #[error("it must have a host, an optional port, and no user name")]
     InvalidAuthority,
-    #[error("its host must not be a loopback or link-local address")]
+    #[error("its host must not be a loopback or link-local address, or reserved for the node")]
     NodeLocal,
     #[error(transparent)]
     Template(#[from] TemplateError),
@@ -152,15 +154,6 @@ fn default_port(https: bool) -> u16 {
     if https { 443 } else { 80 }
 }
 
-/// The proxy runs in the node's network namespace. An Ingress must not reach what only the node can reach.
-fn is_node_local(address: IpAddr) -> bool {
-    let is_link_local = match address.to_canonical() {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    };
-    is_link_local || address.to_canonical().is_loopback() || address.to_canonical().is_unspecified()
-}
-
 /// Where an authentication service is.
 struct Location {
     /// The addresses to try in order; never none.
@@ -233,7 +226,7 @@ impl AuthClient {
         let found = tokio::net::lookup_host((host, port))
             .await
             .map_err(|source| AuthError::Resolve { host: host.to_owned(), source })?;
-        let addresses: Vec<SocketAddr> = found.collect();
+        let addresses: Vec<SocketAddr> = found.map(sockets::canonical).collect();
 
         let mut resolved = self.resolved.lock();
         if resolved.len() >= CACHED_HOSTS_MAX {

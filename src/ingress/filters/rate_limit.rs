@@ -11,6 +11,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use super::access::AddressRanges;
+use crate::ingress::addresses::limited_as;
 use crate::stdx::sort::StableSort;
 
 /// The most clients whose rates a node tracks, over all Ingresses.
@@ -72,7 +73,7 @@ impl RateLimit {
             return Ok(None);
         }
 
-        let key = (self.id, client);
+        let key = (self.id, limited_as(client));
         let acquire = |limit| ConnectionPermit::acquire(counters, key, limit).ok_or(REFUSED);
         let permit = self.connections_max.map(acquire).transpose()?;
 

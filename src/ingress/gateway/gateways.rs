@@ -15,7 +15,7 @@ use crate::ingress::claims::Stamps;
 use crate::ingress::table::{Listener, Scheme, creation_seconds};
 use crate::object::selector::{Selector, is_dns_subdomain};
 use crate::reconcile::{Object, ObjectKey};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, IpCidr};
 use crate::stdx::limits::TUNNEL_PORT;
 use crate::stdx::sort::StableSort;
 
@@ -91,33 +91,40 @@ pub(super) fn port_scheme(scheme: Scheme) -> Scheme {
 }
 
 impl ResolvedGateway {
-    /// Returns where one of the Gateway's listeners is served, which may be nowhere. An address equal to
-    /// `node_ip` stays shared, so that a Gateway that names it does not hide the node's other routes.
+    /// Returns where one of the Gateway's listeners is served, which may be nowhere. An address in
+    /// `node_ips` stays shared, so that a Gateway that names it does not hide the node's other routes.
     pub(super) fn table_listeners(
         &self,
         listener: &ResolvedListener,
-        node_ip: Option<IpAddr>,
+        node_ips: Option<DualStack<IpAddr>>,
     ) -> Vec<Listener> {
         let Some(scheme) = listener.scheme else { return Vec::new() };
         let lacks_certificate = listener.terminates_tls() && listener.certificates.is_empty();
         if self.rejection.is_some() || listener.rejection.is_some() || lacks_certificate {
             return Vec::new();
         }
-        let at = |address: Option<IpAddr>| Listener {
-            address: address.filter(|address| Some(*address) != node_ip),
-            port: listener.port,
-            scheme,
+
+        let shared = Listener { address: None, port: listener.port, scheme };
+        let addresses = match &self.addresses {
+            Addresses::Nodes => return vec![shared],
+            Addresses::Dedicated(addresses) => addresses,
+            Addresses::Unassigned(_) => return Vec::new(),
         };
-        match &self.addresses {
-            Addresses::Nodes => vec![at(None)],
-            Addresses::Dedicated(ips) => ips.iter().map(|ip| at(Some((*ip).into()))).collect(),
-            Addresses::Unassigned(_) => Vec::new(),
+
+        let mut listeners = Vec::new();
+        for &address in addresses {
+            let is_shared = node_ips.is_some_and(|own| own.iter().any(|ip| ip == address));
+            let served = Listener { address: (!is_shared).then_some(address), ..shared };
+            if !listeners.contains(&served) {
+                listeners.push(served);
+            }
         }
+        listeners
     }
 }
 
 /// Returns the address pool of one of our classes, or why the class is not accepted.
-pub(super) fn resolve_class(class: &GatewayClass) -> Result<Vec<Cidr>, Problem> {
+pub(super) fn resolve_class(class: &GatewayClass) -> Result<Vec<IpCidr>, Problem> {
     if class.spec.parameters_ref.is_some() {
         return Err(Problem::new("InvalidParameters", "spec.parametersRef is not supported"));
     }
@@ -132,7 +139,7 @@ pub(super) fn resolve_gateways(caches: &Caches) -> Gateways {
         }
     }
 
-    let mut ours: Vec<(Arc<Gateway>, Vec<Cidr>)> = Vec::new();
+    let mut ours: Vec<(Arc<Gateway>, Vec<IpCidr>)> = Vec::new();
     for gateway in caches.gateways.list("") {
         if let Some(class) = classes.get(&gateway.spec.gateway_class_name) {
             ours.push((gateway, class.clone().unwrap_or_default()));

@@ -24,6 +24,7 @@ use crate::ingress::table::{
 };
 use crate::reconcile::{Informer, Object, ObjectKey};
 use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::Tasks;
 
 const GATEWAY_KIND: &str = "Gateway";
@@ -34,13 +35,13 @@ const CA_WAIT_MAX: Duration = Duration::from_secs(4);
 /// table has the existing Gateways and routes.
 pub(crate) fn start_node(
     router: Arc<Router>,
-    node_ip: IpAddr,
+    node_ips: DualStack<IpAddr>,
     client: SharedClient,
     tasks: &Tasks,
 ) -> watch::Receiver<bool> {
     let (loaded, is_loaded) = watch::channel(false);
     spawn_per_installation(tasks, "gateway routes", client, move |installation| {
-        run(installation, TableWriter::new(router.clone(), node_ip), loaded.clone()).boxed()
+        run(installation, TableWriter::new(router.clone(), node_ips), loaded.clone()).boxed()
     });
     is_loaded
 }
@@ -102,7 +103,7 @@ async fn load_policies(policies: &mut Policies, caches: &Caches, queue: &ChangeQ
 /// Translates changed objects and writes them to the route table.
 pub(super) struct TableWriter {
     router: Arc<Router>,
-    node_ip: IpAddr,
+    node_ips: DualStack<IpAddr>,
     gateways: Gateways,
     /// What an earlier writer left in the table. It is served until the first pass replaces it.
     inherited: BTreeSet<Source>,
@@ -110,13 +111,13 @@ pub(super) struct TableWriter {
 }
 
 impl TableWriter {
-    pub(super) fn new(router: Arc<Router>, node_ip: IpAddr) -> Self {
+    pub(super) fn new(router: Arc<Router>, node_ips: DualStack<IpAddr>) -> Self {
         let waiting = router.ledger().waiting().into_iter().map(|(source, _)| source);
         let known = router.sources().into_iter().chain(waiting);
         let inherited =
             known.filter(|it| it.kind == GATEWAY_KIND || route_kind(it).is_some()).collect();
 
-        Self { router, node_ip, gateways: Gateways::new(), inherited, backlog: Backlog::default() }
+        Self { router, node_ips, gateways: Gateways::new(), inherited, backlog: Backlog::default() }
     }
 
     fn remove_all(&mut self) {
@@ -171,7 +172,7 @@ impl TableWriter {
     fn translate_gateway(&self, gateway: &ResolvedGateway) -> RouteSet {
         let mut set = RouteSet::default();
         for resolved in &gateway.listeners {
-            for own in gateway.table_listeners(resolved, Some(self.node_ip)) {
+            for own in gateway.table_listeners(resolved, Some(self.node_ips)) {
                 let listener = Listener { scheme: port_scheme(own.scheme), ..own };
                 for needed in [listener, own] {
                     if !set.listeners.contains(&needed) {
@@ -220,7 +221,7 @@ impl TableWriter {
         charge: &mut Charge,
     ) -> Result<Option<RouteSet>, Exceeded> {
         let attachments = attach_route(caches, &self.gateways, kind, object);
-        let hosts = ServedHosts::new(&attachments, object, Some(self.node_ip), charge)?;
+        let hosts = ServedHosts::new(&attachments, object, Some(self.node_ips), charge)?;
         if hosts.is_empty() {
             return Ok(None);
         }

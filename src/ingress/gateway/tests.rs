@@ -367,7 +367,7 @@ async fn an_unsupported_gateway_is_reported_and_not_served() {
         ("laterField", json!(1), "Accepted", "False Invalid"),
         ("infrastructure", json!({"parametersRef": {}}), "Accepted", "False InvalidParameters"),
         ("addresses", json!([{"type": "Hostname"}]), "Accepted", "False UnsupportedAddress"),
-        ("addresses", json!([{"value": "::1"}]), "Programmed", "False AddressNotUsable"),
+        ("addresses", json!([{"value": "ff02::1"}]), "Programmed", "False AddressNotUsable"),
     ] {
         let fixture = Fixture::new(&[with(open_gateway("public"), "/spec", field, value)]).await;
         assert_eq!(condition(&fixture.gateway_status("public"), type_), expected, "{field}");

@@ -17,6 +17,7 @@ use crate::ingress::table::{
     Claim, Conditions, HostMatch, Listener, Route, RouteSet, Source, creation_seconds,
 };
 use crate::stdx::budget::{Charge, Exceeded};
+use crate::stdx::ip::DualStack;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ServedHost<'a> {
@@ -39,7 +40,7 @@ impl<'a> ServedHosts<'a> {
     pub(super) fn new(
         attachments: &[Attachment<'a>],
         object: &'a RouteObject,
-        node_ip: Option<IpAddr>,
+        node_ips: Option<DualStack<IpAddr>>,
         charge: &mut Charge,
     ) -> Result<Self, Exceeded> {
         let mut hosts: BTreeMap<ServedHost<'a>, Presence> = BTreeMap::new();
@@ -55,7 +56,7 @@ impl<'a> ServedHosts<'a> {
             let gateway_namespace = attachment.key.namespace.as_str();
             let parent_since = stamps.since(&parent_key(attachment.parent));
             for &resolved in attachment.listeners.iter().flatten() {
-                let listeners = gateway.table_listeners(resolved, node_ip);
+                let listeners = gateway.table_listeners(resolved, node_ips);
                 if listeners.is_empty() {
                     continue;
                 }

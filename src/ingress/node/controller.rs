@@ -139,7 +139,7 @@ impl Controller {
         self.router.set_listeners_paused(true);
         let client = self.context.informers.client();
         let mut gateways =
-            gateway::start_node(self.router.clone(), self.context.node_ip, client, &tasks);
+            gateway::start_node(self.router.clone(), self.context.node_ips, client, &tasks);
 
         let traefik = traefik::Caches::start(self.context.informers.client(), &tasks);
         tokio::time::timeout(LOAD_TIMEOUT, traefik.synced()).await.ok();

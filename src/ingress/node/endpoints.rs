@@ -1,7 +1,7 @@
 //! Keeps the endpoints of the routes' backends current, from Services and EndpointSlices.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -13,12 +13,15 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::NodeContext;
+use super::slices::{serving_endpoints, usable_addresses};
+use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::ServiceEndpoints;
 use crate::ingress::table::{Endpoints, ObjectName, Router, ServicePort};
 use crate::model::network_policy::MANAGED_BY_LABEL;
 use crate::object::well_known::label::SERVICE_NAME;
 use crate::reconcile::informer::{IndexBy, Subscription};
 use crate::reconcile::{Informer, Object};
+use crate::stdx::ip::{DualStack, Family, HasFamily as _};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The manager of the slices that list the pods which a Service selects.
@@ -47,6 +50,7 @@ pub(super) fn start(
         services: context.informers.of(),
         slices: context.informers.of(),
         index: Once::new(),
+        families: context.families,
         service_suffix: format!(".svc.{}", context.cluster_domain),
         external_names: Mutex::default(),
         name_added: Notify::new(),
@@ -72,6 +76,7 @@ struct EndpointResolver {
     slices: Informer<EndpointSlice>,
     /// Adds the index of `slices` when the first backend needs it.
     index: Once,
+    families: DualStack<Family>,
     service_suffix: String,
     /// The addresses of the external names that backends use.
     external_names: Mutex<BTreeMap<String, Vec<IpAddr>>>,
@@ -112,7 +117,11 @@ impl EndpointResolver {
         let slices = self.slices_of(name);
         Endpoints {
             service_exists: true,
-            addresses: usable_addresses(&slices, port.name.as_deref().unwrap_or_default()),
+            addresses: usable_addresses(
+                &slices,
+                port.name.as_deref().unwrap_or_default(),
+                self.families,
+            ),
             cluster_address: cluster_ip(spec).zip(port.port.try_into().ok()).map(SocketAddr::from),
             port_name: port.name.clone(),
             app_protocol: port.app_protocol.clone(),
@@ -121,28 +130,30 @@ impl EndpointResolver {
         }
     }
 
-    /// Returns the IPv4 slices of a Service. The addresses of other slices are not validated as addresses.
+    /// Returns the slices of a Service in the cluster's families. Network policies cover no other family.
     fn slices_of(&self, service: &ObjectName) -> Vec<Arc<EndpointSlice>> {
         self.index.call_once(|| self.slices.add_index(&BY_SERVICE));
 
         let mut slices = self.slices.by_index(&BY_SERVICE, &service.to_string());
-        slices.retain(|slice| slice.address_type == "IPv4");
+        slices.retain(|slice| self.families.iter().any(|it| it.name() == slice.address_type));
         slices
     }
 
     /// Returns the endpoints to which the Service proxy may translate a connection to `address`.
     fn endpoints_behind(&self, address: SocketAddr) -> Vec<SocketAddr> {
-        let ip = address.ip().to_canonical().to_string();
+        let ip = address.ip().to_canonical();
         let number = i32::from(address.port());
 
         let mut endpoints = Vec::new();
         for service in self.services.list("") {
-            let has_ip = service_ips(&service).any(|own| *own == ip);
+            let has_ip = service_ips(&service).any(|own| own.parse() == Ok(ip));
             for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
                 if (has_ip && port.port == number) || port.node_port == Some(number) {
                     let slices =
                         self.slices_of(&ObjectName::new(service.namespace(), service.name()));
-                    endpoints.extend(usable_addresses(&slices, port.name.as_deref().unwrap_or("")));
+                    let port_name = port.name.as_deref().unwrap_or_default();
+                    let serving = serving_endpoints(&slices, port_name, ip.family());
+                    endpoints.extend(serving.iter().map(|endpoint| endpoint.address));
                 }
             }
         }
@@ -272,20 +283,26 @@ impl EndpointResolver {
             tracing::debug!(name, %error, "failed to resolve the name of an ExternalName Service");
         });
 
-        let mut addresses: Vec<IpAddr> =
-            found.ok()?.map(|address| address.ip()).filter(is_allowed_external_address).collect();
-        addresses.sort();
-        addresses.dedup();
-        addresses.truncate(EXTERNAL_ADDRESSES_MAX);
-        Some(addresses)
+        let found = found.ok()?.map(|address| address.ip().to_canonical());
+        Some(choose_external_addresses(found.collect(), self.families))
     }
 }
 
-/// The proxy runs in the host's network, so an ExternalName must not reach the addresses that an
-/// EndpointSlice may not have: loopback, and link-local ones such as a cloud's metadata service.
-pub(super) fn is_allowed_external_address(address: &IpAddr) -> bool {
-    let IpAddr::V4(ip) = address else { return false };
-    !(ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip.is_multicast())
+/// Keeps the allowed addresses of one of the cluster's families. Requests are balanced over all of them, and
+/// the resolver lists first the family for which the host has a route.
+pub(super) fn choose_external_addresses(
+    mut addresses: Vec<IpAddr>,
+    families: DualStack<Family>,
+) -> Vec<IpAddr> {
+    addresses.retain(|it| !is_node_local(*it) && families.get(it.family()).is_some());
+    if let Some(first) = addresses.first().copied() {
+        addresses.retain(|address| address.family() == first.family());
+    }
+
+    addresses.sort();
+    addresses.dedup();
+    addresses.truncate(EXTERNAL_ADDRESSES_MAX);
+    addresses
 }
 
 /// Whether all endpoints are pods that the Service selects, and so pods of its own namespace. The label can
@@ -295,11 +312,12 @@ fn has_only_selected_pods(spec: &core::ServiceSpec, slices: &[Arc<EndpointSlice>
         && slices.iter().all(|slice| slice.label(MANAGED_BY_LABEL) == Some(SLICE_CONTROLLER))
 }
 
-/// Returns the cluster IP, the external IPs and the load balancer's IPs of a Service.
+/// Returns the cluster IPs, the external IPs and the load balancer's IPs of a Service.
 fn service_ips(service: &core::Service) -> impl Iterator<Item = &String> {
-    let specs = service.spec.iter();
-    let own =
-        specs.flat_map(|spec| spec.cluster_ip.iter().chain(spec.external_ips.iter().flatten()));
+    let own = service.spec.iter().flat_map(|spec| {
+        let lists = spec.cluster_ips.iter().chain(&spec.external_ips);
+        spec.cluster_ip.iter().chain(lists.flatten())
+    });
 
     let balancers = service.status.iter().flat_map(|status| &status.load_balancer);
     own.chain(balancers.flat_map(|it| it.ingress.iter().flatten()).flat_map(|entry| &entry.ip))
@@ -318,33 +336,4 @@ fn find_port<'a>(spec: &'a core::ServiceSpec, port: &ServicePort) -> Option<&'a 
         }
         ServicePort::Name(name) => candidate.name.as_deref() == Some(&**name),
     })
-}
-
-/// Returns the ready endpoints of a port or, if there are none, the terminating ones that still serve.
-fn usable_addresses(slices: &[Arc<EndpointSlice>], port_name: &str) -> Vec<SocketAddr> {
-    let mut ready = Vec::new();
-    let mut terminating = Vec::new();
-    for slice in slices {
-        let mut ports = slice.ports.iter().flatten();
-        let port = ports.find(|port| port.name.as_deref().unwrap_or_default() == port_name);
-        let Some(port) = port.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
-
-        for endpoint in slice.endpoints.iter().flatten() {
-            let ip = endpoint.addresses.first().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
-            let ip = ip.map(IpAddr::from).filter(is_allowed_external_address);
-            let Some(address) = ip.map(|ip| SocketAddr::from((ip, port))) else { continue };
-
-            let conditions = endpoint.conditions.clone().unwrap_or_default();
-            if conditions.ready != Some(false) {
-                ready.push(address);
-            } else if conditions.terminating == Some(true) && conditions.serving != Some(false) {
-                terminating.push(address);
-            }
-        }
-    }
-
-    let mut addresses = if ready.is_empty() { terminating } else { ready };
-    addresses.sort();
-    addresses.dedup();
-    addresses
 }

@@ -12,6 +12,7 @@ mod port_events;
 mod route_events;
 mod routed;
 mod secrets;
+mod slices;
 #[cfg(test)]
 mod tests;
 mod translate;
@@ -29,26 +30,42 @@ use super::table::Router;
 use crate::model::network_policy::PodView;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::{DualStack, Family};
+use crate::stdx::sockets;
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// What the ingress needs to know about its node.
 #[derive(Clone)]
 pub(crate) struct NodeContext {
     pub(crate) node_name: String,
-    pub(crate) node_ip: IpAddr,
+    pub(crate) node_ips: DualStack<IpAddr>,
+    /// The families of the cluster's pods and Services.
+    pub(crate) families: DualStack<Family>,
     pub(crate) cluster_domain: String,
     /// Informers with the node's identity.
     pub(crate) informers: Informers,
     pub(crate) clock: SharedClock,
 }
 
+impl NodeContext {
+    /// `ServingNode` publishes a node's IPv6 address under the same conditions.
+    fn default_bind_address(&self) -> IpAddr {
+        match self.node_ips.primary() {
+            IpAddr::V4(_) => sockets::any_address(self.families),
+            IpAddr::V6(_) => Family::V6.unspecified(),
+        }
+    }
+}
+
 /// Starts the node's ingress. It binds no port until there is a route.
 pub(crate) fn start(
     context: NodeContext,
-    options: IngressOptions,
+    mut options: IngressOptions,
     pods: Arc<dyn PodView>,
     tasks: &Tasks,
 ) -> Proxy {
+    options.ingress_bind_address.get_or_insert(context.default_bind_address());
+
     let router = Arc::new(Router::default());
     let service_endpoints = endpoints::start(&router, &context, tasks);
     controller::start(&router, &context, tasks);

@@ -33,7 +33,8 @@ impl Fixture {
         server.put(&IngressClass::gvr(), class);
         let context = NodeContext {
             node_name: "node".to_owned(),
-            node_ip: [192, 0, 2, 1].into(),
+            node_ips: "192.0.2.1".parse().unwrap(),
+            families: DualStack::first_of_each(Family::ALL).unwrap(),
             cluster_domain: "cluster.local".to_owned(),
             informers: Informers::new(server.client(), &tasks),
             clock,
@@ -127,12 +128,33 @@ async fn endpoints_change_without_a_new_route() {
 }
 
 #[test]
-fn external_names_may_not_resolve_to_the_host() {
-    for (ip, expected) in
-        [("192.0.2.1", true), ("127.0.0.2", false), ("169.254.0.1", false), ("0.0.0.0", false)]
-    {
-        assert_eq!(endpoints::is_allowed_external_address(&ip.parse().unwrap()), expected, "{ip}");
+fn external_names_resolve_to_one_family_of_the_cluster_and_not_to_the_host() {
+    let found = ["127.0.0.2", "::1", "169.254.0.1", "2001:db8::1", "192.0.2.1"];
+    let found: Vec<IpAddr> = found.iter().map(|address| address.parse().unwrap()).collect();
+
+    let ipv4 = DualStack::single(Family::V4);
+    assert_eq!(endpoints::choose_external_addresses(found.clone(), ipv4), [found[4]]);
+
+    let both = DualStack::first_of_each(Family::ALL).unwrap();
+    assert_eq!(endpoints::choose_external_addresses(found.clone(), both), [found[3]]);
+}
+
+#[tokio::test]
+async fn the_guard_sees_the_endpoints_behind_every_ipv6_address_of_a_service() {
+    let node = Fixture::start();
+    let spec = json!({"clusterIP": "10.43.0.9", "clusterIPs": ["10.43.0.9", "fd00:43::9"],
+        "externalIPs": ["2001:DB8:0::9"], "ports": [{"port": 80}]});
+    node.put::<Service>("web", json!({"spec": spec}));
+    node.put::<EndpointSlice>("four", slice("web", "", "IPv4", "192.0.2.1"));
+    node.put::<EndpointSlice>("six", slice("web", "", "IPv6", "2001:db8::1"));
+    node.put::<Ingress>("web", ingress("web", "/", "web"));
+    node.wait_for_addresses("web", &["192.0.2.1:8080", "[2001:db8::1]:8080"]).await;
+
+    for address in ["[fd00:43::9]:80", "[2001:db8::9]:80"] {
+        let behind = (node.service_endpoints)(address.parse().unwrap());
+        assert_eq!(format!("{behind:?}"), "[[2001:db8::1]:8080]", "{address}");
     }
+    node.tasks.shutdown().await;
 }
 
 #[tokio::test]
@@ -210,6 +232,6 @@ async fn only_the_selected_pods_of_the_own_namespace_are_trusted() {
     node.put::<EndpointSlice>("written", slice("web", "", "IPv4", "10.42.0.2"));
     node.wait_for_addresses("web", &["10.42.0.1:8080", "10.42.0.2:8080"]).await;
     assert!(node.endpoints("web").unwrap().is_chosen_by_tenant);
-    assert_eq!((node.service_endpoints)("10.43.0.9:80".parse().unwrap()).len(), 2);
+    assert_eq!((node.service_endpoints)("10.43.0.9:80".parse().unwrap()).len(), 3);
     node.tasks.shutdown().await;
 }

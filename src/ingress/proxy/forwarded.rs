@@ -148,11 +148,12 @@ fn has_prefix(name: &str, prefix: &str) -> bool {
         && pairs.all(|(expected, byte)| byte == expected || (byte, expected) == (b'_', b'-'))
 }
 
-/// Parses an item of X-Forwarded-For. Some load balancers include the port.
+/// Parses an item of X-Forwarded-For. Some load balancers include the port, or brackets.
 fn parse_address(item: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(item).ok()?;
     let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
-    text.parse::<IpAddr>().ok().or_else(with_port).map(|address| address.to_canonical())
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    bare.parse::<IpAddr>().ok().or_else(with_port).map(|address| address.to_canonical())
 }
 
 fn random_id() -> [u8; 32] {

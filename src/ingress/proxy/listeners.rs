@@ -16,6 +16,7 @@ use super::udp::UdpListener;
 use super::{Binding, ProxyState, connection};
 use crate::ingress::options::IngressOptions;
 use crate::ingress::table::{Listener, Scheme};
+use crate::stdx::ip::Family;
 use crate::stdx::retry::Retry;
 use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -165,7 +166,8 @@ impl OpenPorts {
         }
 
         let (port, remedy) = host_port(&state.options, listener);
-        let address = SocketAddr::new(state.options.ingress_bind_address, port);
+        let ip = state.options.ingress_bind_address.unwrap_or(Family::V4.unspecified());
+        let address = SocketAddr::new(ip, port);
         let port = listen(state, listener, address).map_err(|error| BindError {
             address,
             kind: error.kind(),
@@ -195,9 +197,12 @@ fn listen(
     };
 
     if listener.scheme == Scheme::Udp {
-        let udp = Arc::new(UdpListener::bind(state.clone(), listener, address, connections)?);
-        open.address = udp.local_address()?;
-        tasks.spawn_loop("ingress UDP listener", RESTART, move || udp.clone().run());
+        for port in sockets::bind_udp(Purpose::Ingress, address)? {
+            let udp =
+                Arc::new(UdpListener::new(state.clone(), listener, port, connections.clone())?);
+            open.address = udp.local_address()?;
+            tasks.spawn_loop("ingress UDP listener", RESTART, move || udp.clone().run());
+        }
         return Ok(open);
     }
 
@@ -235,7 +240,7 @@ impl Acceptor {
         let mut retry = Retry::every(ACCEPT_RETRY_DELAY);
         loop {
             let permit = self.state.connections.permits.clone().acquire_owned().await?;
-            match self.port.listener.accept().await {
+            match self.port.accept().await {
                 Ok((socket, peer)) => {
                     retry.reset();
 

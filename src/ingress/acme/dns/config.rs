@@ -19,6 +19,7 @@ use super::provider::Provider;
 use super::rfc2136::{Algorithm, Rfc2136};
 use super::webhook::Webhook;
 use crate::object::schema::decode::yaml_documents;
+use crate::stdx::sockets::parse_scoped;
 use crate::stdx::tls::TrustedCertificates;
 use crate::stdx::{duration, text};
 
@@ -308,7 +309,7 @@ fn parse_name(text: &str) -> Result<String, ConfigError> {
 
 pub(super) fn parse_address(text: &str) -> Option<SocketAddr> {
     let with_default_port = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, DNS_PORT));
-    with_default_port.or_else(|_| text.parse()).ok()
+    with_default_port.or_else(|_| text.parse()).ok().or_else(|| parse_scoped(text, DNS_PORT))
 }
 
 fn parse_addresses(texts: &[String]) -> Result<Vec<SocketAddr>, ConfigError> {

@@ -27,7 +27,7 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 4_096;
 const CNAME_CHAIN_MAX: usize = 8;
 const NAME_SERVERS_MAX: usize = 8;
-/// So many addresses of one name server are tried.
+/// So many addresses of one name server are tried in each family.
 const ADDRESSES_MAX: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
@@ -172,17 +172,19 @@ fn host_resolvers() -> Vec<SocketAddr> {
     values.filter_map(|value| parse_address(value.split_whitespace().next()?)).collect()
 }
 
-/// Prefers IPv4, since many hosts have no route for IPv6.
+/// Alternates between the families, IPv4 first, because a master may have a route for only one.
 async fn find_addresses(sources: &[SocketAddr], name: &str) -> Vec<SocketAddr> {
+    let mut by_family = Vec::new();
     for kind in [RecordType::A, RecordType::AAAA] {
         let answers = ask_any(sources, name, kind).await.unwrap_or_default();
-        let found: Vec<_> = answers.iter().filter_map(server_address).take(ADDRESSES_MAX).collect();
-        if !found.is_empty() {
-            return found;
-        }
+        by_family.push(answers.iter().filter_map(server_address).collect::<Vec<_>>());
     }
 
-    Vec::new()
+    let mut addresses = Vec::new();
+    for index in 0..ADDRESSES_MAX {
+        addresses.extend(by_family.iter().filter_map(|found| found.get(index).copied()));
+    }
+    addresses
 }
 
 fn plain_name(name: &Name) -> String {

@@ -4,13 +4,14 @@
 //! connection gets a mark, which makes the kernel apply the policies, and the firewall is consulted first.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::ingress::addresses::is_node_local;
 use crate::ingress::proxy::failure::Failure;
 use crate::model::network_policy::{PodView, TENANT_MARK};
 use crate::stdx::budget::{Tenant, Turns};
@@ -62,7 +63,7 @@ impl AddressGuard {
         probe: Probe,
     ) -> Result<Option<u32>, Failure> {
         // A Service with a selector reaches these pods too.
-        if matches!(probe.address().ip(), IpAddr::V4(ip) if self.pods.is_pod_of(namespace, ip)) {
+        if self.pods.is_pod_of(namespace, probe.address().ip()) {
             return Ok(None);
         }
 
@@ -96,9 +97,10 @@ impl AddressGuard {
     fn evaluate(&self, probe: Probe) -> bool {
         let address = probe.address();
 
-        // A Service's endpoint can be a port of this node.
+        // A Service's endpoint can be a port of this node, or an address that no route may name itself.
         let mut reached = (self.service_endpoints)(address).into_iter().chain([address]);
         let is_open = reached.all(|reached| match probe {
+            _ if is_node_local(reached.ip()) => false,
             Probe::Tcp(_) => self.pods.is_open_to_pods(reached),
             Probe::Udp(_) => self.pods.is_udp_open_to_pods(reached),
         });
@@ -114,7 +116,7 @@ impl AddressGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::IpAddr;
 
     use super::*;
 
@@ -122,8 +124,8 @@ mod tests {
     struct Host;
 
     impl PodView for Host {
-        fn is_pod_of(&self, namespace: &str, address: Ipv4Addr) -> bool {
-            namespace == "a" && address == Ipv4Addr::new(10, 42, 0, 2)
+        fn is_pod_of(&self, namespace: &str, address: IpAddr) -> bool {
+            namespace == "a" && ["10.42.0.2", "fd00:42::2"].contains(&address.to_string().as_str())
         }
 
         fn is_open_to_pods(&self, address: SocketAddr) -> bool {
@@ -137,10 +139,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_own_pods_are_reached_without_a_mark_and_closed_ports_not_at_all() {
-        let service: SocketAddr = "10.43.0.9:80".parse().unwrap();
-        let behind = move |address| match address == service {
-            true => vec!["192.0.2.1:22".parse().unwrap()],
-            false => Vec::new(),
+        let behind = |address: SocketAddr| match address.to_string().as_str() {
+            "10.43.0.9:80" => vec!["192.0.2.1:22".parse().unwrap()],
+            "[fd00:43::9]:80" => vec!["[64:ff9b::10.42.0.2]:80".parse().unwrap()],
+            _ => Vec::new(),
         };
         let guard = Arc::new(AddressGuard::new(Arc::new(Host), Box::new(behind)));
 
@@ -150,6 +152,10 @@ mod tests {
             ("a", "192.0.2.1:80", Ok(Some(TENANT_MARK))),
             ("a", "192.0.2.1:22", Err(Failure::ClosedToPods)),
             ("a", "10.43.0.9:80", Err(Failure::ClosedToPods)),
+            ("a", "[fd00:42::2]:80", Ok(None)),
+            ("b", "[fd00:42::2]:80", Ok(Some(TENANT_MARK))),
+            ("a", "[2001:db8::1]:22", Err(Failure::ClosedToPods)),
+            ("a", "[fd00:43::9]:80", Err(Failure::ClosedToPods)),
         ] {
             assert_eq!(
                 guard.admit(namespace, Probe::Tcp(address.parse().unwrap())).await,

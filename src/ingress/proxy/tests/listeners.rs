@@ -129,3 +129,23 @@ async fn the_access_log_has_one_line_per_request_and_no_query() {
     assert!(lines[0]["status"] == 200 && lines[0]["response_bytes"] == 2, "{text}");
     assert!(lines[1]["status"] == 404 && lines[1]["name"].is_null(), "{text}");
 }
+
+#[tokio::test]
+async fn clients_of_both_families_reach_an_ipv6_backend_under_their_own_address() {
+    // The host may have no IPv6.
+    let Ok(listener) = TcpListener::bind("[::1]:0").await else { return };
+    let server = Server { address: listener.local_addr().unwrap(), listener };
+
+    let options = IngressOptions { ingress_bind_address: "::".parse().ok(), ..Fixture::options() };
+    let fixture = Fixture::with(&[&server], options, RouteSettings::default());
+    let port = fixture.address(Listener::HTTP).await.port();
+
+    for address in ["127.0.0.1", "::1"] {
+        let mut client = Peer::new(TcpStream::connect((address, port)).await.unwrap());
+        client.send(GET).await;
+
+        let request = server.accept().await.answer(&OK.replace("1.1", "1.0")).await;
+        assert_eq!(header(&request, "x-forwarded-for"), Some(address));
+        assert_eq!(client.read_status().await, 200);
+    }
+}

@@ -45,7 +45,7 @@ impl Fixture {
     /// Lets the kernel choose the ports.
     fn options() -> IngressOptions {
         IngressOptions {
-            ingress_bind_address: Ipv4Addr::LOCALHOST.into(),
+            ingress_bind_address: Some(Ipv4Addr::LOCALHOST.into()),
             ingress_http_port: 0,
             ingress_https_port: 0,
             ..IngressOptions::default()

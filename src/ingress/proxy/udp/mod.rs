@@ -27,7 +27,7 @@ use super::transport::with_thread_buffer;
 use super::tunnel::Copied;
 use super::{ProxyState, backend};
 use crate::ingress::table::{Action, Backend, Listener, Route, RouteTable, Scheme};
-use crate::stdx::sockets::{self, Purpose, UdpPort};
+use crate::stdx::sockets::UdpPort;
 use crate::stdx::tasks::Tasks;
 
 /// As in Envoy. It is above the keepalive intervals of VPNs and of QUIC.
@@ -70,13 +70,12 @@ impl Session {
 }
 
 impl UdpListener {
-    pub(super) fn bind(
+    pub(super) fn new(
         state: Arc<ProxyState>,
         listener: Listener,
-        address: SocketAddr,
+        port: UdpPort,
         session_tasks: Tasks,
     ) -> io::Result<Self> {
-        let port = sockets::bind_udp(Purpose::Ingress, address)?;
         socket::report_destinations(&port.socket)?;
         Ok(Self { state, listener, port, sessions: Mutex::default(), session_tasks })
     }
