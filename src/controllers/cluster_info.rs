@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use ring::hmac;
 use serde_json::json;
 
-use super::{ApiServers, ControllerContext, token_cleaner};
+use super::{ApiServers, ManagerContext, token_cleaner};
 use crate::model::floating::SettingsCache;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -40,7 +40,7 @@ pub(super) struct ClusterInfo {
 }
 
 impl ClusterInfo {
-    pub(super) fn new(context: &ControllerContext) -> Self {
+    pub(super) fn new(context: &ManagerContext) -> Self {
         let informers = &context.informers;
         Self {
             maps: informers.selected("", &format!("metadata.name={NAME}")),
@@ -56,7 +56,7 @@ impl ClusterInfo {
         let floating = self.floating.current().api;
         let addresses = match floating.is_empty() {
             true => self.servers.addresses.borrow().clone(),
-            false => floating.into_iter().map(Into::into).collect(),
+            false => floating.into_iter().collect(),
         };
         let sockets = addresses.iter().map(|ip| SocketAddr::new(*ip, self.servers.port));
         sockets.map(|socket| format!("https://{socket}")).collect()

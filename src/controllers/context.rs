@@ -5,17 +5,18 @@ use std::sync::Arc;
 use super::certificates::Sign;
 use super::discovery::Kinds;
 use super::kubernetes_service::ApiServers;
+use super::node_ipam::PodCidrPool;
 use crate::client::SharedClient;
 use crate::reconcile::Informers;
-use crate::stdx::cidr::Cidr;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::DualStack;
 
 /// Creates a client that is authenticated as the given user.
 pub type ClientFor = Arc<dyn Fn(&str) -> SharedClient + Send + Sync>;
 
 /// The dependencies of the controllers.
 #[derive(Clone)]
-pub struct ControllerContext {
+pub(crate) struct ManagerContext {
     /// The shared informer factory.
     pub informers: Informers,
     /// Creates each controller's client.
@@ -28,8 +29,8 @@ pub struct ControllerContext {
     pub root_ca: String,
     /// The endpoints of the `kubernetes` Service.
     pub servers: ApiServers,
-    /// The cluster CIDR, from which each node gets its pod CIDR.
-    pub cluster_cidr: Cidr,
+    /// Where each node gets its pod CIDRs from.
+    pub pod_cidrs: DualStack<PodCidrPool>,
     /// Signs approved CSRs with the cluster CA.
     pub sign: Sign,
 }

@@ -37,9 +37,10 @@ fn build_endpoint_subsets(
     pods: &[Arc<CachedPod>],
 ) -> (Vec<EndpointSubset>, bool) {
     let publish_not_ready = service_pods::publishes_not_ready(service);
+    let family = service_pods::ip_families(service).primary();
     let mut by_ports: BTreeMap<Vec<Port>, [Vec<EndpointAddress>; 2]> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| service_pods::can_be_endpoint(pod, publish_not_ready)) {
-        let Some(ip) = pod_ip_for_service(service, pod) else { continue };
+        let Some(ip) = service_pods::address_in(pod, family) else { continue };
         let ports = service_pods::ports(service, pod);
         let service_ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
         let portless = service_ports.is_none_or(Vec::is_empty);
@@ -49,7 +50,7 @@ fn build_endpoint_subsets(
         }
 
         let address = EndpointAddress {
-            ip,
+            ip: ip.to_string(),
             hostname: service_pods::hostname(service, pod),
             node_name: Some(node_name(pod).to_owned()).filter(|name| !name.is_empty()),
             target_ref: Some(service_pods::target_ref(pod)),
@@ -92,17 +93,6 @@ fn endpoint_port(port: Port) -> EndpointPort {
         protocol: Some(port.protocol),
         app_protocol: port.app_protocol,
     }
-}
-
-/// The pod's IP in the Service's primary IP family.
-fn pod_ip_for_service(service: &Service, pod: &CachedPod) -> Option<String> {
-    let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_ref());
-    let is_ipv6 = families.and_then(|list| list.first()).is_some_and(|family| family == "IPv6");
-    pod.status
-        .addresses
-        .iter()
-        .find(|address| address.is_ipv6() == is_ipv6)
-        .map(|it| it.to_string())
 }
 
 /// Returns the desired Endpoints, or `None` if the existing object is up to date.
@@ -223,7 +213,7 @@ impl Controller for EndpointsController {
 
         let Some(selector) = service_pods::selector(&service) else { return Ok(Action::Await) };
         let mut pods = self.pods.select(&key.namespace, &selector);
-        service_pods::discount_unreachable(&mut pods, &self.nodes);
+        service_pods::discount_unreachable(&service, &mut pods, &self.nodes);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget(service, &pods);
 

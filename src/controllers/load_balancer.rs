@@ -3,12 +3,13 @@
 //! Every node's proxy accepts traffic for a Service's ingress addresses, so no external load balancer is
 //! needed. Services with a `loadBalancerClass` are left to that class's controller. The service account
 //! and event reasons are those of upstream's cloud-provider service controller. Two Services cannot share
-//! a port: the older one gets it, and the other gets a warning event. Nor does a Service get a port that
-//! the built-in ingress uses on a node.
+//! a port in one IP family: the older one gets it, and the other gets a warning event. Nor does a Service
+//! get a port that the built-in ingress uses on a node.
 //!
 //! With `--load-balancer-pool`, `floating` gives the Services their addresses instead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -17,6 +18,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
+use super::common::node_addresses;
+use super::common::service_pods::ip_families;
 use crate::client::PatchKind;
 use crate::model::floating::SettingsCache;
 use crate::object::ingress::{CLASS_NAME, NodePorts, ServingNodes, ports_in_use, serving_label};
@@ -28,11 +31,12 @@ use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscr
 use crate::reconcile::queue::Queue;
 use crate::reconcile::recorder::EventType;
 use crate::reconcile::{Change, Encoded, Object, ObjectKey};
+use crate::stdx::ip::{Family, HasFamily};
 use crate::stdx::limits::RESERVED_PORTS;
 use crate::stdx::sort::StableSort;
 
-/// Maximum number of ingress addresses in a Service's status, to keep it small. Unlisted nodes also
-/// accept its traffic.
+/// Maximum number of ingress addresses of one family in a Service's status, to keep it small. Unlisted
+/// nodes also accept its traffic.
 const ADDRESSES_MAX: usize = 64;
 /// A node with this label is not published as an ingress address, unless the value is one of
 /// [`FALSE_VALUES`].
@@ -58,7 +62,7 @@ pub(super) type Port = (String, i32);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IngressNode {
     name: String,
-    address: String,
+    address: IpAddr,
     ready: bool,
     /// The node's kubelet port, which no LoadBalancer Service may use.
     kubelet: Option<i32>,
@@ -71,13 +75,10 @@ pub(super) fn is_excluded(node: &Node) -> bool {
     excluded || node.is_deleting() || taints.into_iter().any(|taint| taint.key == TO_BE_DELETED)
 }
 
-fn to_ingress_node(node: &Node) -> Option<IngressNode> {
+fn to_ingress_node(node: &Node, family: Family) -> Option<IngressNode> {
     let status = node.status.as_ref()?;
-    let of = |kind: &str| {
-        let all = status.addresses.iter().flatten().filter(|one| one.type_ == kind);
-        all.map(|one| &one.address).find(|ip| ip.parse::<std::net::Ipv4Addr>().is_ok())
-    };
-    let address = of("ExternalIP").or_else(|| of("InternalIP"))?.clone();
+    let mut addresses = node_addresses::external(node).chain(node_addresses::internal(node));
+    let address = addresses.find(|address| address.family() == family)?;
 
     let endpoints = status.daemon_endpoints.as_ref();
     let conditions = status.conditions.iter().flatten();
@@ -87,6 +88,10 @@ fn to_ingress_node(node: &Node) -> Option<IngressNode> {
         ready: conditions.into_iter().any(|one| one.type_ == "Ready" && one.status == "True"),
         kubelet: endpoints.and_then(|all| all.kubelet_endpoint.as_ref()).map(|it| it.port),
     })
+}
+
+fn ingress_nodes(nodes: &[Arc<Node>], family: Family) -> Vec<IngressNode> {
+    nodes.iter().filter_map(|node| to_ingress_node(node, family)).collect()
 }
 
 /// Whether the Service has type LoadBalancer and no `loadBalancerClass`.
@@ -111,9 +116,10 @@ pub(super) fn nodes_with_endpoints(slices: &[Arc<EndpointSlice>]) -> BTreeSet<St
     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
 }
 
-/// The cluster state from which one Service's ingress addresses are computed.
+/// The cluster state from which one Service's ingress addresses of one family are computed.
 struct PlanInput<'a> {
     service: &'a Service,
+    family: Family,
     /// All Services that this controller manages.
     others: &'a [Arc<Service>],
     hosts: &'a [IngressNode],
@@ -122,7 +128,7 @@ struct PlanInput<'a> {
     /// The API server port, which is also bound on node addresses.
     api_port: i32,
     /// The nodes on which the built-in ingress has a port of the Service, with that port.
-    ingress_ports: BTreeMap<String, u16>,
+    ingress_ports: &'a BTreeMap<String, u16>,
 }
 
 /// Returns the nodes on which the built-in ingress has one of a Service's ports, with that port.
@@ -156,6 +162,10 @@ enum Refusal {
     TakenByIngress { port: u16 },
     #[error("loadBalancerIP {address} is not the address of a node")]
     NotANodeAddress { address: String },
+    #[error("loadBalancerIP {address} is not in the Service's ipFamilies")]
+    OtherFamily { address: IpAddr },
+    #[error("no node has an {0} address; add one to --node-ip or --node-external-ip")]
+    NoNodeOfFamily(Family),
 }
 
 /// Checks that neither the nodes nor an older Service use the Service's ports.
@@ -180,6 +190,7 @@ fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
     let age = |service: &Service| (service.metadata.creation_timestamp.clone(), service.key());
     let own = age(input.service);
     let mut older: Vec<_> = input.others.iter().filter(|other| age(other) < own).collect();
+    older.retain(|other| ip_families(other).get(input.family).is_some());
     older.sort_stable_by_key(|other| age(other));
     for other in older {
         if let Some((protocol, port)) = ports(other).intersection(&wanted).next() {
@@ -193,16 +204,29 @@ fn check_ports(input: &PlanInput<'_>) -> std::result::Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns the Service's ingress addresses.
+/// Parses the Service's `loadBalancerIP`.
+fn requested_address(service: &Service) -> std::result::Result<Option<IpAddr>, Refusal> {
+    let text = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
+
+    match text.parse::<IpAddr>().map(|address| address.to_canonical()) {
+        Ok(address) if ip_families(service).get(address.family()).is_some() => Ok(Some(address)),
+        Ok(address) => Err(Refusal::OtherFamily { address }),
+        Err(_) => Err(Refusal::NotANodeAddress { address: text.to_owned() }),
+    }
+}
+
+/// Returns the Service's ingress addresses of one family.
 fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     check_ports(input)?;
 
     // Nodes behind one NAT gateway share an address, and all of them serve what is published at it.
     let with_ingress =
         input.hosts.iter().filter(|host| input.ingress_ports.contains_key(&host.name));
-    let taken: BTreeSet<&String> = with_ingress.map(|host| &host.address).collect();
+    let taken: BTreeSet<&IpAddr> = with_ingress.map(|host| &host.address).collect();
     let is_free = |host: &&IngressNode| !taken.contains(&host.address);
     if let Some(port) = input.ingress_ports.values().next()
+        && !input.hosts.is_empty()
         && !input.hosts.iter().any(|host| is_free(&host))
     {
         return Err(Refusal::TakenByIngress { port: *port });
@@ -222,16 +246,16 @@ fn plan(input: &PlanInput<'_>) -> std::result::Result<Vec<String>, Refusal> {
     let mut seen = BTreeSet::new();
     hosts.retain(|&host| seen.insert(&host.address));
 
-    let addresses: Vec<String> = hosts.iter().map(|host| host.address.clone()).collect();
-    match spec.and_then(|spec| spec.load_balancer_ip.as_deref()).filter(|ip| !ip.is_empty()) {
-        Some(requested) if input.hosts.iter().all(|host| host.address != requested) => {
-            Err(Refusal::NotANodeAddress { address: requested.to_owned() })
+    if let Some(requested) = requested_address(input.service)?
+        && requested.family() == input.family
+    {
+        if input.hosts.iter().all(|host| host.address != requested) {
+            return Err(Refusal::NotANodeAddress { address: requested.to_string() });
         }
-        Some(requested) => {
-            Ok(addresses.into_iter().filter(|address| address == requested).collect())
-        }
-        None => Ok(addresses.into_iter().take(ADDRESSES_MAX).collect()),
+        hosts.retain(|host| host.address == requested);
     }
+
+    Ok(hosts.iter().take(ADDRESSES_MAX).map(|host| host.address.to_string()).collect())
 }
 
 pub(super) fn current_ingress(service: &Service) -> Vec<String> {
@@ -323,8 +347,9 @@ impl Controller for LoadBalancerController {
                 if event.old_and_new().any(|service| is_managed(service)) {
                     event.new.into_iter().for_each(|service| of_service.add(service.key()));
                     // A port that one Service releases may unblock another.
-                    let relevant_fields =
-                        |service: &Arc<Service>| is_managed(service).then(|| ports(service));
+                    let relevant_fields = |service: &Arc<Service>| {
+                        is_managed(service).then(|| (ports(service), ip_families(service)))
+                    };
                     if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                         all();
                     }
@@ -332,7 +357,8 @@ impl Controller for LoadBalancerController {
             }),
             self.nodes.subscribe_to_changes(move |event| {
                 let relevant_fields = |node: &Arc<Node>| {
-                    (to_ingress_node(node), serving_label(node), NodePorts::from_node(node))
+                    let hosts = Family::ALL.map(|family| to_ingress_node(node, family));
+                    (hosts, serving_label(node), NodePorts::from_node(node))
                 };
                 if event.old.map(relevant_fields) != event.new.map(relevant_fields) {
                     enqueue_all_for_node();
@@ -394,20 +420,37 @@ impl LoadBalancerController {
         key: &ObjectKey,
     ) -> std::result::Result<Vec<String>, Refusal> {
         let nodes = self.nodes.list("");
-        let hosts: Vec<IngressNode> =
-            nodes.iter().filter_map(|node| to_ingress_node(node)).collect();
+        let others = managed_services(&self.services);
+        let slices = Encoded::decode_all(self.slices.by_index(&BY_SERVICE, &key.to_string()));
         let listeners = self.classes.get("", CLASS_NAME).map(|class| ports_in_use(&class));
+        let ingress_ports = ports_taken_by_ingress(service, &listeners.unwrap_or_default(), &nodes);
+        let families = ip_families(service);
 
-        plan(&PlanInput {
-            service,
-            others: &managed_services(&self.services),
-            hosts: &hosts,
-            serving: nodes_with_endpoints(&Encoded::decode_all(
-                self.slices.by_index(&BY_SERVICE, &key.to_string()),
-            )),
-            api_port: self.api_port.into(),
-            ingress_ports: ports_taken_by_ingress(service, &listeners.unwrap_or_default(), &nodes),
-        })
+        let mut addresses = Vec::new();
+        for family in families.iter() {
+            let mut slices = slices.clone();
+            slices.retain(|slice| slice.address_type == family.name());
+
+            addresses.extend(plan(&PlanInput {
+                service,
+                family,
+                others: &others,
+                hosts: &ingress_nodes(&nodes, family),
+                serving: nodes_with_endpoints(&slices),
+                api_port: self.api_port.into(),
+                ingress_ports: &ingress_ports,
+            })?);
+        }
+
+        // The pods may have a family that the hosts lack.
+        if addresses.is_empty()
+            && ingress_nodes(&nodes, families.primary()).is_empty()
+            && Family::ALL.into_iter().any(|family| !ingress_nodes(&nodes, family).is_empty())
+        {
+            return Err(Refusal::NoNodeOfFamily(families.primary()));
+        }
+
+        Ok(addresses)
     }
 }
 
@@ -457,12 +500,22 @@ mod tests {
             node("beside-a", "192.168.0.1", "True", json!({})),
             node("c", "192.168.0.3", "Unknown", json!({})),
             node("d", "192.168.0.4", "True", labels),
+            node("e", "2001:DB8::5", "True", json!({})),
         ];
-        let hosts: Vec<IngressNode> = nodes.iter().filter_map(to_ingress_node).collect();
+        let nodes = nodes.map(Arc::new);
+        let family = ip_families(service).primary();
+        let hosts = ingress_nodes(&nodes, family);
         let serving = serving.iter().map(|name| (*name).to_owned()).collect();
-        let ingress_ports = ports_taken_by_ingress(service, &[80].into(), &nodes.map(Arc::new));
-        let input =
-            PlanInput { service, others, hosts: &hosts, serving, api_port: 6443, ingress_ports };
+        let ingress_ports = &ports_taken_by_ingress(service, &[80].into(), &nodes);
+        let input = PlanInput {
+            service,
+            family,
+            others,
+            hosts: &hosts,
+            serving,
+            api_port: 6443,
+            ingress_ports,
+        };
         plan(&input).map(|addresses| addresses.join(" ")).map_err(|refusal| refusal.to_string())
     }
 
@@ -507,5 +560,19 @@ mod tests {
         );
         let git_server = service("c", 22, json!({"ports": [{"port": 22}, {"port": 443}]}));
         assert!(planned_addresses(&git_server, &[]).is_ok());
+    }
+
+    #[test]
+    fn ports_and_requested_addresses_concern_only_their_family() {
+        let older = [service("a", 80, json!({}))];
+        let planned = |families: &[&str], requested: &str| {
+            let more = json!({"ipFamilies": families, "loadBalancerIP": requested});
+            planned_addresses(&service("b", 80, more), &older)
+        };
+
+        assert_eq!(planned(&["IPv6"], "").unwrap(), "2001:db8::5");
+        assert_eq!(planned(&["IPv6"], "2001:db8:0::5").unwrap(), "2001:db8::5");
+        assert_eq!(planned(&["IPv6", "IPv4"], "192.168.0.1").unwrap(), "2001:db8::5");
+        assert!(planned(&["IPv6"], "192.168.0.1").unwrap_err().contains("ipFamilies"));
     }
 }

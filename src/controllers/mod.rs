@@ -61,11 +61,14 @@ use k8s_openapi::api::core::v1::ReplicationController;
 
 pub(crate) use certificates::serving as kubelet_serving;
 pub use certificates::{IDENTITY_KEY, Sign};
-pub use compat::{all, run};
-pub use context::{ClientFor, ControllerContext};
+pub use compat::{ControllerContext, all, run};
+pub use context::ClientFor;
+pub(crate) use context::ManagerContext;
 pub use discovery::{Kinds, ServedKind};
 pub use kubernetes_service::ApiServers;
-pub(crate) use node_ipam::DEFAULT_NODE_PREFIX_LENGTH;
+pub(crate) use node_ipam::{
+    DEFAULT_NODE_PREFIX_LENGTH, DEFAULT_NODE_PREFIX_LENGTH_IPV6, PodCidrPool,
+};
 pub(crate) use options::ControllerOptions;
 pub use registration::Entry;
 
@@ -114,10 +117,9 @@ pub(crate) struct OptionalControllers {
 }
 
 fn controller_entries(
-    context: &ControllerContext,
+    context: &ManagerContext,
     optional: OptionalControllers,
     options: ControllerOptions,
-    node_prefix_length: u8,
     tasks: &Tasks,
 ) -> Vec<Entry> {
     let informers = &context.informers;
@@ -158,7 +160,7 @@ fn controller_entries(
     all.extend(workload_controllers(context, options));
     all.extend(credential_controllers(context, options));
 
-    let ipam = NodeIpam::new(informers, context.cluster_cidr, node_prefix_length);
+    let ipam = NodeIpam::new(informers, context.pod_cidrs);
     let failover = Arc::new(Failover::new(optional.failover_after));
     all.extend([
         entry("node-controller", "cidrAllocator", ipam),
@@ -186,7 +188,7 @@ fn controller_entries(
 }
 
 /// The controllers that write as the API server itself.
-fn api_server_controllers(context: &ControllerContext, tasks: &Tasks) -> Vec<Entry> {
+fn api_server_controllers(context: &ManagerContext, tasks: &Tasks) -> Vec<Entry> {
     let kubernetes = KubernetesService::new(context.servers.clone(), tasks);
     let kubernetes = Arc::new(kubernetes) as Arc<dyn Controller>;
     let classes = Arc::new(runtime_classes::RuntimeClassController::new(&context.informers));
@@ -197,7 +199,7 @@ fn api_server_controllers(context: &ControllerContext, tasks: &Tasks) -> Vec<Ent
     ]
 }
 
-fn credential_controllers(context: &ControllerContext, options: ControllerOptions) -> Vec<Entry> {
+fn credential_controllers(context: &ManagerContext, options: ControllerOptions) -> Vec<Entry> {
     let informers = &context.informers;
     let clock = || context.clock.clone();
     let sign = context.sign.clone();
@@ -218,7 +220,7 @@ fn credential_controllers(context: &ControllerContext, options: ControllerOption
     ]
 }
 
-fn workload_controllers(context: &ControllerContext, options: ControllerOptions) -> Vec<Entry> {
+fn workload_controllers(context: &ManagerContext, options: ControllerOptions) -> Vec<Entry> {
     let informers = &context.informers;
     let clock = || context.clock.clone();
 
@@ -257,13 +259,11 @@ fn workload_controllers(context: &ControllerContext, options: ControllerOptions)
     ]
 }
 
-/// Runs the enabled controllers, with this size of pod CIDRs, until `tasks` shut down. The caller is
-/// responsible for leader election.
+/// Runs the enabled controllers until `tasks` shut down. The caller is responsible for leader election.
 pub(crate) fn run_with_options(
-    context: &ControllerContext,
+    context: &ManagerContext,
     optional: OptionalControllers,
     options: ControllerOptions,
-    node_prefix_length: u8,
     tasks: &Tasks,
 ) {
     if !optional.load_balancer {
@@ -271,7 +271,7 @@ pub(crate) fn run_with_options(
         load_balancer_cleanup::start((context.client_for)(&user), tasks);
     }
 
-    for entry in controller_entries(context, optional, options, node_prefix_length, tasks) {
+    for entry in controller_entries(context, optional, options, tasks) {
         entry.start(context, tasks);
     }
     device_claims::start(context, tasks);

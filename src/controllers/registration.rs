@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::context::ControllerContext;
+use super::context::ManagerContext;
 use crate::reconcile::{Controller, Executor, Recorder, driver};
 use crate::stdx::tasks::Tasks;
 
@@ -21,7 +21,7 @@ pub struct Entry {
 
 impl Entry {
     /// Runs the controller until `tasks` shut down.
-    pub(super) fn start(self, context: &ControllerContext, tasks: &Tasks) {
+    pub(super) fn start(self, context: &ManagerContext, tasks: &Tasks) {
         let client = (context.client_for)(&self.user);
         let recorder =
             Recorder::new(client.clone(), context.clock.clone(), tasks, self.component, "");

@@ -17,15 +17,16 @@ use crate::client::{DeleteOptions, Target};
 use crate::object::{Gvr, meta};
 use crate::reconcile::counters::{Counter, take};
 use crate::reconcile::{Informers, Object};
-use crate::stdx::clock::{SharedClock, SystemClock};
+use crate::stdx::clock::{SharedClock, TokioClock};
+use crate::stdx::ip::DualStack;
 
 pub(super) fn context_for(
     server: &FakeServer,
     clock: SharedClock,
     tasks: &Tasks,
-) -> ControllerContext {
+) -> ManagerContext {
     let users = server.clone();
-    ControllerContext {
+    ManagerContext {
         informers: Informers::new(server.client(), tasks),
         client_for: Arc::new(move |user| users.client_as(user)),
         clock,
@@ -36,7 +37,10 @@ pub(super) fn context_for(
             addresses: tokio::sync::watch::channel(Vec::new()).1,
             port: 6443,
         },
-        cluster_cidr: "10.42.0.0/16".parse().unwrap(),
+        pod_cidrs: DualStack::single(PodCidrPool {
+            cluster: "10.42.0.0/16".parse().unwrap(),
+            node_prefix_length: 24,
+        }),
         sign: Arc::new(|_, _, _| Err("this test has no CA".to_owned())),
     }
 }
@@ -49,9 +53,13 @@ struct Cluster {
 impl Cluster {
     /// Starts the controllers, with the node "n".
     fn start() -> Self {
-        let (clock, tasks) = (SystemClock::shared(), Tasks::new());
+        // The controllers' timestamps and deadlines must not depend on how long the test really takes.
+        let clock = TokioClock::from("2026-01-01T00:00:00Z".parse().unwrap());
+        let tasks = Tasks::new();
         let server = FakeServer::new(clock.clone());
-        run(&context_for(&server, clock, &tasks), &tasks);
+        let context = context_for(&server, clock, &tasks);
+        run_with_options(&context, compat::ALL_ENABLED, ControllerOptions::default(), &tasks);
+
         let cluster = Self { server, tasks };
         cluster.put_node("n");
         cluster

@@ -11,7 +11,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use parking_lot::Mutex;
 
-use super::ControllerContext;
+use super::ManagerContext;
 use crate::client::Target;
 use crate::object::secret_token::{SECRET_TYPE, SecretTokenClaims};
 use crate::object::status::{Result, Status};
@@ -33,7 +33,7 @@ static BY_ACCOUNT: IndexBy<Secret> =
 pub(crate) type SignToken = Arc<dyn Fn(&SecretTokenClaims) -> Result<String> + Send + Sync>;
 
 /// Runs the controller until `tasks` shut down.
-pub(crate) fn start(context: &ControllerContext, sign: SignToken, tasks: &Tasks) {
+pub(crate) fn start(context: &ManagerContext, sign: SignToken, tasks: &Tasks) {
     let controller = TokenSecrets::new(&context.informers, context.root_ca.clone(), sign);
 
     let client = (context.client_for)(USER);

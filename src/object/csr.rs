@@ -1,5 +1,7 @@
 //! Parses certificate signing requests (PKCS#10). `api::pki::request` signs them.
 
+use std::net::IpAddr;
+
 use sha2::{Digest, Sha256};
 use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -7,6 +9,7 @@ use x509_parser::prelude::{FromDer, X509CertificationRequest};
 use x509_parser::x509::X509Name;
 
 use crate::stdx::ids::hex;
+use crate::stdx::{ip, p521};
 
 /// A parsed certificate signing request whose self-signature has been verified.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +42,7 @@ impl SigningRequest {
 
         let (_, parsed) =
             X509CertificationRequest::from_der(&pem.contents).map_err(|error| error.to_string())?;
-        parsed.verify_signature().map_err(|error| error.to_string())?;
+        p521::verify_request(&parsed).map_err(|error| error.to_string())?;
 
         let info = &parsed.certification_request_info;
         // With two common names, consumers of the certificate could disagree on its identity.
@@ -87,12 +90,28 @@ impl SigningRequest {
         }
     }
 
-    /// Returns the requested IPv4 address if it is the only subject alternative name.
-    pub(crate) fn sole_ipv4_alt_name(&self) -> Option<std::net::Ipv4Addr> {
-        // Match the raw DER of the subjectAltName extension, which is what gets signed: a SEQUENCE of
-        // exactly one iPAddress.
-        let address = self.alternative_names.as_ref()?.strip_prefix(&[0x30, 6, 0x87, 4])?;
-        <[u8; 4]>::try_from(address).ok().map(Into::into)
+    /// Returns the requested subject alternative names if they are a few IP addresses and nothing else.
+    pub(crate) fn only_ip_alt_names(&self) -> Option<Vec<IpAddr>> {
+        const SEQUENCE: u8 = 0x30;
+        const IP_ADDRESS: u8 = 0x87;
+
+        // Read the raw DER of the extension, which is what gets signed. Lengths below 128 take one byte.
+        let [SEQUENCE, length @ 1..128, names @ ..] = self.alternative_names.as_deref()? else {
+            return None;
+        };
+        if names.len() != usize::from(*length) {
+            return None;
+        }
+
+        let mut addresses = Vec::new();
+        let mut unread = names;
+        while let [IP_ADDRESS, length, rest @ ..] = unread {
+            let (octets, rest) = rest.split_at_checked(usize::from(*length))?;
+            addresses.push(ip::from_octets(octets)?);
+            unread = rest;
+        }
+
+        unread.is_empty().then_some(addresses)
     }
 
     /// Returns the [`key_id`] of the request's public key.

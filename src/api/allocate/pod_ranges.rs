@@ -3,13 +3,15 @@
 //! The allocating controller may crash between choosing a CIDR and writing it, and restart while that
 //! write is still in flight. The key makes the store reject the second assignment.
 
+use std::net::{IpAddr, Ipv6Addr};
+
 use bytes::Bytes;
 
 use super::{create_key, delete_key};
 use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::IpCidr;
 
 /// The key prefix of pod CIDRs. It cannot collide with a resource name.
 const PREFIX: &str = "~podranges/";
@@ -21,11 +23,22 @@ fn node_pod_cidrs(node: Option<&Value>) -> Vec<&str> {
 
 /// Returns the store key of a CIDR. Its slash is replaced, because slashes separate key segments.
 fn cidr_store_key(range: &str) -> Bytes {
+    if let Ok(cidr) = range.parse::<IpCidr>()
+        && let IpAddr::V6(base) = cidr.base()
+    {
+        return Bytes::from(format!("{PREFIX}{}_{}", with_all_digits(base), cidr.length()));
+    }
+
     Bytes::from(format!("{PREFIX}{}", range.replace('/', "_")))
 }
 
+/// Spells an address so that the addresses of a range have a common prefix.
+fn with_all_digits(address: Ipv6Addr) -> String {
+    address.segments().map(|segment| format!("{segment:04x}")).join(":")
+}
+
 fn cidrs_overlap(a: &str, b: &str) -> bool {
-    match (a.parse::<Cidr>(), b.parse::<Cidr>()) {
+    match (a.parse::<IpCidr>(), b.parse::<IpCidr>()) {
         (Ok(a), Ok(b)) => a.overlaps(b),
         _ => a == b,
     }
@@ -38,14 +51,28 @@ fn node_holding_cidr(range: &str, view: &dyn Lookup) -> Option<(String, u64)> {
 }
 
 /// Returns key prefixes that include every CIDR that may overlap `range`: those with the same first two
-/// octets, and the wider ones around them.
+/// octets or the same leading hexadecimal digits, and the wider ones around them.
 fn prefixes_to_search(range: &str) -> Vec<Bytes> {
-    let Some(cidr) = range.parse::<Cidr>().ok().filter(|cidr| cidr.length() >= 16) else {
+    let Some(cidr) = range.parse::<IpCidr>().ok().filter(|cidr| cidr.length() >= 16) else {
         return vec![PREFIX.into()];
     };
-    let [first, second, ..] = cidr.base().octets();
-    let wider = (0..16).map(|length| cidr_store_key(&Cidr::new(cidr.base(), length).to_string()));
-    wider.chain([cidr_store_key(&format!("{first}.{second}."))]).collect()
+
+    let (shared_bits, shared_text) = match cidr.base() {
+        IpAddr::V4(base) => {
+            let [first, second, ..] = base.octets();
+            (16, format!("{first}.{second}."))
+        }
+        IpAddr::V6(base) => {
+            let digits = cidr.length() / 4;
+            let colons = digits / 4;
+            let mut text = with_all_digits(base);
+            text.truncate(usize::from(digits + colons));
+            (digits * 4, text)
+        }
+    };
+
+    let wider = (0..shared_bits).map(|length| IpCidr::new(cidr.base(), length).to_string());
+    wider.chain([shared_text]).map(|text| cidr_store_key(&text)).collect()
 }
 
 /// Returns a node other than `node` whose CIDR overlaps `range`.
@@ -120,7 +147,14 @@ mod tests {
         for range in nested {
             assert!(nested.iter().all(|held| is_searched(range, held)), "{range}");
         }
-        assert!(is_searched("fd00::/64", "fd00::/64"));
+
+        let nested =
+            ["fd00:0:0:7::1/128", "FD00:0:0:07::/64", "fd00:0:0:4::/62", "fd00::/56", "::/0"];
+        for range in nested {
+            assert!(nested.iter().all(|held| is_searched(range, held)), "{range}");
+        }
+
+        assert!(!is_searched("fd00:0:0:7::/64", "fd00:0:0:9::/64"));
         assert!(!is_searched("10.6.3.0/24", "10.65.3.0/24"));
     }
 }

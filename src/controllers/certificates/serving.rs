@@ -1,10 +1,10 @@
 //! Approves a node's request for the serving certificate of its kubelet port.
 //!
 //! The same CA signs the API server's certificate, and a node chooses its own name and address. So only
-//! a certificate for the node's InternalIP and no DNS name is approved, and only if that address belongs
+//! a certificate for the node's InternalIPs and no DNS name is approved, and only if each address belongs
 //! to no master, Service or other node. Any other request stays pending for an administrator, as upstream.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -12,18 +12,20 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::Node;
 
 use super::{NODE_PREFIX, approve, has_condition, has_usages, parse, requested_key_usages};
-use crate::controllers::{ACCOUNTS, ControllerContext};
+use crate::controllers::common::node_addresses;
+use crate::controllers::{ACCOUNTS, ManagerContext};
 use crate::object::node_identity::SERVING_SIGNER as SIGNER;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
 use crate::reconcile::driver::{self, Action, Controller};
 use crate::reconcile::informer::{CacheSync, Subscription};
 use crate::reconcile::{Executor, Informer, Object, ObjectKey, Queue, Recorder};
+use crate::stdx::ip::{DualStack, HasFamily};
 use crate::stdx::tasks::Tasks;
 
 /// A predicate for IP addresses that no kubelet serving certificate may contain, because clients may
 /// expect an API server there.
-pub(crate) type Reserved = Box<dyn Fn(Ipv4Addr) -> bool + Send + Sync>;
+pub(crate) type Reserved = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 struct Approver {
     requests: Informer<CertificateSigningRequest>,
@@ -32,7 +34,7 @@ struct Approver {
 }
 
 /// Runs the approver of kubelet serving CSRs until shutdown.
-pub(crate) fn start(context: &ControllerContext, reserved: Reserved, tasks: &Tasks) {
+pub(crate) fn start(context: &ManagerContext, reserved: Reserved, tasks: &Tasks) {
     let account = "certificate-controller";
     let informers = &context.informers;
     let client = (context.client_for)(&format!("{ACCOUNTS}{account}"));
@@ -41,16 +43,17 @@ pub(crate) fn start(context: &ControllerContext, reserved: Reserved, tasks: &Tas
     driver::start(tasks, Arc::new(approver), Executor::new(client, informers.clone(), recorder));
 }
 
-fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
-    let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()
+fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
+    DualStack::first_of_each(node_addresses::internal(node))
+}
+
+fn has_internal_ip(node: &Node, ip: IpAddr) -> bool {
+    internal_ips(node).is_some_and(|own| own.get(ip.family()) == Some(ip))
 }
 
 /// External addresses count too, because a master's is in the API's certificate.
-fn has_address(node: &Node, ip: Ipv4Addr) -> bool {
-    let entries = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let mut external = entries.filter(|entry| entry.type_ == "ExternalIP");
-    internal_ip(node) == Some(ip) || external.any(|entry| entry.address.parse() == Ok(ip))
+fn has_address(node: &Node, ip: IpAddr) -> bool {
+    has_internal_ip(node, ip) || node_addresses::external(node).any(|own| own == ip)
 }
 
 fn is_pending(csr: &CertificateSigningRequest) -> bool {
@@ -62,16 +65,23 @@ impl Approver {
     fn should_approve(&self, csr: &CertificateSigningRequest) -> bool {
         let Some(request) = parse(csr) else { return false };
         let Some(name) = request.common_name.strip_prefix(NODE_PREFIX) else { return false };
-        let Some(ip) = request.sole_ipv4_alt_name() else { return false };
+        let Some(addresses) = request.only_ip_alt_names() else { return false };
 
-        let nodes = self.nodes.list("");
-        let owners = nodes.iter().filter(|node| has_address(node, ip));
         csr.spec.username.as_ref() == Some(&request.common_name)
             && csr.spec.groups.iter().flatten().any(|group| group == "system:nodes")
             && request.organizations == ["system:nodes"]
             && has_usages(requested_key_usages(csr), "server auth")
-            && !(ip.is_loopback() || ip.is_unspecified() || (self.reserved)(ip))
-            && self.nodes.get("", name).is_some_and(|node| internal_ip(&node) == Some(ip))
+            && addresses.into_iter().all(|ip| self.belongs_only_to(name, ip))
+    }
+
+    /// Go clients take `::ffff:a.b.c.d` for `a.b.c.d`. Such a name never passes, because it is compared
+    /// with the node's canonical addresses.
+    fn belongs_only_to(&self, name: &str, ip: IpAddr) -> bool {
+        let nodes = self.nodes.list("");
+        let owners = nodes.iter().filter(|node| has_address(node, ip));
+
+        !(ip.is_loopback() || ip.is_unspecified() || (self.reserved)(ip))
+            && self.nodes.get("", name).is_some_and(|node| has_internal_ip(&node, ip))
             && owners.map(|node| node.name()).eq([name])
     }
 }
@@ -104,7 +114,7 @@ impl Controller for Approver {
             }),
             // A CSR may arrive before its Node exists or reports its new address, so also watch Nodes.
             self.nodes.subscribe(move |event| {
-                let [old, new] = [event.old, event.new].map(|node| internal_ip(node?));
+                let [old, new] = [event.old, event.new].map(|node| internal_ips(node?));
                 if old != new {
                     let pending = requests.list("").into_iter().filter(|csr| is_pending(csr));
                     pending.for_each(|csr| of_nodes.add(csr.key()));
@@ -151,7 +161,7 @@ mod tests {
         let approver = Approver {
             requests: Informer::detached(),
             nodes: Informer::detached(),
-            reserved: Box::new(|ip| ip == Ipv4Addr::new(192, 0, 2, 9)),
+            reserved: Box::new(|ip| ip == IpAddr::from([192, 0, 2, 9])),
         };
         let nodes = [
             ("a", "192.0.2.1"),
@@ -159,6 +169,10 @@ mod tests {
             ("twin-2", "192.0.2.2"),
             ("reserved", "192.0.2.9"),
             ("local", "127.0.0.1"),
+            ("local-ipv6", "::1"),
+            ("mapped", "::ffff:192.0.2.9"),
+            ("twin-3", "2001:db8::2"),
+            ("twin-4", "2001:DB8:0::2"),
         ];
         for (name, ip) in nodes {
             let node = json!({"metadata": {"name": name},
@@ -177,5 +191,22 @@ mod tests {
             "status": {"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]}});
         approver.nodes.upsert(master.to_string().into());
         assert!(!approver.should_approve(&csr("a", "a", &["192.0.2.1"])));
+    }
+
+    #[test]
+    fn a_certificate_may_have_the_first_address_of_each_family() {
+        let approver = Approver {
+            requests: Informer::detached(),
+            nodes: Informer::detached(),
+            reserved: Box::new(|_| false),
+        };
+        let ips = ["192.0.2.1", "2001:db8::1", "2001:db8::2"];
+        let addresses = ips.map(|ip| json!({"type": "InternalIP", "address": ip}));
+        let node = json!({"metadata": {"name": "a"}, "status": {"addresses": addresses}});
+        approver.nodes.upsert(node.to_string().into());
+
+        assert!(approver.should_approve(&csr("a", "a", &ips[..2])));
+        assert!(approver.should_approve(&csr("a", "a", &ips[1..2])));
+        assert!(!approver.should_approve(&csr("a", "a", &ips)));
     }
 }

@@ -9,6 +9,7 @@ pub(super) mod failover;
 pub(super) mod failure_backoff;
 pub(super) mod handlers;
 pub(super) mod int_or_percent;
+pub(super) mod node_addresses;
 pub(super) mod own_updates;
 pub(super) mod pod_budget;
 pub(super) mod pods;

@@ -1,6 +1,7 @@
 //! Logic shared by the Endpoints and EndpointSlice controllers, which must agree on a Service's pods,
 //! addresses and ports.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -14,6 +15,7 @@ use crate::reconcile::change::Pass;
 use crate::reconcile::informer::{Informer, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, EventType, Object, ObjectKey};
+use crate::stdx::ip::{DualStack, Family, HasFamily};
 
 /// The Service's selector, or `None` if its endpoints are user-managed or it is an ExternalName.
 pub fn selector(service: &Service) -> Option<Selector> {
@@ -29,6 +31,18 @@ pub fn has_cluster_ip(service: &Service) -> bool {
     !matches!(address, "" | "None")
 }
 
+/// The Service's `ipFamilies`. The API server sets them for all types but ExternalName.
+pub(crate) fn ip_families(service: &Service) -> DualStack<Family> {
+    let names = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
+    let families = DualStack::first_of_each(names.filter_map(|name| Family::from_name(name)));
+    families.unwrap_or(DualStack::single(Family::V4))
+}
+
+/// The pod's address in `family`. A pod that is older than the cluster's second family has none in it.
+pub(crate) fn address_in(pod: &CachedPod, family: Family) -> Option<IpAddr> {
+    pod.status.addresses.iter().copied().find(|address| address.family() == family)
+}
+
 /// Whether the Service sets `spec.publishNotReadyAddresses`.
 pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false)
@@ -42,24 +56,36 @@ pub fn can_be_endpoint(pod: &CachedPod, include_terminating: bool) -> bool {
 }
 
 /// Makes the pods on unreachable hosts count as not ready, unless the Service has no other ready pod. A wrong
-/// verdict about a host thus never empties a Service.
-pub fn discount_unreachable(pods: &mut [Arc<CachedPod>], nodes: &Informer<Node>) {
-    discount(pods, |name| nodes.get("", name).map(|node| host_reachability::is_unreachable(&node)));
+/// verdict about a host thus never empties a Service, in either family.
+pub fn discount_unreachable(
+    service: &Service,
+    pods: &mut [Arc<CachedPod>],
+    nodes: &Informer<Node>,
+) {
+    discount(pods, ip_families(service), |name| {
+        nodes.get("", name).map(|node| host_reachability::is_unreachable(&node))
+    });
 }
 
 /// `is_unreachable` returns `None` for a node that does not exist.
-fn discount(pods: &mut [Arc<CachedPod>], is_unreachable: impl Fn(&str) -> Option<bool>) {
-    let has_alternative = pods.iter().any(|pod| {
-        is_ready(pod)
-            && can_be_endpoint(pod, false)
-            && is_unreachable(&pod.node_name) == Some(false)
+fn discount(
+    pods: &mut [Arc<CachedPod>],
+    families: DualStack<Family>,
+    is_unreachable: impl Fn(&str) -> Option<bool>,
+) {
+    let mut without_alternative: Vec<Family> = families.iter().collect();
+    without_alternative.retain(|&family| {
+        !pods.iter().any(|pod| {
+            is_ready(pod)
+                && can_be_endpoint(pod, false)
+                && address_in(pod, family).is_some()
+                && is_unreachable(&pod.node_name) == Some(false)
+        })
     });
-    if !has_alternative {
-        return;
-    }
 
     for pod in pods {
         if is_ready(pod)
+            && without_alternative.iter().all(|&family| address_in(pod, family).is_none())
             && is_unreachable(&pod.node_name) == Some(true)
             && let Some(ready) = &mut Arc::make_mut(pod).status.ready
         {
@@ -277,7 +303,9 @@ mod tests {
     /// Whether a ready pod on an unreachable host stays ready beside `other`.
     fn stays_ready(other: Arc<CachedPod>) -> bool {
         let mut pods = [pod("dead", "True"), other.clone()];
-        discount(&mut pods, |node| (node != "deleted").then_some(node == "dead"));
+        discount(&mut pods, DualStack::single(Family::V4), |node| {
+            (node != "deleted").then_some(node == "dead")
+        });
         assert_eq!(pods[1], other);
         is_ready(&pods[0])
     }
@@ -293,5 +321,16 @@ mod tests {
         Arc::make_mut(&mut terminating).metadata.deletion_timestamp =
             serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
         assert!(stays_ready(terminating));
+    }
+
+    #[test]
+    fn the_only_pod_of_a_family_stays_ready() {
+        let mut pods = [pod("dead", "True"), pod("dead", "True"), pod("alive", "True")];
+        let both: [IpAddr; 2] = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse().unwrap());
+        Arc::make_mut(&mut pods[0]).status.addresses = both.into();
+
+        let families = DualStack::first_of_each(Family::ALL).unwrap();
+        discount(&mut pods, families, |node| Some(node == "dead"));
+        assert_eq!(pods.map(|pod| is_ready(&pod)), [true, false, true]);
     }
 }

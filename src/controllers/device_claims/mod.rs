@@ -18,7 +18,7 @@ use k8s_openapi::api::resource::v1::{
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::context::ControllerContext;
+use super::context::ManagerContext;
 use super::registration::entry;
 use crate::client::{PatchKind, Target};
 use crate::object::Value;
@@ -31,7 +31,7 @@ const ACCOUNT: &str = "resource-claim-controller";
 const COMPONENT: &str = "resource_claim";
 
 /// Starts the controllers when the first claim, or pod that needs one, appears.
-pub(super) fn start(context: &ControllerContext, tasks: &Tasks) {
+pub(super) fn start(context: &ManagerContext, tasks: &Tasks) {
     let context = context.clone();
     let group = tasks.clone();
 

@@ -27,6 +27,7 @@ use crate::reconcile::errors::is_namespace_terminating;
 use crate::reconcile::informer::{CacheSync, IndexBy, Informer, Informers, Subscription};
 use crate::reconcile::queue::Queue;
 use crate::reconcile::{CachedPod, Change, Encoded, EventType, Object, ObjectKey};
+use crate::stdx::ip::Family;
 use crate::stdx::sort::StableSort;
 
 /// Maximum number of endpoints in one slice.
@@ -39,37 +40,19 @@ static BY_SERVICE: IndexBy<Encoded<EndpointSlice>> =
 static WITH_ZONE_HINTS: IndexBy<Service> =
     IndexBy(|service| zone_hints::is_requested(service).then(String::new).into_iter().collect());
 
-fn service_address_types(service: &Service) -> Vec<&'static str> {
-    let spec = service.spec.as_ref();
-    let given = spec.and_then(|spec| spec.ip_families.as_deref()).unwrap_or_default();
-    let named = |family: &str| given.iter().any(|it| it == family);
-    let mut families: Vec<&'static str> =
-        ["IPv4", "IPv6"].into_iter().filter(|it| named(it)).collect();
-    if families.is_empty() {
-        families.push("IPv4");
-    }
-    families
-}
-
 fn endpoint_for_pod(
     service: &Service,
     pod: &CachedPod,
     zone: Option<String>,
-    family: &str,
+    family: Family,
 ) -> Option<Endpoint> {
-    let addresses: Vec<String> = pod
-        .status
-        .addresses
-        .iter()
-        .filter(|address| address.is_ipv6() == (family == "IPv6"))
-        .map(|address| address.to_string())
-        .collect();
+    let address = service_pods::address_in(pod, family)?;
 
     let serving = is_ready(pod);
     let terminating = pod.is_deleting();
     let ready = service_pods::publishes_not_ready(service) || (serving && !terminating);
-    (!addresses.is_empty()).then(|| Endpoint {
-        addresses,
+    Some(Endpoint {
+        addresses: vec![address.to_string()],
         conditions: Some(EndpointConditions {
             ready: Some(ready),
             serving: Some(serving),
@@ -164,9 +147,9 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn new_slice(&self, ports: &[Port], family: &str) -> EndpointSlice {
+    fn new_slice(&self, ports: &[Port], family: Family) -> EndpointSlice {
         let mut slice = EndpointSlice {
-            address_type: family.to_owned(),
+            address_type: family.name().to_owned(),
             endpoints: Some(Vec::new()),
             ports: Some(slice_ports(ports)),
             ..EndpointSlice::default()
@@ -185,7 +168,7 @@ impl Planner<'_> {
         present: Vec<Arc<EndpointSlice>>,
         wanted: Vec<Endpoint>,
         ports: &[Port],
-        family: &str,
+        family: Family,
     ) {
         let mut wanted: BTreeMap<_, _> =
             wanted.into_iter().map(|endpoint| (endpoint_identity(&endpoint), endpoint)).collect();
@@ -248,11 +231,10 @@ impl Planner<'_> {
         let mut deletes = Vec::new();
         for old in std::mem::take(&mut self.delete) {
             let owned = old.controller().is_some_and(|owner| owner.uid == self.service.uid());
-            let replacement = self.create.last().filter(|new| new.address_type == old.address_type);
-            if owned
-                && replacement.is_some()
-                && let Some(mut new) = self.create.pop()
-            {
+            let replacement =
+                self.create.iter().rposition(|new| new.address_type == old.address_type);
+            if owned && let Some(at) = replacement {
+                let mut new = self.create.remove(at);
                 new.metadata = old.metadata;
                 new.metadata.labels = Some(self.labels.clone());
                 self.update.push(new);
@@ -297,19 +279,19 @@ fn plan(
         delete: Vec::new(),
     };
 
-    let families = service_address_types(service);
+    let families = service_pods::ip_families(service);
     let wrong_family =
-        present.iter().filter(|slice| !families.contains(&slice.address_type.as_str()));
+        present.iter().filter(|slice| families.iter().all(|it| it.name() != slice.address_type));
     planner.delete.extend(wrong_family.map(|slice| (**slice).clone()));
     let mut events = Vec::new();
-    for family in families {
+    for family in families.iter() {
         let mut wanted = endpoints_by_ports(service, pods, &zone_of, family);
         if let Some(zones) = zones {
             events.extend(add_zone_hints(service, zones, &mut wanted, present));
         }
 
         let mut by_ports: BTreeMap<Vec<Port>, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
-        let of_family = present.iter().filter(|slice| slice.address_type == family);
+        let of_family = present.iter().filter(|slice| slice.address_type == family.name());
         let mut retained = 0;
         let before = planner.create.len();
         for slice in of_family {
@@ -357,7 +339,7 @@ fn endpoints_by_ports(
     service: &Service,
     pods: &[Arc<CachedPod>],
     zone_of: impl Fn(&str) -> Option<Option<String>>,
-    family: &str,
+    family: Family,
 ) -> BTreeMap<Vec<Port>, Vec<Endpoint>> {
     let mut endpoints: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
 
@@ -516,7 +498,7 @@ impl Controller for EndpointSliceController {
         };
 
         let mut pods = self.pods.select(&key.namespace, &selector);
-        service_pods::discount_unreachable(&mut pods, &self.nodes);
+        service_pods::discount_unreachable(&service, &mut pods, &self.nodes);
         pass.record_objects(pods.len());
         let service = service_pods::within_budget_or_warn(pass, service, &pods);
 
@@ -706,5 +688,28 @@ mod tests {
         assert_eq!(conditions.ready, Some(false));
         assert_eq!(conditions.serving, Some(true));
         assert_eq!(conditions.terminating, Some(true));
+    }
+
+    #[test]
+    fn each_family_of_a_service_has_its_own_slices() {
+        let mut dual = service();
+        dual.spec.as_mut().unwrap().ip_families = Some(vec!["IPv4".into(), "IPv6".into()]);
+        let mut pods = [pod(1, true), pod(2, true)];
+        let both = ["10.0.0.2", "fd00::2"].map(|ip| ip.parse::<std::net::IpAddr>().unwrap());
+        Arc::make_mut(&mut pods[1]).status.addresses = both.into();
+
+        let empty =
+            apply_slice_changes(Vec::new(), &plan(&dual, &[], &[], fixed_zone_lookup, None));
+        let changes = plan(&dual, &pods, &empty, fixed_zone_lookup, None);
+        assert_eq!(changes.len(), 2, "both placeholders are reused");
+
+        let slices = apply_slice_changes(empty, &changes);
+        assert_eq!(endpoint_counts(&slices), [2, 1]);
+        assert_eq!(slices[1].address_type, "IPv6");
+        assert_eq!(endpoints_of(&slices[1])[0].addresses, ["fd00::2"]);
+        assert!(plan(&dual, &pods, &slices, fixed_zone_lookup, None).is_empty());
+
+        let downgrade = plan(&service(), &pods, &slices, fixed_zone_lookup, None);
+        assert_eq!(endpoint_counts(&apply_slice_changes(slices, &downgrade)), [2]);
     }
 }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 use super::common::admission;
 use super::common::definition::DefinitionController;
-use super::{ACCOUNTS, ControllerContext, job};
+use super::{ACCOUNTS, ManagerContext, job};
 use crate::model::hub_view::running_copy;
 use crate::object::status::Result;
 use crate::reconcile::change::Pass;
@@ -58,7 +58,7 @@ fn is_queued(job: &Job) -> bool {
 }
 
 /// Defines the Queue kind and admits Jobs, until `tasks` shut down.
-pub(crate) fn start(context: &ControllerContext, tasks: &Tasks) {
+pub(crate) fn start(context: &ManagerContext, tasks: &Tasks) {
     let informers = &context.informers;
     let clock = &context.clock;
     let client = (context.client_for)(&format!("{ACCOUNTS}{ACCOUNT}"));

@@ -18,6 +18,9 @@ use crate::api::storage::{Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Value, meta};
 
+/// The user that allocates pod CIDRs.
+const NODE_CONTROLLER: &str = "system:serviceaccount:kube-system:node-controller";
+
 pub(in crate::api::resources) struct Node;
 
 impl Strategy for Node {
@@ -55,7 +58,7 @@ impl Strategy for Node {
         out
     }
 
-    fn validate_update(&self, _write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_update(&self, write: &Write<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut out = Errors::new();
         validate_node(new, &mut out);
 
@@ -78,6 +81,10 @@ impl Strategy for Node {
         }
 
         for (name, path) in [("podCIDR", "podCIDRs"), ("providerID", "providerID")] {
+            if path == "podCIDRs" && is_allocation_of_second_cidr(&write.user.name, new, old) {
+                continue;
+            }
+
             let at = ["spec", path];
             let before = meta::at(old, &at).unwrap_or(&Value::Null);
             let set = !validate::semantic_eq(before, &Value::Null) && before != "";
@@ -164,6 +171,12 @@ impl Strategy for Node {
             or_placeholder(info("containerRuntimeVersion"), "<unknown>").into(),
         ]
     }
+}
+
+/// Upstream allows no change of `podCIDRs`, so there a cluster that gains a family must replace its Nodes.
+fn is_allocation_of_second_cidr(user: &str, new: &Value, old: &Value) -> bool {
+    let cidrs = [old, new].map(|node| list_at(node, &["spec", "podCIDRs"]));
+    user == NODE_CONTROLLER && matches!(cidrs, [[only], [first, _]] if only == first)
 }
 
 fn is_cordoned(object: &Value) -> bool {
@@ -256,5 +269,22 @@ mod tests {
         let tainted = json!({"spec": {"taints": [taint, taint]}});
         let texts = update_errors(&Node, "", &tainted, &json!({}));
         assert!(texts[0].ends_with("taints must be unique by key and effect pair"), "{texts:?}");
+    }
+
+    #[test]
+    fn only_the_controller_may_append_a_pod_cidr() {
+        let node = |cidrs: &[&str]| json!({"spec": {"podCIDRs": cidrs}});
+        let single = node(&["10.0.0.0/24"]);
+        let dual = node(&["10.0.0.0/24", "fd00::/64"]);
+        assert!(is_allocation_of_second_cidr(NODE_CONTROLLER, &dual, &single));
+        assert!(update_errors(&Node, "", &dual, &single)[0].contains("may not change podCIDR"));
+
+        for (old, new) in [
+            (&dual, &single),
+            (&dual, &node(&["10.0.0.0/24", "fd01::/64"])),
+            (&single, &node(&["fd00::/64", "10.0.0.0/24"])),
+        ] {
+            assert!(!is_allocation_of_second_cidr(NODE_CONTROLLER, new, old), "{new}");
+        }
     }
 }
