@@ -59,9 +59,9 @@
   - spec.volumes[0].iscsi.lun Invalid
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
-    volumes: [{name: v, iscsi: {targetPortal: a, iqn: "iqn.2001-04.com.example:a"}}]}}
+    volumes: [{name: v, flexVolume: {driver: a}}]}}
   warnings:
-  - 'spec.volumes[v].iscsi is not supported: the pod will fail with UnsupportedField
+  - 'spec.volumes[v].flexVolume is not supported: the pod will fail with UnsupportedField
     (clusterd does not have this driver; use a CSI driver)'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],

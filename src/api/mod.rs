@@ -61,6 +61,7 @@ mod member_proxy;
 pub mod metadata;
 pub mod metrics;
 pub mod negotiate;
+mod network_settings;
 pub mod object_store;
 pub mod objects;
 mod offload;

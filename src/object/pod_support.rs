@@ -2,20 +2,20 @@
 //!
 //! The API warns about them in pods and templates, and nodes reject pods, from this one list.
 
-use std::net::Ipv6Addr;
-
 use super::{Value, meta};
 
 /// The members of a volume that nodes implement.
-const VOLUME_MEMBERS: [&str; 12] = [
+const VOLUME_MEMBERS: [&str; 14] = [
     "name",
     "configMap",
     "csi",
     "downwardAPI",
     "emptyDir",
     "ephemeral",
+    "fc",
     "hostPath",
     "image",
+    "iscsi",
     "nfs",
     "persistentVolumeClaim",
     "projected",
@@ -110,11 +110,10 @@ pub(crate) fn unsupported_fields(spec: &Value) -> Vec<UnsupportedField> {
         prefix_paths(&mut found[start..], "volumes", volume);
     }
 
-    let host_network = spec["hostNetwork"] == true;
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in items(&spec[list]) {
             let start = found.len();
-            check_container(container, host_network, &mut found);
+            check_container(container, &mut found);
             prefix_paths(&mut found[start..], list, container);
         }
     }
@@ -179,13 +178,7 @@ fn missing_driver_reason(volume_type: &str) -> &'static str {
     }
 }
 
-fn check_container(container: &Value, host_network: bool, found: &mut Vec<UnsupportedField>) {
-    // A hostNetwork pod binds its ports itself, so the node maps none.
-    let mut addresses = items(&container["ports"]).iter().map(|port| meta::text(port, &["hostIP"]));
-    if !host_network && let Some(address) = addresses.find(|ip| ip.parse::<Ipv6Addr>().is_ok()) {
-        found.push(UnsupportedField::new("ports.hostIP", Effect::Rejected).with_value(address));
-    }
-
+fn check_container(container: &Value, found: &mut Vec<UnsupportedField>) {
     if items(&container["volumeMounts"]).iter().any(|one| one["recursiveReadOnly"] == "Enabled") {
         let effect = Effect::Needs("Docker 25 and Linux 5.12 or later");
         let field = UnsupportedField::new("volumeMounts.recursiveReadOnly", effect);
@@ -205,9 +198,9 @@ mod tests {
             "hostUsers": false,
             "securityContext": {"seLinuxChangePolicy": "MountOption"},
             "volumes": [
-                {"name": "a", "iscsi": {}},
+                {"name": "a", "flexVolume": {}},
                 {"name": "b", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}}],
-            "containers": [{"name": "m", "ports": [{"hostIP": "::1"}]}],
+            "containers": [{"name": "m", "volumeMounts": [{"recursiveReadOnly": "Enabled"}]}],
         });
 
         let fields = unsupported_fields(&spec);
@@ -217,9 +210,9 @@ mod tests {
             [
                 "spec.hostUsers: false",
                 "spec.securityContext.seLinuxChangePolicy: MountOption",
-                "spec.volumes[a].iscsi",
+                "spec.volumes[a].flexVolume",
                 "spec.volumes[b].projected.sources.podCertificate",
-                "spec.containers[m].ports.hostIP: ::1",
+                "spec.containers[m].volumeMounts.recursiveReadOnly: Enabled",
             ]
         );
     }
@@ -228,7 +221,6 @@ mod tests {
     fn supported_values_of_the_same_fields_are_not_reported() {
         let spec = json!({
             "hostUsers": true,
-            "hostNetwork": true,
             "securityContext": {"seLinuxChangePolicy": "Recursive"},
             "volumes": [{"name": "a", "emptyDir": {"medium": "HugePages"}}, {"name": "b", "nfs": {}}],
             "containers": [{"name": "m", "ports": [{"hostIP": "::1"}],
@@ -243,7 +235,7 @@ mod tests {
             (json!({"hostUsers": false}), "(Docker cannot"),
             (json!({"schedulingGroup": {}}), "has no effect (Kubernetes 1.36 has it off"),
             (json!({"volumes": [{"rbd": {}}]}), "(Kubernetes has removed"),
-            (json!({"volumes": [{"fc": {}}]}), "(clusterd does not have"),
+            (json!({"volumes": [{"flexVolume": {}}]}), "(clusterd does not have"),
         ] {
             let warning = unsupported_fields(&spec)[0].warning("spec");
             assert!(warning.contains(reason), "{warning}");
@@ -252,7 +244,10 @@ mod tests {
 
     #[test]
     fn an_invalid_name_is_not_multiplied() {
-        let spec = json!({"volumes": [{"name": "x".repeat(1 << 20), "iscsi": {}}]});
-        assert_eq!(unsupported_fields(&spec)[0].path, format!("volumes[{}].iscsi", "x".repeat(63)));
+        let spec = json!({"volumes": [{"name": "x".repeat(1 << 20), "flexVolume": {}}]});
+        assert_eq!(
+            unsupported_fields(&spec)[0].path,
+            format!("volumes[{}].flexVolume", "x".repeat(63))
+        );
     }
 }

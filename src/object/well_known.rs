@@ -78,6 +78,10 @@ pub(crate) mod annotation {
     pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
     /// On an object from the manifests directory.
     pub(crate) const MANIFEST: &str = "clusterd.io/manifest";
+    /// On a pod: the bits per second that it may receive.
+    pub(crate) const INGRESS_BANDWIDTH: &str = "kubernetes.io/ingress-bandwidth";
+    /// On a pod: the bits per second that it may send.
+    pub(crate) const EGRESS_BANDWIDTH: &str = "kubernetes.io/egress-bandwidth";
     /// Free text for people.
     pub(crate) const DESCRIPTION: &str = "kubernetes.io/description";
     /// On Endpoints that an old client uses as a lock: the holder.

@@ -1,6 +1,6 @@
 //! Allocates ClusterIPs from the ServiceCIDR objects, with one IPAddress object per address.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use jiff::Timestamp;
 use rand::Rng;
@@ -9,10 +9,12 @@ use serde_json::json;
 use super::families::family_of;
 use super::spec::ServiceSpec;
 use super::{OwningService, create_key, delete_key};
+use crate::api::network_settings::NetworkSettings;
 use crate::api::storage::{self, Companion, Lookup};
 use crate::object::status::{FieldError, Result};
 use crate::object::{Status, Value, meta, time};
 use crate::stdx::ids;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 const GROUP: &str = "networking.k8s.io";
 /// The name of the ServiceCIDR that the cluster was created with.
@@ -23,70 +25,47 @@ const STATIC_BAND_MIN: u128 = 16;
 const STATIC_BAND_MAX: u128 = 256;
 const STATIC_BAND_FRACTION: u128 = 16;
 
-/// The allocatable addresses of one service CIDR.
+/// The allocatable addresses of one service CIDR, as offsets from its network address.
 #[derive(Clone, Debug, PartialEq)]
 struct Range {
-    family: &'static str,
-    first: u128,
+    cidr: IpCidr,
     last: u128,
-    /// The first address of the dynamic band, from which ClusterIPs are assigned automatically.
+    /// The start of the dynamic band, from which ClusterIPs are assigned automatically.
     dynamic: u128,
-    /// The first and last address of the CIDR, including the reserved ones.
-    network: (u128, u128),
-}
-
-fn ip_to_integer(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(address) => u128::from(u32::from(address)),
-        IpAddr::V6(address) => u128::from(address),
-    }
-}
-
-fn integer_to_ip(family: &str, number: u128) -> IpAddr {
-    if family == "IPv4" {
-        // The integer is an address in an IPv4 CIDR, so it fits in 32 bits.
-        IpAddr::V4(Ipv4Addr::from(number as u32))
-    } else {
-        IpAddr::V6(Ipv6Addr::from(number))
-    }
 }
 
 impl Range {
-    fn parse(cidr: &str) -> Option<Self> {
-        let (base, bits) = cidr.split_once('/')?;
-        let base = base.parse::<IpAddr>().ok()?;
-        let bits = bits.parse::<u32>().ok()?;
-        let width = if base.is_ipv4() { 32 } else { 128 };
-        let host_bits = width - Some(bits).filter(|bits| *bits <= width)?;
+    /// The network address is never allocated.
+    const FIRST: u128 = 1;
 
-        let mask = 1_u128.checked_shl(host_bits).map_or(u128::MAX, |size| size - 1);
-        let start = ip_to_integer(base) & !mask;
-        let end = start | mask;
-        let family = if base.is_ipv4() { "IPv4" } else { "IPv6" };
+    fn parse(text: &str) -> Option<Self> {
+        let cidr: IpCidr = text.parse().ok()?;
+        let size = cidr.size();
 
-        // The network address and the IPv4 broadcast address are never allocated.
-        let first = start.checked_add(1)?;
-        let last = if base.is_ipv4() { end.checked_sub(1)? } else { end };
-        if first > last {
+        // Only IPv4 has a broadcast address.
+        let last = match cidr.family() {
+            Family::V4 => size.checked_sub(2)?,
+            Family::V6 => size - 1,
+        };
+        if last < Self::FIRST {
             return None;
         }
 
-        let size = mask.saturating_add(1);
         let band = if size <= STATIC_BAND_MIN {
             0
         } else {
             (size / STATIC_BAND_FRACTION).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX)
         };
 
-        let dynamic = (first + band).min(last);
-        Some(Self { family, first, last, dynamic, network: (start, end) })
+        Some(Self { cidr, last, dynamic: (Self::FIRST + band).min(last) })
     }
 
-    fn contains(&self, family: &str, number: u128) -> bool {
-        self.family == family && (self.network.0..=self.network.1).contains(&number)
+    fn can_allocate(&self, address: IpAddr) -> bool {
+        self.cidr.index(address).is_some_and(|offset| (Self::FIRST..=self.last).contains(&offset))
     }
 
-    /// Returns the first free address in `from..=to`, starting at a random one and wrapping around.
+    /// Returns the first free address in `from..=to`, starting at a random one and wrapping around. It passes
+    /// only allocated addresses, so the size of the range does not matter.
     fn find_free_between(
         &self,
         from: u128,
@@ -98,14 +77,12 @@ impl Range {
         }
         let start = rand::rng().random_range(from..=to);
         let mut candidates = (start..=to).chain(from..start);
-        candidates.find_map(|number| {
-            Some(integer_to_ip(self.family, number)).filter(|address| is_free(*address))
-        })
+        candidates.find_map(|offset| self.cidr.nth(offset).filter(|address| is_free(*address)))
     }
 
     fn find_free_address(&self, is_free: &impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
         self.find_free_between(self.dynamic, self.last, is_free)
-            .or_else(|| self.find_free_between(self.first, self.dynamic.checked_sub(1)?, is_free))
+            .or_else(|| self.find_free_between(Self::FIRST, self.dynamic - 1, is_free))
     }
 }
 
@@ -134,7 +111,7 @@ fn declared_ranges(object: &Value) -> impl Iterator<Item = DeclaredRange> {
 pub(super) struct ServiceCidrs {
     /// The ranges that new addresses come from, those of the default ServiceCIDR first.
     ranges: Vec<Range>,
-    families: Vec<&'static str>,
+    families: DualStack<Family>,
 }
 
 impl ServiceCidrs {
@@ -149,11 +126,16 @@ impl ServiceCidrs {
         });
         all.sort_by_key(|declared| declared.is_added);
 
-        // As upstream, an added ServiceCIDR does not make the cluster dual-stack.
+        // As upstream, the flags decide the families. A ServiceCIDR does not make the cluster dual-stack.
         let of_default = all.iter().filter(|declared| !declared.is_added);
-        let mut families: Vec<_> = of_default.map(|declared| declared.range.family).collect();
-        if families.is_empty() {
-            families.push("IPv4");
+        let mut families = NetworkSettings::read(view)
+            .families()
+            .or_else(|| DualStack::first_of_each(of_default.map(|it| it.range.cidr.family())))
+            .unwrap_or(DualStack::single(Family::V4));
+
+        // A master records the second family before the leader adds its range.
+        if !all.iter().any(|it| Some(it.range.cidr.family()) == families.secondary()) {
+            families = DualStack::single(families.primary());
         }
 
         let usable = all.into_iter().filter(|declared| declared.is_usable);
@@ -162,12 +144,12 @@ impl ServiceCidrs {
 
     /// Returns the configured IP families.
     pub(super) fn families(&self) -> Vec<&'static str> {
-        self.families.clone()
+        self.families.iter().map(Family::name).collect()
     }
 
     /// Returns the IP family for a Service that specifies none.
     pub(super) fn default_family(&self) -> &'static str {
-        self.families.first().copied().unwrap_or("IPv4")
+        self.families.primary().name()
     }
 }
 
@@ -198,14 +180,14 @@ impl IpAllocator<'_> {
     ) -> Result<()> {
         let held: Vec<String> = old.map(|old| old.addresses().to_vec()).unwrap_or_default();
 
-        if !new.is_external_name() && !new.is_headless() {
+        // An update can only add an address. Validation refuses one that changes those of the old Service.
+        if !new.is_external_name()
+            && !new.is_headless()
+            && !old.is_some_and(ServiceSpec::is_headless)
+        {
             let families = new.families.clone();
-            for (at, family) in families.iter().enumerate() {
+            for (at, family) in families.iter().enumerate().skip(held.len()) {
                 let requested = new.cluster_ips.get(at).cloned().unwrap_or_default();
-                if !requested.is_empty() && held.contains(&requested) {
-                    continue;
-                }
-
                 let address = if requested.is_empty() {
                     self.pick_free(new, family)?
                 } else {
@@ -243,7 +225,8 @@ impl IpAllocator<'_> {
                 self.invalid_cluster_ips_error(new, "failed to allocate IP: allocator not ready")
             );
         }
-        let mut ranges = self.ranges.ranges.iter().filter(|range| range.family == family);
+        let mut ranges =
+            self.ranges.ranges.iter().filter(|range| range.cidr.family().name() == family);
         let found =
             ranges.find_map(|range| range.find_free_address(&|one| self.is_free(&one.to_string())));
         let name = &self.owner.name;
@@ -265,23 +248,18 @@ impl IpAllocator<'_> {
         let Ok(parsed) = requested.parse::<IpAddr>() else {
             return Err(Status::internal(format!("failed to parse service IP {requested:?}")));
         };
-        let family = if parsed.is_ipv4() { "IPv4" } else { "IPv6" };
 
-        let number = ip_to_integer(parsed);
         // The widest range decides: the first or last address of a narrower one may be usable in it.
-        let ranges = self.ranges.ranges.iter().filter(|range| range.contains(family, number));
-        let Some(range) = ranges.max_by_key(|range| range.last - range.first) else {
+        let ranges = self.ranges.ranges.iter().filter(|range| range.cidr.contains(parsed));
+        let Some(range) = ranges.max_by_key(|range| range.last) else {
             return refused("the provided network does not match the current range");
         };
 
-        if !(range.first..=range.last).contains(&number) {
-            let bits = (range.network.1 - range.network.0).count_ones();
-            let width = if family == "IPv4" { 32 } else { 128 };
-            let start = integer_to_ip(family, range.network.0);
+        if !range.can_allocate(parsed) {
             return refused(&format!(
                 "the provided IP ({requested}) is not in the valid range. The range of valid IPs is \
-                 {start}/{}",
-                width - bits
+                 {}",
+                range.cidr
             ));
         }
 

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 
 use super::addresses::ServiceCidrs;
 use super::spec::{NONE, ServiceSpec};
+use crate::object::names;
 use crate::object::status::FieldError;
+use crate::stdx::ip::{Family, HasFamily};
 
 const SINGLE: &str = "SingleStack";
 const PREFER: &str = "PreferDualStack";
@@ -17,7 +19,7 @@ const FAMILIES: &str = "spec.ipFamilies";
 const POLICY: &str = "spec.ipFamilyPolicy";
 
 pub(super) fn family_of(address: &str) -> Option<&'static str> {
-    Some(if address.parse::<IpAddr>().ok()?.is_ipv4() { "IPv4" } else { "IPv6" })
+    Some(address.parse::<IpAddr>().ok()?.family().name())
 }
 
 fn other_family(family: &str) -> String {
@@ -45,8 +47,10 @@ pub(super) fn default_and_validate(
     }
 
     fail_if_any(check_fields(new))?;
-    fail_if_any(downgrade_to_single_stack(new, old))?;
-    fail_if_any(add_families_of_addresses(new, ranges))?;
+
+    let mut errors = downgrade_to_single_stack(new, old);
+    errors.extend(add_families_of_addresses(new, ranges));
+    fail_if_any(errors)?;
 
     // Such a Service gets no address, so it may use families that the cluster does not have.
     if headless_without_selector {
@@ -204,8 +208,7 @@ fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
             if new.cluster_ips.len() > 1 {
                 errors.push(ips("'None' must be the first and only value"));
             }
-        } else if family_of(address).is_none() {
-            let detail = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
+        } else if let Some(detail) = names::validate_ip_address(address).pop() {
             errors.push(FieldError::invalid(format!("{IPS}[{at}]"), address.as_str(), detail));
         }
     }
@@ -218,13 +221,16 @@ fn check_fields(new: &ServiceSpec) -> Vec<FieldError> {
         return errors;
     }
 
-    if let [one, two, ..] = new.cluster_ips.as_slice()
-        && family_of(one) == family_of(two)
+    if let [first, others @ ..] = new.cluster_ips.as_slice()
+        && !others.is_empty()
+        && others.iter().all(|other| family_of(other) == family_of(first))
     {
         errors.push(ips("may specify no more than one IP for each IP family"));
     }
     for (at, (address, family)) in new.cluster_ips.iter().zip(&new.families).enumerate() {
-        if !new.is_headless() && family_of(address).is_some_and(|own| own != family) {
+        if Family::from_name(family).is_some()
+            && family_of(address).is_some_and(|own| own != family)
+        {
             let detail = format!("expected an {family} value as indicated by `ipFamilies[{at}]`");
             errors.push(FieldError::invalid(format!("{IPS}[{at}]"), address.as_str(), detail));
         }

@@ -9,6 +9,7 @@ use rustls::{CertificateError, Error};
 
 use super::resolve::{ResolveError, ServicePortRef};
 use crate::object::Status;
+use crate::stdx::ip::join_host_port;
 
 /// A failed call, with its method and URL.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +40,7 @@ pub(crate) enum BackendError {
 
     #[error("{}", reason.message(service))]
     Unresolved { service: Box<ServicePortRef>, reason: ResolveError },
-    #[error("dial tcp {host}:{port}: {source}")]
+    #[error("dial tcp {}: {source}", join_host_port(.host, .port))]
     Dial { host: String, port: u16, source: io::Error },
     #[error("dial tcp {address} on node {node}: {source}")]
     DialOnNode { address: SocketAddr, node: String, source: io::Error },

@@ -7,6 +7,7 @@ use rand::seq::SliceRandom;
 use crate::api::{object_store, storage};
 use crate::object::well_known;
 use crate::object::{Value, meta};
+use crate::stdx::ip::HasFamily;
 use crate::store::{KeyRange, View};
 
 /// A port of a Service.
@@ -24,6 +25,12 @@ pub(crate) enum Destination {
     Host(String, u16),
     /// An endpoint's address, and the name of the node through which it is reached ("" if unknown).
     Endpoint(SocketAddr, String),
+}
+
+impl Destination {
+    fn is_endpoint_in(&self, family: &str) -> bool {
+        matches!(self, Self::Endpoint(address, _) if address.family().name() == family)
+    }
 }
 
 /// Why a Service could not be resolved to an endpoint.
@@ -98,6 +105,7 @@ impl ServicePortRef {
             });
         }
 
+        prefer_family(&mut found, spec["ipFamilies"][0].as_str().unwrap_or(""));
         found.shuffle(&mut rand::rng());
         if found.is_empty() {
             Err(ResolveError::Endpoints(port_name.to_owned()))
@@ -122,6 +130,14 @@ impl ServicePortRef {
     }
 }
 
+/// Keeps only the endpoints of `family`, if there are any. Upstream connects to the first ClusterIP, so the
+/// pods of a dual-stack Service need not listen on their other address.
+fn prefer_family(destinations: &mut Vec<Destination>, family: &str) {
+    if destinations.iter().any(|destination| destination.is_endpoint_in(family)) {
+        destinations.retain(|destination| destination.is_endpoint_in(family));
+    }
+}
+
 fn endpoint_destinations(
     slices: &[Value],
     port_name: &str,
@@ -142,4 +158,21 @@ fn endpoint_destinations(
         }
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_family_is_used_only_if_the_primary_one_has_no_endpoint() {
+        let both = ["10.42.0.2:443", "[fd00:42::2]:443"]
+            .map(|address| Destination::Endpoint(address.parse().unwrap(), String::new()));
+        let mut found = both.to_vec();
+
+        for primary in ["IPv6", "IPv4"] {
+            prefer_family(&mut found, primary);
+            assert_eq!(found, both[1..]);
+        }
+    }
 }

@@ -17,6 +17,7 @@ use serde_json::json;
 pub use self::table::{rbac_objects, rules_of_default};
 use crate::api::authz::rbac::rule::{missing, rules_of};
 use crate::api::flow_control::{GROUP as FLOW_CONTROL, defaults};
+use crate::api::network_settings::SECONDARY_SERVICE_CIDR;
 use crate::client::{Client, DeleteOptions, ListOptions, PatchKind, Target, User, WriteOptions};
 use crate::object::schema::decode::yaml_documents;
 use crate::object::status::Result;
@@ -30,6 +31,7 @@ const CONCURRENT_WRITES_MAX: usize = 32;
 const ATTEMPTS_MAX: usize = 5;
 /// The key in the node configuration that holds the cluster DNS address.
 const DNS_ADDRESS: &str = "clusterDNS";
+const SECONDARY_DNS_ADDRESS: &str = "secondaryClusterDNS";
 /// The status codes for an invalid object and for an exceeded quota.
 const REJECTED_CODES: [u16; 2] = [422, 403];
 /// The manager name in managedFields.
@@ -47,7 +49,7 @@ pub fn apiserver_user() -> User {
 /// The cluster settings that the bootstrap objects depend on.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The service CIDR, such as "10.43.0.0/16".
+    /// The service CIDR, such as "10.43.0.0/16", or one for each IP family, separated by a comma.
     pub service_cidr: String,
     /// The cluster's CA, in PEM.
     pub ca_pem: String,
@@ -81,7 +83,7 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "ServiceCIDR",
         "metadata": {"name": "kubernetes"},
-        "spec": {"cidrs": [options.service_cidr]},
+        "spec": {"cidrs": Vec::from_iter(options.service_cidr.split(',').map(str::trim))},
     }));
 
     let list = |names: &[&str]| json!(names).to_string();
@@ -109,7 +111,7 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
 
     // With `--disable coredns`, the replacement brings its own Service.
     if meta::text(data, &["builtInDNS"]) != "false" {
-        objects.push(dns_service(meta::text(data, &[DNS_ADDRESS])));
+        objects.push(dns_service(data));
     }
 
     Ok(objects)
@@ -117,15 +119,23 @@ pub fn objects(options: &Options) -> Result<Vec<Value>> {
 
 /// Builds the `kube-dns` Service, with kubeadm's labels, which Helm charts use to find the cluster DNS.
 /// It has no selector, because each node serves DNS on the ClusterIP itself.
-fn dns_service(address: &str) -> Value {
+fn dns_service(settings: &Value) -> Value {
+    let address = meta::text(settings, &[DNS_ADDRESS]);
     let port = |name: &str, protocol: &str| json!({"name": name, "port": 53, "protocol": protocol});
-    json!({
+
+    let mut service = json!({
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": {"name": "kube-dns", "namespace": "kube-system",
             "labels": {"k8s-app": "kube-dns", label::SERVICE_DISPLAY_NAME: "CoreDNS"}},
         "spec": {"clusterIP": address, "ports": [port("dns", "UDP"), port("dns-tcp", "TCP")]},
-    })
+    });
+
+    if let Some(secondary) = settings.get(SECONDARY_DNS_ADDRESS) {
+        service["spec"]["clusterIPs"] = json!([address, secondary]);
+        service["spec"]["ipFamilyPolicy"] = "RequireDualStack".into();
+    }
+    service
 }
 
 /// Returns the creation order: namespaces come first, and a Service needs its ServiceCIDR. Priority levels
@@ -268,7 +278,7 @@ async fn create_or_reconcile(
             // so that the operator can fix it.
             Err(status) if gvr.resource == "services" && REJECTED_CODES.contains(&status.code) => {
                 tracing::warn!(
-                    namespace, name, error = %status, "failed to create the cluster DNS Service; fix the cause and restart the server"
+                    namespace, name, error = %status, "failed to write the cluster DNS Service; fix the cause and restart the server"
                 );
                 return Ok(());
             }
@@ -341,7 +351,16 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
             let restored = flow_control::restored(wanted, old);
             return restored.map_or(ReconcileAction::Nothing, ReconcileAction::Replace);
         }
-        "ConfigMap" => meta::set(&mut new, &["data"], wanted["data"].clone()),
+        "ConfigMap" => {
+            meta::set(&mut new, &["data"], with_second_family_kept(&wanted["data"], &old["data"]))
+        }
+        "ServiceCIDR" if lacks_second_family(wanted, old, "cidrs") => {
+            append_missing_items(wanted, &mut new, &["spec", "cidrs"]);
+        }
+        "Service" if lacks_second_family(wanted, old, "clusterIPs") => {
+            append_missing_items(wanted, &mut new, &["spec", "clusterIPs"]);
+            new["spec"]["ipFamilyPolicy"] = wanted["spec"]["ipFamilyPolicy"].clone();
+        }
         _ => return ReconcileAction::Nothing,
     }
 
@@ -357,6 +376,28 @@ fn plan_reconcile(wanted: &Value, old: &Value) -> ReconcileAction {
     }
 
     if new == *old { ReconcileAction::Nothing } else { ReconcileAction::Replace(new) }
+}
+
+/// Returns the wanted data of a ConfigMap. A leader that has not been restarted with the second family yet
+/// must not remove the settings that another master has recorded for it.
+fn with_second_family_kept(wanted: &Value, old: &Value) -> Value {
+    let mut data = wanted.clone();
+    if old.get(SECONDARY_SERVICE_CIDR).is_none() {
+        return data;
+    }
+
+    for (key, value) in old.as_object().into_iter().flatten() {
+        if wanted.get(key).is_none() && (key.starts_with("secondary") || key == "masqueradeIPv6") {
+            meta::set(&mut data, &[key.as_str()], value.clone());
+        }
+    }
+    data
+}
+
+/// Whether a list in the stored spec has only the first of the two wanted values.
+fn lacks_second_family(wanted: &Value, old: &Value, field: &str) -> bool {
+    let lists = [old, wanted].map(|object| object["spec"][field].as_array().map(Vec::as_slice));
+    matches!(lists, [Some([only]), Some([first, _])] if only == first)
 }
 
 /// Returns the kind and the name of a binding's role.
@@ -488,5 +529,29 @@ mod tests {
             plan_reconcile(&wanted, &binding("other", json!([ours]))),
             ReconcileAction::Recreate
         );
+    }
+
+    #[test]
+    fn the_default_range_and_the_dns_service_gain_a_family_and_never_lose_it() {
+        let settings = json!({DNS_ADDRESS: "10.43.0.10", SECONDARY_DNS_ADDRESS: "fd00:43::a",
+            SECONDARY_SERVICE_CIDR: "fd00:43::/112"});
+        assert_eq!(with_second_family_kept(&test_options().node_config.1, &settings), settings);
+
+        let dual = Options {
+            service_cidr: "10.43.0.0/16,fd00:43::/112".to_owned(),
+            node_config: ("node-config", settings),
+            ..test_options()
+        };
+
+        for (kind, field) in [("ServiceCIDR", "cidrs"), ("Service", "clusterIPs")] {
+            let [mut single, dual] = [&test_options(), &dual].map(|options| {
+                objects(options).unwrap().into_iter().find(|it| it["kind"] == kind).unwrap()
+            });
+            single["spec"][field] = json!([dual["spec"][field][0]]);
+
+            assert_eq!(plan_reconcile(&single, &dual), ReconcileAction::Nothing);
+            assert_eq!(plan_reconcile(&dual, &dual), ReconcileAction::Nothing);
+            assert_eq!(plan_reconcile(&dual, &single), ReconcileAction::Replace(dual.clone()));
+        }
     }
 }

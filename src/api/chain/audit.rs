@@ -73,11 +73,15 @@ fn truncate(text: &str, chars_max: usize) -> String {
 fn source_ips(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<IpAddr> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
     let forwarded = text("x-forwarded-for").split(',').take(FORWARDED_ADDRESSES_MAX);
-    let mut all: Vec<IpAddr> = forwarded.filter_map(|ip| ip.trim().parse().ok()).collect();
-    let real = text("x-real-ip").parse::<IpAddr>().ok().filter(|ip| !all.contains(ip));
+    let mut all: Vec<IpAddr> = forwarded.filter_map(parse_address).collect();
+    let real = parse_address(text("x-real-ip")).filter(|ip| !all.contains(ip));
     all.extend(real);
     if all.last() != peer.as_ref() {
         all.extend(peer);
     }
     all
+}
+
+fn parse_address(text: &str) -> Option<IpAddr> {
+    Some(text.trim().parse::<IpAddr>().ok()?.to_canonical())
 }

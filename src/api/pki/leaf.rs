@@ -145,6 +145,8 @@ impl Leaf {
 
         let mut unique: Vec<String> = Vec::new();
         for name in names {
+            // In another spelling, an address would seem to be missing from the certificate.
+            let name = name.parse::<IpAddr>().map_or(name, |ip| ip.to_canonical().to_string());
             if !name.is_empty() && !unique.contains(&name) {
                 unique.push(name);
             }

@@ -9,11 +9,14 @@ use crate::client::service::{AccessReview, ComputedApi, SharedHttpService};
 use crate::client::session::Sessions;
 use crate::object::status::Result;
 use crate::stdx::budget::{KIB, Tenant};
+use crate::stdx::ip::IpCidr;
 
 /// The limit of concurrent requests to one service, and separately of its long-running ones.
 const REQUESTS_MAX: usize = 256;
 /// A request takes a further slot for each such part of its body, so slots also bound memory.
 const BODY_BYTES_PER_SLOT: usize = 128 * KIB;
+/// An IPv6 host can use any address of its subnet, so a subnet of this length counts as one caller.
+const IPV6_SUBNET_LENGTH: u8 = 64;
 
 /// The services of a master, with what they need from its authentication and authorization.
 pub(crate) struct Services {
@@ -64,7 +67,12 @@ impl MountedService {
         address: Option<IpAddr>,
         is_long_running: bool,
     ) -> Result<Permit> {
-        let address = address.map(|address| address.to_string()).unwrap_or_default();
+        let address = match address {
+            Some(IpAddr::V4(address)) => address.to_string(),
+            Some(address) => IpCidr::new(address, IPV6_SUBNET_LENGTH).to_string(),
+            None => String::new(),
+        };
+
         let tenant = Tenant::user(&format!("anonymous at {address}"));
         self.anonymous_slots.take(&tenant, is_long_running, 1)
     }
@@ -140,5 +148,15 @@ mod tests {
         let _held = Vec::from_iter(flood);
         assert!(mounted.take_anonymous_permit(address(2), false).is_err());
         assert!(mounted.take_permit(&user("vic"), false, 0).is_ok());
+    }
+
+    #[test]
+    fn the_addresses_of_an_ipv6_subnet_are_one_caller() {
+        let mounted = MountedService::new(Arc::new(Empty));
+        let take = |address: &str| mounted.take_anonymous_permit(address.parse().ok(), false).ok();
+
+        let _held = Vec::from_iter((0..1000).filter_map(|n| take(&format!("2001:db8::{n}"))));
+        assert!(take("2001:db8::ffff").is_none());
+        assert!(take("2001:db8:0:1::1").is_some());
     }
 }

@@ -8,6 +8,8 @@ use std::collections::HashSet;
 
 use crate::api::kind::Kind;
 use crate::api::metadata;
+use crate::api::network_settings::{self, NetworkSettings};
+use crate::api::object_store::StoreView;
 use crate::api::resources::address_warnings;
 use crate::api::state::Call;
 use crate::object::schema::zeros;
@@ -101,6 +103,13 @@ fn ratchet_key(error: &FieldError) -> String {
 pub(super) fn report_warnings(call: &Call, new: &Value, old: Option<&Value>) {
     for text in warnings(&call.kind, &call.attributes.subresource, new, old) {
         call.warn(text);
+    }
+
+    if call.attributes.subresource.is_empty() {
+        let settings = || NetworkSettings::read(&StoreView(call.api.data.cached()));
+        for text in network_settings::warnings(&call.kind.gvk, new, &settings) {
+            call.warn(text);
+        }
     }
 }
 

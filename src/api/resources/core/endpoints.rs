@@ -13,6 +13,7 @@ use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::rules::FieldValidationRule;
 use crate::api::resources::{names, validate};
 use crate::object::{Value, meta};
+use crate::stdx::ip::join_host_port;
 
 /// Maximum number of addresses in the Endpoints column.
 const DISPLAYED_MAX: usize = 3;
@@ -70,6 +71,8 @@ fn validate_subset(subset: &Field, out: &mut Errors) {
 /// Rejects unspecified, loopback and link-local endpoint addresses.
 pub(in crate::api::resources) fn validate_endpoint_ip(ip: &Field, out: &mut Errors) {
     let Ok(address) = ip.str_or_empty().parse::<IpAddr>() else { return };
+    let address = address.to_canonical();
+
     if address.is_unspecified() {
         let text = ip.str_or_empty();
         out.push(ip.invalid(format!("may not be unspecified ({text})")));
@@ -90,10 +93,6 @@ pub(in crate::api::resources) fn validate_endpoint_ip(ip: &Field, out: &mut Erro
             ip.invalid("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)"),
         );
     }
-}
-
-fn join_host_port(ip: &str, port: &Value) -> String {
-    if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
 fn format_endpoints(object: &Value) -> String {

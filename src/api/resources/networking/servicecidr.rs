@@ -61,12 +61,6 @@ impl Strategy for ServiceCidr {
         out
     }
 
-    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
-        let ipv6 = strings_at(new, &["spec", "cidrs"]).into_iter().filter(|it| it.contains(':'));
-        ipv6.map(|cidr| format!("spec.cidrs: {cidr} has no effect: IPv6 is not supported yet"))
-            .collect()
-    }
-
     fn columns(&self) -> &'static [Column] {
         const COLUMNS: &[Column] = &[string_column("CIDRs"), AGE];
         COLUMNS

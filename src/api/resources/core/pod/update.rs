@@ -328,14 +328,14 @@ pub(super) fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// Fills in `podIP` or `podIPs` from the other, if only one is set.
+/// Fills in `podIP` or `podIPs` from the other, if only one is set. If they disagree, `podIP` wins.
 fn sync_pod_ips(new: &mut Value) {
     let item = meta::text(new, &["status", "podIP"]).to_owned();
     let first =
         list_at(new, &["status", "podIPs"]).first().map(|ip| meta::text(ip, &["ip"]).to_owned());
     match first {
         Some(first) if item.is_empty() => meta::set(new, &["status", "podIP"], first),
-        None if !item.is_empty() => {
+        first if !item.is_empty() && first.as_ref() != Some(&item) => {
             meta::set(new, &["status", "podIPs"], serde_json::json!([{ "ip": item }]));
         }
         _ => {}
@@ -371,10 +371,15 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
     validate_conditions(&status.get("conditions"), &mut out);
     checks::immutable(&status.get("qosClass"), &old_status.get("qosClass"), &mut out);
     validate_container_state_transitions(&status, &old_status, old, &mut out);
+    validate_addresses(&status, &old_status, &mut out);
 
+    out
+}
+
+fn validate_addresses(status: &Field, old_status: &Field, out: &mut Errors) {
     let ip = status.get("podIP");
     if ip.str_or_empty() != old_status.get("podIP").str_or_empty() {
-        checks::optional_format(&ip, names::validate_ip_address, &mut out);
+        checks::optional_format(&ip, names::validate_ip_address, out);
     }
 
     for list in ["podIPs", "hostIPs"] {
@@ -388,9 +393,19 @@ pub(super) fn validate_status(new: &Value, old: &Value) -> Errors {
                 });
             }
         }
+
+        let ipv6_count = ips.items().filter(|ip| ip.get("ip").str_or_empty().contains(':')).count();
+        if ipv6_count > 1 || ips.len() > ipv6_count + 1 {
+            out.push(ips.invalid("may specify no more than one IP for each IP family"));
+        }
     }
 
-    out
+    let host_ips = status.get("hostIPs");
+    if let Some(first) = host_ips.items().next()
+        && first.get("ip").str_or_empty() != status.get("hostIP").str_or_empty()
+    {
+        out.push(first.get("ip").invalid("must be equal to `hostIP`"));
+    }
 }
 
 fn validate_conditions(list: &Field, out: &mut Errors) {
@@ -465,6 +480,19 @@ mod tests {
         for ip in ["x", "::ffff:127.0.0.1"] {
             let found = messages(ip, "");
             assert!(found.len() == 1 && found[0].starts_with("status.podIP: "), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_status_has_one_address_of_each_family() {
+        for (status, field) in [
+            (json!({"podIPs": [{"ip": "fd00::2"}, {"ip": "10.42.0.2"}]}), None),
+            (json!({"podIPs": [{"ip": "fd00::2"}, {"ip": "fd00::3"}]}), Some("status.podIPs")),
+            (json!({"podIPs": [{"ip": "10.0.0.2"}, {"ip": "10.0.0.3"}]}), Some("status.podIPs")),
+            (json!({"hostIPs": [{"ip": "fd00::2"}]}), Some("status.hostIPs[0].ip")),
+        ] {
+            let errors = validate_status(&json!({"status": status}), &json!({}));
+            assert_eq!(errors.first().map(|error| error.field.as_str()), field);
         }
     }
 }
