@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::object::status::Result;
+use crate::stdx::ip::{Family, HasFamily, to_ipv4};
 
 /// Identifies a pod. The UID distinguishes it from a later pod with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -36,7 +37,7 @@ pub struct PodAddresses {
     pub ips: Vec<IpAddr>,
 }
 
-/// A mapping from a host port to a pod port (`ports[].hostPort`).
+/// An [`IpPortMapping`] for IPv4 only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMapping {
     /// The host address to bind, or `None` for all addresses.
@@ -48,6 +49,51 @@ pub struct PortMapping {
     pub host_port: u16,
     /// The port in the pod (`containerPort`).
     pub pod_port: u16,
+}
+
+/// A mapping from a host port to a pod port (`ports[].hostPort`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IpPortMapping {
+    /// The host address to bind. `None` is all addresses; `0.0.0.0` and `::` are all of one family.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_ip: Option<IpAddr>,
+    /// The port's protocol: "TCP", "UDP" or "SCTP".
+    pub protocol: String,
+    /// The port on the node (`hostPort`).
+    pub host_port: u16,
+    /// The port in the pod (`containerPort`).
+    pub pod_port: u16,
+}
+
+impl IpPortMapping {
+    /// Returns the address to bind in `family`, which is the unspecified one for all addresses. Returns
+    /// `None` if the mapping is only for the other family.
+    pub(crate) fn host_ip_in(&self, family: Family) -> Option<IpAddr> {
+        let address = self.host_ip.unwrap_or(family.unspecified());
+        (address.family() == family).then_some(address)
+    }
+
+    /// Returns the IPv4 part of the mapping, if it has one.
+    pub(crate) fn to_ipv4(&self) -> Option<PortMapping> {
+        let address = to_ipv4(self.host_ip_in(Family::V4)?)?;
+        Some(PortMapping {
+            host_ip: (!address.is_unspecified()).then_some(address),
+            protocol: self.protocol.clone(),
+            host_port: self.host_port,
+            pod_port: self.pod_port,
+        })
+    }
+}
+
+impl From<&PortMapping> for IpPortMapping {
+    fn from(port: &PortMapping) -> Self {
+        Self {
+            host_ip: port.host_ip.map(IpAddr::V4),
+            protocol: port.protocol.clone(),
+            host_port: port.host_port,
+            pod_port: port.pod_port,
+        }
+    }
 }
 
 /// Sets up the interface, address and routes of pods, like a CNI plugin. Implemented by `net`.
@@ -65,6 +111,18 @@ pub trait PodNetwork: Send + Sync + 'static {
         netns: &Path,
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses>;
+
+    /// Like [`Self::attach`], with host ports of either family. This is what the kubelet calls. The default
+    /// implementation is for an IPv4 network, and leaves out the ports on IPv6 addresses.
+    async fn attach_dual_stack(
+        &self,
+        pod: &PodRef,
+        netns: &Path,
+        ports: &[IpPortMapping],
+    ) -> anyhow::Result<PodAddresses> {
+        let ports: Vec<_> = ports.iter().filter_map(IpPortMapping::to_ipv4).collect();
+        self.attach(pod, netns, &ports).await
+    }
 
     /// Releases all network resources of the pod `uid`. Succeeds if there are none, or if its network
     /// namespace no longer exists.

@@ -5,6 +5,7 @@
 //! of an error that is typed inside the crate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::engine::{self, Container, ContainerSpec, EngineInfo, Image, Security, SharedEngine};
+use super::kubelet::families::IpFamilies;
 use super::kubelet::{Dependencies, Managers, Settings};
 use super::node::cached::cached_node;
 use super::options::KubeletOptions;
@@ -23,6 +25,7 @@ use super::pod::config_cache::{ConfigCache, ConfigMapsAndSecrets, SourceKind};
 use super::pod::container_spec::{ContainerInputs, build_container};
 use super::pod::env::{self, DownwardNodeInfo, Snapshot};
 use super::pod::env_files::EnvFiles;
+use super::pod::etc_files::build_resolv_conf;
 use super::pod::model::{PodContainer, PodModel};
 use super::pod::security::{self, Identity};
 use super::server::streaming::{forward, netns};
@@ -33,10 +36,11 @@ use super::worker::start_limiter::StartPermit;
 use super::worker::{Mailbox, Worker};
 use super::{Host, Kubelet, Node, NodeConfig, SharedHost, SharedKubelet, node, stats, volumes};
 use crate::client::SharedClient;
-use crate::client::node::{NodeBody, SharedPodNetwork};
+use crate::client::node::{NodeBody, PortMapping, SharedPodNetwork};
 use crate::object::status;
 use crate::reconcile::{CacheEntry, EventType, Informer, Informers, Object};
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::to_ipv4;
 use crate::stdx::tasks::Tasks;
 
 /// The managers of a host that a caller has built. [`Host`] cannot get a field for them.
@@ -75,7 +79,9 @@ fn kubelet_of(host: &SharedHost) -> SharedKubelet {
         managers
     });
 
-    Arc::new(Kubelet::new(host.clone(), KubeletOptions::default(), managers, Informer::detached()))
+    let options = KubeletOptions::default();
+    let families = IpFamilies::single(&host.config);
+    Arc::new(Kubelet::new(host.clone(), options, families, managers, Informer::detached()))
 }
 
 impl Node {
@@ -162,6 +168,30 @@ pub fn environment(
 ) -> Result<BTreeMap<String, String>, String> {
     env::resolve_environment(model, unit, snapshot, &EnvFiles::default())
         .map_err(|error| error.to_string())
+}
+
+impl PodModel {
+    /// Returns the `hostPort` mappings of all containers except init containers. An IPv6 `hostIP` counts as
+    /// all addresses.
+    pub fn host_ports(&self) -> Vec<PortMapping> {
+        let ports = self.port_mappings().into_iter().map(|port| PortMapping {
+            host_ip: port.host_ip.and_then(to_ipv4).filter(|ip| !ip.is_unspecified()),
+            protocol: port.protocol,
+            host_port: port.host_port,
+            pod_port: port.pod_port,
+        });
+        ports.collect()
+    }
+}
+
+/// Generates a pod's `/etc/resolv.conf`. `host` is the content of the node's resolv.conf.
+pub fn resolv_conf(
+    model: &PodModel,
+    cluster_dns: Option<IpAddr>,
+    cluster_domain: &str,
+    host: &str,
+) -> String {
+    build_resolv_conf(model, cluster_dns.as_slice(), cluster_domain, host)
 }
 
 /// Resolves a downward API `fieldRef`.

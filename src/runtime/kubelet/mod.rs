@@ -4,10 +4,12 @@
 //! has `orphans` clean up after deleted pods.
 
 mod engine_watch;
+pub(super) mod families;
 mod orphans;
 mod state;
 mod sync_loop;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{mpsc, watch};
 
 use self::engine_watch::{EngineWatcher, LogFiles};
+use self::families::IpFamilies;
 use self::state::JobMetrics;
 use self::sync_loop::{SyncLoop, Workers};
 use super::engine::SharedEngine;
@@ -38,6 +41,7 @@ use crate::model::container_logs::ContainerLogs;
 use crate::reconcile::{Informer, Informers, Recorder};
 use crate::stdx::backoff::Backoff;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::DualStack;
 use crate::stdx::tasks::{Policy, Tasks};
 
 #[cfg(test)]
@@ -54,6 +58,10 @@ const ENGINE_RETRY: Policy =
 pub(crate) struct Settings {
     pub config: NodeConfig,
     pub options: KubeletOptions,
+    /// The node's addresses. The primary one is `config.ip`.
+    pub node_ips: DualStack<IpAddr>,
+    /// The DNS address in each of the cluster's families. The primary one is `config.cluster_dns`.
+    pub cluster_dns: Option<DualStack<IpAddr>>,
     /// Where `local-path` volumes are stored.
     pub storage_dir: PathBuf,
     /// The certificate that `kube-root-ca.crt` normally has.
@@ -64,7 +72,9 @@ impl Settings {
     /// Returns the default settings of a node.
     pub(super) fn new(config: NodeConfig) -> Self {
         let storage_dir = config.data_dir.join(volumes::STORAGE);
-        Self { config, options: KubeletOptions::default(), storage_dir, cluster_ca: None }
+        let IpFamilies { node_ips, cluster_dns } = IpFamilies::single(&config);
+        let options = KubeletOptions::default();
+        Self { config, options, node_ips, cluster_dns, storage_dir, cluster_ca: None }
     }
 }
 
@@ -105,7 +115,7 @@ fn notify_worker(workers: Workers) -> OnChange {
 impl Node {
     /// Builds a kubelet without starting it. Fails if the machine's capacity cannot be read.
     pub(crate) fn new(settings: Settings, dependencies: Dependencies<'_>) -> anyhow::Result<Self> {
-        let Settings { config, options, storage_dir, cluster_ca } = settings;
+        let Settings { config, options, node_ips, cluster_dns, storage_dir, cluster_ca } = settings;
         let Dependencies { client, informers, engine, network, clock, tasks } = dependencies;
 
         std::fs::create_dir_all(config.data_dir.join("pods"))?;
@@ -138,7 +148,9 @@ impl Node {
         };
 
         let managers = Managers::new(&host, storage_dir);
-        let kubelet = Arc::new(Kubelet::new(Arc::new(host), options, managers, informers.of()));
+        let families = IpFamilies { node_ips, cluster_dns };
+        let kubelet =
+            Arc::new(Kubelet::new(Arc::new(host), options, families, managers, informers.of()));
         static_pods::merge_pod_sources(&kubelet, &api_pods);
 
         let container_logs = ContainerLogs::new(kubelet.pods.clone());

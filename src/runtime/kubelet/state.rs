@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::families::IpFamilies;
 use crate::model::container_logs::ContainerLogs;
 use crate::object::quantity::Quantity;
 use crate::reconcile::{EventType, Informer};
@@ -76,6 +77,7 @@ impl Managers {
 pub(in crate::runtime) struct Kubelet {
     pub host: SharedHost,
     pub options: KubeletOptions,
+    pub families: IpFamilies,
 
     pub cgroups: Arc<CgroupManager>,
     pub devices: Arc<DeviceManager>,
@@ -112,12 +114,14 @@ impl Kubelet {
     pub fn new(
         host: SharedHost,
         options: KubeletOptions,
+        families: IpFamilies,
         managers: Managers,
         cluster_nodes: Informer<core::Node>,
     ) -> Self {
         Self {
             host,
             options,
+            families,
             cgroups: managers.cgroups,
             devices: managers.devices,
             eviction: managers.eviction,
@@ -144,7 +148,7 @@ impl Kubelet {
     pub fn downward_api_node_info(&self) -> DownwardNodeInfo {
         DownwardNodeInfo {
             name: self.config.name.clone(),
-            ip: self.config.ip.to_string(),
+            ip: self.families.node_ips.to_string(),
             allocatable: self.allocatable(),
         }
     }

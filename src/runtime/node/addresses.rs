@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::object::meta;
 use crate::object::selector::is_dns_subdomain;
+use crate::stdx::ip::DualStack;
 
 /// Marks a Node whose external addresses come from flags, and must go when the flags do. Without it, they
 /// were added by an administrator or a cloud controller, and stay.
@@ -29,12 +30,13 @@ fn parse_ip(text: &str) -> Result<IpAddr, &'static str> {
     let ip: IpAddr = text.parse().map_err(|_| {
         "must be an IP address without a port or prefix length; a name goes in node-external-dns"
     })?;
+    let ip = ip.to_canonical();
 
     let is_broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
     if ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_broadcast {
         return Err("must be an address at which other machines reach this one");
     }
-    Ok(ip.to_canonical())
+    Ok(ip)
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -47,11 +49,16 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
 
 impl ExternalAddresses {
     /// Returns the Node's `status.addresses`.
-    pub(super) fn status_list(&self, internal_ip: IpAddr, node_name: &str) -> Vec<Value> {
+    pub(super) fn status_list(
+        &self,
+        internal_ips: DualStack<IpAddr>,
+        node_name: &str,
+    ) -> Vec<Value> {
         let ips = self.node_external_ip.iter().map(|ip| entry("ExternalIP", &ip.to_string()));
         let names = self.node_external_dns.iter().map(|name| entry("ExternalDNS", name));
 
-        let mut list = vec![entry("InternalIP", &internal_ip.to_string())];
+        let mut list: Vec<_> =
+            internal_ips.iter().map(|ip| entry("InternalIP", &ip.to_string())).collect();
         for external in ips.chain(names) {
             // The API refuses duplicates.
             if !list.contains(&external) {
@@ -62,19 +69,36 @@ impl ExternalAddresses {
         list
     }
 
-    /// Makes a strategic patch of `node` replace its addresses, if the flags define or have defined them. A
-    /// merge would keep old addresses, and only one of each type.
+    /// Makes a strategic patch of `node` replace its addresses, if the flags define or have defined them, or
+    /// if two are internal. A merge would keep old addresses, and only one of each type.
     pub(super) fn complete_patch(&self, node: &Value, patch: &mut Value) {
         let has_flags = !self.node_external_ip.is_empty() || !self.node_external_dns.is_empty();
-        if !has_flags && meta::at(node, &FROM_FLAGS).is_none() {
+        let mut kept = Vec::new();
+        if has_flags || meta::at(node, &FROM_FLAGS).is_some() {
+            meta::set(patch, &FROM_FLAGS, json!(has_flags.then_some("true")));
+        } else if is_dual_stack(node) || is_dual_stack(patch) {
+            kept.extend(addresses_of(node).filter(|it| !is_always_reported(it)).cloned());
+        } else {
             return;
         }
 
-        meta::set(patch, &FROM_FLAGS, json!(has_flags.then_some("true")));
         if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
+            addresses.extend(kept);
             addresses.push(json!({"$patch": "replace"}));
         }
     }
+}
+
+fn addresses_of(node: &Value) -> impl Iterator<Item = &Value> {
+    node["status"]["addresses"].as_array().into_iter().flatten()
+}
+
+fn is_dual_stack(node: &Value) -> bool {
+    addresses_of(node).filter(|address| address["type"] == "InternalIP").count() > 1
+}
+
+fn is_always_reported(address: &Value) -> bool {
+    matches!(address["type"].as_str(), Some("InternalIP" | "Hostname"))
 }
 
 fn entry(kind: &str, address: &str) -> Value {
@@ -88,8 +112,8 @@ mod tests {
 
     fn patch_of(flags: &str, node: &Value) -> Value {
         let external = parse_flags(flags).unwrap().external;
-        let mut patch =
-            json!({"status": {"addresses": external.status_list([10, 0, 0, 1].into(), "n")}});
+        let addresses = external.status_list("10.0.0.1".parse().unwrap(), "n");
+        let mut patch = json!({"status": {"addresses": addresses}});
         external.complete_patch(node, &mut patch);
         patch
     }
@@ -110,5 +134,24 @@ mod tests {
         let removed = patch_of("", &set);
         assert_eq!(removed["status"]["addresses"], json!([internal, host, replace]));
         assert_eq!(removed["metadata"]["annotations"].get(FROM_FLAGS[2]), Some(&Value::Null));
+    }
+
+    #[test]
+    fn a_second_internal_address_comes_and_goes_beside_those_of_others() {
+        let ipv4 = entry("InternalIP", "10.0.0.1");
+        let ipv6 = entry("InternalIP", "fd00::1");
+        let host = entry("Hostname", "n");
+        let foreign = entry("ExternalIP", "192.0.2.1");
+        let replace = json!({"$patch": "replace"});
+
+        let external = ExternalAddresses::default();
+        let both = external.status_list("10.0.0.1,fd00::1".parse().unwrap(), "n");
+        let mut added = json!({"status": {"addresses": both}});
+        let node = json!({"status": {"addresses": [ipv4, host, foreign]}});
+        external.complete_patch(&node, &mut added);
+        assert_eq!(added, json!({"status": {"addresses": [ipv4, ipv6, host, foreign, replace]}}));
+
+        let removed = patch_of("", &json!({"status": {"addresses": [ipv4, ipv6, host, foreign]}}));
+        assert_eq!(removed, json!({"status": {"addresses": [ipv4, host, foreign, replace]}}));
     }
 }

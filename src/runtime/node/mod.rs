@@ -186,11 +186,11 @@ fn write_options() -> WriteOptions {
     WriteOptions { field_manager: "kubelet".to_owned(), ..WriteOptions::default() }
 }
 
-/// The Node's last known pod CIDR, or "". It is remembered after the Node is deleted: the pods keep
+/// The Node's last known pod CIDRs. They are remembered after the Node is deleted: the pods keep
 /// running with their IPs, and other nodes can route to them only if the recreated Node gets the same
-/// CIDR.
+/// CIDRs.
 struct LastPodCidr {
-    receiver: watch::Receiver<String>,
+    receiver: watch::Receiver<Vec<String>>,
     _subscription: Subscription,
 }
 
@@ -198,13 +198,15 @@ impl LastPodCidr {
     /// Tracks the Node's pod CIDR through the shared Node informer, which reads from the on-disk cache if
     /// the node starts while no master is reachable.
     fn watch(host: &Host) -> Self {
-        let (sender, receiver) = watch::channel(String::new());
+        let (sender, receiver) = watch::channel(Vec::new());
         let name = host.config.name.clone();
         let subscription = host.nodes.subscribe(move |notice| {
             let own = notice.newest().filter(|node| node.name() == name);
-            let pod_cidr = own.and_then(|node| node.spec.as_ref()?.pod_cidr.clone());
-            if let Some(pod_cidr) = pod_cidr.filter(|pod_cidr| !pod_cidr.is_empty()) {
-                sender.send_replace(pod_cidr);
+            let Some(spec) = own.and_then(|node| node.spec.as_ref()) else { return };
+
+            if let Some(primary) = spec.pod_cidr.as_ref().filter(|cidr| !cidr.is_empty()) {
+                let secondary = spec.pod_cidrs.iter().flatten().skip(1);
+                sender.send_replace(std::iter::once(primary).chain(secondary).cloned().collect());
             }
         });
         Self { receiver, _subscription: subscription }
@@ -318,14 +320,18 @@ impl StatusUpdater {
         Ok(created)
     }
 
-    /// Creates the Node with its previous pod CIDR, unless that is now assigned to another node.
+    /// Creates the Node with its previous pod CIDRs, unless one is now assigned to another node.
     async fn create(&self, body: Value) -> Result<Value> {
         let client = &self.kubelet.client;
         let collection = Target::all(&nodes_gvr(), "");
-        let pod_cidr = self.pod_cidr.receiver.borrow().clone();
-        if !pod_cidr.is_empty() {
+        let pod_cidrs = self.pod_cidr.receiver.borrow().clone();
+        if let Some(pod_cidr) = pod_cidrs.first() {
             let mut with_cidr = body.clone();
             with_cidr["spec"]["podCIDR"] = json!(pod_cidr);
+            if pod_cidrs.len() > 1 {
+                with_cidr["spec"]["podCIDRs"] = json!(pod_cidrs);
+            }
+
             match client.create(&collection, with_cidr, &write_options()).await {
                 Err(status) if status.code == INVALID => tracing::warn!(
                     %pod_cidr, error = %status, "failed to reclaim the previous pod CIDR; other nodes cannot reach this node's \
@@ -360,7 +366,7 @@ impl StatusUpdater {
         let network = kubelet.network.not_ready_reason().map_or(Ok(()), Err);
         let health = self.health.borrow().clone().and(network);
         let addresses =
-            kubelet.options.external.status_list(kubelet.config.ip, &kubelet.config.name);
+            kubelet.options.external.status_list(kubelet.families.node_ips, &kubelet.config.name);
         let mut status = json!({
             "capacity": capacity,
             "allocatable": allocatable,

@@ -15,6 +15,7 @@ use super::model::{PodContainer, PodModel};
 use super::resources;
 use crate::object::quantity::Quantity;
 use crate::reconcile::Object;
+use crate::stdx::ip::join_host_port;
 
 pub use crate::runtime::compat::{environment, pod_field, resource_field};
 
@@ -46,7 +47,7 @@ pub(in crate::runtime) enum EnvError {
 pub struct DownwardNodeInfo {
     /// The node's name.
     pub name: String,
-    /// The node's IP.
+    /// The node's IP. A dual-stack node has two, separated by a comma as in `status.hostIPs`.
     pub ip: String,
     /// Allocatable resources, by name.
     pub allocatable: BTreeMap<String, Quantity>,
@@ -238,8 +239,9 @@ pub(in crate::runtime) fn resolve_pod_field(
         return Ok(pod.annotation(key).unwrap_or("").to_owned());
     }
 
+    let mut host_ips = snapshot.node.ip.split(',').map(str::to_owned);
     let own: Vec<String> = match model.host_network() {
-        true => vec![snapshot.node.ip.clone()],
+        true => host_ips.clone().collect(),
         false => snapshot.addresses.iter().map(ToString::to_string).collect(),
     };
     Ok(match path {
@@ -250,7 +252,8 @@ pub(in crate::runtime) fn resolve_pod_field(
         "metadata.annotations" => format_map(pod.metadata.annotations.as_ref()),
         "spec.nodeName" => snapshot.node.name.clone(),
         "spec.serviceAccountName" => model.spec().service_account_name.clone().unwrap_or_default(),
-        "status.hostIP" | "status.hostIPs" => snapshot.node.ip.clone(),
+        "status.hostIP" => host_ips.next().unwrap_or_default(),
+        "status.hostIPs" => snapshot.node.ip.clone(),
         "status.podIP" => own.first().cloned().unwrap_or_default(),
         "status.podIPs" => own.join(","),
         other => return Err(EnvError::UnsupportedFieldPath(other.to_owned())),
@@ -382,10 +385,6 @@ fn add_service_variables(
     variables: &mut BTreeMap<String, String>,
 ) {
     let name = variable_name(name);
-    let host = match address.contains(':') {
-        true => format!("[{address}]"),
-        false => address.to_owned(),
-    };
     let ports = spec.ports.as_deref().unwrap_or_default();
     let mut set = |suffix: String, value: String| {
         variables.insert(format!("{name}_{suffix}"), value);
@@ -402,7 +401,7 @@ fn add_service_variables(
         }
 
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
-        let url = format!("{}://{host}:{}", protocol.to_lowercase(), port.port);
+        let url = format!("{}://{}", protocol.to_lowercase(), join_host_port(address, port.port));
         if position == 0 {
             set("PORT".to_owned(), url.clone());
         }
@@ -503,6 +502,20 @@ mod tests {
         ] {
             let error = resolve_container_env(container).unwrap_err();
             assert!(error.starts_with("the environment is too large"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_host_network_pod_has_both_addresses_of_its_node() {
+        let model = pod_model_from_spec(json!({"containers": [], "hostNetwork": true}));
+        let mut snapshot = snapshot();
+        snapshot.node.ip = "2001:db8::1,192.0.2.1".into();
+
+        for path in ["status.hostIP", "status.podIP"] {
+            assert_eq!(resolve_pod_field(&model, path, &snapshot).unwrap(), "2001:db8::1");
+        }
+        for path in ["status.hostIPs", "status.podIPs"] {
+            assert_eq!(resolve_pod_field(&model, path, &snapshot).unwrap(), snapshot.node.ip);
         }
     }
 }

@@ -9,6 +9,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::model::PodModel;
 use crate::reconcile::Object;
+use crate::stdx::ip::HasFamily;
+
+pub use crate::runtime::compat::resolv_conf;
 
 /// Maximum length of a hostname in bytes.
 const HOSTNAME_MAX: usize = 63;
@@ -108,10 +111,13 @@ impl Resolver {
         resolver
     }
 
-    /// Whether a pod with its own network can reach one of the name servers.
-    pub(in crate::runtime) fn is_reachable_from_pods(&self) -> bool {
-        let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
-        self.servers.iter().any(|server| !server.parse().is_ok_and(is_local))
+    /// Whether a pod with its own network and these addresses can reach one of the name servers.
+    pub(in crate::runtime) fn is_reachable_from(&self, pod_ips: &[IpAddr]) -> bool {
+        // An address with a zone, such as `fe80::1%eth0`, does not parse. It is on a link of the host.
+        let servers = self.servers.iter().filter_map(|server| server.parse::<IpAddr>().ok());
+        let mut routed = servers.map(|ip| ip.to_canonical()).filter(|ip| is_routed(*ip));
+
+        routed.any(|server| pod_ips.iter().any(|own| own.family() == server.family()))
     }
 
     /// Returns a resolv.conf with these search domains and options, and another name server.
@@ -157,15 +163,21 @@ impl Resolver {
     }
 }
 
+/// IPv4 link-local addresses are routed, and clouds put their name servers there.
+fn is_routed(address: IpAddr) -> bool {
+    let is_on_link = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
+    !(is_on_link || address.is_loopback() || address.is_unspecified())
+}
+
 fn dedup(list: &mut Vec<String>) {
     let mut seen = std::collections::BTreeSet::new();
     list.retain(|item| seen.insert(item.clone()));
 }
 
 /// Generates a pod's `/etc/resolv.conf`. `host` is the content of the node's resolv.conf.
-pub fn resolv_conf(
+pub(in crate::runtime) fn build_resolv_conf(
     model: &PodModel,
-    cluster_dns: Option<IpAddr>,
+    cluster_dns: &[IpAddr],
     cluster_domain: &str,
     host: &str,
 ) -> String {
@@ -181,8 +193,8 @@ pub fn resolv_conf(
         "None" => Resolver::default(),
         _ => Resolver::parse(host),
     };
-    if uses_cluster_dns && let Some(server) = cluster_dns {
-        resolver.servers = vec![server.to_string()];
+    if uses_cluster_dns && !cluster_dns.is_empty() {
+        resolver.servers = cluster_dns.iter().map(ToString::to_string).collect();
         let namespace = model.pod.namespace();
         let mut searches = vec![
             format!("{namespace}.svc.{cluster_domain}"),
@@ -232,7 +244,8 @@ mod tests {
     #[test]
     fn the_stub_of_systemd_resolved_is_unreachable_and_has_no_search_domain() {
         let stub = Resolver::parse("nameserver 127.0.0.53\r\noptions edns0\r\nsearch .\r\n");
-        assert!(!stub.is_reachable_from_pods() && Resolver::parse(HOST).is_reachable_from_pods());
+        let pod = [IpAddr::from([10, 42, 0, 2])];
+        assert!(!stub.is_reachable_from(&pod) && Resolver::parse(HOST).is_reachable_from(&pod));
         let text = stub.resolv_conf_with_server("10.43.0.10".parse().unwrap());
         assert_eq!(text, "nameserver 10.43.0.10\noptions edns0\n");
     }
@@ -247,5 +260,16 @@ mod tests {
         assert!(text.contains("10.42.0.5\tdb-0.db.default.svc.cluster.local\tdb-0\n"));
         assert!(text.ends_with("# Entries added by HostAliases.\n192.0.2.9\tx\ty\n"));
         assert_eq!(truncate_hostname(&format!("{}-b", "a".repeat(62))), "a".repeat(62));
+    }
+
+    #[test]
+    fn an_ipv6_pod_reaches_only_routed_ipv6_name_servers() {
+        let pod: [IpAddr; 1] = ["fd00:42::2".parse().unwrap()];
+        assert!(Resolver::parse("nameserver 2001:db8::53").is_reachable_from(&pod));
+
+        for server in ["192.0.2.53", "::ffff:192.0.2.53", "::1", "fe80::1", "fe80::1%eth0"] {
+            let resolver = Resolver::parse(&format!("nameserver {server}"));
+            assert!(!resolver.is_reachable_from(&pod), "{server}");
+        }
     }
 }

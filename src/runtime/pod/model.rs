@@ -3,13 +3,13 @@
 //! Init, sidecar, regular and ephemeral containers differ in only a few ways, which are defined here
 //! once.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 
-use crate::client::node::{PodRef, PortMapping};
+use crate::client::node::{IpPortMapping, PodRef};
 use crate::object::annotations::{DEVICES, IMAGE_HEALTHCHECK};
 use crate::reconcile::Object;
 
@@ -130,7 +130,7 @@ impl PodModel {
     }
 
     /// Returns the `hostPort` mappings of all containers except init containers.
-    pub fn host_ports(&self) -> Vec<PortMapping> {
+    pub(in crate::runtime) fn port_mappings(&self) -> Vec<IpPortMapping> {
         let units = self.units.iter().filter(|unit| unit.kind != ContainerKind::Init);
         let ports = units.flat_map(|unit| unit.spec.ports.iter().flatten());
         ports.filter_map(port_mapping).collect()
@@ -241,12 +241,12 @@ impl PodModel {
 }
 
 /// Returns `None` for a port that is not published on the host.
-fn port_mapping(port: &core::ContainerPort) -> Option<PortMapping> {
+fn port_mapping(port: &core::ContainerPort) -> Option<IpPortMapping> {
     let number = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
-    let host_ip = port.host_ip.as_deref().and_then(|ip| ip.parse::<Ipv4Addr>().ok());
+    let host_ip = port.host_ip.as_deref().and_then(|ip| ip.parse::<IpAddr>().ok());
 
-    Some(PortMapping {
-        host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
+    Some(IpPortMapping {
+        host_ip: host_ip.map(|ip| ip.to_canonical()),
         protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
         host_port: number(port.host_port?)?,
         pod_port: number(port.container_port)?,
@@ -326,7 +326,7 @@ pub(in crate::runtime) mod tests {
         }));
         let found = model.host_ports();
         assert_eq!(found.iter().map(|port| port.host_port).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!((found[0].host_ip, found[1].host_ip), (None, Some(Ipv4Addr::LOCALHOST)));
+        assert_eq!((found[0].host_ip, found[1].host_ip), (None, Some([127, 0, 0, 1].into())));
         assert_eq!((found[0].pod_port, found[0].protocol.as_str()), (80, "UDP"));
     }
 }

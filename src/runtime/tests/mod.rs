@@ -2,6 +2,7 @@
 
 mod comeback;
 mod crash_recovery;
+mod dual_stack;
 mod pod_resources;
 mod steady_state;
 
@@ -88,7 +89,11 @@ impl Fixture {
         client: SharedClient,
         options: KubeletOptions,
     ) -> Node {
-        let config = NodeConfig {
+        self.build_node_with_settings(tasks, client, Settings { options, ..self.settings() })
+    }
+
+    fn settings(&self) -> Settings {
+        Settings::new(NodeConfig {
             name: "n1".into(),
             ip: "192.0.2.1".parse().unwrap(),
             data_dir: self.dir.path().to_owned(),
@@ -99,12 +104,20 @@ impl Fixture {
             taints: Vec::new(),
             port: 10250,
             version: "v1.36.2".into(),
-        };
+        })
+    }
+
+    fn build_node_with_settings(
+        &self,
+        tasks: &Tasks,
+        client: SharedClient,
+        settings: Settings,
+    ) -> Node {
         let (engine, clock) = (self.engine.clone(), self.clock.clone());
         let (informers, network) = (Informers::new(client.clone(), tasks), self.network.clone());
         let dependencies =
             Dependencies { client, informers: &informers, engine, network, clock, tasks };
-        Node::new(Settings { options, ..Settings::new(config) }, dependencies).unwrap()
+        Node::new(settings, dependencies).unwrap()
     }
 
     /// Starts a container with these labels and returns its id.

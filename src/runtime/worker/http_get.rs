@@ -13,6 +13,7 @@ use url::{Position, Url};
 
 use super::http_exchange::{self, ExchangeError};
 use crate::stdx::connector;
+use crate::stdx::ip::join_host_port;
 use crate::stdx::tls::unverified_client_config;
 
 /// Maximum number of same-host redirects.
@@ -76,7 +77,7 @@ enum RequestError {
 
 /// A TCP connection could not be opened. The text uses Go's wording.
 #[derive(Debug, thiserror::Error)]
-#[error("dial tcp {}:{port}: {}", bracketed(host), describe_dial_error(cause))]
+#[error("dial tcp {}: {}", join_host_port(host, port), describe_dial_error(cause))]
 pub(super) struct DialError {
     host: String,
     port: u16,
@@ -91,14 +92,9 @@ fn describe_dial_error(error: &io::Error) -> String {
     }
 }
 
-/// Puts an IPv6 address in brackets, so that a port can follow it.
-fn bracketed(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
-}
-
 impl HttpGet {
     fn url(&self) -> String {
-        format!("{}://{}:{}{}", self.scheme, bracketed(&self.host), self.port, self.path)
+        format!("{}://{}{}", self.scheme, join_host_port(&self.host, self.port), self.path)
     }
 
     /// Sends the request and follows same-host redirects. A redirect to another host is returned as is.
@@ -190,7 +186,7 @@ impl HttpGet {
 
         let given = |name: &str| self.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
         if !given("host") {
-            builder = builder.header("Host", format!("{}:{}", self.host, self.port));
+            builder = builder.header("Host", join_host_port(&self.host, self.port));
         }
         if !given("user-agent") {
             builder = builder.header("User-Agent", format!("{}/1.36", self.agent));
@@ -296,5 +292,12 @@ mod tests {
         let missing = "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
         let port = start_mock_server(vec![moved, missing]).await;
         assert_eq!(get(port).send().await.unwrap().code, 404);
+    }
+
+    #[test]
+    fn the_host_header_has_an_ipv6_address_in_brackets() {
+        let get =
+            HttpGet { host: "fd00::2".into(), port: 80, path: "/".into(), ..HttpGet::default() };
+        assert_eq!(get.build_request().unwrap().headers()["host"], "[fd00::2]:80");
     }
 }

@@ -14,6 +14,7 @@ use crate::reconcile::{EventType, Object as _};
 use crate::runtime::pod::expansion::Expansion;
 use crate::runtime::volumes::copies::readers::Readers;
 use crate::runtime::{Host, SharedHost};
+use crate::stdx::ip::join_host_port;
 
 pub use super::probe_types::{Outcome, ProbeKind, ProbeTarget};
 pub use crate::runtime::compat::run_periodically;
@@ -207,7 +208,10 @@ pub async fn run_once(
         return match tokio::time::timeout(timeout, http_get::connect(&target, port)).await {
             Ok(Ok(_)) => Outcome::Success,
             Ok(Err(error)) => Outcome::Failure(error.to_string()),
-            Err(_) => Outcome::Failure(format!("dial tcp {target}:{port}: i/o timeout")),
+            Err(_) => {
+                let target = join_host_port(&target, port);
+                Outcome::Failure(format!("dial tcp {target}: i/o timeout"))
+            }
         };
     }
 
@@ -219,8 +223,8 @@ pub async fn run_once(
             Ok(Ok(())) => Outcome::Success,
             Ok(Err(error)) => Outcome::Failure(error.to_string()),
             Err(_) => {
-                let text =
-                    format!("timeout: failed to connect service \"{address}:{port}\" within");
+                let target = join_host_port(&address, port);
+                let text = format!("timeout: failed to connect service {target:?} within");
                 Outcome::Failure(format!("{text} {}s", timeout.as_secs()))
             }
         };

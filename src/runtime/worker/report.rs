@@ -72,6 +72,9 @@ impl Worker {
             now,
         });
 
+        if let Some(address) = self.kubelet.families.node_ips.secondary() {
+            status::add_host_ip(&mut status, &self.model, address);
+        }
         if self.model.may_restart_all() {
             restart_all::set_condition(&mut status, &round, now);
         }

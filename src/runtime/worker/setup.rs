@@ -17,6 +17,7 @@ use crate::runtime::cgroups::CgroupLimits;
 use crate::runtime::csi::kubelet_dir;
 use crate::runtime::engine::{Container, EngineError, State};
 use crate::runtime::images::embedded;
+use crate::runtime::kubelet::families::host_port_warning;
 use crate::runtime::pod::config_cache::SyncTimeout;
 use crate::runtime::pod::env::Snapshot;
 use crate::runtime::pod::etc_files::{self, Resolver};
@@ -249,11 +250,11 @@ async fn ensure_sandbox(
 
     let netns = PathBuf::from(format!("/proc/{pid}/ns/net"));
     let attached = match prepared {
-        Ok(()) => kubelet.network.attach(&pod, &netns, &model.host_ports()).await,
+        Ok(()) => attach_network(kubelet, model, &netns).await,
         Err(error) => Err(error),
     };
     match attached {
-        Ok(addresses) => Ok(AttachedSandbox { container, addresses: addresses.ips }),
+        Ok(addresses) => Ok(AttachedSandbox { container, addresses }),
         Err(error) => {
             // Remove a newly created sandbox, so that the retry starts clean. Keep a pre-existing
             // sandbox: its containers may be running with a working network.
@@ -263,6 +264,22 @@ async fn ensure_sandbox(
             Err(SetupError::Network(error))
         }
     }
+}
+
+/// Connects a sandbox to the pod network, and returns the pod's addresses.
+async fn attach_network(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    netns: &Path,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let ports = kubelet.families.normalize_host_ports(model.port_mappings());
+    let assigned = kubelet.network.attach_dual_stack(&model.reference(), netns, &ports).await?;
+    let addresses = kubelet.families.pod_ips(&assigned.ips);
+
+    if let Some(message) = ports.iter().find_map(|port| host_port_warning(port, &addresses)) {
+        kubelet.pod_event(model, EventType::Warning, "HostPortNotForwarded", message);
+    }
+    Ok(addresses)
 }
 
 /// Removes a container whose removal is repeated later if it fails, at the latest with its pod.
@@ -335,8 +352,9 @@ async fn write_pod_network_files(
     // Write the hosts file in place, because running containers have its inode bind-mounted.
     tokio::fs::write(pod_dir.join("etc-hosts"), hosts).await?;
 
-    let resolver = read_host_resolv_conf(kubelet, model).await?;
-    let resolver = etc_files::resolv_conf(model, kubelet.config.cluster_dns, domain, &resolver);
+    let resolver = read_host_resolv_conf(kubelet, model, addresses).await?;
+    let servers = kubelet.families.name_servers(addresses);
+    let resolver = etc_files::build_resolv_conf(model, &servers, domain, &resolver);
     tokio::fs::write(pod_dir.join("resolv.conf"), resolver).await
 }
 
@@ -355,9 +373,13 @@ async fn read_optional_host_file(path: &str) -> String {
 }
 
 /// Returns the resolver configuration that a pod inherits from the node. A name server on the node's
-/// loopback address is unreachable from the pod network, so the servers behind systemd-resolved replace it,
-/// or else the cluster's DNS server, which forwards to it.
-async fn read_host_resolv_conf(kubelet: &Kubelet, model: &PodModel) -> std::io::Result<String> {
+/// loopback address or in another IP family is unreachable for the pod, so the servers behind
+/// systemd-resolved replace it, or else the cluster's DNS server, which forwards to it.
+async fn read_host_resolv_conf(
+    kubelet: &Kubelet,
+    model: &PodModel,
+    addresses: &[IpAddr],
+) -> std::io::Result<String> {
     match &kubelet.options.resolv_conf {
         Some(path) if path.as_os_str().is_empty() => return Ok(String::new()),
         Some(path) => {
@@ -369,16 +391,17 @@ async fn read_host_resolv_conf(kubelet: &Kubelet, model: &PodModel) -> std::io::
 
     let own = read_optional_host_file("/etc/resolv.conf").await;
     let resolver = Resolver::parse(&own);
-    if model.host_network() || resolver.is_reachable_from_pods() {
+    if model.host_network() || resolver.is_reachable_from(addresses) {
         return Ok(own);
     }
 
     let resolved = read_optional_host_file(RESOLVED_SERVERS).await;
-    if Resolver::parse(&resolved).is_reachable_from_pods() {
+    if Resolver::parse(&resolved).is_reachable_from(addresses) {
         return Ok(resolved);
     }
 
-    Ok(kubelet.config.cluster_dns.map_or(own, |server| resolver.resolv_conf_with_server(server)))
+    let servers = kubelet.families.name_servers(addresses);
+    Ok(servers.first().map_or(own, |&server| resolver.resolv_conf_with_server(server)))
 }
 
 async fn prepare_volumes(

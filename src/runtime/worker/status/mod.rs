@@ -147,6 +147,14 @@ fn set_status_ips(inputs: &StatusInputs<'_>, status: &mut core::PodStatus) {
     }
 }
 
+/// Adds the second address of a dual-stack node to the result of [`status`].
+pub(super) fn add_host_ip(status: &mut core::PodStatus, model: &PodModel, address: IpAddr) {
+    status.host_ips.get_or_insert_default().push(core::HostIP { ip: address.to_string() });
+    if model.host_network() {
+        status.pod_ips.get_or_insert_default().push(core::PodIP { ip: address.to_string() });
+    }
+}
+
 fn terminated_state(
     inputs: &StatusInputs<'_>,
     container: &Container,
