@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::servers::Server;
 use crate::object::status::Status;
+use crate::stdx::ip::join_host_port;
 
 /// client-go's error message for a request on a single object without a name.
 pub const EMPTY_NAME_MESSAGE: &str = "resource name may not be empty";
@@ -33,7 +34,7 @@ pub(super) enum ConnectError {
 
 /// A [`ConnectError`] with the address of its server.
 #[derive(Debug, thiserror::Error)]
-#[error("{host}:{port}: {source}")]
+#[error("{}: {source}", join_host_port(host, port))]
 pub(super) struct ServerError {
     host: String,
     port: u16,

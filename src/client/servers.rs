@@ -81,6 +81,13 @@ impl Server {
         Ok(tcp)
     }
 
+    /// Like [`Self::connect`], but avoids a temporary IPv6 address as the source.
+    pub(crate) async fn connect_from_stable_address(&self) -> std::io::Result<TcpStream> {
+        let tcp = connector::dial_from_stable_address(&self.host, self.port).await?;
+        keep_alive(&tcp)?;
+        Ok(tcp)
+    }
+
     /// Returns the cancellation token that [`Self::disconnect`] cancels. Each connection holds a clone
     /// while it is open.
     pub(super) fn disconnect_token(&self) -> Arc<CancellationToken> {

@@ -3,15 +3,17 @@
 //! Every HTTP client connects through this module. Their pools and protocols differ, so those stay with
 //! them. [`super::tls`] decides which servers are trusted.
 
+use std::ffi::c_int;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs};
+use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use url::{Host, Url};
@@ -29,6 +31,46 @@ pub(crate) async fn dial_with_mark(to: SocketAddr, mark: Option<u32>) -> io::Res
     }
 
     without_delay(socket.connect(to).await?)
+}
+
+/// Like [`dial`], but avoids the temporary source addresses of IPv6 privacy extensions, which expire within
+/// days.
+pub(crate) async fn dial_from_stable_address(host: &str, port: u16) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::other(format!("{host} has no address"));
+    for to in lookup_host((host, port)).await? {
+        match dial_one_from_stable_address(to).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn dial_one_from_stable_address(to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { stable_ipv6_socket()? };
+    without_delay(socket.connect(to).await?)
+}
+
+fn stable_ipv6_socket() -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v6()?;
+    let preference: c_int = libc::IPV6_PREFER_SRC_PUBLIC;
+
+    // SAFETY: the socket is open, and the kernel reads only the bytes of `preference`.
+    #[allow(unsafe_code)]
+    let status = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IPV6,
+            libc::IPV6_ADDR_PREFERENCES,
+            (&raw const preference).cast(),
+            size_of::<c_int>() as libc::socklen_t,
+        )
+    };
+    if status != 0 {
+        let error = io::Error::last_os_error();
+        tracing::debug!(%error, "failed to prefer a stable source address");
+    }
+    Ok(socket)
 }
 
 /// With Nagle's algorithm, the second write of a request would wait for the peer's delayed ACK.

@@ -22,13 +22,14 @@ use crate::object::node_identity::SERVING_SIGNER;
 use crate::stdx::background_job::{BackgroundJob, JobKind};
 use crate::stdx::clock::{SharedClock, sleep_until_clock_is_set};
 use crate::stdx::ids;
+use crate::stdx::ip::DualStack;
 
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----\n";
 
 /// The node that the kubelet serving certificate is for, and the API client that requests it.
 pub struct Owner {
     pub name: String,
-    pub ip: IpAddr,
+    pub ips: DualStack<IpAddr>,
     pub ca_pem: String,
     pub http: Http,
     pub clock: SharedClock,
@@ -38,7 +39,7 @@ pub struct Owner {
 pub struct ServingCertificate {
     owner: Owner,
     key: KeyPair,
-    /// The name of the CertificateSigningRequest. It is a hash of the node's name, IP address, CA and
+    /// The name of the CertificateSigningRequest. It is a hash of the node's name, IP addresses, CA and
     /// public key, so a restarted agent finds its pending request again.
     request: String,
     /// The file that holds the CertificateSigningRequest's name on its first line, then the certificate.
@@ -62,7 +63,7 @@ impl ServingCertificate {
         // During a CA rotation, the CA that does not sign follows the one that does.
         let issuer = owner.ca_pem.split_inclusive(CERTIFICATE_END).next().unwrap_or_default();
         let digest = Sha256::new()
-            .chain_update(format!("{} {} {issuer}", owner.name, owner.ip))
+            .chain_update(format!("{} {} {issuer}", owner.name, owner.ips))
             .chain_update(key.subject_public_key_info());
         let digest = format!("{:x}", digest.finalize());
         let request = format!("kubelet-serving-{digest:.16}");
@@ -81,7 +82,8 @@ impl ServingCertificate {
     }
 
     fn certificate_params(&self) -> anyhow::Result<CertificateParams> {
-        let mut params = CertificateParams::new([self.owner.ip.to_string()])?;
+        let names: Vec<String> = self.owner.ips.iter().map(|ip| ip.to_string()).collect();
+        let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         params.distinguished_name.push(DnType::CommonName, node_user_name(&self.owner.name));
         Ok(params)

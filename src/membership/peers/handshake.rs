@@ -14,6 +14,7 @@ use super::{ALPN, Peers, wire};
 use crate::api::masters::records::MemberRecord;
 use crate::api::pki::member;
 use crate::api::pki::{self, ClientTlsOptions, Leaf};
+use crate::stdx::ip::join_host_port;
 use crate::stdx::{connector, format};
 use crate::store::MemberTooOld;
 
@@ -101,9 +102,9 @@ impl Peers {
         let (host, port) =
             to.host_port().with_context(|| format!("invalid peer URL {:?}", to.url))?;
         let connecting = timeout(CONNECT_TIMEOUT, connector::dial((&*host, port)));
-        let tcp = connecting
-            .await
-            .with_context(|| format!("timed out connecting to {host}:{port}"))??;
+        let tcp = connecting.await.with_context(|| {
+            format!("timed out connecting to {}", join_host_port(&host, port))
+        })??;
 
         let identity = Some(pki.identity(Leaf::Member)?);
         let config = ClientTlsOptions { ca_pem: pki.ca().pem().to_owned(), identity };

@@ -204,7 +204,9 @@ async fn connect_to_master(
 ) -> anyhow::Result<TlsStream<TcpStream>> {
     let master = Server::parse(url, None)?;
     let config = pki::client_config(credentials, &[SESSIONS_ALPN, ALPN])?;
-    let tcp = master.connect().await?;
+
+    // The masters probe this host at the tunnel's source address, and would take its expiry for a failure.
+    let tcp = master.connect_from_stable_address().await?;
     Ok(connector::start_tls(config, master.name.clone(), tcp).await?)
 }
 

@@ -4,7 +4,7 @@
 //! disconnect. A request for an unregistered node fails with 503.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub struct NodeRegistry {
     joined: Notify,
     grace_deadline: Option<Instant>,
     /// The addresses from which the nodes on other hosts are connected.
-    addresses: watch::Sender<BTreeMap<String, Ipv4Addr>>,
+    addresses: watch::Sender<BTreeMap<String, IpAddr>>,
     unreachable_check: RwLock<Option<UnreachableCheck>>,
 }
 
@@ -75,15 +75,18 @@ impl NodeRegistry {
 
     /// Records where the newest connection of a registered node comes from.
     pub(crate) fn set_address(&self, node: &str, address: IpAddr) {
-        self.addresses.send_if_modified(|addresses| match address.to_canonical() {
-            IpAddr::V4(address) if !address.is_loopback() => {
-                addresses.insert(node.to_owned(), address) != Some(address)
-            }
-            _ => addresses.remove(node).is_some(),
+        let address = address.to_canonical();
+        // Without its link, a link-local address identifies no host.
+        let needs_link = matches!(address, IpAddr::V6(address) if address.is_unicast_link_local());
+        let is_usable = !needs_link && !address.is_loopback();
+
+        self.addresses.send_if_modified(|addresses| match is_usable {
+            true => addresses.insert(node.to_owned(), address) != Some(address),
+            false => addresses.remove(node).is_some(),
         });
     }
 
-    pub(crate) fn watch_addresses(&self) -> watch::Receiver<BTreeMap<String, Ipv4Addr>> {
+    pub(crate) fn watch_addresses(&self) -> watch::Receiver<BTreeMap<String, IpAddr>> {
         self.addresses.subscribe()
     }
 
@@ -245,10 +248,11 @@ mod tests {
         let nodes = NodeRegistry::default();
         let id = nodes.register("a", Arc::new(NamedMockNode("")));
         nodes.set_address("a", "::ffff:192.0.2.1".parse().unwrap());
-        nodes.set_address("local", Ipv4Addr::LOCALHOST.into());
+        nodes.set_address("local", [127, 0, 0, 1].into());
+        nodes.set_address("neighbour", "fe80::1".parse().unwrap());
 
         let addresses = nodes.watch_addresses();
-        let expected = BTreeMap::from([("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]);
+        let expected = BTreeMap::from([("a".to_owned(), IpAddr::from([192, 0, 2, 1]))]);
         assert_eq!(*addresses.borrow(), expected);
         nodes.unregister("a", id);
         assert!(addresses.borrow().is_empty());
