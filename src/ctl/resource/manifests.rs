@@ -111,7 +111,7 @@ fn append_parsed_objects(
 /// Returns the documents of a manifest. `List` objects are flattened.
 pub fn parse(body: &[u8]) -> anyhow::Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for mut document in decode::yaml_documents(body).map_err(anyhow::Error::msg)? {
+    for mut document in parse_documents(body)? {
         let is_list = meta::text(&document, &["kind"]).ends_with("List");
         match document.get_mut("items") {
             Some(Value::Array(items)) if is_list => objects.append(items),
@@ -119,6 +119,21 @@ pub fn parse(body: &[u8]) -> anyhow::Result<Vec<Value>> {
         }
     }
     Ok(objects)
+}
+
+fn parse_documents(body: &[u8]) -> anyhow::Result<Vec<Value>> {
+    let json = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let mut stream = serde_json::Deserializer::from_slice(json).into_iter::<Value>();
+
+    // JSON objects without a separator, as `jq` prints them, are not YAML. All other JSON is.
+    if let Some(Ok(first @ Value::Object(_))) = stream.next()
+        && json[stream.byte_offset()..].trim_ascii_start().starts_with(b"{")
+    {
+        let documents: Result<_, _> = std::iter::once(Ok(first)).chain(stream).collect();
+        return Ok(documents?);
+    }
+
+    decode::yaml_documents(body).map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]
@@ -132,5 +147,19 @@ mod tests {
         append_parsed_objects("x", text, &mut objects).unwrap();
         let kinds: Vec<_> = objects.iter().map(|(_, object)| object["kind"].clone()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
+    }
+
+    #[test]
+    fn json_documents_need_no_separator() {
+        let expected = parse(b"{kind: A}\n---\n{kind: B}").unwrap();
+        let documents = [r#"{"kind": "A"}"#, r#"{"kind": "List", "items": [{"kind": "B"}]}"#];
+
+        for separator in ["", "\r\n", "\n---\n"] {
+            assert_eq!(parse(documents.join(separator).as_bytes()).unwrap(), expected);
+        }
+        assert_eq!(parse(format!("\u{feff}{}", documents.concat()).as_bytes()).unwrap(), expected);
+
+        let error = parse(b"{}\n{}\n{\"kind\":").unwrap_err();
+        assert!(error.to_string().contains("line 3"), "{error}");
     }
 }
