@@ -307,6 +307,7 @@ pub(crate) struct UpdateConfig {
 pub(crate) struct Network {
     pub external: bool,
     pub internal: bool,
+    pub enable_ipv6: bool,
     pub driver: Option<String>,
 }
 

@@ -345,7 +345,7 @@ const NETWORK_DEFINITION: Shape = Fields(&[
     ("driver", Text),
     ("driver_opts", NETWORK),
     ("enable_ipv4", NETWORK),
-    ("enable_ipv6", NETWORK),
+    ("enable_ipv6", Flag),
     ("external", Flag),
     ("internal", Flag),
     ("ipam", Warn("the cluster assigns addresses")),

@@ -21,6 +21,7 @@ use crate::ctl::resource::watcher::WatchRetry;
 use crate::ctl::view;
 use crate::object::Value;
 use crate::object::status::Status;
+use crate::stdx::ip::join_host_port;
 
 /// How long an overdue update may take to be rolled back. A first deployment never is.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
@@ -273,7 +274,7 @@ fn report_ports(services: &[Value]) -> Result<()> {
         for port in ports.iter().take(REPORTED_PORTS_MAX) {
             let place = match is_node_port {
                 true => format!("port {} of each node", Value::from(port.node_port)),
-                false => format!("{address}:{}", port.port),
+                false => join_host_port(address, port.port),
             };
             let target = &port.target_port.0;
             let protocol = &port.protocol;

@@ -243,7 +243,14 @@ fn strip_service(service: &mut Value, managed_fields: &Value) {
     if service["spec"]["clusterIP"] != "None" {
         remove_from_spec(service, &["clusterIP"]);
     }
-    remove_from_spec(service, &["clusterIPs", "ipFamilies", "healthCheckNodePort"]);
+    remove_from_spec(service, &["clusterIPs", "healthCheckNodePort"]);
+
+    // Each cluster uses its own families, unless somebody chose them.
+    let path = ["fieldsV1", "f:spec", "f:ipFamilies"];
+    let mut managers = managed_fields.as_array().into_iter().flatten();
+    if !managers.any(|manager| meta::at(manager, &path).is_some()) {
+        remove_from_spec(service, &["ipFamilies"]);
+    }
 
     let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut);
     for port in ports.into_iter().flatten() {
@@ -283,5 +290,21 @@ fn strip_pod(pod: &mut Value) {
         if !gates.is_empty() {
             meta::set(pod, &["spec", "schedulingGates"], gates);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_chosen_ip_families_are_copied() {
+        let mut service = json!({"spec": {"ipFamilies": ["IPv6"]}});
+
+        strip_service(&mut service, &json!([{"fieldsV1": {"f:spec": {"f:ipFamilies": {}}}}]));
+        assert_eq!(service["spec"]["ipFamilies"], json!(["IPv6"]));
+
+        strip_service(&mut service, &json!([{"fieldsV1": {"f:spec": {}}}]));
+        assert!(service["spec"]["ipFamilies"].is_null());
     }
 }

@@ -7,6 +7,7 @@ use crate::ctl::view::pod::{
 };
 use crate::ctl::view::{self, Quantities};
 use crate::object::{Value, meta};
+use crate::stdx::ip::join_host_port;
 use crate::stdx::sort::StableSort;
 
 /// The indentation of a section's title and of the names in it.
@@ -286,7 +287,7 @@ fn format_probe(probe: &Probe) -> String {
         format!("exec [{}]", exec.command.join(" "))
     } else if let Some(get) = &probe.http_get {
         let scheme = or_if_empty(&get.scheme, "http").to_lowercase();
-        format!("http-get {scheme}://{}:{}{}", get.host, get.port, get.path)
+        format!("http-get {scheme}://{}{}", join_host_port(&get.host, &get.port), get.path)
     } else if let Some(tcp) = &probe.tcp_socket {
         format!("tcp-socket {}:{}", tcp.host, tcp.port)
     } else {

@@ -8,6 +8,7 @@ use crate::ctl::view;
 use crate::ctl::view::service::{EndpointSlice, Service, ServicePort};
 use crate::object::Value;
 use crate::object::well_known::label::SERVICE_NAME;
+use crate::stdx::ip::join_host_port;
 
 /// Endpoints listed per port before "+ N more...", as in kubectl.
 const ENDPOINTS_SHOWN: usize = 3;
@@ -80,10 +81,7 @@ fn format_ready_endpoints(slices: &[EndpointSlice], port_name: &str) -> String {
             let number = port.port.map(|number| number.to_string()).unwrap_or_default();
             let ready = slice.endpoints.iter().filter(|it| it.conditions.ready != Some(false));
             for address in ready.filter_map(|endpoint| endpoint.addresses.first()) {
-                addresses.push(match address.contains(':') {
-                    true => format!("[{address}]:{number}"),
-                    false => format!("{address}:{number}"),
-                });
+                addresses.push(join_host_port(address, &number));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Converts a service's names, ports and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use serde_json::json;
 
@@ -66,6 +66,7 @@ impl Converter<'_> {
         let service = self.service;
         let mut object = self.service_object("v1", "Service", "");
         object["spec"]["selector"] = self.selector();
+        self.set_ip_family_policy(&mut object["spec"]);
 
         let exposed = service.expose.iter().filter_map(|text| {
             let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -92,6 +93,19 @@ impl Converter<'_> {
             object["metadata"]["annotations"][DNS_ALIASES] = json!(aliases.join(","));
         }
         self.add(&self.locate(""), object);
+    }
+
+    /// Gives a Service both families if the file asks for IPv6. That is not the default, because many images
+    /// listen only on 0.0.0.0.
+    fn set_ip_family_policy(&self, spec: &mut Value) {
+        let service = self.service;
+        let mut networks =
+            service.networks.keys().filter_map(|name| self.project.networks.get(name));
+        let has_ipv6_port = service.ports.iter().any(|port| port.host_ip.as_deref() == Some("::"));
+
+        if has_ipv6_port || networks.any(|network| network.enable_ipv6) {
+            spec["ipFamilyPolicy"] = json!("PreferDualStack");
+        }
     }
 
     /// Returns the names of the service, except that of its Service.
@@ -134,8 +148,8 @@ impl Converter<'_> {
                 }
             } else if is_fixed && RESERVED_PORTS.contains(&(&*protocol, number)) {
                 self.refuse(&key, &format!("the nodes need the port {number}; publish another"));
-            } else if host_ip(port).is_some_and(|address| address.contains(':')) {
-                self.refuse(&key, "ports are published on IPv4 addresses only");
+            } else if host_ip(port).is_some_and(|ip| ip.parse() == Ok(Ipv6Addr::LOCALHOST)) {
+                self.refuse(&key, "Linux cannot forward from ::1; publish on 127.0.0.1");
             } else if host_ip(port).is_some() || (port.mode == "host" && is_fixed) {
                 self.is_exclusive = true;
                 let mut entry =
@@ -165,6 +179,7 @@ impl Converter<'_> {
             if !ports.is_null() {
                 spec["selector"] = self.selector();
                 spec["ports"] = ports;
+                self.set_ip_family_policy(&mut spec);
                 let mut object = self.service_object("v1", "Service", suffix);
                 if suffix == PUBLISHED_SUFFIX {
                     object["metadata"]["annotations"][LOCALHOST] = json!("true");
@@ -203,11 +218,8 @@ impl Converter<'_> {
         let service = self.service;
         let mut servers = Vec::new();
         for server in &service.dns {
-            match server.parse() {
-                Ok(IpAddr::V4(_)) => servers.push(server.as_str()),
-                Ok(IpAddr::V6(_)) => {
-                    self.warn("dns", &format!("pods have no IPv6, so {server} is left out"))
-                }
+            match server.parse::<IpAddr>() {
+                Ok(_) => servers.push(server.as_str()),
                 Err(_) => self.refuse("dns", &format!("`{server}` is not an IP address")),
             }
         }

@@ -134,6 +134,25 @@ fn a_range_of_ports_takes_no_node_ports() {
 }
 
 #[test]
+fn ipv6_is_used_where_the_file_asks_for_it() {
+    let manifests = converted(
+        "{networks: {six: {enable_ipv6: true}}, services: {plain: {image: x},
+           attached: {image: x, networks: [six]}, open: {image: x, ports: ['[::]:80:80']}}}",
+    );
+    let policy = |name| &find(&manifests, "Service", name)["spec"]["ipFamilyPolicy"];
+    assert!(policy("plain").is_null());
+    assert_eq!(policy("attached"), "PreferDualStack");
+    assert_eq!(policy("open-published"), "PreferDualStack");
+
+    let manifests = web("ports: ['[2001:db8::1]:80:80'], dns: '2001:db8::53'");
+    assert_eq!(container(&manifests)["ports"][0]["hostIP"], "2001:db8::1");
+    assert_eq!(pod_annotations(&manifests)[DNS_SERVERS], "2001:db8::53");
+
+    let error = try_convert("services: {web: {image: x, ports: ['[::1]:80:80']}}", &inputs());
+    assert!(error.err().unwrap().ends_with("publish on 127.0.0.1"));
+}
+
+#[test]
 fn separate_networks_become_policies() {
     let manifests = converted(
         "{networks: {front: {}, back: {internal: true}}, services: {
