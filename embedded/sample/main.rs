@@ -45,7 +45,7 @@ fn main() {
         return;
     }
     let port = std::env::var("PORT").unwrap_or_else(|_| "8080".to_owned());
-    let address = format!("0.0.0.0:{port}");
+    let address = format!("{}:{port}", if has_ipv6_address() { "[::]" } else { "0.0.0.0" });
     let listener = match TcpListener::bind(&address) {
         Ok(listener) => listener,
         Err(error) => {
@@ -69,11 +69,18 @@ fn main() {
     }
 }
 
+/// Whether an interface has an IPv6 address of global scope. A socket on `[::]` also accepts IPv4.
+fn has_ipv6_address() -> bool {
+    let addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
+    addresses.lines().any(|line| line.split_whitespace().nth(3) == Some("00"))
+}
+
 /// `sample get http://HOST[:PORT]/PATH`: a minimal client for testing DNS and routing from a pod.
 fn get(url: &str) -> std::io::Result<()> {
     let rest = url.strip_prefix("http://").unwrap_or(url);
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let address = if host.contains(':') { host.to_owned() } else { format!("{host}:80") };
+    let has_port = host.contains(':') && !host.ends_with(']');
+    let address = if has_port { host.to_owned() } else { format!("{host}:80") };
     let mut stream = TcpStream::connect(dns::resolve(&address)?.as_slice())?;
     stream.set_read_timeout(Some(IDLE))?;
     write!(stream, "GET /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")?;

@@ -41,14 +41,14 @@ start_clusterd() {
     CLUSTERD_EVICTION_HARD="${CLUSTERD_EVICTION_HARD-memory.available<100Mi}" \
     CLUSTERD_SHUTDOWN_GRACE_PERIOD="${CLUSTERD_SHUTDOWN_GRACE_PERIOD-0}" \
     "$dir/bin/clusterd" "${role[@]}" \
-    --node-ip "$(address_of "$host")" --node-name "$host"
+    --node-ip "$(node_ips_of "$host")" --node-name "$host"
 }
 
 # Whom a new host joins, and with what: one for masters opens more, and only for an hour.
 ask_for_token() {
   local host=$1 dir friend
   dir=$(dir_of "$host") friend=$(any_master)
-  echo "https://$(address_of "$friend"):6443" >"$dir/join"
+  echo "https://$(api_of "$friend")" >"$dir/join"
   if [ -e "$dir/master" ]; then
     (umask 077 && on "$friend" "$BIN" token create --master --description "$host" >"$dir/token.new")
   else
@@ -68,7 +68,7 @@ clusterd_pid() {
   # A reload changes the id. This file may be left from before a reboot, and then names any process.
   # Only clusterd has the host's address as an argument.
   pid=$(cat "$dir/data/clusterd.pid" 2>/dev/null) || true
-  if [ -n "$pid" ] && grep -qszxF -- "$(address_of "$host")" "$proc/$pid/cmdline"; then
+  if [ -n "$pid" ] && grep -qszxF -- "$(node_ips_of "$host")" "$proc/$pid/cmdline"; then
     echo "$pid"
     return
   fi

@@ -3,7 +3,6 @@
 
 hosts() { find "$DIR/hosts" -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -V; }
 dir_of() { echo "$DIR/hosts/$1"; }
-address_of() { echo "$LINK.${1#host}"; }
 masters() { for host in $(hosts); do [ ! -e "$(dir_of "$host")/master" ] || echo "$host"; done; }
 
 # alive PIDFILE WORD: the process of that file runs and is ours.
@@ -94,7 +93,7 @@ boot_host() {
   setsid unshare --net --mount --uts --ipc --pid --fork -- \
     "$SELF" _host "$NAME" "$host" </dev/null >"$dir/host.log" 2>&1 &
   until_true "$host exists" test -s "$dir/pid"
-  plug_in "$host" "$(cat "$dir/pid")" "$(address_of "$host")"
+  plug_in "$host" "$(cat "$dir/pid")" "${host#host}"
 }
 
 # Processes, mounts, links and addresses are lost; files stay.

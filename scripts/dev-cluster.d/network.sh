@@ -2,6 +2,19 @@
 # Sourced, never run.
 # shellcheck shell=bash
 
+families() { cat "$DIR/families" 2>/dev/null || echo ipv4; }
+
+# addresses_of HOST: one on each line, the primary one first.
+addresses_of() {
+  local family
+  for family in $(families); do
+    if [ "$family" = ipv4 ]; then echo "$LINK.${1#host}"; else echo "$LINK6:${1#host}"; fi
+  done
+}
+address_of() { addresses_of "$1" | sed -n 1p; }
+node_ips_of() { addresses_of "$1" | paste -sd,; }
+api_of() { address_of "$1" | sed 's/.*:.*/[&]/; s/$/:6443/'; }
+
 switch() { nsenter --target "$(cat "$DIR/switch.pid")" --net -- "$@"; }
 
 client() {
@@ -26,15 +39,23 @@ make_network() {
   plug_in client "$(cat "$DIR/client.pid")" "$CLIENT"
 }
 
-# plug_in PORT PID ADDRESS: connects the network namespace of a process to the switch.
+# plug_in PORT PID NUMBER: connects the network namespace of a process to the switch.
 plug_in() {
-  local port=$1 pid=$2 address=$3 mac
+  local port=$1 pid=$2 number=$3 address mac
   # A network card keeps its address across a reboot.
-  mac=$(printf '02:00:00:00:00:%02x' "${address##*.}")
+  mac=$(printf '02:00:00:00:00:%02x' "$number")
 
   switch ip link add "$port" type veth peer name eth0 address "$mac" netns "$pid"
   switch ip link set "$port" master bridge up
-  nsenter --target "$pid" --net -- ip address add "$address/24" dev eth0
+  for address in $(addresses_of "$number"); do
+    if [[ $address = *:* ]]; then
+      # An IPv4 address also survives a link that goes down.
+      nsenter --target "$pid" --net -- sh -c 'echo 1 >/proc/sys/net/ipv6/conf/eth0/keep_addr_on_down'
+      nsenter --target "$pid" --net -- ip address add "$address/64" dev eth0 nodad
+    else
+      nsenter --target "$pid" --net -- ip address add "$address/24" dev eth0
+    fi
+  done
   nsenter --target "$pid" --net -- ip link set eth0 up
 }
 
@@ -44,17 +65,21 @@ cut_link() {
   '') switch ip link set "$1" down ;;
   --silent) switch ip link set "$1" nomaster ;;
   --one-way)
+    # Neighbour discovery passes, as ARP does.
     on "$1" nft 'add table inet dev-cluster-cut
       add chain inet dev-cluster-cut hear { type filter hook prerouting priority -500; }
+      add rule inet dev-cluster-cut hear icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
       add rule inet dev-cluster-cut hear iifname "eth0" drop'
     ;;
   --api)
     on "$1" nft "add table inet dev-cluster-api
       add chain inet dev-cluster-api hear { type filter hook prerouting priority -500; }
-      add rule inet dev-cluster-api hear iifname eth0 ip saddr != $CLIENT tcp dport 6443 drop
+      add rule inet dev-cluster-api hear iifname eth0 ip saddr != $LINK.$CLIENT tcp dport 6443 drop
+      add rule inet dev-cluster-api hear iifname eth0 ip6 saddr != $LINK6:$CLIENT tcp dport 6443 drop
       add rule inet dev-cluster-api hear iifname eth0 tcp sport 6443 drop
       add chain inet dev-cluster-api speak { type filter hook postrouting priority 500; }
-      add rule inet dev-cluster-api speak oifname eth0 ip daddr != $CLIENT tcp sport 6443 drop
+      add rule inet dev-cluster-api speak oifname eth0 ip daddr != $LINK.$CLIENT tcp sport 6443 drop
+      add rule inet dev-cluster-api speak oifname eth0 ip6 daddr != $LINK6:$CLIENT tcp sport 6443 drop
       add rule inet dev-cluster-api speak oifname eth0 tcp dport 6443 drop"
     ;;
   *) fail "cut: $2 is not one of --silent, --one-way and --api" ;;
@@ -75,7 +100,7 @@ link_state() {
 }
 
 # kubeconfig_for HOST ADDRESS:PORT: prints the master's kubeconfig with another server.
-kubeconfig_for() { sed "s|https://[0-9.]*:6443|https://$2|" "$(dir_of "$1")/kubeconfig.yaml"; }
+kubeconfig_for() { sed "s|https://[][0-9a-f.:]*:6443|https://$2|" "$(dir_of "$1")/kubeconfig.yaml"; }
 
 free_port() {
   local port=$FIRST_API_PORT

@@ -4,6 +4,7 @@
 //! It is one test because starting hosts and their Docker Engines dominates the cost. The script runs in
 //! its own network namespace, so that the state before and after can be compared exactly.
 
+mod ipv6;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
