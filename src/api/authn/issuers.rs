@@ -5,7 +5,9 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::jwt::Signer;
-use super::oidc::{FetchJson, KeyCache, KeySource, KeysUnavailable, OidcAuthenticator, OidcConfig};
+use super::oidc::{
+    ClaimSources, Fetch, KeyCache, KeySource, KeysUnavailable, OidcAuthenticator, OidcConfig,
+};
 use crate::stdx::clock::SharedClock;
 use crate::stdx::tasks::Tasks;
 
@@ -13,7 +15,7 @@ pub(super) type IssuerList = Vec<Arc<OidcAuthenticator>>;
 
 pub(crate) struct Issuers {
     current: RwLock<IssuerList>,
-    fetch: FetchJson,
+    fetch: Fetch,
     clock: SharedClock,
     tasks: Tasks,
 }
@@ -29,7 +31,7 @@ impl Issuers {
     /// Contacts no issuer.
     pub(crate) fn new(
         configs: Vec<OidcConfig>,
-        fetch: FetchJson,
+        fetch: Fetch,
         clock: SharedClock,
         tasks: &Tasks,
     ) -> Arc<Self> {
@@ -54,7 +56,8 @@ impl Issuers {
             });
 
             let clock = self.clock.clone();
-            list.push(Arc::new(OidcAuthenticator { keys, algorithms, rules, clock }));
+            let sources = ClaimSources::default();
+            list.push(Arc::new(OidcAuthenticator { keys, algorithms, rules, clock, sources }));
         }
         list
     }

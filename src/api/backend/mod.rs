@@ -15,7 +15,7 @@ use std::time::Duration;
 use http::{HeaderValue, Request, Uri, header};
 
 pub(crate) use self::error::{BackendError, CallError};
-pub(crate) use self::fetch::JsonFetcher;
+pub(crate) use self::fetch::Fetcher;
 use self::pool::Pool;
 use self::resolve::Destination;
 pub(crate) use self::resolve::{ResolveError, ServicePortRef};
@@ -191,6 +191,11 @@ impl Backends {
 
 /// The JSON body of a successful response.
 pub(crate) async fn read_json(response: Reply) -> Result<Value, BackendError> {
+    serde_json::from_slice(&read_body(response).await?).map_err(BackendError::NotJson)
+}
+
+/// The body of a successful response.
+async fn read_body(response: Reply) -> Result<bytes::Bytes, BackendError> {
     let code = response.status();
     let bytes =
         body::read(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(
@@ -205,7 +210,7 @@ pub(crate) async fn read_json(response: Reply) -> Result<Value, BackendError> {
         return Err(BackendError::Unsuccessful { code, quoted: text.trim().to_owned() });
     }
 
-    serde_json::from_slice(&bytes).map_err(BackendError::NotJson)
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ use super::Master;
 use crate::api::authn::Authentication;
 use crate::api::authn::config::{AuthenticationConfig, reload};
 use crate::api::authn::issuers::Issuers;
-use crate::api::authn::oidc::FetchJson;
+use crate::api::authn::oidc::Fetch;
 use crate::api::authn::token_use::{GetClient, TokenUse};
-use crate::api::backend::JsonFetcher;
+use crate::api::backend::Fetcher;
 use crate::api::bootstrap;
 use crate::api::local::LocalClient;
 use crate::api::server::Api;
@@ -48,13 +48,13 @@ fn client_of(api: BuiltApi) -> GetClient {
 }
 
 /// Returns a function that fetches through the API server's backend connections.
-fn fetch_through(api: BuiltApi, cluster_domain: String) -> FetchJson {
-    Arc::new(move |url: String, ca_pem: &str| {
+fn fetch_through(api: BuiltApi, cluster_domain: String) -> Fetch {
+    Arc::new(move |request| {
         let api = api.get().and_then(Weak::upgrade);
-        let fetcher = JsonFetcher::new(ca_pem, &cluster_domain);
+        let fetcher = Fetcher::new(&request.ca_pem, &cluster_domain);
         Box::pin(async move {
             let api = api.ok_or_else(|| "the API server is not running".to_owned())?;
-            Ok(fetcher.get(&api, &url).await?)
+            Ok(fetcher.get(&api, &request.url, &request.bearer_token).await?)
         })
     })
 }

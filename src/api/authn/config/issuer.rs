@@ -119,7 +119,7 @@ fn audiences(issuer: &Field) -> Result<Vec<String>> {
 
 fn compile(field: &Field, variable: Variable) -> Result<TokenExpression> {
     TokenExpression::compile(field.required_text()?, variable)
-        .map_err(|problems| field.error(format!("compilation failed: {problems}")))
+        .map_err(|error| field.error(error.to_string()))
 }
 
 fn mapping(field: &Field) -> Result<Mapping> {

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::*;
 use crate::api::authn::issuers::Issuers;
-use crate::api::authn::oidc::FetchJson;
+use crate::api::authn::oidc::Fetch;
 use crate::api::authn::review::user_info;
 use crate::object::Value;
 use crate::object::patch::merge;
@@ -141,9 +141,9 @@ fn audiences_of(issuers: &Issuers, url: &str) -> Option<Vec<String>> {
 #[tokio::test(start_paused = true)]
 async fn a_reload_keeps_the_last_good_file() {
     static IS_UP: AtomicBool = AtomicBool::new(false);
-    let fetch: FetchJson = Arc::new(|_, _| {
+    let fetch: Fetch = Arc::new(|_| {
         let document = json!({"issuer": "https://b.test", "keys": []});
-        let response = IS_UP.load(Ordering::Relaxed).then_some(document);
+        let response = IS_UP.load(Ordering::Relaxed).then(|| document.to_string().into());
         std::future::ready(response.ok_or_else(|| "connection refused".into())).boxed()
     });
 

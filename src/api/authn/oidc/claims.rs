@@ -66,8 +66,6 @@ pub(crate) enum ClaimError {
     NoUid(String),
     #[error("email not verified")]
     EmailNotVerified,
-    #[error("groups claim {0:?} is distributed, which is not supported")]
-    DistributedGroups(String),
     #[error("groups claim {0:?} is not a string or a list of strings")]
     InvalidGroups(String),
     #[error(transparent)]
@@ -76,8 +74,7 @@ pub(crate) enum ClaimError {
 
 impl ClaimRules {
     pub(crate) fn user(&self, mut claims: Value, now: Timestamp) -> Result<User, ClaimError> {
-        self.check_audience(&claims)?;
-        check_times(&claims, now)?;
+        self.check_validity(&claims, now)?;
         self.check_required_claims(&claims)?;
 
         convert_numbers_to_doubles(&mut claims);
@@ -96,6 +93,12 @@ impl ClaimRules {
             check_conditions(&self.user_conditions, &input)?;
         }
         Ok(user)
+    }
+
+    /// Checks that a token is meant for this cluster and this time.
+    pub(super) fn check_validity(&self, claims: &Value, now: Timestamp) -> Result<(), ClaimError> {
+        self.check_audience(claims)?;
+        check_times(claims, now)
     }
 
     fn check_audience(&self, claims: &Value) -> Result<(), ClaimError> {
@@ -159,10 +162,6 @@ impl ClaimRules {
             Mapping::Unset => Ok(Vec::new()),
             Mapping::Expression(expression) => Ok(expression.strings(claims)?),
             Mapping::Claim { name, prefix } => {
-                if claims[name].is_null() && !claims["_claim_names"][name].is_null() {
-                    return Err(ClaimError::DistributedGroups(name.clone()));
-                }
-
                 let groups = string_or_list(&claims[name])
                     .ok_or_else(|| ClaimError::InvalidGroups(name.clone()))?;
                 Ok(groups.iter().map(|group| format!("{prefix}{group}")).collect())

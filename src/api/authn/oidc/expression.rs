@@ -17,6 +17,11 @@ pub(crate) struct TokenExpression {
     selected_fields: Vec<String>,
 }
 
+/// The compiler's list of problems.
+#[derive(Debug, thiserror::Error)]
+#[error("compilation failed: {0}")]
+pub(crate) struct CompileError(String);
+
 /// Why an expression refuses a token.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExpressionError {
@@ -39,15 +44,14 @@ fn user_type() -> Type {
 }
 
 impl TokenExpression {
-    /// The error is the compiler's list of problems.
-    pub(crate) fn compile(source: &str, variable: Variable) -> Result<Self, String> {
+    pub(crate) fn compile(source: &str, variable: Variable) -> Result<Self, CompileError> {
         let globals = match variable {
             Variable::Claims => [("claims", Some(Type::map(Type::STRING, Type::DYN)))],
             Variable::User => [("user", Some(user_type()))],
         };
 
-        let mut compiled =
-            Expression::compile(source, Env { globals: &globals, ..Env::default() })?;
+        let mut compiled = Expression::compile(source, Env { globals: &globals, ..Env::default() })
+            .map_err(CompileError)?;
         let selected_fields = compiled.unescape_selected_fields();
         Ok(Self { source: source.to_owned(), compiled, selected_fields })
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
@@ -23,18 +24,28 @@ const KEYS_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 100;
 
-/// Fetches the JSON document at an HTTPS URL, trusting the CAs of a [`KeySource`].
-pub(crate) type FetchJson =
-    Arc<dyn Fn(String, &str) -> BoxFuture<'static, Result<Value, FetchError>> + Send + Sync>;
+/// Fetches the document at an HTTPS URL.
+pub(crate) type Fetch =
+    Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, Result<Bytes, FetchError>> + Send + Sync>;
 
-/// The error of whichever HTTP client is behind [`FetchJson`].
-type FetchError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) struct FetchRequest {
+    pub(crate) url: String,
+    /// If empty, the host's CAs are trusted.
+    pub(crate) ca_pem: String,
+    /// If empty, the request is anonymous.
+    pub(crate) bearer_token: String,
+}
+
+/// The error of whichever HTTP client is behind [`Fetch`].
+pub(super) type FetchError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why a refresh failed.
 #[derive(Debug, thiserror::Error)]
 enum RefreshError {
     #[error(transparent)]
     Fetch(FetchError),
+    #[error("the document at {url} is not JSON: {cause}")]
+    NotJson { url: String, cause: serde_json::Error },
     #[error("no response within {REFRESH_TIMEOUT:?}")]
     Timeout,
     #[error("the server is shutting down")]
@@ -71,7 +82,7 @@ impl KeySource {
 /// The signing keys of one issuer.
 pub(in crate::api::authn) struct KeyCache {
     pub source: KeySource,
-    fetch: FetchJson,
+    fetch: Fetch,
     clock: SharedClock,
     tasks: Tasks,
     state: watch::Sender<State>,
@@ -88,8 +99,30 @@ struct State {
 }
 
 impl KeyCache {
-    pub fn new(source: KeySource, fetch: FetchJson, clock: SharedClock, tasks: Tasks) -> Arc<Self> {
+    pub fn new(source: KeySource, fetch: Fetch, clock: SharedClock, tasks: Tasks) -> Arc<Self> {
         Arc::new(Self { source, fetch, clock, tasks, state: watch::Sender::default() })
+    }
+
+    /// Returns an empty cache for another issuer, for which the same CAs are trusted.
+    pub(super) fn for_issuer(&self, issuer: &str) -> Arc<Self> {
+        let ca_pem = self.source.ca_pem.clone();
+        let source = KeySource { issuer: issuer.to_owned(), discovery_url: None, ca_pem };
+        Self::new(source, self.fetch.clone(), self.clock.clone(), self.tasks.clone())
+    }
+
+    /// Fetches a document, trusting the issuer's CAs.
+    pub(super) async fn get(&self, url: &str, bearer_token: &str) -> Result<Bytes, FetchError> {
+        let request = FetchRequest {
+            url: url.to_owned(),
+            ca_pem: self.source.ca_pem.clone(),
+            bearer_token: bearer_token.to_owned(),
+        };
+        (self.fetch)(request).await
+    }
+
+    async fn get_json(&self, url: String) -> Result<Value, RefreshError> {
+        let body = self.get(&url, "").await.map_err(RefreshError::Fetch)?;
+        serde_json::from_slice(&body).map_err(|cause| RefreshError::NotJson { url, cause })
     }
 
     /// Returns the known keys without waiting.
@@ -159,19 +192,19 @@ impl KeyCache {
     }
 
     async fn fetch_keys(&self) -> Result<Arc<[PublicKey]>, RefreshError> {
-        let KeySource { issuer, discovery_url, ca_pem } = &self.source;
+        let KeySource { issuer, discovery_url, .. } = &self.source;
         let url = discovery_url.clone().unwrap_or_else(|| {
             format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))
         });
 
-        let discovery = (self.fetch)(url, ca_pem).await.map_err(RefreshError::Fetch)?;
+        let discovery = self.get_json(url).await?;
         let declared = meta::text(&discovery, &["issuer"]);
         if declared != issuer.as_str() {
             return Err(RefreshError::OtherIssuer(declared.to_owned()));
         }
 
         let url = meta::text(&discovery, &["jwks_uri"]).to_owned();
-        let key_set = (self.fetch)(url, ca_pem).await.map_err(RefreshError::Fetch)?;
+        let key_set = self.get_json(url).await?;
         let keys = key_set["keys"].as_array().ok_or(RefreshError::NoKeys)?;
         Ok(keys.iter().filter_map(PublicKey::parse).take(KEYS_MAX).collect())
     }

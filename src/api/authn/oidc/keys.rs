@@ -5,6 +5,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 use crate::object::{Value, meta};
+use crate::stdx::p521;
 
 /// An asymmetric JWS algorithm. `none` and the HMAC algorithms are absent on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,7 @@ pub(crate) enum Algorithm {
     Ps512,
     Es256,
     Es384,
+    Es512,
 }
 
 /// A name in `--oidc-signing-algs` that is not an [`Algorithm`].
@@ -25,7 +27,7 @@ pub(crate) enum Algorithm {
 pub(crate) struct UnsupportedAlgorithm;
 
 impl Algorithm {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Rs256,
         Self::Rs384,
         Self::Rs512,
@@ -34,6 +36,7 @@ impl Algorithm {
         Self::Ps512,
         Self::Es256,
         Self::Es384,
+        Self::Es512,
     ];
 
     pub(crate) fn parse(name: &str) -> Result<Self, UnsupportedAlgorithm> {
@@ -51,6 +54,7 @@ impl Algorithm {
             Self::Ps512 => "PS512",
             Self::Es256 => "ES256",
             Self::Es384 => "ES384",
+            Self::Es512 => "ES512",
         }
     }
 }
@@ -81,7 +85,7 @@ impl PublicKey {
             ("" | "sig", "RSA", _) => {
                 KeyMaterial::Rsa(RsaPublicKeyComponents { n: integer("n")?, e: integer("e")? })
             }
-            ("" | "sig", "EC", "P-256" | "P-384") => {
+            ("" | "sig", "EC", "P-256" | "P-384" | "P-521") => {
                 KeyMaterial::EllipticCurve([vec![4], bytes("x")?, bytes("y")?].concat())
             }
             _ => return None,
@@ -111,7 +115,7 @@ impl PublicKey {
                     Algorithm::Ps256 => &signature::RSA_PSS_2048_8192_SHA256,
                     Algorithm::Ps384 => &signature::RSA_PSS_2048_8192_SHA384,
                     Algorithm::Ps512 => &signature::RSA_PSS_2048_8192_SHA512,
-                    Algorithm::Es256 | Algorithm::Es384 => return false,
+                    Algorithm::Es256 | Algorithm::Es384 | Algorithm::Es512 => return false,
                 };
                 key.verify(parameters, message, signature).is_ok()
             }
@@ -119,6 +123,7 @@ impl PublicKey {
                 let curve = match algorithm {
                     Algorithm::Es256 => &signature::ECDSA_P256_SHA256_FIXED,
                     Algorithm::Es384 => &signature::ECDSA_P384_SHA384_FIXED,
+                    Algorithm::Es512 => return p521::verifies_jws(point, message, signature),
                     _ => return false,
                 };
                 UnparsedPublicKey::new(curve, point).verify(message, signature).is_ok()

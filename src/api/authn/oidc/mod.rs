@@ -4,6 +4,7 @@
 //! starts, or run in the cluster itself.
 
 mod claims;
+mod distributed;
 mod expression;
 mod key_cache;
 mod keys;
@@ -16,8 +17,10 @@ use serde::Deserialize;
 
 use self::claims::ClaimError;
 pub(crate) use self::claims::{ClaimRules, Condition, Mapping};
+pub(super) use self::distributed::ClaimSources;
+use self::distributed::DistributedClaimError;
 pub(super) use self::expression::{TokenExpression, Variable};
-pub(crate) use self::key_cache::{FetchJson, KeySource};
+pub(crate) use self::key_cache::{Fetch, KeySource};
 pub(super) use self::key_cache::{KeyCache, KeysUnavailable};
 pub(crate) use self::keys::Algorithm;
 use super::jwt::decode_json;
@@ -39,6 +42,7 @@ pub(super) struct OidcAuthenticator {
     pub(super) algorithms: Vec<Algorithm>,
     pub(super) rules: ClaimRules,
     pub(super) clock: SharedClock,
+    pub(super) sources: ClaimSources,
 }
 
 /// Why an ID token is refused.
@@ -48,6 +52,8 @@ pub(super) enum IdTokenError {
     Unverified(#[from] VerifyError),
     #[error(transparent)]
     Claims(#[from] ClaimError),
+    #[error("could not resolve the distributed groups claim: {0}")]
+    Distributed(#[from] DistributedClaimError),
 }
 
 /// Why an ID token cannot be shown to come from the issuer.
@@ -78,12 +84,21 @@ struct Header {
 impl OidcAuthenticator {
     /// Verifies an ID token that names this issuer, and returns its user. Errors never quote the token.
     pub(super) async fn authenticate(&self, token: &str) -> Result<User, IdTokenError> {
-        let claims = self.verify_signature(token).await?;
+        let mut claims = self.verify_signature(&self.keys, token).await?;
+
+        // A token that is refused anyway causes no request to a claim's endpoint.
+        self.rules.check_validity(&claims, self.clock.now())?;
+        self.resolve_groups(&mut claims).await?;
+
         Ok(self.rules.user(claims, self.clock.now())?)
     }
 
     /// Verifies the token's signature and returns its claims.
-    async fn verify_signature(&self, token: &str) -> Result<Value, VerifyError> {
+    async fn verify_signature(
+        &self,
+        keys: &Arc<KeyCache>,
+        token: &str,
+    ) -> Result<Value, VerifyError> {
         let (signed, signature) = token.rsplit_once('.').ok_or(VerifyError::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(VerifyError::Malformed)?;
 
@@ -101,9 +116,7 @@ impl OidcAuthenticator {
             key.verifies(&header.kid, algorithm, signed.as_bytes(), &signature)
         };
         // If no cached key verifies the signature, the issuer may have rotated its keys.
-        if !self.keys.cached().iter().any(verifies)
-            && !self.keys.refreshed().await?.iter().any(verifies)
-        {
+        if !keys.cached().iter().any(verifies) && !keys.refreshed().await?.iter().any(verifies) {
             return Err(VerifyError::Signature);
         }
 

@@ -46,20 +46,29 @@ struct Issuer {
     /// The published keys, or `None` while the issuer is down.
     key_set: Option<Value>,
     refreshes: usize,
+    /// What the endpoint for distributed claims answers.
+    claim_token: String,
+    claim_requests: usize,
 }
 
 fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer>>) {
-    let issuer = Arc::new(Mutex::new(Issuer { key_set, refreshes: 0 }));
+    let issuer = Arc::new(Mutex::new(Issuer { key_set, ..Issuer::default() }));
     let served = issuer.clone();
-    let fetch: FetchJson = Arc::new(move |url: String, _: &str| {
+    let fetch: Fetch = Arc::new(move |request| {
         let mut issuer = served.lock();
-        let document = if url == "https://issuer.test/.well-known/openid-configuration" {
+        if request.url == "https://issuer.test/groups" && request.bearer_token == "access" {
+            issuer.claim_requests += 1;
+            return std::future::ready(Ok(issuer.claim_token.clone().into())).boxed();
+        }
+
+        let document = if request.url == "https://issuer.test/.well-known/openid-configuration" {
             issuer.refreshes += 1;
             Some(json!({"issuer": ISSUER, "jwks_uri": "https://issuer.test/keys"}))
         } else {
             issuer.key_set.clone()
         };
-        std::future::ready(document.ok_or_else(|| "connection refused".into())).boxed()
+        let body = document.map(|document| document.to_string().into());
+        std::future::ready(body.ok_or_else(|| "connection refused".into())).boxed()
     });
     let rules = ClaimRules {
         audiences: vec!["kubectl".to_owned()],
@@ -72,8 +81,8 @@ fn authenticator(key_set: Option<Value>) -> (OidcAuthenticator, Arc<Mutex<Issuer
     let clock: SharedClock = TokioClock::from(Timestamp::from_second(1000).unwrap());
     let source = KeySource { issuer: ISSUER.to_owned(), ..KeySource::default() };
     let keys = KeyCache::new(source, fetch, clock.clone(), Tasks::new());
-    let algorithms = vec![Algorithm::Es256, Algorithm::Rs256];
-    (OidcAuthenticator { keys, algorithms, rules, clock }, issuer)
+    let algorithms = vec![Algorithm::Es256, Algorithm::Es512, Algorithm::Rs256];
+    (OidcAuthenticator { keys, algorithms, rules, clock, sources: ClaimSources::default() }, issuer)
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,4 +158,51 @@ fn only_google_may_omit_the_scheme_of_its_issuer() {
     let other = KeySource { issuer: ISSUER.to_owned(), ..Default::default() };
     assert!(!other.is_issuer("issuer.test"));
     assert!(!other.is_issuer("accounts.google.com"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn distributed_groups_are_fetched_verified_and_cached() {
+    let key = SigningKey::generate("1");
+    let (oidc, issuer) = authenticator(Some(key.key_set()));
+    let source = json!({"endpoint": "https://issuer.test/groups", "access_token": "access"});
+    let mut claims = json!({"_claim_names": {"groups": "s"}, "_claim_sources": {"s": source}});
+    let token = key.token("ES256", claims.clone());
+
+    claims["exp"] = 1.into();
+    assert!(oidc.authenticate(&key.token("ES256", claims)).await.is_err());
+    assert_eq!(issuer.lock().claim_requests, 0);
+
+    issuer.lock().claim_token = key.token("ES256", json!({"groups": ["x"]}));
+    for _ in 0..3 {
+        assert_eq!(oidc.authenticate(&token).await.unwrap().groups, ["g:x"]);
+    }
+    assert_eq!(issuer.lock().claim_requests, 1);
+
+    for (response, error) in [
+        (SigningKey::generate("1").token("ES256", json!({"groups": ["x"]})), "signature"),
+        (key.token("ES256", json!({"groups": ["x"], "aud": "other"})), "audience"),
+        (key.token("ES256", json!({"groups": ["x"], "iss": "https://other.test"})), "keys"),
+        (key.token("ES256", json!({})), "does not have the claim"),
+    ] {
+        issuer.lock().claim_token = response;
+        tokio::time::sleep(Duration::from_secs(11)).await;
+
+        let found = oidc.authenticate(&token).await.unwrap_err().to_string();
+        assert!(found.contains(error), "{error}: {found}");
+    }
+}
+
+#[test]
+fn es512_signatures_are_verified() {
+    use p521::ecdsa::signature::Signer;
+
+    let signer = p521::ecdsa::SigningKey::from_slice(&[1; 66]).unwrap();
+    let signature: p521::ecdsa::Signature = signer.sign(b"signed");
+    let point = signer.verifying_key().to_sec1_point(false);
+    let (x, y) = point.as_bytes()[1..].split_at(66);
+
+    let key = json!({"kty": "EC", "crv": "P-521", "x": BASE64.encode(x), "y": BASE64.encode(y)});
+    let key = keys::PublicKey::parse(&key).unwrap();
+    assert!(key.verifies("", Algorithm::Es512, b"signed", &signature.to_bytes()));
+    assert!(!key.verifies("", Algorithm::Es512, b"other", &signature.to_bytes()));
 }

@@ -337,7 +337,7 @@ fn check_request(encoded: &str) -> Result<(), PemError> {
     if has_wrong_signature(&request) { Err(PemError::Signature) } else { Ok(()) }
 }
 
-/// Returns false also if ring cannot tell, as for P-521 keys. The built-in signers refuse such a request,
+/// Returns false also if it cannot tell, as for short RSA keys. The built-in signers refuse such a request,
 /// but another signer may support it.
 fn has_wrong_signature(request: &X509CertificationRequest<'_>) -> bool {
     // The moduli of 2048 to 8192 bits, with the leading zero of DER. ring fails all others.
@@ -348,7 +348,7 @@ fn has_wrong_signature(request: &X509CertificationRequest<'_>) -> bool {
     {
         return false;
     }
-    matches!(request.verify_signature(), Err(X509Error::SignatureVerificationError))
+    matches!(crate::stdx::p521::verify_request(request), Err(X509Error::SignatureVerificationError))
 }
 
 /// Validates a base64-encoded PEM certificate chain.

@@ -4,6 +4,8 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use x509_parser::prelude::{FromDer, Pem, SubjectPublicKeyInfo};
 
+use crate::stdx::p521;
+
 const CERTIFICATE: &str = "CERTIFICATE";
 /// The end of the PEM label of every key format.
 const PRIVATE_KEY: &str = "PRIVATE KEY";
@@ -51,13 +53,21 @@ pub(super) fn check(chain: &[u8], key: &[u8]) -> Result<(), KeyPairError> {
     let key =
         PrivateKeyDer::try_from(key.contents.as_slice()).map_err(|_| KeyPairError::MalformedKey)?;
 
-    // Other programs can use keys that ring cannot load, such as P-521.
-    let Ok(signer) = any_supported_type(&key) else { return Ok(()) };
+    let certified = certificate.public_key();
+    let Ok(signer) = any_supported_type(&key) else {
+        // Other programs can use keys that cannot be loaded here, such as short RSA keys.
+        return match p521::public_point(key.secret_der()) {
+            Some(point) if point != *certified.subject_public_key.data => {
+                Err(KeyPairError::OtherKey)
+            }
+            _ => Ok(()),
+        };
+    };
+
     let Some(encoded) = signer.public_key() else { return Ok(()) };
     let (_, derived) =
         SubjectPublicKeyInfo::from_der(&encoded).map_err(|_| KeyPairError::MalformedKey)?;
 
-    let certified = certificate.public_key();
     if derived.algorithm.algorithm != certified.algorithm.algorithm {
         return Err(KeyPairError::OtherKeyType);
     }
