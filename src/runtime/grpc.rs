@@ -98,6 +98,10 @@ impl RpcError {
         matches!(self.code, Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
     }
 
+    pub fn code_name(&self) -> String {
+        format!("{:?}", self.code)
+    }
+
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound
     }

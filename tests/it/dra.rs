@@ -89,6 +89,15 @@ fn a_selected_device_reaches_a_container_and_then_passes_to_the_next_pod() {
         let card = fs::metadata(root.join("dev/card")).unwrap();
         assert_eq!(card.rdev(), fs::metadata("/dev/full").unwrap().rdev());
 
+        let metrics = server.ctl(&format!("get --raw /api/v1/nodes/{}/proxy/metrics", server.node));
+        for sample in [
+            r#"dra_resource_claims_in_use{driver_name="<any>"} 1"#,
+            r#"_count{is_error="false",operation_name="PrepareResources"} 1"#,
+            r#"grpc_status_code="OK""#,
+        ] {
+            assert!(metrics.contains(sample), "{sample}");
+        }
+
         driver.fault.send_replace("too hot");
         server.wait_for("pod first", "shows the fault", |pod| pod.to_string().contains("too hot"));
 

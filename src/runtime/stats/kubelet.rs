@@ -43,6 +43,7 @@ pub(in crate::runtime) async fn job_metrics(kubelet: &SharedKubelet, job: &str) 
             + &metrics::running_pod_metrics(kubelet)
             + &process_metrics(kubelet);
         operations::write(&mut out);
+        kubelet.devices.claims.write_metrics(&mut out);
         request_metrics::OVER_HTTPS.write(&mut out);
     }
 

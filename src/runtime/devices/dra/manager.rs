@@ -40,6 +40,10 @@ impl ClaimManager {
         self.records.lock().held_by(pod).next().is_some()
     }
 
+    pub(in crate::runtime) fn write_metrics(&self, out: &mut String) {
+        super::metrics::write(&self.records.lock(), out);
+    }
+
     /// Returns the uids of the pods that hold a claim.
     pub(in crate::runtime) fn pod_uids(&self) -> BTreeSet<String> {
         self.records.lock().claims.iter().flat_map(|record| &record.pods).cloned().collect()

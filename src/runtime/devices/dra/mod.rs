@@ -11,6 +11,7 @@ mod error;
 mod health;
 mod manager;
 mod messages;
+mod metrics;
 mod plugin;
 mod prepare;
 mod references;

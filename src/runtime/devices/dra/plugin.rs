@@ -1,7 +1,7 @@
 //! Calls the kubelet plugin of a DRA driver.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use parking_lot::Mutex;
@@ -10,6 +10,7 @@ use prost::Message;
 use super::error::ClaimError;
 use super::health::HealthReports;
 use super::messages::{Claim, ClaimList, PrepareResponse, PreparedDevice, UnprepareResponse};
+use super::metrics;
 use crate::runtime::grpc;
 
 const PACKAGE_PREFIX: &str = "k8s.io.kubelet.pkg.apis.dra";
@@ -84,7 +85,10 @@ impl Plugin {
         request: &ClaimList,
     ) -> Result<R, ClaimError> {
         let path = format!("{PACKAGE_PREFIX}.{}/{method}", self.service);
+        let started = Instant::now();
         let response = grpc::call(&self.socket, &path, request, CALL_TIMEOUT).await;
+
+        metrics::record_call(&self.driver, &path, started, response.as_ref().err());
         response.map_err(|cause| ClaimError::Call { driver: self.driver.clone(), cause })
     }
 

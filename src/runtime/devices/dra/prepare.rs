@@ -1,7 +1,7 @@
 //! Has the drivers prepare a pod's claims, before its sandbox is created.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1 as core;
@@ -12,6 +12,7 @@ use super::checkpoint::{ClaimRecord, DriverPart, Progress, Records};
 use super::error::ClaimError;
 use super::manager::ClaimManager;
 use super::messages::Claim;
+use super::metrics;
 use super::plugin::Outcome;
 use crate::client::Target;
 use crate::model::device_claims::{check_owner, is_reserved_for, pod_claims};
@@ -33,8 +34,11 @@ pub(in crate::runtime) async fn prepare_claims(
         return Ok(());
     }
 
+    let started = Instant::now();
     // Boxed, because few pods have claims and every setup would carry this state.
     let result = Box::pin(prepare(kubelet, &model.pod, is_adopted, stop)).await;
+    metrics::record_operation("PrepareResources", started, result.is_err());
+
     if let Err(error) = &result
         && !stop.is_cancelled()
     {

@@ -1,6 +1,6 @@
 //! Has the drivers unprepare the claims whose last pod has stopped.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tracing::Instrument;
 
@@ -8,6 +8,7 @@ use super::checkpoint::Progress;
 use super::error::ClaimError;
 use super::manager::ClaimManager;
 use super::messages::Claim;
+use super::metrics;
 use super::plugin::Outcome;
 use crate::reconcile::{EventType, Object};
 use crate::runtime::engine::State;
@@ -28,8 +29,12 @@ pub(in crate::runtime) async fn unprepare_claims(
         return Ok(());
     }
 
+    let started = Instant::now();
     // Boxed, because few pods have claims and every teardown would carry this state.
-    Box::pin(unprepare(kubelet, model.pod.uid())).await.inspect_err(|error| {
+    let result = Box::pin(unprepare(kubelet, model.pod.uid())).await;
+    metrics::record_operation("UnprepareResources", started, result.is_err());
+
+    result.inspect_err(|error| {
         let message = format!("Failed to unprepare dynamic resources: {error}");
         kubelet.pod_event(model, EventType::Warning, FAILED, message);
     })
