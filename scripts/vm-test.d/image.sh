@@ -5,6 +5,7 @@ GUEST_PACKAGES=(
   systemd systemd-sysv systemd-resolved udev dbus kmod procps linux-image-amd64 openssh-server
   docker.io docker-cli docker-registry apparmor ufw firewalld nftables iptables iproute2
   busybox-static dnsmasq-base curl ca-certificates libstdc++6 nfs-kernel-server nfs-common
+  open-iscsi tgt multipath-tools e2fsprogs
 )
 
 systemctl_offline() { SYSTEMD_LOG_LEVEL=err chroot "$1" systemctl --quiet "${@:2}"; }
@@ -26,7 +27,8 @@ configure_guest() {
 
   systemctl_offline "$root" enable systemd-networkd
   systemctl_offline "$root" disable docker-registry firewalld systemd-networkd-wait-online \
-    nfs-server nfs-blkmap nfs-client.target rpcbind.service rpcbind.socket
+    nfs-server nfs-blkmap nfs-client.target rpcbind.service rpcbind.socket \
+    open-iscsi iscsid.service tgt multipathd.service multipathd.socket
   for unit in getty.target serial-getty@.service timers.target ldconfig.service systemd-binfmt.service \
     systemd-pstore.service sys-kernel-{config,debug,tracing}.mount sys-fs-fuse-connections.mount \
     modprobe@{drm,efi_pstore,fuse,configfs}.service; do
@@ -59,6 +61,8 @@ build_initramfs() {
   rm -r "$tree"
 }
 
+is_image_current() { cmp --silent "$PARTS/image.sh" "$IMAGE/recipe"; }
+
 build_image() {
   [ "$(id -u)" = 0 ] || fail "building the image needs root"
   need mke2fs:e2fsprogs cpio:cpio xz:xz-utils
@@ -77,4 +81,5 @@ build_image() {
   mke2fs -q -t ext4 -E lazy_itable_init=0 -d "$root" "$IMAGE/base.img.new" 8G >/dev/null
   rm -rf "$root"
   mv "$IMAGE/base.img.new" "$IMAGE/base.img"
+  cp "$PARTS/image.sh" "$IMAGE/recipe"
 }

@@ -78,7 +78,7 @@ start_machine() {
   mkdir -p "$CACHE/vm"
   (
     flock 8
-    [ -f "$IMAGE/base.img" ] || build_image
+    is_image_current || build_image
     [ -f "$STATE" ] || save_booted_state
     # The SSH connection inherits the descriptor and may outlive this shell.
     flock -u 8

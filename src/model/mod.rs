@@ -1,6 +1,7 @@
 //! Domain types and pure rules that several components share, such as what a pod requests or which
 //! volume a claim may bind.
 
+pub(crate) mod attachment;
 pub(crate) mod container_logs;
 pub(crate) mod device_claims;
 pub(crate) mod floating;

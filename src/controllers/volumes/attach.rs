@@ -1,4 +1,4 @@
-//! Creates and deletes the VolumeAttachments of CSI volumes, and lists them in the Nodes' status.
+//! Creates and deletes the VolumeAttachments of volumes, and lists them in the Nodes' status.
 //!
 //! The work queue key is the volume's CSI driver and handle, so that one reconcile sees all nodes that
 //! need the volume, even through several PersistentVolumes.
@@ -10,7 +10,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use super::{
     ControllerDefinition, EventHandlers, ReconcilePlan, VolumeControllerState, normal_event,
@@ -18,17 +17,15 @@ use super::{
 };
 use crate::client::{PatchKind, Target};
 use crate::controllers::common::pods::{is_terminal, node_name};
-use crate::model::local_path;
-use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, csi_source, pod_uses_claim};
+use crate::model::attachment::VolumeId;
+use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, pod_uses_claim};
 use crate::object::well_known::taint;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
-use crate::stdx::ids;
 
 /// How long to wait for a node that is not ready to unmount an unneeded volume before it is
 /// force-detached (upstream's value).
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(6 * 60);
-const PLUGIN: &str = "kubernetes.io/csi/";
 
 pub(super) const ATTACHMENTS: ControllerDefinition = ControllerDefinition {
     name: "attachdetach-controller",
@@ -53,8 +50,7 @@ static BY_VOLUME: IndexBy<VolumeAttachment> =
 
 /// The volume's name in `volumesInUse` and `volumesAttached`.
 fn unique_volume_name(volume: &PersistentVolume) -> Option<String> {
-    let source = csi_source(volume).filter(|source| source.driver != local_path::DRIVER)?;
-    Some(format!("{PLUGIN}{}^{}", source.driver, source.volume_handle))
+    Some(VolumeId::of(volume)?.unique_name())
 }
 
 fn volume_queue_key(volume: &PersistentVolume) -> Option<ObjectKey> {
@@ -172,7 +168,8 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     let present: BTreeMap<String, Arc<VolumeAttachment>> =
         present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
 
-    let driver = state.drivers.get("", &csi_source(volumes.first()?)?.driver);
+    let id = VolumeId::of(volumes.first()?)?;
+    let driver = state.drivers.get("", &id.driver);
     let live = present.values().filter(|attachment| !attachment.is_deleting());
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
         return Some(ReconcilePlan::from_changes(
@@ -196,7 +193,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
                 })
             } else if occupied.is_empty() || volume.is_multi_node() {
                 occupied.insert(node.to_owned());
-                plan.changes.extend(create_attachment_change(volume, node));
+                plan.changes.push(create_attachment_change(volume, &id, node));
                 None
             } else {
                 Some(format!(
@@ -213,6 +210,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     for attachment in live {
         if wanted.contains(&attachment.spec.node_name) {
             state.unneeded_since.lock().remove(attachment.uid());
+            plan.changes.extend(grant(attachment, &id));
         } else {
             plan_detach(state, attachment, &key.name, &mut plan);
         }
@@ -220,16 +218,25 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     Some(plan)
 }
 
-fn create_attachment_change(volume: &PersistentVolume, node: &str) -> Option<Change> {
-    let source = csi_source(volume)?;
+fn create_attachment_change(volume: &PersistentVolume, id: &VolumeId, node: &str) -> Change {
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
-        "metadata": {"name": attachment_name(&unique_volume_name(volume)?, node)?},
-        "spec": {"attacher": source.driver, "nodeName": node,
+        "metadata": {"name": id.attachment_name(node)},
+        "spec": {"attacher": id.driver, "nodeName": node,
             "source": {"persistentVolumeName": volume.name()}},
     });
-    Some(Change::Create { target: Target::all(&VolumeAttachment::gvr(), ""), object })
+    Change::Create { target: Target::all(&VolumeAttachment::gvr(), ""), object }
+}
+
+/// Completes an attachment for which no attacher exists.
+fn grant(attachment: &VolumeAttachment, id: &VolumeId) -> Option<Change> {
+    let is_attached = attachment.status.as_ref().is_some_and(|status| status.attached);
+    (id.is_attached_by_node() && !is_attached).then(|| Change::Patch {
+        target: attachment.target().sub("status"),
+        kind: PatchKind::Merge,
+        body: json!({"status": {"attached": true}}),
+    })
 }
 
 /// Whether the node reports the volume as mounted and has not been declared out of service.
@@ -286,7 +293,8 @@ fn plan_node_volume_status(
             // VolumeAttachment. Delete it here once the node no longer uses the volume.
             None if !in_use
                 .iter()
-                .any(|it| attachment_name(it, &key.name).as_deref() == Some(attachment.name())) =>
+                .filter_map(|name| VolumeId::from_unique_name(name))
+                .any(|id| id.attachment_name(&key.name) == attachment.name()) =>
             {
                 plan.changes.push(Change::delete(&*attachment));
             }
@@ -316,11 +324,4 @@ fn plan_node_volume_status(
         }
     }
     Some(plan)
-}
-
-/// Returns the name of the VolumeAttachment for a volume and a node. `volume` is the volume's
-/// [`unique_volume_name`].
-fn attachment_name(volume: &str, node: &str) -> Option<String> {
-    let (driver, handle) = volume.strip_prefix(PLUGIN)?.split_once('^')?;
-    Some(format!("csi-{}", ids::hex(&Sha256::digest(format!("{handle}{driver}{node}")))))
 }

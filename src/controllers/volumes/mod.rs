@@ -26,7 +26,7 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
-use super::{ControllerContext, Entry, entry};
+use super::{Entry, ManagerContext, entry};
 use crate::client::{ListOptions, Target};
 use crate::model::storage::StorageInformers;
 use crate::object::status::Result;
@@ -227,10 +227,7 @@ impl Controller for VolumeController {
 }
 
 /// All volume controllers.
-pub(super) fn all_volume_controllers(
-    context: &ControllerContext,
-    local_storage: bool,
-) -> Vec<Entry> {
+pub(super) fn all_volume_controllers(context: &ManagerContext, local_storage: bool) -> Vec<Entry> {
     let state = Arc::new(VolumeControllerState {
         caches: StorageInformers::new(&context.informers),
         attributes_classes: context.informers.of(),

@@ -13,10 +13,9 @@ mod volume;
 
 use sha2::{Digest, Sha256};
 
-pub(crate) use volume::{NotAttachedError, Volume};
+pub(crate) use volume::Volume;
 
-/// The hex SHA-256 of the concatenated strings, as upstream uses in VolumeAttachment names and staging
-/// paths.
+/// The hex SHA-256 of the concatenated strings, as upstream uses in staging paths.
 pub(crate) fn sha256_hex(parts: &[&str]) -> String {
     Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
 }

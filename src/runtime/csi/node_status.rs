@@ -63,7 +63,7 @@ fn volume_ids_in_use(kubelet: &Kubelet) -> BTreeSet<String> {
 
 /// Writes the Node's `status.volumesInUse`, which keeps the attach/detach controller from detaching those
 /// volumes.
-pub(super) async fn report_in_use(kubelet: &Kubelet) -> Result<()> {
+pub(in crate::runtime) async fn report_in_use(kubelet: &Kubelet) -> Result<()> {
     let _lock = kubelet.volumes.acquire_named_lock("volumesInUse").await;
     let volumes = Some(volume_ids_in_use(kubelet)).filter(|volumes| !volumes.is_empty());
     let target = Target::object(&core::Node::gvr(), "", &kubelet.config.name).sub("status");

@@ -4,32 +4,28 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1 as core;
-use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
+use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use prost::Message;
 use serde_json::json;
 
 use super::drivers::Driver;
 use super::messages::{self, AccessMode, VolumeCapability};
-use super::{kubelet_dir, node_status, registry, sha256_hex};
+use super::{kubelet_dir, registry, sha256_hex};
 use crate::client::{Target, WriteOptions};
-use crate::object::{Gvr, Status};
+use crate::model::attachment::VolumeId;
+use crate::object::Gvr;
 use crate::reconcile::Object;
 use crate::runtime::grpc::RpcError;
 use crate::runtime::pod::model::PodModel;
 use crate::runtime::stats::machine::Disk;
 use crate::runtime::volumes::record::{MountProgress, MountRecord};
-use crate::runtime::volumes::resolve::get_api_object;
-use crate::runtime::volumes::{system, tree};
+use crate::runtime::volumes::resolve::load_secret_data;
+use crate::runtime::volumes::{attachment, system, tree};
 use crate::runtime::{Host, Kubelet};
 
 type StringMap = BTreeMap<String, String>;
-
-/// The error for a volume whose VolumeAttachment is not attached yet.
-#[derive(Debug, thiserror::Error)]
-#[error("VolumeAttachment {0} is not attached yet: check the driver's attacher")]
-pub(crate) struct NotAttachedError(String);
 
 /// A pod's CSI volume and its driver. The caller must hold the volume's lock for every method except
 /// [`Volume::stats`].
@@ -115,27 +111,6 @@ impl<'a> Volume<'a> {
         })
     }
 
-    async fn load_secret_data(
-        &self,
-        reference: &Option<core::SecretReference>,
-    ) -> Result<StringMap> {
-        let Some(reference) = reference.clone() else { return Ok(StringMap::new()) };
-        let namespace = reference.namespace.unwrap_or_default();
-        let name = reference.name.unwrap_or_default();
-        let secret: core::Secret = get_api_object(self.kubelet, &namespace, &name)
-            .await
-            .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
-
-        let mut values = StringMap::new();
-        for (key, value) in secret.data.unwrap_or_default() {
-            let Ok(value) = String::from_utf8(value.0) else {
-                bail!("key {key} of the Secret {namespace}/{name} must be UTF-8 text");
-            };
-            values.insert(key, value);
-        }
-        Ok(values)
-    }
-
     async fn save_record(&self) -> Result<()> {
         self.kubelet.volumes.records.put(&self.kubelet.config, &self.record).await
     }
@@ -154,14 +129,12 @@ impl<'a> Volume<'a> {
         );
 
         self.record.state.in_use = !self.is_inline() && spec.attach_required != Some(false);
-        if self.record.state.in_use {
-            self.attachment_publish_context().await?;
-            self.save_record().await?;
-            node_status::report_in_use(self.kubelet).await?;
-        }
+        let id = self.id();
+        let context = match self.record.state.in_use {
+            true => attachment::take(self.kubelet, &mut self.record, &id).await?,
+            false => StringMap::new(),
+        };
 
-        // Re-read the VolumeAttachment: the volume may have been detached before `volumesInUse` was set.
-        let context = self.attachment_publish_context().await?;
         if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
         }
@@ -183,27 +156,11 @@ impl<'a> Volume<'a> {
             return Ok(StringMap::new());
         }
 
-        let id =
-            sha256_hex(&[&self.source.volume_handle, &self.driver.name, &self.kubelet.config.name]);
-        let name = format!("csi-{id}");
+        attachment::read(self.kubelet, &self.id()).await
+    }
 
-        // The Node authorizer responds with 403 while the VolumeAttachment does not exist.
-        let is_missing = |status: &Status| [403, 404].contains(&status.code);
-        let found: VolumeAttachment = match get_api_object(self.kubelet, "", &name).await {
-            Err(error) if error.downcast_ref().is_some_and(is_missing) => {
-                bail!(NotAttachedError(name))
-            }
-            found => found.with_context(|| format!("cannot read VolumeAttachment {name}"))?,
-        };
-
-        let status = found.status.clone().filter(|_| !found.is_deleting()).unwrap_or_default();
-        if status.attached {
-            return Ok(status.attachment_metadata.unwrap_or_default());
-        }
-        match status.attach_error.and_then(|error| error.message) {
-            Some(message) => bail!("VolumeAttachment {name} failed: {message}"),
-            None => bail!(NotAttachedError(name)),
-        }
+    fn id(&self) -> VolumeId {
+        VolumeId::new(&self.driver.name, &self.source.volume_handle)
     }
 
     /// Records the volume as staged or published on disk before calling the CSI driver, so that it is
@@ -239,7 +196,7 @@ impl<'a> Volume<'a> {
             publish_context: context.clone(),
             staging_path: self.path_seen_by_driver(&self.relative_staging_dir()),
             capability: self.capability(Some(model)),
-            secrets: self.load_secret_data(&self.source.node_stage_secret_ref).await?,
+            secrets: load_secret_data(self.kubelet, &self.source.node_stage_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
 
@@ -260,7 +217,7 @@ impl<'a> Volume<'a> {
             target_path: self.path_seen_by_driver(&self.record.target()),
             capability: self.capability(Some(model)),
             read_only: self.record.read_only,
-            secrets: self.load_secret_data(&self.source.node_publish_secret_ref).await?,
+            secrets: load_secret_data(self.kubelet, &self.source.node_publish_secret_ref).await?,
             volume_context: self.source.volume_attributes.clone().unwrap_or_default(),
         };
 
@@ -349,7 +306,7 @@ impl<'a> Volume<'a> {
             capacity: Some(messages::CapacityRange { required_bytes }),
             staging_path: self.staging_path(),
             capability: self.capability(None),
-            secrets: self.load_secret_data(&self.source.node_expand_secret_ref).await?,
+            secrets: load_secret_data(self.kubelet, &self.source.node_expand_secret_ref).await?,
         };
         self.driver.call("NodeExpandVolume", &request).await
     }

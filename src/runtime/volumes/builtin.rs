@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1 as core;
 use super::record::MountRecord;
 use super::system::{self, host_command, run};
 
-fn mount_options(record: &MountRecord, more: Option<&str>) -> Vec<String> {
+pub(super) fn mount_options(record: &MountRecord, more: Option<&str>) -> Vec<String> {
     record.options.iter().map(String::as_str).chain(more).map(str::to_owned).collect()
 }
 
@@ -46,22 +46,35 @@ pub(super) async fn set_up_local_volume(
     }
     ensure!(kind.is_block_device(), "path {path:?} is neither a directory nor a block device");
 
-    if system::is_mounted(&target).await? {
-        return Ok(target);
-    }
-
-    let wanted = source.fs_type.as_deref().filter(|kind| !kind.is_empty());
-    if is_unformatted_device(&path).await? {
-        ensure!(!record.read_only, "cannot mount the unformatted device {path:?} read-only");
-        let kind = wanted.unwrap_or("ext4");
-        ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
-        run(host_command(&format!("mkfs.{kind}")).arg(&path), &[0]).await?;
-    }
-
     // Read-only access is applied to the container's mount instead, because the kernel refuses to mount
     // one device both read-only and read-write.
-    system::mount(wanted.unwrap_or("auto"), &path, &target, &record.options).await?;
+    mount_device(record, &path, source.fs_type.as_deref(), &target, &record.options).await?;
     Ok(target)
+}
+
+/// Mounts the file system of a block device, and first creates it if the device is blank.
+pub(super) async fn mount_device(
+    record: &MountRecord,
+    device: &Path,
+    fs_type: Option<&str>,
+    target: &Path,
+    options: &[String],
+) -> Result<()> {
+    if system::is_mounted(target).await? {
+        return Ok(());
+    }
+
+    let wanted = fs_type.filter(|kind| !kind.is_empty());
+    if is_unformatted_device(device).await? {
+        let is_read_only = record.read_only || options.iter().any(|option| option == "ro");
+        ensure!(!is_read_only, "cannot mount the unformatted device {device:?} read-only");
+
+        let kind = wanted.unwrap_or("ext4");
+        ensure!(kind.bytes().all(|c| c.is_ascii_alphanumeric()), "invalid fsType {kind:?}");
+        run(host_command(&format!("mkfs.{kind}")).arg(device), &[0]).await?;
+    }
+
+    system::mount(wanted.unwrap_or("auto"), device, target, options).await
 }
 
 /// Whether a device has neither a file system nor a partition table.

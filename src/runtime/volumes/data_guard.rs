@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1 as core;
 use serde_json::json;
 
+use super::builtin;
 use super::presence::{Contents, Location};
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::get_api_object;
@@ -127,6 +128,36 @@ pub(super) async fn check(
     }))
 }
 
+/// Fails if a disk of a storage area network is blank although it has held data, as when its LUN was
+/// replaced. Returns the PersistentVolume if [`write_record`] must follow the mount.
+pub(super) async fn check_disk(
+    kubelet: &Kubelet,
+    record: &MountRecord,
+    device: &Path,
+) -> Result<Option<core::PersistentVolume>> {
+    let is_blank = builtin::is_unformatted_device(device).await?;
+    if record.claim.is_none() {
+        let was_mounted = record.state.path.is_some();
+        ensure!(
+            !(is_blank && was_mounted),
+            "the disk has become blank: restore it, or replace the pod"
+        );
+        return Ok(None);
+    }
+
+    let volume: core::PersistentVolume = get_api_object(kubelet, "", &record.name).await?;
+    let is_used = stored_usage(&volume) == Some(Usage::Used);
+    let is_accepted = is_empty_volume_accepted(&volume);
+
+    if is_blank && is_used && !is_accepted {
+        let missing = DataMissing { path: device.to_owned(), volume: record.name.clone() };
+        record_claim_event(kubelet, &volume, "VolumeDataMissing", missing.to_string());
+        return Err(missing.into());
+    }
+
+    Ok((!is_used || is_accepted).then_some(volume))
+}
+
 /// Whether a volume that the pod has mounted before still has its data.
 async fn is_as_pod_left_it(host: &Host, record: &MountRecord, contents: Contents) -> Result<bool> {
     let usage = if record.state.marked { Usage::Used } else { Usage::Unknown };
@@ -207,7 +238,10 @@ fn record_claim_event(host: &Host, volume: &core::PersistentVolume, reason: &str
     }
 }
 
-async fn write_record(host: &Host, volume: &core::PersistentVolume) -> Result<(), Status> {
+pub(super) async fn write_record(
+    host: &Host,
+    volume: &core::PersistentVolume,
+) -> Result<(), Status> {
     let annotations = json!({
         HAS_HELD_DATA: Usage::Used.as_str(),
         DATA_NODE: host.config.name,

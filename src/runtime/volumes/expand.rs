@@ -81,6 +81,7 @@ async fn expand_volume(kubelet: &Kubelet, record: &MountRecord, bytes: i64) -> R
             space::make_room_for_image(kubelet, &volume.image, bytes).await;
             volume.grow_filesystem(bytes).await
         }
+        VolumeBackend::San(_) => anyhow::bail!("iscsi and fc volumes are not expanded"),
         VolumeBackend::Local(_) if !record.block => {
             anyhow::bail!("local volumes are not expanded: grow the file system on the node")
         }

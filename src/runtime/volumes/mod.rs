@@ -6,6 +6,7 @@
 //! volume whose data is missing. `copies` backs up, restores and moves local-path volumes.
 
 pub mod atomic;
+pub(super) mod attachment;
 mod builtin;
 pub mod content;
 pub(crate) mod copies;
@@ -23,6 +24,7 @@ mod plain;
 mod presence;
 pub(crate) mod record;
 pub(crate) mod resolve;
+mod san;
 pub(crate) mod selinux;
 pub(super) mod state;
 pub(crate) mod system;
@@ -183,11 +185,13 @@ pub fn clean(pod_dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Whether the volume manager handles this volume: a PVC, generic ephemeral, NFS or CSI volume.
+/// Whether the volume manager handles this volume: a PVC, generic ephemeral, NFS, SAN or CSI volume.
 pub(crate) fn is_managed(volume: &core::Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
         || volume.nfs.is_some()
+        || volume.iscsi.is_some()
+        || volume.fc.is_some()
         || volume.csi.is_some()
 }
 

@@ -11,12 +11,13 @@ use k8s_openapi::api::core::v1 as core;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::attachment::NotAttachedError;
 use super::copies::{live, space};
 use super::local_path::Volume;
 use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
 use super::state::RETRY;
-use super::{Volumes, builtin, data_guard, expand, is_managed, resolve, system, tree};
+use super::{Volumes, builtin, data_guard, expand, is_managed, resolve, san, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
@@ -24,7 +25,7 @@ use crate::runtime::{Kubelet, SharedKubelet, csi};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::Tasks;
 
-/// How long to wait for a CSI volume to be attached before reporting a failure.
+/// How long to wait for a volume to be attached before reporting a failure.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a driver with `requiresRepublish` is called (upstream's pod sync period).
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
@@ -117,7 +118,7 @@ impl Mounter {
                 Ok(delay) => delays.extend(delay),
                 // Poll, because a node is not authorized to watch a VolumeAttachment that does not exist
                 // yet.
-                Err(error) if error.is::<csi::NotAttachedError>() && waited < ATTACH_TIMEOUT => {
+                Err(error) if error.is::<NotAttachedError>() && waited < ATTACH_TIMEOUT => {
                     delays.push(Duration::from_millis(100) + waited / 8);
                 }
                 Err(error) => {
@@ -298,9 +299,8 @@ async fn mount(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> Re
     // As upstream, `fsGroup` is applied only for the first pod that mounts the volume, so file ownership
     // does not change under a running pod.
     let is_first = others.iter().chain([&record]).all(|one| one.state.path.is_none());
-    let is_local =
-        matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });
-    if (is_first || is_replaced) && is_local && !record.block && !record.read_only {
+    let has_managed_files = record.source.has_managed_files();
+    if (is_first || is_replaced) && has_managed_files && !record.block && !record.read_only {
         tree::apply_fs_group(model, &path).await?;
     }
 
@@ -329,6 +329,7 @@ async fn set_up_storage(
         VolumeBackend::Local(source) => {
             builtin::set_up_local_volume(record, &source, target).await?
         }
+        VolumeBackend::San(source) => san::mount(kubelet, record, &source, target).await?,
         VolumeBackend::Nfs(source) => builtin::mount_nfs(record, &source, target).await?,
         VolumeBackend::LocalPath { handle, enforce_size: true } => {
             mount_image(kubelet, &handle, record).await?
@@ -376,6 +377,7 @@ pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<(
                 Volume::new(kubelet, handle).unmount().await?;
             }
         }
+        VolumeBackend::San(source) => san::unmount(kubelet, record, source).await?,
         _ => system::unmount(&kubelet.config.data_dir.join(record.target())).await?,
     }
 

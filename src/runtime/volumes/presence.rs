@@ -59,7 +59,10 @@ impl Location {
                 mount_point = volume.mount_point;
                 volume.image
             }
-            VolumeBackend::Local(_) | VolumeBackend::Nfs(_) | VolumeBackend::Csi(_) => return None,
+            VolumeBackend::Local(_)
+            | VolumeBackend::Nfs(_)
+            | VolumeBackend::San(_)
+            | VolumeBackend::Csi(_) => return None,
         };
 
         Some(Self { path, mount_point })

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::system::run_on_blocking_thread;
+use crate::model::attachment::VolumeId;
 use crate::model::local_path::DRIVER;
 use crate::runtime::NodeConfig;
 use crate::runtime::optional_io::or_log;
@@ -31,6 +32,45 @@ pub(crate) enum VolumeBackend {
     Nfs(core::NFSVolumeSource),
     LocalPath { handle: String, enforce_size: bool },
     Csi(core::CSIPersistentVolumeSource),
+    San(SanSource),
+}
+
+impl VolumeBackend {
+    /// Whether the kubelet applies a pod's `fsGroup` and SELinux label to the files.
+    pub(crate) fn has_managed_files(&self) -> bool {
+        matches!(self, Self::Local(_) | Self::LocalPath { .. } | Self::San(_))
+    }
+}
+
+/// A disk of a storage area network.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SanSource {
+    Iscsi(core::ISCSIPersistentVolumeSource),
+    FibreChannel(core::FCVolumeSource),
+}
+
+impl SanSource {
+    pub(crate) fn id(&self) -> VolumeId {
+        match self {
+            Self::Iscsi(source) => VolumeId::of_iscsi(source),
+            Self::FibreChannel(source) => VolumeId::of_fibre_channel(source),
+        }
+    }
+
+    pub(crate) fn fs_type(&self) -> Option<&str> {
+        match self {
+            Self::Iscsi(source) => source.fs_type.as_deref(),
+            Self::FibreChannel(source) => source.fs_type.as_deref(),
+        }
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        match self {
+            Self::Iscsi(source) => source.read_only == Some(true),
+            Self::FibreChannel(source) => source.read_only == Some(true),
+        }
+    }
 }
 
 /// The mount state of one volume of one pod.
@@ -72,7 +112,7 @@ pub(crate) struct MountProgress {
 
 /// The name of a CSI volume in the Node's status.
 pub(crate) fn csi_unique_volume_name(driver: &str, handle: &str) -> String {
-    format!("kubernetes.io/csi/{driver}^{handle}")
+    VolumeId::new(driver, handle).unique_name()
 }
 
 impl MountRecord {
@@ -83,6 +123,7 @@ impl MountRecord {
                 csi_unique_volume_name(&source.driver, &source.volume_handle)
             }
             (VolumeBackend::LocalPath { handle, .. }, _) => csi_unique_volume_name(DRIVER, handle),
+            (VolumeBackend::San(source), _) => source.id().unique_name(),
             (_, Some(_)) => format!("pv/{}", self.name),
             (_, None) => format!("inline/{}/{}", self.pod, self.name),
         }
@@ -98,6 +139,12 @@ impl MountRecord {
             }
             VolumeBackend::Csi(_) => format!("pods/{pod}/volumes/kubernetes.io~csi/{name}/mount"),
             VolumeBackend::Nfs(_) => format!("pods/{pod}/volumes/kubernetes.io~nfs/{name}"),
+            VolumeBackend::San(SanSource::Iscsi(_)) => {
+                format!("pods/{pod}/volumes/kubernetes.io~iscsi/{name}")
+            }
+            VolumeBackend::San(SanSource::FibreChannel(_)) => {
+                format!("pods/{pod}/volumes/kubernetes.io~fc/{name}")
+            }
             _ => format!("pods/{pod}/volumes/kubernetes.io~local-volume/{name}"),
         })
     }

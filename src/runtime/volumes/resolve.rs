@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource;
 
-use super::record::{MountProgress, MountRecord, VolumeBackend};
+use super::record::{MountProgress, MountRecord, SanSource, VolumeBackend};
 use crate::client::Target;
 use crate::model::local_path;
 use crate::model::predicates;
@@ -22,6 +22,28 @@ pub(crate) async fn get_api_object<T: Object>(
     name: &str,
 ) -> Result<T> {
     Ok(T::from_value(host.client.get(&Target::object(&T::gvr(), namespace, name)).await?)?)
+}
+
+/// Returns the text values of the Secret that a volume refers to, if it refers to one.
+pub(crate) async fn load_secret_data(
+    host: &Host,
+    reference: &Option<core::SecretReference>,
+) -> Result<BTreeMap<String, String>> {
+    let Some(reference) = reference.clone() else { return Ok(BTreeMap::new()) };
+    let namespace = reference.namespace.unwrap_or_default();
+    let name = reference.name.unwrap_or_default();
+    let secret: core::Secret = get_api_object(host, &namespace, &name)
+        .await
+        .with_context(|| format!("failed to fetch the Secret {namespace}/{name}"))?;
+
+    let mut values = BTreeMap::new();
+    for (key, value) in secret.data.unwrap_or_default() {
+        let Ok(value) = String::from_utf8(value.0) else {
+            bail!("key {key} of the Secret {namespace}/{name} must be UTF-8 text");
+        };
+        values.insert(key, value);
+    }
+    Ok(values)
 }
 
 /// The bytes of `storage` in a resource list, or 0.
@@ -74,6 +96,7 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
     let read_only = match &source {
         VolumeBackend::Nfs(source) => source.read_only,
         VolumeBackend::Csi(source) => source.read_only,
+        VolumeBackend::San(source) => Some(source.is_read_only()),
         _ => None,
     };
 
@@ -96,11 +119,15 @@ fn inline_volume_source(model: &PodModel, volume: &core::Volume) -> Result<Volum
     if let Some(source) = &volume.nfs {
         return Ok(VolumeBackend::Nfs(source.clone()));
     }
+    if let Some(source) = &volume.fc {
+        return Ok(VolumeBackend::San(SanSource::FibreChannel(source.clone())));
+    }
+    if let Some(source) = &volume.iscsi {
+        return Ok(VolumeBackend::San(inline_iscsi_source(model, source.clone())));
+    }
+
     let source = volume.csi.clone().context("the volume has no source")?;
-    let secret = source.node_publish_secret_ref.map(|secret| core::SecretReference {
-        name: Some(secret.name),
-        namespace: Some(model.pod.namespace().to_owned()),
-    });
+    let secret = source.node_publish_secret_ref.map(|secret| secret_of_pod(model, secret));
     Ok(VolumeBackend::Csi(core::CSIPersistentVolumeSource {
         volume_handle: format!("csi-{}", csi::sha256_hex(&[model.pod.uid(), &volume.name])),
         driver: source.driver,
@@ -110,6 +137,27 @@ fn inline_volume_source(model: &PodModel, volume: &core::Volume) -> Result<Volum
         node_publish_secret_ref: secret,
         ..Default::default()
     }))
+}
+
+fn inline_iscsi_source(model: &PodModel, source: core::ISCSIVolumeSource) -> SanSource {
+    SanSource::Iscsi(core::ISCSIPersistentVolumeSource {
+        chap_auth_discovery: source.chap_auth_discovery,
+        chap_auth_session: source.chap_auth_session,
+        fs_type: source.fs_type,
+        initiator_name: source.initiator_name,
+        iqn: source.iqn,
+        iscsi_interface: source.iscsi_interface,
+        lun: source.lun,
+        portals: source.portals,
+        read_only: source.read_only,
+        secret_ref: source.secret_ref.map(|secret| secret_of_pod(model, secret)),
+        target_portal: source.target_portal,
+    })
+}
+
+fn secret_of_pod(model: &PodModel, secret: core::LocalObjectReference) -> core::SecretReference {
+    let namespace = Some(model.pod.namespace().to_owned());
+    core::SecretReference { name: Some(secret.name), namespace }
 }
 
 async fn mount_record_from_claim(
@@ -156,8 +204,12 @@ async fn mount_record_from_claim(
 
     record.block = spec.volume_mode.as_deref() == Some("Block");
     ensure!(
-        !record.block || matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::Csi(_)),
-        "PV {bound}: volumeMode Block needs a local volume or a CSI driver"
+        !record.block
+            || matches!(
+                record.source,
+                VolumeBackend::Local(_) | VolumeBackend::San(_) | VolumeBackend::Csi(_)
+            ),
+        "PV {bound}: volumeMode Block needs a local, iscsi or fc volume, or a CSI driver"
     );
 
     record.capacity = storage_bytes(status.capacity.as_ref().or(spec.capacity.as_ref()));
@@ -186,11 +238,21 @@ fn persistent_volume_source(
         return Ok(VolumeBackend::LocalPath { handle, enforce_size });
     }
 
+    if let Some(source) = &spec.fc {
+        return Ok(VolumeBackend::San(SanSource::FibreChannel(source.clone())));
+    }
+    if let Some(mut source) = spec.iscsi.clone() {
+        if let Some(secret) = source.secret_ref.as_mut().filter(|it| it.namespace.is_none()) {
+            secret.namespace = spec.claim_ref.as_ref().and_then(|claim| claim.namespace.clone());
+        }
+        return Ok(VolumeBackend::San(SanSource::Iscsi(source)));
+    }
+
     Ok(match (&spec.csi, &spec.local, &spec.host_path, &spec.nfs) {
         (Some(source), ..) => VolumeBackend::Csi(source.clone()),
         (_, Some(source), ..) => VolumeBackend::Local(source.clone()),
         (_, _, Some(source), _) => VolumeBackend::HostPath(source.clone()),
         (.., Some(source)) => VolumeBackend::Nfs(source.clone()),
-        _ => bail!("the PV's type is not supported: use csi, local, hostPath or nfs"),
+        _ => bail!("the PV's type is not supported: use csi, local, hostPath, nfs, iscsi or fc"),
     })
 }

@@ -11,7 +11,6 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1 as core;
 use rustix::fs::XattrFlags;
 
-use super::record::VolumeBackend;
 use super::system::run_on_blocking_thread;
 use super::{Volumes, tree};
 use crate::reconcile::Object;
@@ -55,11 +54,7 @@ pub(in crate::runtime) async fn relabel(
 /// As upstream, the host's own files keep their labels. So do volumes of other systems.
 fn is_relabelled(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> bool {
     match kubelet.volumes.records.get(model.pod.uid(), &volume.name) {
-        Some(record) => {
-            let is_local =
-                matches!(record.source, VolumeBackend::Local(_) | VolumeBackend::LocalPath { .. });
-            is_local && !record.block
-        }
+        Some(record) => record.source.has_managed_files() && !record.block,
         None => volume.host_path.is_none(),
     }
 }

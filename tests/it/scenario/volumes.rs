@@ -294,6 +294,27 @@ async fn a_volume_moves_only_when_unmounted_or_its_node_has_failed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_iscsi_disk_is_granted_to_one_node_at_a_time() {
+    let mut world = world().await;
+    let source = json!({"targetPortal": "nas:3260", "iqn": "iqn.2026-01.test:a", "lun": 1});
+    world.volume("v", "2Gi", json!({"csi": null, "iscsi": source})).await;
+    world.claim("c", json!({"volumeName": "v"})).await;
+    world.consumer("first", "c", "x").await;
+
+    let name = "kubernetes.io/csi/iscsi.clusterd.io^nas:iqn.2026-01.test:a:1";
+    assert_eq!(world.field("nodes", "x", "/status/volumesAttached/0/name"), name);
+    world.command("status nodes x", &format!("status: {{volumesInUse: ['{name}']}}")).await;
+    world.assert_at_rest().await;
+
+    world.consumer("second", "c", "y").await;
+    world.run("delete pods first; advance 7m").await;
+    assert_eq!(world.attached_to(), ["x"]);
+
+    world.command("status nodes x", "status: {volumesInUse: null}").await;
+    assert_eq!(world.attached_to(), ["y"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_ephemeral_claim_lives_as_long_as_its_pod_and_no_other_is_adopted() {
     let mut world = world().await;
     let template = json!({"volumeClaimTemplate": {"spec": claim_spec(json!({}))}});

@@ -87,8 +87,11 @@ pub(super) fn check_volume(object: &Value) -> Finding {
         NeedsStep.because(format!("it belongs to {}", csi.driver), KEEP_DRIVER)
     } else if volume.nfs.is_some() {
         NeedsStep.because("it is an NFS export", NFS_CLIENT)
+    } else if volume.iscsi.is_some() || volume.fc.is_some() {
+        let step = "Stop its pods in the old cluster first, and prepare the nodes (docs/san.md).";
+        NeedsStep.because("it is a disk that only one cluster may mount", step)
     } else {
-        let reason = "nodes mount only local, hostPath, nfs and csi volumes";
+        let reason = "nodes mount only local, hostPath, nfs, iscsi, fc and csi volumes";
         CannotMove.because(reason, "Use the storage system's CSI driver (docs/csi.md).")
     }
 }

@@ -182,7 +182,7 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
             json!({"local": local, "volumeMode": "Block"}),
             "specified in volumeMounts",
         ),
-        (pod_with_claim(), json!({"fc": {}}), "type is not supported"),
+        (pod_with_claim(), json!({"flexVolume": {"driver": "a/b"}}), "type is not supported"),
         (
             pod_with_claim(),
             json!({"csi": {"driver": "x", "volumeHandle": "h"}}),

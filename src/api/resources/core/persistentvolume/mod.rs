@@ -27,7 +27,7 @@ use spec::SOURCES;
 pub(in crate::api::resources) struct PersistentVolume;
 
 /// The PersistentVolume source types that clusterd's kubelet can mount.
-const MOUNTED: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
+const MOUNTED: [&str; 6] = ["csi", "fc", "hostPath", "iscsi", "local", "nfs"];
 /// Deprecated beta node labels and their GA replacements.
 const BETA_LABELS: [(&str, &str); 5] = [
     (label::BETA_ARCH, label::ARCH),
