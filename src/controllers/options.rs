@@ -45,23 +45,35 @@ impl Default for ControllerOptions {
     }
 }
 
-fn parse_period(text: &str) -> Result<Duration, String> {
-    match parse_flag(text)? {
-        period if period < Duration::from_secs(1) => Err("must be at least 1s".to_owned()),
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("{0}")]
+    NotADuration(String),
+    #[error("must be at least 1s")]
+    TooShort,
+    #[error("must be at most 1h")]
+    TooLong,
+    #[error("must be a number that is not negative, such as 0.1 for 10 %")]
+    NotARatio,
+}
+
+fn parse_period(text: &str) -> Result<Duration, ValueError> {
+    match parse_flag(text).map_err(ValueError::NotADuration)? {
+        period if period < Duration::from_secs(1) => Err(ValueError::TooShort),
         period => Ok(period),
     }
 }
 
-fn parse_window(text: &str) -> Result<Duration, String> {
-    match parse_flag(text)? {
-        window if window > Duration::from_secs(3600) => Err("must be at most 1h".to_owned()),
+fn parse_window(text: &str) -> Result<Duration, ValueError> {
+    match parse_flag(text).map_err(ValueError::NotADuration)? {
+        window if window > Duration::from_secs(3600) => Err(ValueError::TooLong),
         window => Ok(window),
     }
 }
 
-fn parse_tolerance(text: &str) -> Result<f64, &'static str> {
+fn parse_tolerance(text: &str) -> Result<f64, ValueError> {
     let ratio = text.parse::<f64>().ok().filter(|ratio| ratio.is_finite() && *ratio >= 0.0);
-    ratio.ok_or("must be a number that is not negative, such as 0.1 for 10 %")
+    ratio.ok_or(ValueError::NotARatio)
 }
 
 #[cfg(test)]
