@@ -272,7 +272,8 @@ fn only_a_password_that_could_be_guessed_is_stretched() {
         let mut keys = fixture.directory.path().join("repository/keys").read_dir().unwrap();
         let key = fs::read(keys.next().unwrap().unwrap().path()).unwrap();
         let key: serde_json::Value = serde_json::from_slice(&key).unwrap();
-        assert_eq!(key["N"].as_u64().unwrap() >= 16384, is_stretched, "{key}");
+        // restic picks its cost by timing this machine, so only our own is known.
+        assert_eq!(key["N"].as_u64().unwrap() > 16, is_stretched, "{key}");
 
         let wrong = Repository { password: "7e".repeat(32), ..fixture.repository.clone() };
         assert_fails(list(&wrong), Cause::WrongPassword);
