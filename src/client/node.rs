@@ -53,6 +53,7 @@ pub struct PortMapping {
 
 /// A mapping from a host port to a pod port (`ports[].hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct IpPortMapping {
     /// The host address to bind. `None` is all addresses; `0.0.0.0` and `::` are all of one family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
