@@ -2,16 +2,16 @@
 //! which DNS fails over. A change of one Node updates it without reading the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::multiset::Multiset;
-use super::peers::plan::Peer;
-use super::proxy::plan::{Reservation, ReservedPorts};
-use crate::stdx::cidr::Cidr;
+use super::peers::plan::IpPeer;
+use super::proxy::planner::{Reservation, ReservedPorts};
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr, to_octets};
 
 /// The number of nodes to which a node's DNS fails over. With all of them, every node would rewrite its
 /// rules whenever any node becomes ready.
@@ -20,7 +20,7 @@ const FAILOVER_NODES_MAX: usize = 16;
 /// What one Node adds to the summary. Other changes, such as heartbeats, need no sync.
 #[derive(Default, PartialEq)]
 struct Contribution {
-    failover: Option<RingPosition>,
+    failover: Vec<RingPosition>,
     reservations: Vec<Reservation>,
 }
 
@@ -29,19 +29,20 @@ struct Contribution {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RingPosition {
     hash: u32,
-    gateway: Ipv4Addr,
+    gateway: IpAddr,
 }
 
 impl RingPosition {
-    fn of(gateway: Ipv4Addr) -> Self {
-        Self { hash: crc32fast::hash(&gateway.octets()), gateway }
+    fn of(gateway: IpAddr) -> Self {
+        Self { hash: crc32fast::hash(&to_octets(gateway)), gateway }
     }
 }
 
 #[derive(Default)]
 pub(super) struct NodeSummary {
     by_node: HashMap<String, Contribution>,
-    ready_gateways: Multiset<RingPosition>,
+    /// A ring for each family.
+    ready_gateways: [Multiset<RingPosition>; Family::ALL.len()],
     reservations: Multiset<Reservation>,
     /// The reservations that began (true) or ended since they were last taken.
     changes: BTreeMap<Reservation, bool>,
@@ -49,9 +50,18 @@ pub(super) struct NodeSummary {
 
 impl NodeSummary {
     /// Sets or removes a Node. Returns whether the summary may have changed.
-    pub(super) fn set_node(&mut self, name: &str, node: Option<&Arc<Node>>, cluster: Cidr) -> bool {
+    pub(super) fn set_node(
+        &mut self,
+        name: &str,
+        node: Option<&Arc<Node>>,
+        clusters: DualStack<IpCidr>,
+    ) -> bool {
         let contribution = node.map(|node| Contribution {
-            failover: failover_address(node, cluster).map(RingPosition::of),
+            failover: clusters
+                .iter()
+                .filter_map(|cluster| failover_address(node, cluster))
+                .map(RingPosition::of)
+                .collect(),
             reservations: ReservedPorts::of(std::slice::from_ref(node), &[]).reservations(),
         });
         self.set(name, contribution)
@@ -61,7 +71,7 @@ impl NodeSummary {
     pub(super) fn set_servers(&mut self, servers: &[Arc<EndpointSlice>]) {
         let reservations = ReservedPorts::of(&[], servers).reservations();
         // No Node has an empty name.
-        self.set("", Some(Contribution { failover: None, reservations }));
+        self.set("", Some(Contribution { failover: Vec::new(), reservations }));
     }
 
     fn set(&mut self, name: &str, new: Option<Contribution>) -> bool {
@@ -80,8 +90,8 @@ impl NodeSummary {
     }
 
     fn add(&mut self, contribution: &Contribution) {
-        if let Some(position) = contribution.failover {
-            self.ready_gateways.insert(position);
+        for &position in &contribution.failover {
+            self.ready_gateways[position.gateway.family() as usize].insert(position);
         }
         for &reservation in &contribution.reservations {
             if self.reservations.insert(reservation) {
@@ -91,8 +101,8 @@ impl NodeSummary {
     }
 
     fn remove(&mut self, contribution: &Contribution) {
-        if let Some(position) = contribution.failover {
-            self.ready_gateways.remove(position);
+        for &position in &contribution.failover {
+            self.ready_gateways[position.gateway.family() as usize].remove(position);
         }
         for &reservation in &contribution.reservations {
             if self.reservations.remove(reservation) {
@@ -121,9 +131,14 @@ impl NodeSummary {
     }
 
     /// Returns the pod gateways of the ready nodes that follow this node in the ring, sorted.
-    pub(super) fn failover_addresses(&self, local_gateway: Option<Ipv4Addr>) -> Vec<Ipv4Addr> {
-        let own = RingPosition::of(local_gateway.unwrap_or(Ipv4Addr::UNSPECIFIED));
-        let ring = self.ready_gateways.range(own..).chain(self.ready_gateways.range(..own));
+    pub(super) fn failover_addresses(
+        &self,
+        family: Family,
+        local_gateway: Option<IpAddr>,
+    ) -> Vec<IpAddr> {
+        let own = RingPosition::of(local_gateway.unwrap_or(family.unspecified()));
+        let ready = &self.ready_gateways[family as usize];
+        let ring = ready.range(own..).chain(ready.range(..own));
         let following = ring.filter(|position| *position != own).take(FAILOVER_NODES_MAX);
 
         let mut addresses: Vec<_> = following.map(|position| position.gateway).collect();
@@ -133,10 +148,10 @@ impl NodeSummary {
 }
 
 /// Returns the node's pod gateway address if the node is ready.
-fn failover_address(node: &Node, cluster: Cidr) -> Option<Ipv4Addr> {
+fn failover_address(node: &Node, cluster: IpCidr) -> Option<IpAddr> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready")?;
-    Peer::of(node, cluster).gateway().filter(|_| ready.status == "True")
+    IpPeer::of(node, cluster).gateway().filter(|_| ready.status == "True")
 }
 
 #[cfg(test)]
@@ -154,9 +169,9 @@ mod tests {
         summary.set_node(name, Some(&node), "10.42.0.0/16".parse().unwrap())
     }
 
-    fn failovers(summary: &NodeSummary) -> Vec<Vec<Ipv4Addr>> {
-        let gateways = (0..200).map(|number| Ipv4Addr::new(10, 42, number, 1));
-        gateways.map(|gateway| summary.failover_addresses(Some(gateway))).collect()
+    fn failovers(summary: &NodeSummary) -> Vec<Vec<IpAddr>> {
+        let gateways = (0..200_u8).map(|number| IpAddr::from([10, 42, number, 1]));
+        gateways.map(|gateway| summary.failover_addresses(Family::V4, Some(gateway))).collect()
     }
 
     #[test]
@@ -175,13 +190,13 @@ mod tests {
         let after = failovers(&summary);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new);
         assert_eq!(changed.count(), FAILOVER_NODES_MAX);
-        assert!(!after.concat().contains(&Ipv4Addr::new(10, 42, 7, 1)));
+        assert!(!after.concat().contains(&IpAddr::from([10, 42, 7, 1])));
         assert!(summary.affected_ports().is_empty());
     }
 
     #[test]
     fn an_address_is_reserved_while_any_node_has_it() {
-        let address = Reservation::Address(Ipv4Addr::new(192, 168, 0, 2));
+        let address = Reservation::Address(IpAddr::from([192, 168, 0, 2]));
         let mut summary = NodeSummary::default();
         set(&mut summary, "a", 1, "True");
         summary.take_changes();

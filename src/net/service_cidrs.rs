@@ -4,34 +4,34 @@
 //! connections a source address in the pod network, and keeps packets for unallocated addresses on the host.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use tokio::sync::{Notify, watch};
 
-use super::config::ClusterCidrs;
-use super::peers::plan::Peer;
-use super::podnet::links::{Links, ROUTE_PROTOCOL, Route};
-use super::podnet::{self, PodSubnet};
+use super::config::IpStack;
+use super::peers::plan::IpPeer;
+use super::podnet::PodSubnets;
+use super::podnet::links::{IpRoute, Links, ROUTE_PROTOCOL};
 use crate::reconcile::informer::CacheSync as _;
 use crate::reconcile::{Informer, Informers};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// The source address of the host's connections to Services.
 #[derive(Clone)]
 pub(super) enum RouteSource {
     /// The pods' gateway, once the node has a pod CIDR.
-    Gateway(watch::Receiver<Option<PodSubnet>>),
-    Fixed(Ipv4Addr),
+    Gateway(watch::Receiver<Option<PodSubnets>>),
+    Fixed(IpAddr),
 }
 
 impl RouteSource {
-    fn current(&mut self) -> Option<Ipv4Addr> {
+    fn current(&mut self, family: Family) -> Option<IpAddr> {
         match self {
-            Self::Gateway(subnet) => podnet::gateway((*subnet.borrow_and_update())?.range),
+            Self::Gateway(subnet) => (*subnet.borrow_and_update())?.gateway(family),
             Self::Fixed(address) => Some(*address),
         }
     }
@@ -48,21 +48,18 @@ impl RouteSource {
 /// The inputs of the route sync.
 #[derive(Clone)]
 struct RangeSync {
-    ranges: ClusterCidrs,
+    ranges: IpStack,
     cidrs: Informer<ServiceCIDR>,
     nodes: Informer<Node>,
     source: RouteSource,
 }
 
-/// Starts the task that maintains the routes.
-pub(super) fn start(
-    ranges: ClusterCidrs,
-    source: RouteSource,
-    informers: &Informers,
-    tasks: &Tasks,
-) {
+/// Starts the task that maintains the routes of one family.
+pub(super) fn start(ranges: IpStack, source: RouteSource, informers: &Informers, tasks: &Tasks) {
     let sync = RangeSync { ranges, cidrs: informers.of(), nodes: informers.of(), source };
-    tasks.spawn_loop("ServiceCIDR routes", RESTART, move || sync.clone().run());
+    tasks.spawn_loop(format!("{} ServiceCIDR routes", ranges.family()), RESTART, move || {
+        sync.clone().run()
+    });
 }
 
 impl RangeSync {
@@ -79,12 +76,16 @@ impl RangeSync {
 
         let mut applied = None;
         loop {
-            let wanted = self.source.current().map(|source| (source, self.added_ranges()));
+            let wanted = self
+                .source
+                .current(self.ranges.family())
+                .map(|source| (source, self.added_ranges()));
             if let Some((source, added)) = wanted.clone().filter(|_| wanted != applied) {
                 let ranges = self.ranges;
                 let nodes = self.nodes.list("");
-                let addresses = nodes.iter().filter_map(|it| Peer::of(it, ranges.cluster).address);
-                let in_use = addresses.map(|address| Cidr::new(address, 32)).collect();
+                let addresses =
+                    nodes.iter().filter_map(|it| IpPeer::of(it, ranges.cluster).address);
+                let in_use = addresses.map(IpCidr::host).collect();
 
                 tokio::task::spawn_blocking(move || sync_routes(ranges, source, added, in_use))
                     .await??;
@@ -98,39 +99,42 @@ impl RangeSync {
         }
     }
 
-    /// Returns the IPv4 ranges that the route of `--service-cidr` does not cover.
-    fn added_ranges(&self) -> BTreeSet<Cidr> {
+    /// Returns this family's ranges that the route of `--service-cidr` does not cover.
+    fn added_ranges(&self) -> BTreeSet<IpCidr> {
         let cidrs = self.cidrs.list("");
         let specs = cidrs.iter().filter_map(|cidr| cidr.spec.as_ref());
         let texts = specs.flat_map(|spec| spec.cidrs.iter().flatten());
-        let ranges = texts.filter_map(|text| text.parse().ok());
-        ranges.filter(|range| !is_within(*range, self.ranges.service)).collect()
-    }
-}
+        let ranges = texts.filter_map(|text| text.parse::<IpCidr>().ok());
 
-fn is_within(inner: Cidr, outer: Cidr) -> bool {
-    inner.length() >= outer.length() && outer.contains(inner.base())
+        let default = self.ranges.service;
+        ranges
+            .filter(|range| range.family() == default.family() && !default.covers(*range))
+            .collect()
+    }
 }
 
 /// Routes the `added` ranges and removes the routes of deleted ones. A range gets no route if that could
 /// cut the host off from pods, from one of its own networks or from the nodes in `in_use`.
 fn sync_routes(
-    ranges: ClusterCidrs,
-    source: Ipv4Addr,
-    mut added: BTreeSet<Cidr>,
-    mut in_use: Vec<Cidr>,
+    ranges: IpStack,
+    source: IpAddr,
+    mut added: BTreeSet<IpCidr>,
+    mut in_use: Vec<IpCidr>,
 ) -> anyhow::Result<()> {
     let mut links = Links::open()?;
     let link = links.ensure_node_link()?;
-    let (own, foreign): (Vec<Route>, Vec<Route>) =
-        links.routes()?.into_iter().partition(|route| route.protocol == ROUTE_PROTOCOL);
+    let (own, foreign): (Vec<IpRoute>, Vec<IpRoute>) = links
+        .ip_routes(ranges.family())?
+        .into_iter()
+        .partition(|route| route.protocol == ROUTE_PROTOCOL);
 
-    let addresses = links.addresses()?.into_iter().filter(|assigned| assigned.link != link);
-    in_use.extend(addresses.map(|assigned| Cidr::new(assigned.address, assigned.length)));
+    let addresses =
+        links.ip_addresses(ranges.family())?.into_iter().filter(|assigned| assigned.link != link);
+    in_use.extend(addresses.map(|assigned| IpCidr::new(assigned.address, assigned.length)));
     in_use.push(ranges.cluster);
 
     added.retain(|range| {
-        let shadowed = foreign.iter().map(|route| route.to).find(|to| is_within(*to, *range));
+        let shadowed = foreign.iter().map(|route| route.to).find(|to| range.covers(*to));
         let conflict = in_use.iter().copied().find(|used| used.overlaps(*range)).or(shadowed);
         if let Some(conflict) = conflict {
             tracing::warn!(
@@ -142,14 +146,14 @@ fn sync_routes(
     });
 
     for range in &added {
-        links.add_route(*range, link, None, Some(source))?;
+        links.add_ip_route(*range, link, None, Some(source))?;
     }
 
-    let is_stale = |route: &&Route| {
+    let is_stale = |route: &&IpRoute| {
         route.link == link && route.to != ranges.service && !added.contains(&route.to)
     };
     for route in own.iter().filter(is_stale) {
-        links.remove_route(route)?;
+        links.remove_ip_route(route)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! sync only processes dirty Services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -19,21 +19,19 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::config::NetworkConfig;
-use super::dns::records;
-use super::dns::server::Server;
-use super::dns::zone::Zone;
+use super::dns::DnsRecords;
 use super::external_address::AddressTranslation;
 use super::node_summary::NodeSummary;
-use super::peers::plan::Peer;
+use super::peers::plan::IpPeer;
 use super::podnet;
 use super::proxy::health::HealthChecks;
-use super::proxy::plan::{Reservation, ServiceState};
-use super::proxy::{Proxy, metrics};
+use super::proxy::planner::{Reservation, ServiceState};
+use super::proxy::{Proxy, Resolvers, metrics};
 use crate::model::service_budget;
 use crate::object::well_known::label;
 use crate::reconcile::informer::{CacheSync, IndexBy, Subscription};
 use crate::reconcile::{Informer, Informers, Object, ObjectKey};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The Service whose EndpointSlices list the API servers.
 const API_SERVER_SERVICE: &str = "default/kubernetes";
@@ -90,14 +88,14 @@ impl DirtyServices {
         config: &NetworkConfig,
     ) -> Subscription {
         let dirty = self.clone();
-        let cluster = config.cluster_cidr;
+        let clusters = config.stacks.map(|stack| stack.cluster);
         let own_name = config.node_name.clone();
 
         nodes.subscribe(move |event| {
             let Some(name) = event.newest().map(|node| node.name()) else { return };
-            let has_changed = dirty.nodes.lock().set_node(name, event.new, cluster);
+            let has_changed = dirty.nodes.lock().set_node(name, event.new, clusters);
 
-            let inputs = |node: &Arc<Node>| OwnInputs::of(node, cluster);
+            let inputs = |node: &Arc<Node>| OwnInputs::of(node, clusters);
             if has_changed || (name == own_name && event.old.map(inputs) != event.new.map(inputs)) {
                 dirty.are_nodes_synced.store(false, Ordering::SeqCst);
                 dirty.wake();
@@ -109,30 +107,18 @@ impl DirtyServices {
 /// What the proxy's rules take from this node's Node only.
 #[derive(PartialEq)]
 struct OwnInputs {
-    gateway: Option<Ipv4Addr>,
+    gateways: Vec<IpAddr>,
     translation: Option<AddressTranslation>,
     zone: Option<String>,
 }
 
 impl OwnInputs {
-    fn of(node: &Node, cluster: Cidr) -> Self {
+    fn of(node: &Node, clusters: DualStack<IpCidr>) -> Self {
         Self {
-            gateway: Peer::of(node, cluster).gateway(),
+            gateways: clusters.iter().filter_map(|it| IpPeer::of(node, it).gateway()).collect(),
             translation: AddressTranslation::of(node),
             zone: node.label(label::ZONE).map(str::to_owned),
         }
-    }
-}
-
-/// The DNS server, and the records that it is given.
-pub(super) struct DnsRecords {
-    server: Arc<Server>,
-    zone: Mutex<Zone>,
-}
-
-impl DnsRecords {
-    pub(super) fn new(server: Arc<Server>, zone: Zone) -> Self {
-        Self { server, zone: Mutex::new(zone) }
     }
 }
 
@@ -142,7 +128,7 @@ pub struct ServiceSync {
     slices: Informer<EndpointSlice>,
     nodes: Informer<Node>,
     node: String,
-    cluster: Cidr,
+    clusters: DualStack<IpCidr>,
     dirty: Arc<DirtyServices>,
     proxy: Arc<Mutex<Proxy>>,
     /// If not, the proxy has rules only for host ports and for our DNS server.
@@ -177,7 +163,7 @@ impl ServiceSync {
         let nodes = informers.of::<Node>();
 
         let dirty = Arc::new(DirtyServices::default());
-        let cluster = config.cluster_cidr;
+        let clusters = config.stacks.map(|stack| stack.cluster);
         let subscriptions = [
             dirty.watch_services(&services),
             dirty.watch_slices(&slices),
@@ -189,7 +175,7 @@ impl ServiceSync {
             slices,
             nodes,
             node: config.node_name.clone(),
-            cluster,
+            clusters,
             dirty,
             proxy,
             proxies_services: config.has_proxy,
@@ -256,22 +242,28 @@ impl ServiceSync {
             keys.into_iter().map(|key| (key.clone(), self.service_state(&key))).collect();
         let services = changed.len();
 
-        self.update_dns(&changed);
+        if let Some(dns) = &self.dns {
+            dns.update(&changed, &self.domain);
+        }
         let changed = if self.proxies_services { changed } else { Vec::new() };
         for (key, state) in &changed {
             self.health.set(key, state.as_ref());
         }
 
         let proxy = self.proxy.clone();
-        let ports = self.pods.host_ports();
-        let resolvers =
-            (have_nodes_changed && self.dns.is_some()).then(|| self.failover_addresses());
+        let mut ports = Vec::new();
+        let mut resolvers = Vec::new();
+        for cluster in self.clusters.iter() {
+            ports.extend(self.pods.host_ports_in(cluster.family()));
+            if have_nodes_changed && self.dns.is_some() {
+                resolvers.push(self.resolvers(cluster));
+            }
+        }
+
         let sync = move || {
             let mut proxy = proxy.lock();
-            proxy.set_host_ports(&ports);
-            if let Some((local_gateway, others)) = resolvers {
-                proxy.set_resolvers(local_gateway, &others);
-            }
+            proxy.set_port_mappings(&ports);
+            resolvers.iter().for_each(|resolvers| proxy.set_dns_failover(resolvers));
             proxy.change_reserved(reservations);
             proxy.set_zone(node_zone);
             proxy.sync(changed).map(|()| proxy.next_sync())
@@ -320,29 +312,18 @@ impl ServiceSync {
         }
     }
 
-    fn update_dns(&self, changed: &[(ObjectKey, Option<ServiceState>)]) {
-        let Some(dns) = &self.dns else { return };
-
-        let mut zone = dns.zone.lock();
-        for (key, state) in changed {
-            let records = state.as_ref().map(|state| records::plan(state, &self.domain));
-            zone.set(key.clone(), records.unwrap_or_default());
-        }
-
-        zone.complete();
-        dns.server.snapshot.store(Arc::new(zone.snapshot()));
-    }
-
     /// Returns the DNS failover addresses (pod gateways) of this node and of some other ready nodes.
-    fn failover_addresses(&self) -> (Option<Ipv4Addr>, Vec<Ipv4Addr>) {
+    fn resolvers(&self, cluster: IpCidr) -> Resolvers {
+        let family = cluster.family();
         if !self.has_gateways {
-            return (None, Vec::new());
+            return Resolvers { family, local_gateway: None, others: Vec::new() };
         }
 
         let local_node = self.nodes.get("", &self.node);
-        let local_gateway = local_node.and_then(|node| Peer::of(&node, self.cluster).gateway());
+        let local_gateway = local_node.and_then(|node| IpPeer::of(&node, cluster).gateway());
+        let others = self.dirty.nodes.lock().failover_addresses(family, local_gateway);
 
-        (local_gateway, self.dirty.nodes.lock().failover_addresses(local_gateway))
+        Resolvers { family, local_gateway, others }
     }
 
     fn service_state(&self, key: &ObjectKey) -> Option<ServiceState> {
@@ -352,11 +333,17 @@ impl ServiceSync {
         }
 
         let slices = self.slices.by_index(&BY_SERVICE, &key.to_string());
+        // A dual-stack pod is in two slices, but counts once, as it does for the controllers.
         let endpoints =
-            slices.iter().map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum();
+            count_endpoints(&slices, Family::V4).max(count_endpoints(&slices, Family::V6));
 
         Some(ServiceState { service: service_budget::within_budget(service, endpoints), slices })
     }
+}
+
+fn count_endpoints(slices: &[Arc<EndpointSlice>], family: Family) -> usize {
+    let of_family = slices.iter().filter(|slice| slice.address_type == family.name());
+    of_family.map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum()
 }
 
 /// Waits until `deadline`, or forever if there is none.

@@ -12,10 +12,11 @@ use clusterd::net::{PodNetworkMode, inventory, uninstall};
 use clusterd::reconcile::ObjectKey;
 use serde_json::json;
 
-use crate::net::lan::{Lan, until};
+use crate::net::lan::{Families, Lan, until};
 use crate::net::namespace::{Namespace, command};
 use crate::net::podnet::{Host, fetch, serve};
 use crate::net::proxy::{Node, assert_open, assert_refused, connect, state};
+use crate::net::proxy_ipv6::{Pod, put_service, wait_for};
 
 const SERVICE: &str = "10.43.1.1:80";
 
@@ -292,4 +293,32 @@ fn restart_removes_the_services_that_were_deleted_meanwhile() {
     cluster.sync();
     assert_eq!((cluster.tcp_services().len(), cluster.responders(3)), (1, "abc".to_owned()));
     assert_refused(fetch(&cluster.client, "10.43.1.2:80"));
+}
+
+#[test]
+#[ignore = "needs IPVS"]
+fn each_family_has_its_own_virtual_services() {
+    let mut lan = Lan::with_families(PodNetworkMode::Vxlan, Families::V4V6).unwrap();
+    lan.settings.ipvs = Some(IpvsScheduler::Rr);
+    let mut host = lan.host(1);
+    let [a, b, client] = ["a", "b", "client"].map(|name| Pod::start(&host, name));
+
+    put_service(&lan, json!({"spec": {"type": "ClusterIP"}}), &[&a, &b]);
+    host.stop();
+    host.start(&lan);
+    for to in [SERVICE, "[fd00:43::101]:80"] {
+        let names: String = (0..8).map(|_| fetch(&client.space, to).unwrap().remove(0)).collect();
+        assert!(names == "abababab" || names == "babababa", "{to}: {names}");
+    }
+
+    let listed = host.space.run(|| inventory().unwrap());
+    assert!(listed.contains(&"4 IPVS virtual services".to_owned()), "{listed:?}");
+    let rules = host.space.run(|| command("nft list ruleset"));
+    assert!(!rules.contains(". 8080"), "nftables has no endpoints: {rules}");
+
+    lan.settings.ipvs = None;
+    host.stop();
+    host.start(&lan);
+    assert!(!host.space.run(|| inventory().unwrap()).concat().contains("IPVS"));
+    wait_for(&client.space, "[fd00:43::101]:80", "a to fd00:42:0:1::4");
 }

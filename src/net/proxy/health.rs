@@ -1,11 +1,11 @@
 //! Serves `healthCheckNodePort`, as kube-proxy does.
 //!
 //! With `externalTrafficPolicy: Local`, a node without endpoints drops the Service's packets, so load
-//! balancers need to know which nodes have one.
+//! balancers need to know which nodes have one. A check is answered for the IP family that it arrives in.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,14 +16,16 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::plan::{NodeInfo, ServiceState, health_check};
+use super::planner::{ServiceState, health_check};
+use crate::net::config::NetworkConfig;
 use crate::reconcile::ObjectKey;
 use crate::stdx::data_plane::DataPlane;
-use crate::stdx::sockets::{self, Purpose};
+use crate::stdx::ip::{DualStack, Family, HasFamily};
+use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
 
 /// Maximum number of concurrent connections per port. Further ones wait in the listen backlog.
@@ -35,7 +37,8 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The health check servers of this node, one per Service.
 pub struct HealthChecks {
     data_plane: DataPlane,
-    node: NodeInfo,
+    node_name: String,
+    families: DualStack<Family>,
     checks: Mutex<BTreeMap<ObjectKey, HealthServer>>,
     healthy: Arc<AtomicBool>,
 }
@@ -50,17 +53,31 @@ struct HealthServer {
 /// The state reported by one health check server.
 struct ServiceHealth {
     service: ObjectKey,
-    /// Ready endpoints on this node.
-    ready: AtomicUsize,
+    /// Ready endpoints on this node, for each family.
+    ready: [AtomicUsize; Family::ALL.len()],
     /// Whether the last proxy sync succeeded.
     healthy: Arc<AtomicBool>,
 }
 
 impl HealthChecks {
     /// Creates an empty set of health check servers, which will run in the task group `tasks`.
-    pub fn new(tasks: &Tasks, node: NodeInfo) -> Self {
+    pub(in crate::net) fn for_node(tasks: &Tasks, config: &NetworkConfig) -> Self {
+        Self::for_families(tasks, config.node_name.clone(), config.stacks.families())
+    }
+
+    pub(super) fn for_families(
+        tasks: &Tasks,
+        node_name: String,
+        families: DualStack<Family>,
+    ) -> Self {
         let healthy = Arc::new(AtomicBool::new(false));
-        Self { data_plane: tasks.data_plane(), node, checks: Mutex::default(), healthy }
+        Self {
+            data_plane: tasks.data_plane(),
+            node_name,
+            families,
+            checks: Mutex::default(),
+            healthy,
+        }
     }
 
     /// Records whether the last proxy sync succeeded.
@@ -75,10 +92,10 @@ impl HealthChecks {
 
     /// Starts, updates or stops the server of one Service. `state` is `None` if it was deleted.
     pub fn set(&self, key: &ObjectKey, state: Option<&ServiceState>) {
-        let wanted = state.and_then(|state| health_check(state, &self.node));
+        let wanted = Family::ALL.map(|family| health_check(state?, &self.node_name, family));
         let mut checks = self.checks.lock();
 
-        let port = wanted.map(|(port, _)| port);
+        let port = wanted.into_iter().flatten().next().map(|(port, _)| port);
         if let Some(server) = checks.get(key)
             && Some(server.port) != port
         {
@@ -86,26 +103,29 @@ impl HealthChecks {
             checks.remove(key);
         }
 
-        let Some((port, ready)) = wanted else { return };
+        let Some(port) = port else { return };
         let server =
             checks.entry(key.clone()).or_insert_with(|| self.start_health_server(key, port));
-        server.check.ready.store(ready, Ordering::Relaxed);
+        for (count, wanted) in server.check.ready.iter().zip(wanted) {
+            count.store(wanted.map_or(0, |(_, ready)| ready), Ordering::Relaxed);
+        }
     }
 
     fn start_health_server(&self, service: &ObjectKey, port: u16) -> HealthServer {
         let check = Arc::new(ServiceHealth {
             service: service.clone(),
-            ready: AtomicUsize::new(0),
+            ready: Default::default(),
             healthy: self.healthy.clone(),
         });
 
+        let address = SocketAddr::new(sockets::any_address(self.families), port);
         let tasks = self.data_plane.tasks.child();
         let data_plane = self.data_plane.clone();
         let task_check = check.clone();
         let clients = tasks.clone();
         // If the port is in use, the task fails and is restarted, which retries the bind.
         tasks.spawn(format!("health check of {service}"), RESTART, move |stop| {
-            serve_port(task_check.clone(), port, data_plane.clone(), clients.clone(), stop)
+            serve_port(task_check.clone(), address, data_plane.clone(), clients.clone(), stop)
         });
 
         HealthServer { port, check, tasks }
@@ -114,15 +134,16 @@ impl HealthChecks {
 
 async fn serve_port(
     check: Arc<ServiceHealth>,
-    port: u16,
+    address: SocketAddr,
     data_plane: DataPlane,
     tasks: Tasks,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let bound = sockets::listen(Purpose::Health, (Ipv4Addr::UNSPECIFIED, port).into(), BACKLOG);
-    let bound = bound.with_context(|| format!("failed to bind health check port {port}"))?;
+    let bound = sockets::listen(Purpose::Health, address, BACKLOG);
+    let bound =
+        bound.with_context(|| format!("failed to bind health check port {}", address.port()))?;
 
-    let accept = accept_health_checks(check, &bound.listener, &data_plane, tasks);
+    let accept = accept_health_checks(check, &bound, &data_plane, tasks);
     if let Some(Some(result)) = stop.run_until_cancelled(data_plane.while_serving(accept)).await {
         return result;
     }
@@ -134,21 +155,21 @@ async fn serve_port(
 
 async fn accept_health_checks(
     check: Arc<ServiceHealth>,
-    listener: &TcpListener,
+    port: &Port,
     data_plane: &DataPlane,
     tasks: Tasks,
 ) -> anyhow::Result<()> {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = permits.clone().acquire_owned().await?;
-        let (client, _) = listener.accept().await?;
+        let (client, peer) = port.accept().await?;
 
         let check = check.clone();
         let stop = tasks.stop_token();
         let busy = data_plane.delay_exit();
         tasks.spawn_once("health check", async move {
             tokio::select! {
-                () = serve_health_check(client, &check) => {}
+                () = serve_health_check(client, peer.family(), &check) => {}
                 () = stop.cancelled() => {}
             }
             drop((permit, busy));
@@ -156,8 +177,8 @@ async fn accept_health_checks(
     }
 }
 
-async fn serve_health_check(client: TcpStream, check: &ServiceHealth) {
-    let handler = service_fn(async |_| Ok::<_, Infallible>(check.response()));
+async fn serve_health_check(client: TcpStream, family: Family, check: &ServiceHealth) {
+    let handler = service_fn(async |_| Ok::<_, Infallible>(check.response(family)));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_READ_TIMEOUT)
@@ -170,8 +191,8 @@ async fn serve_health_check(client: TcpStream, check: &ServiceHealth) {
 
 impl ServiceHealth {
     /// Builds the same response as kube-proxy, byte for byte.
-    fn response(&self) -> Response<String> {
-        let ready = self.ready.load(Ordering::Relaxed);
+    fn response(&self, family: Family) -> Response<String> {
+        let ready = self.ready[family as usize].load(Ordering::Relaxed);
         let healthy = self.healthy.load(Ordering::Relaxed);
         let ObjectKey { namespace, name } = &self.service;
         let body = format!(

@@ -1,5 +1,5 @@
-//! The static layout of the table `ip clusterd`: its sets, base chains and endpoint selection
-//! chains.
+//! The static layout of the tables `ip clusterd` and `ip6 clusterd`: their sets, base chains and endpoint
+//! selection chains.
 //!
 //! A Service is one element of a verdict map, and each endpoint is one element of another map.
 //! Dispatch is one lookup for any number of Services, and an endpoint change updates two elements.
@@ -22,15 +22,17 @@
 //! ClientIP session affinity is described in `affinity`, and the additions of IPVS mode in `ipvs`.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
+use super::registers::KeyRegisters;
 use super::{affinity, all_ports, ipvs};
 use crate::net::nft::{DataType, Expr, Hook, SetSpec, SetValue, Transaction, Verdict, register};
 use crate::net::podnet::links::{NODE_LINK, POD_LINK_PREFIX};
 use crate::net::{DNS_PORT, DNS_SERVER_PORT};
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr};
 
+pub use super::compat::{add_pick_chain, replace};
 pub use crate::net::config::ClusterCidrs;
 pub use crate::net::conntrack::SERVICE_MARK;
 
@@ -113,13 +115,32 @@ impl Set {
     }
 }
 
-impl ClusterCidrs {
-    /// Returns the name of an empty marker chain that encodes the layout version and the CIDRs.
-    pub fn layout_chain(&self) -> String {
-        self.layout_chain_of_version(LAYOUT_VERSION)
+/// What the static rules of one family's table depend on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Layout {
+    pub(super) cluster: IpCidr,
+    pub(super) service: IpCidr,
+    /// In IPVS mode, the local address through which packets are routed to IPVS.
+    pub(super) ipvs_placeholder: Option<IpAddr>,
+    /// Whether all pod traffic that leaves the cluster CIDR gets the node's address.
+    pub(super) masquerades_egress: bool,
+    pub(super) has_cni: bool,
+    pub(super) has_other_proxy: bool,
+}
+
+impl HasFamily for Layout {
+    fn family(&self) -> Family {
+        self.cluster.family()
+    }
+}
+
+impl Layout {
+    /// Returns the name of an empty chain that encodes the layout version and the CIDRs.
+    pub(super) fn marker_chain(&self) -> String {
+        self.marker_chain_of_version(LAYOUT_VERSION)
     }
 
-    pub(super) fn layout_chain_of_version(&self, version: u32) -> String {
+    pub(super) fn marker_chain_of_version(&self, version: u32) -> String {
         let text = format!("{version} {} {}", self.cluster, self.service);
         format!("layout-{:08x}", crc32fast::hash(text.as_bytes()))
     }
@@ -133,7 +154,7 @@ pub struct EndpointSelectionChain {
     pub slots: u32,
     /// The number of node-local endpoints, set only with `externalTrafficPolicy: Local`.
     pub local: Option<u32>,
-    /// Whether the chain serves node ports, whose endpoints are looked up under the address 0.0.0.0.
+    /// Whether the chain serves node ports, whose endpoints are looked up under the unspecified address.
     pub node_port: bool,
     /// The ClientIP session affinity timeout in seconds.
     pub sticky: Option<u32>,
@@ -183,41 +204,25 @@ impl FromStr for EndpointSelectionChain {
     }
 }
 
-/// The other programs for which the static rules make room.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Variant {
-    pub(crate) has_cni: bool,
-    pub(crate) has_other_proxy: bool,
-}
-
 /// Adds to `transaction` the messages that replace the table with one that has only the static rules and
 /// empty sets.
-pub fn replace(transaction: &mut Transaction, ranges: &ClusterCidrs) {
-    replace_for_mode(transaction, ranges, None, Variant::default());
-}
-
-/// Like [`replace`]. With an `ipvs_placeholder` address, it adds the rules of IPVS mode.
-pub(super) fn replace_for_mode(
-    transaction: &mut Transaction,
-    ranges: &ClusterCidrs,
-    ipvs_placeholder: Option<Ipv4Addr>,
-    variant: Variant,
-) {
+pub(super) fn replace_table(transaction: &mut Transaction, layout: &Layout) {
     transaction.add_table().delete_table().add_table();
 
     for (index, spec) in SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]).enumerate() {
         transaction.add_set(spec, index as u32 + 1);
     }
 
-    transaction.add_chain(&ranges.layout_chain(), None);
+    transaction.add_chain(&layout.marker_chain(), None);
     add_source_ranges_chain(transaction);
-    add_dnat_chains(transaction, ranges);
-    add_affinity_hooks(transaction, variant);
-    add_masquerade_chain(transaction, ranges, variant);
-    add_filter_chains(transaction, ranges, ipvs_placeholder.is_some(), variant);
+    add_dnat_chains(transaction, layout);
+    add_affinity_hooks(transaction, layout);
+    add_masquerade_chain(transaction, layout);
+    add_prerouting_guard(transaction, layout);
+    add_filter_chains(transaction, layout);
 
-    if let Some(placeholder) = ipvs_placeholder {
-        ipvs::rules::add_chains(transaction, ranges, placeholder);
+    if let Some(placeholder) = layout.ipvs_placeholder {
+        ipvs::rules::add_chains(transaction, layout, placeholder);
     }
 }
 
@@ -240,8 +245,18 @@ pub(crate) const PRIORITY_KEEP_SOURCE: i32 = PRIORITY_SNAT - 1;
 /// Interface matches compare a prefix. The trailing NUL makes this an exact match.
 pub(crate) const LOOPBACK: &str = "lo\0";
 
-fn loopback_range() -> Cidr {
-    Cidr::new(Ipv4Addr::LOCALHOST, 8)
+fn loopback_range(family: Family) -> IpCidr {
+    match family {
+        Family::V4 => IpCidr::new(family.loopback(), 8),
+        Family::V6 => IpCidr::host(family.loopback()),
+    }
+}
+
+fn icmp_redirect_type(family: Family) -> u8 {
+    match family {
+        Family::V4 => 5,
+        Family::V6 => 137,
+    }
 }
 
 /// The chain that enforces `loadBalancerSourceRanges`.
@@ -249,27 +264,31 @@ const SOURCE_RANGES: &str = "source-ranges";
 
 /// Matches packets addressed to one of the node's own IPs. The cluster DNS address is also local, so the
 /// Service CIDR is excluded.
-fn match_node_address(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
+fn match_node_address(rule: &mut Expr<'_>, layout: &Layout) {
     rule.destination_is_local(true);
-    rule.destination_address(register(0)).in_range(register(0), ranges.service, false);
-}
+    rule.destination_address(register(0)).in_cidr(register(0), layout.service, false);
 
-/// Loads address, protocol and port into registers 1, 2 and 3.
-fn load_frontend_key(rule: &mut Expr<'_>) {
-    rule.destination_address(register(1)).protocol(register(2)).destination_port(register(3));
+    // IPv6 has no `route_localnet`, so a client of ::1 would hang. Once refused, it tries 127.0.0.1.
+    if layout.family() == Family::V6 {
+        rule.destination_address(register(0));
+        rule.in_cidr(register(0), loopback_range(Family::V6), false);
+    }
 }
 
 /// Adds the chain that drops clients outside `loadBalancerSourceRanges`. It has one rule per prefix
 /// length, so a CIDR is one element of the plain set `allowed`. Few connections reach this chain.
 fn add_source_ranges_chain(transaction: &mut Transaction) {
+    let family = transaction.ip_family();
+    let key = KeyRegisters::of(family);
+
     transaction.add_chain(SOURCE_RANGES, None);
-    for length in (0..=32_u8).rev() {
+    for length in (0..=family.bits()).rev() {
         transaction.add_rule(SOURCE_RANGES, |rule| {
-            load_frontend_key(rule);
-            let mask = Cidr::new(Ipv4Addr::UNSPECIFIED, length).mask().octets();
-            rule.source_address(register(4)).mask(register(4), &mask);
-            rule.number(u32::from(length), register(5));
-            rule.member("allowed", register(1)).verdict(Verdict::Return);
+            key.load_frontend(rule);
+            let mask = IpCidr::new(family.unspecified(), length).mask();
+            rule.source_address(key.suffix).mask_address(key.suffix, mask);
+            rule.number(u32::from(length), key.after_suffix);
+            rule.member("allowed", key.address).verdict(Verdict::Return);
         });
     }
     transaction.add_rule(SOURCE_RANGES, |rule| {
@@ -277,20 +296,22 @@ fn add_source_ranges_chain(transaction: &mut Transaction) {
     });
 }
 
-fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
+fn add_dnat_chains(transaction: &mut Transaction, layout: &Layout) {
+    let key = KeyRegisters::of(layout.family());
+
     transaction.add_chain("services", None);
     transaction.add_rule("services", |rule| {
-        load_frontend_key(rule);
-        rule.dispatch("services", register(1));
+        key.load_frontend(rule);
+        rule.dispatch("services", key.address);
     });
     transaction.add_rule("services", |rule| {
-        match_node_address(rule, ranges);
-        rule.protocol(register(2)).destination_port(register(3));
-        rule.dispatch("nodeports", register(2));
+        match_node_address(rule, layout);
+        key.load_port(rule);
+        rule.dispatch("nodeports", key.protocol);
     });
     transaction.add_rule("services", |rule| {
-        rule.destination_address(register(1)).protocol(register(2)).port_zero(register(3));
-        rule.dispatch("services", register(1));
+        rule.destination_address(key.address).protocol(key.protocol).port_zero(key.port);
+        rule.dispatch("services", key.address);
     });
 
     for (chain, number) in [("nat-prerouting", PREROUTING), ("nat-output", OUTPUT)] {
@@ -303,8 +324,8 @@ fn add_dnat_chains(transaction: &mut Transaction, ranges: &ClusterCidrs) {
 
 /// Passes the first packet of each connection to the chain that records session affinity, after DNAT and
 /// before any masquerading.
-fn add_affinity_hooks(transaction: &mut Transaction, variant: Variant) {
-    let first_snat = if variant.has_cni { PRIORITY_KEEP_SOURCE } else { PRIORITY_SNAT };
+fn add_affinity_hooks(transaction: &mut Transaction, layout: &Layout) {
+    let first_snat = if layout.has_cni { PRIORITY_KEEP_SOURCE } else { PRIORITY_SNAT };
 
     transaction.add_chain(affinity::CHAIN, None);
     for (chain, number) in [("affinity-input", INPUT), ("affinity-postrouting", POSTROUTING)] {
@@ -317,66 +338,70 @@ fn add_affinity_hooks(transaction: &mut Transaction, variant: Variant) {
 
 /// Adds the masquerade rules, in this order:
 /// - hairpin traffic from a pod to itself;
-/// - Service traffic from 127.0.0.0/8;
+/// - Service traffic from a loopback address;
 /// - pod traffic that leaves the cluster CIDR, unless a CNI plug-in decides that;
 /// - traffic that enters the tunnel from outside the cluster CIDR;
 /// - Service traffic from outside the cluster CIDR to a remote endpoint.
-fn add_masquerade_chain(transaction: &mut Transaction, ranges: &ClusterCidrs, variant: Variant) {
+fn add_masquerade_chain(transaction: &mut Transaction, layout: &Layout) {
+    let loopback = loopback_range(layout.family());
     let chain = "nat-postrouting";
     transaction.add_chain(chain, netfilter_hook("nat", POSTROUTING, PRIORITY_SNAT));
     transaction.add_rule(chain, |rule| masquerade_hairpin(rule.destination_was_translated()));
     transaction.add_rule(chain, |rule| {
         rule.destination_was_translated().source_address(register(0));
-        rule.in_range(register(0), loopback_range(), true).not_to_link(LOOPBACK).masquerade();
+        rule.in_cidr(register(0), loopback, true).not_to_link(LOOPBACK).masquerade();
     });
-    if !variant.has_cni {
+    if !layout.has_cni {
         transaction.add_rule(chain, |rule| {
-            rule.source_address(register(0)).in_range(register(0), ranges.cluster, true);
-            rule.destination_address(register(0)).in_range(register(0), ranges.cluster, false);
+            // An endpoint such as an API server must be reachable even if it has no route to pods.
+            if !layout.masquerades_egress {
+                rule.connection_mark_bit(SERVICE_MARK, true);
+            }
+            rule.source_address(register(0)).in_cidr(register(0), layout.cluster, true);
+            rule.destination_address(register(0)).in_cidr(register(0), layout.cluster, false);
             rule.not_to_link(LOOPBACK).not_to_link(POD_LINK_PREFIX).masquerade();
         });
     }
     transaction.add_rule(chain, |rule| {
         rule.to_link(TUNNEL_LINK_PREFIX).source_address(register(0));
-        rule.in_range(register(0), ranges.cluster, false).masquerade();
+        rule.in_cidr(register(0), layout.cluster, false).masquerade();
     });
     transaction.add_rule(chain, |rule| {
-        masquerade_to_remote_endpoint(rule.destination_was_translated(), ranges);
+        masquerade_to_remote_endpoint(rule.destination_was_translated(), layout);
     });
 }
 
 /// Masquerades a local endpoint's connections to itself.
-pub(crate) fn masquerade_hairpin(rule: &mut Expr<'_>) {
-    rule.source_address(register(0)).destination_address(register(1));
+pub(super) fn masquerade_hairpin(rule: &mut Expr<'_>) {
+    let destination = rule.after_address(register(0));
+    rule.source_address(register(0)).destination_address(destination);
     rule.member("hairpin", register(0)).masquerade();
 }
 
 /// Masquerades connections from outside the cluster CIDR to an endpoint on another host.
-pub(crate) fn masquerade_to_remote_endpoint(rule: &mut Expr<'_>, ranges: &ClusterCidrs) {
-    rule.source_address(register(0)).in_range(register(0), ranges.cluster, false);
+pub(super) fn masquerade_to_remote_endpoint(rule: &mut Expr<'_>, layout: &Layout) {
+    let key = KeyRegisters::of(layout.family());
+
+    rule.source_address(register(0)).in_cidr(register(0), layout.cluster, false);
     rule.not_to_link(LOOPBACK);
-    load_frontend_key(rule);
-    rule.member("remote", register(1)).masquerade();
+    key.load_frontend(rule);
+    rule.member("remote", key.address).masquerade();
 }
 
-/// Adds the filter rules. They reject Service traffic that was not DNATed, and drop the loopback traffic
-/// that `route_localnet` would otherwise allow on pod links and the tunnel.
-fn add_filter_chains(
-    transaction: &mut Transaction,
-    ranges: &ClusterCidrs,
-    uses_ipvs: bool,
-    variant: Variant,
-) {
+/// Adds the chain that drops forged source addresses, and the loopback traffic that `route_localnet` would
+/// otherwise allow on pod links and the tunnel.
+fn add_prerouting_guard(transaction: &mut Transaction, layout: &Layout) {
+    let loopback = loopback_range(layout.family());
     let chain = "guard-prerouting";
     transaction.add_chain(chain, netfilter_hook("filter", PREROUTING, PRIORITY_RAW));
     for link in [POD_LINK_PREFIX, TUNNEL_LINK_PREFIX] {
         transaction.add_rule(chain, |rule| {
             rule.from_link(link).source_address(register(0));
-            rule.in_range(register(0), loopback_range(), true).verdict(Verdict::Drop);
+            rule.in_cidr(register(0), loopback, true).verdict(Verdict::Drop);
         });
         transaction.add_rule(chain, |rule| {
             rule.from_link(link).destination_address(register(0));
-            rule.in_range(register(0), loopback_range(), true).verdict(Verdict::Drop);
+            rule.in_cidr(register(0), loopback, true).verdict(Verdict::Drop);
         });
     }
 
@@ -385,15 +410,46 @@ fn add_filter_chains(
         rule.from_link(POD_LINK_PREFIX).fails_reverse_path_check().verdict(Verdict::Drop);
     });
 
+    if layout.family() == Family::V6 {
+        add_link_scope_rules(transaction, chain, layout);
+    }
+}
+
+/// Keeps pods from using IPv6 link-local and multicast addresses, except for neighbour discovery.
+fn add_link_scope_rules(transaction: &mut Transaction, chain: &str, layout: &Layout) {
+    let link_local = IpCidr::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
+    let multicast = IpCidr::new(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
+
+    // Link-local and unspecified sources pass the reverse path check. A router advertisement has one.
+    transaction.add_rule(chain, |rule| {
+        rule.from_link(POD_LINK_PREFIX).source_address(register(0));
+        rule.in_cidr(register(0), layout.cluster, false).verdict(Verdict::Drop);
+    });
+
+    transaction.add_rule(chain, |rule| {
+        rule.from_link(POD_LINK_PREFIX).is_neighbour_discovery().verdict(Verdict::Accept);
+    });
+    for range in [link_local, multicast] {
+        transaction.add_rule(chain, |rule| {
+            rule.from_link(POD_LINK_PREFIX).destination_address(register(0));
+            rule.in_cidr(register(0), range, true).verdict(Verdict::Drop);
+        });
+    }
+}
+
+/// Adds the filter rules that reject Service traffic that was not DNATed.
+fn add_filter_chains(transaction: &mut Transaction, layout: &Layout) {
+    let key = KeyRegisters::of(layout.family());
+
     for (chain, number) in [("guard-forward", FORWARD), ("guard-output", OUTPUT)] {
         transaction.add_chain(chain, netfilter_hook("filter", number, PRIORITY_FILTER));
         transaction.add_rule(chain, |rule| {
-            rule.destination_address(register(0)).in_range(register(0), ranges.service, true);
+            rule.destination_address(register(0)).in_cidr(register(0), layout.service, true);
             rule.destination_is_local(false).reject();
         });
         transaction.add_rule(chain, |rule| {
-            load_frontend_key(rule);
-            rule.member("refused", register(1)).reject();
+            key.load_frontend(rule);
+            rule.member("refused", key.address).reject();
         });
     }
 
@@ -401,7 +457,7 @@ fn add_filter_chains(
         rule.to_link(NODE_LINK).reject();
     });
     // Another proxy does not set our mark.
-    if variant.has_other_proxy {
+    if layout.has_other_proxy {
         transaction.add_rule("guard-output", |rule| {
             rule.to_link(NODE_LINK).destination_was_translated().verdict(Verdict::Accept);
         });
@@ -411,26 +467,26 @@ fn add_filter_chains(
         rule.to_link(NODE_LINK).connection_mark_bit(SERVICE_MARK, false).reject();
     });
     transaction.add_rule("guard-output", |rule| {
-        const REDIRECT: u8 = 5;
-        rule.to_link(POD_LINK_PREFIX).icmp_type(REDIRECT).verdict(Verdict::Drop);
+        let redirect = icmp_redirect_type(layout.family());
+        rule.to_link(POD_LINK_PREFIX).icmp_type(redirect).verdict(Verdict::Drop);
     });
 
     transaction.add_chain("guard-input", netfilter_hook("filter", INPUT, PRIORITY_FILTER));
-    if uses_ipvs {
+    if layout.ipvs_placeholder.is_some() {
         ipvs::rules::add_accept_rule(transaction, "guard-input");
     }
     transaction.add_rule("guard-input", |rule| {
-        match_node_address(rule, ranges);
-        rule.protocol(register(2)).destination_port(register(3));
-        rule.member("refused-nodeports", register(2)).reject();
+        match_node_address(rule, layout);
+        key.load_port(rule);
+        rule.member("refused-nodeports", key.protocol).reject();
     });
 }
 
 /// Adds a chain that load-balances over a Service's endpoints. For `externalTrafficPolicy`, clients other
 /// than this host and pods count as external.
-pub fn add_pick_chain(
+pub(super) fn add_selection_chain(
     transaction: &mut Transaction,
-    ranges: &ClusterCidrs,
+    layout: &Layout,
     pick: EndpointSelectionChain,
 ) {
     let chain = pick.to_string();
@@ -447,9 +503,9 @@ pub fn add_pick_chain(
         return add_endpoint_rules(transaction, &chain, &pick, 0, pick.slots, &|_| {});
     }
 
-    let cluster = ranges.cluster;
+    let cluster = layout.cluster;
     let from_pod = |rule: &mut Expr<'_>| {
-        rule.source_address(register(0)).in_range(register(0), cluster, true);
+        rule.source_address(register(0)).in_cidr(register(0), cluster, true);
     };
     let from_host = |rule: &mut Expr<'_>| {
         rule.source_is_local();
@@ -467,13 +523,15 @@ pub fn add_pick_chain(
 
 /// Adds the rule for a cluster IP that forwards all ports. It has no endpoints under the packet's own port.
 fn add_all_ports_rule(transaction: &mut Transaction, chain: &str, pick: EndpointSelectionChain) {
+    let key = KeyRegisters::of(transaction.ip_family());
     let plain = EndpointSelectionChain { slots: pick.slots, ..EndpointSelectionChain::default() };
     if pick == plain && pick.slots > 0 {
         transaction.add_rule(chain, |rule| {
-            rule.destination_address(register(1)).protocol(register(2));
-            rule.random(0, pick.slots, register(3));
-            rule.find(all_ports::MAP.name, register(1), register(4));
-            rule.translate_destination_address(register(4));
+            rule.destination_address(key.address).protocol(key.protocol);
+            // The slot takes the place of the port.
+            rule.random(0, pick.slots, key.port);
+            rule.find(all_ports::MAP.name, key.address, key.suffix);
+            rule.translate_destination_address(key.suffix);
         });
     }
 }
@@ -500,8 +558,7 @@ fn add_local_dns_rules(transaction: &mut Transaction, chain: &str, pick: &Endpoi
 
 /// Adds rules that DNAT the clients matched by `match_client` to one of `slots` endpoints.
 ///
-/// Registers: 1 destination address, 2 protocol, 3 port, 4 client address or slot and then endpoint
-/// address, 5 endpoint port.
+/// The key's suffix is the client's address or a slot. The lookup overwrites it with the endpoint.
 fn add_endpoint_rules(
     transaction: &mut Transaction,
     chain: &str,
@@ -518,26 +575,29 @@ fn add_endpoint_rules(
         return;
     }
 
+    let family = transaction.ip_family();
+    let key = KeyRegisters::of(family);
+
     let mut add_dnat_rule = |map: &str, load_last_key_part: &dyn Fn(&mut Expr<'_>)| {
         transaction.add_rule(chain, |rule| {
             match_client(rule);
-            rule.mark_connection(SERVICE_MARK, register(0)).destination_address(register(1));
+            rule.mark_connection(SERVICE_MARK, register(0)).destination_address(key.address);
             if pick.node_port {
-                rule.mask(register(1), &[0; 4]);
+                rule.mask_address(key.address, family.unspecified());
             }
-            load_last_key_part(rule.protocol(register(2)).destination_port(register(3)));
-            rule.find(map, register(1), register(4));
-            rule.translate_destination(register(4), register(5));
+            load_last_key_part(key.load_port(rule));
+            rule.find(map, key.address, key.suffix);
+            rule.translate_destination(key.suffix, key.after_suffix);
         });
     };
 
     if pick.sticky.is_some() {
         add_dnat_rule(affinity::MAP, &|rule| {
-            rule.source_address(register(4));
+            rule.source_address(key.suffix);
         });
     }
     add_dnat_rule("endpoints", &|rule| {
-        rule.random(first, slots, register(4));
+        rule.random(first, slots, key.suffix);
     });
 }
 

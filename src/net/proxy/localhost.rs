@@ -7,16 +7,21 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use socket2::{Domain, Socket, Type};
 
-use super::plan::{Frontend, Protocol, ServiceState, load_balancer_ips};
+use super::planner::{Frontend, Protocol, ServiceState, load_balancer_ips};
 use super::status::{HEALTH_PORT, METRICS_PORT};
 use crate::object::annotations::LOCALHOST;
 use crate::reconcile::Object;
+use crate::stdx::ip::Family;
 
 /// Returns the frontends on 127.0.0.1 that a Service asks for, and that no program of this host uses.
-pub(super) fn free_frontends(state: &ServiceState) -> Vec<Frontend> {
+pub(super) fn free_frontends(state: &ServiceState, family: Family) -> Vec<Frontend> {
     let service = &state.service;
+    if family != Family::V4 || service.annotation(LOCALHOST) != Some("true") {
+        return Vec::new();
+    }
+
     // The load balancer gives a Service its addresses only if it can have all its ports.
-    if service.annotation(LOCALHOST) != Some("true") || load_balancer_ips(service).is_empty() {
+    if load_balancer_ips(service, family).is_empty() {
         return Vec::new();
     }
 
@@ -30,7 +35,7 @@ pub(super) fn free_frontends(state: &ServiceState) -> Vec<Frontend> {
             continue;
         }
         match try_bind(protocol, port) {
-            Ok(()) => frontends.push(Frontend { address: Ipv4Addr::LOCALHOST, protocol, port }),
+            Ok(()) => frontends.push(Frontend { address: family.loopback(), protocol, port }),
             Err(error) => tracing::warn!(service = %service.key(), port, %error,
                 "not forwarding a Service port on localhost"),
         }

@@ -1,152 +1,134 @@
 //! The service proxy, the equivalent of kube-proxy. It turns Services, EndpointSlices and host ports into
 //! nftables set elements.
 //!
-//! `plan` computes the elements of one Service, `table` merges them, `kernel` applies diffs, `layout`
-//! defines the static rules, `affinity` adds session affinity, `conntrack` and `unanswered` delete stale
-//! conntrack entries, and `health` serves load balancer health checks. In IPVS mode, `ipvs` moves the
-//! endpoints from the merged elements to IPVS.
+//! `family` runs these steps for each of the cluster's IP families: `planner` computes the elements of one
+//! Service, `merged` merges them, `nftables` applies diffs, and `flows` and `unanswered` delete stale
+//! conntrack entries. In IPVS mode, `ipvs` moves the endpoints from the merged elements to IPVS.
+//!
+//! `layout` defines the static rules, `affinity` adds session affinity, and `health` serves load balancer
+//! health checks.
 
 mod affinity;
 mod all_ports;
-pub mod conntrack;
+mod compat;
+mod family;
+mod flows;
 pub mod health;
 pub(crate) mod ipvs;
-pub mod kernel;
 pub mod layout;
 mod localhost;
+mod merged;
 pub(crate) mod metrics;
-pub mod plan;
+mod nftables;
+pub(crate) mod planner;
+mod registers;
 pub(crate) mod status;
-pub mod table;
 mod topology;
 mod unanswered;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+pub use compat::{conntrack, kernel, plan, table};
+pub(crate) use family::Resolvers;
+pub(crate) use nftables::{PROBE_TABLE, inventory, remove_tables};
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use anyhow::Context as _;
 
-use crate::client::node::PortMapping;
-use crate::net::DNS_SERVER_PORT;
-use crate::net::netlink::Result;
-use crate::net::options::IpvsScheduler;
-use crate::net::podnet::links::Links;
+use crate::client::node::IpPortMapping;
+use crate::net::config::{IpStack, NetworkConfig};
+use crate::net::netlink::{Result, Socket};
 use crate::reconcile::ObjectKey;
+use crate::stdx::ip::{Family, HasFamily};
 
+use family::FamilyProxy;
 use ipvs::IpvsSync;
-use kernel::Kernel;
-use layout::{ClusterCidrs, Variant};
-use plan::{Elements, Frontend, NodeInfo, Reservation, ReservedPorts, ServiceState};
-use table::{Delta, Table};
-use unanswered::PendingRemovals;
+use layout::Layout;
+use nftables::KernelTable;
+use planner::{NodeInfo, Reservation, ReservedPorts, ServiceState};
 
 /// This node's service proxy. Its methods block, so call them on a blocking thread.
 pub struct Proxy {
-    node: NodeInfo,
+    /// The families share it, so that one port ID identifies all our transactions.
+    socket: Socket,
+    families: Vec<FamilyProxy>,
     /// This node's zone, for `trafficDistribution`.
     zone: Option<String>,
     /// Node addresses and ports that Services may not use.
     reserved: ReservedPorts,
-    table: Table,
-    kernel: Kernel,
-    /// Set in IPVS mode.
-    ipvs: Option<IpvsSync>,
-    /// Whether a previous process in IPVS mode may have left virtual services that must be removed.
-    ipvs_cleanup_pending: bool,
-    /// Whether nftables is known to match the desired state. If not, the next sync is a full resync.
-    in_sync: bool,
-    /// Host port and DNS failover changes that have not been applied yet.
-    pending: Delta,
-    /// Changed UDP Service frontends (address and port) whose stale conntrack entries have not been
-    /// deleted yet.
-    pending_conntrack: BTreeSet<Frontend>,
-    pending_removals: PendingRemovals,
-    /// Whether nftables supports the `socket` expression. `None` until probed.
-    socket_match_supported: Option<bool>,
 }
 
 impl Proxy {
-    /// Installs the static rules. Elements left by a previous process keep working until the first
-    /// [`Proxy::sync`].
-    pub fn open(ranges: ClusterCidrs, node: NodeInfo) -> Result<Self> {
-        Ok(Self::new(node, Kernel::open(ranges)?, None))
-    }
-
-    /// Like [`Proxy::open`], in IPVS mode.
-    pub fn open_ipvs(
-        ranges: ClusterCidrs,
-        node: NodeInfo,
-        scheduler: IpvsScheduler,
-    ) -> anyhow::Result<Self> {
-        Self::open_variant(ranges, node, Some(scheduler), Variant::default())
-    }
-
-    /// Like [`Proxy::open`], in IPVS mode if there is a `scheduler`.
-    pub(super) fn open_variant(
-        ranges: ClusterCidrs,
-        node: NodeInfo,
-        scheduler: Option<IpvsScheduler>,
-        variant: Variant,
-    ) -> anyhow::Result<Self> {
-        let ipvs = scheduler.map(|scheduler| IpvsSync::open(scheduler, node.dns)).transpose()?;
-        let kernel = Kernel::open_for_mode(ranges, scheduler.map(|_| node.dns), variant);
-        Ok(Self::new(node, kernel.context("failed to set up nftables")?, ipvs))
-    }
-
-    fn new(node: NodeInfo, kernel: Kernel, ipvs: Option<IpvsSync>) -> Self {
-        Self {
-            node,
-            zone: None,
-            reserved: ReservedPorts::default(),
-            table: Table::default(),
-            kernel,
-            ipvs_cleanup_pending: ipvs.is_none(),
-            ipvs,
-            in_sync: false,
-            pending: Delta::new(),
-            pending_conntrack: BTreeSet::new(),
-            pending_removals: PendingRemovals::default(),
-            socket_match_supported: None,
+    /// Installs the static rules of each family. Elements left by a previous process keep working until the
+    /// first [`Proxy::sync`].
+    pub(super) fn for_node(config: &NetworkConfig) -> anyhow::Result<Self> {
+        let mut proxy = Self::without_families().context("failed to set up nftables")?;
+        for stack in config.stacks.iter() {
+            proxy.add_stack(config, stack)?;
         }
+
+        Ok(proxy)
+    }
+
+    fn without_families() -> Result<Self> {
+        let socket = Socket::open()?;
+        Ok(Self { socket, families: Vec::new(), zone: None, reserved: ReservedPorts::default() })
+    }
+
+    fn add_stack(&mut self, config: &NetworkConfig, stack: IpStack) -> anyhow::Result<()> {
+        let family = stack.family();
+        let node =
+            NodeInfo { name: config.node_name.clone(), dns: config.node_link_address(stack) };
+
+        let scheduler = config.ipvs.filter(|_| config.has_proxy);
+        let ipvs = scheduler.map(|scheduler| IpvsSync::open(scheduler, node.dns)).transpose()?;
+
+        let layout = Layout {
+            cluster: stack.cluster,
+            service: stack.service,
+            ipvs_placeholder: scheduler.map(|_| node.dns),
+            masquerades_egress: family == Family::V4 || config.masquerades_ipv6,
+            has_cni: config.uses_cni(),
+            has_other_proxy: !config.has_proxy,
+        };
+        self.add_family(layout, node, ipvs)
+            .with_context(|| format!("failed to set up nftables for {family}"))
+    }
+
+    fn add_family(&mut self, layout: Layout, node: NodeInfo, ipvs: Option<IpvsSync>) -> Result<()> {
+        let kernel = KernelTable::open(&mut self.socket, layout)?;
+        self.families.push(FamilyProxy::new(node, kernel, ipvs));
+        Ok(())
     }
 
     /// Returns the netlink port ID that identifies our own changes in notifications.
     pub fn port(&self) -> Result<u32> {
-        self.kernel.port()
+        self.socket.port()
     }
 
-    /// Makes the next sync a full resync. Call this when the table may have been modified externally.
+    /// Makes the next sync a full resync. Call this when a table may have been modified externally.
     pub fn request_resync(&mut self) {
-        self.in_sync = false;
-        if let Some(ipvs) = &mut self.ipvs {
-            ipvs.request_full_sync();
-        }
+        self.families.iter_mut().for_each(FamilyProxy::request_resync);
     }
 
     /// Returns when [`Proxy::sync`] must run even if nothing changes.
     pub(crate) fn next_sync(&self) -> Option<Instant> {
-        let of_ipvs = self.ipvs.as_ref().map(IpvsSync::next_sync);
-        of_ipvs.into_iter().chain(self.pending_removals.due_at()).min()
+        self.families.iter().filter_map(FamilyProxy::next_sync).min()
     }
 
-    /// Sets the host port mappings. They are applied by the next [`Proxy::sync`].
-    pub fn set_host_ports(&mut self, ports: &[(Ipv4Addr, PortMapping)]) {
-        // Host ports are stored under an empty key, which no Service has. It sorts first, so a host port
-        // takes precedence over a node port with the same number.
-        self.table.set(ObjectKey::new("", ""), plan::host_ports(ports), &mut self.pending);
+    /// Sets the host ports of all pod addresses. They are applied by the next [`Proxy::sync`].
+    pub(crate) fn set_port_mappings(&mut self, ports: &[(IpAddr, IpPortMapping)]) {
+        for proxy in &mut self.families {
+            proxy.set_host_ports(ports);
+        }
     }
 
-    /// Sets the DNS failover addresses: the pod gateways of this node and of the other nodes. They are
-    /// applied by the next [`Proxy::sync`].
-    pub fn set_resolvers(&mut self, local_gateway: Option<Ipv4Addr>, others: &[Ipv4Addr]) {
-        let probe = || self.kernel.supports_socket_match();
-        let usable = !others.is_empty() && *self.socket_match_supported.get_or_insert_with(probe);
-        let others = if usable { others } else { &[] };
-
-        let server = SocketAddrV4::new(self.node.dns, DNS_SERVER_PORT);
-        let wanted = plan::dns_elements(server, local_gateway, others);
-        self.table.set(ObjectKey::new("", "dns"), wanted, &mut self.pending);
+    /// Sets the DNS failover addresses of a family. They are applied by the next [`Proxy::sync`].
+    pub(crate) fn set_dns_failover(&mut self, resolvers: &Resolvers) {
+        if let Some(proxy) = self.families.iter_mut().find(|it| it.family() == resolvers.family) {
+            proxy.set_resolvers(&mut self.socket, resolvers);
+        }
     }
 
     /// Sets the node addresses and ports that Services may not claim. The caller must pass affected
@@ -170,89 +152,18 @@ impl Proxy {
 
     /// Applies the current state of the changed Services to the kernel. `None` means deleted.
     pub fn sync(&mut self, changed: Vec<(ObjectKey, Option<ServiceState>)>) -> Result<()> {
-        let mut delta = std::mem::take(&mut self.pending);
         let services = changed.len();
         for (key, state) in changed {
-            let wanted = match state {
-                Some(state) => {
-                    let localhost = localhost::free_frontends(&state);
-                    let zone = self.zone.as_deref();
-                    plan::plan_in_zone(&state, &self.node, zone, &self.reserved, &localhost)
-                }
-                None => Elements::new(),
-            };
-            self.table.set(key, wanted, &mut delta);
-
-            // A resync finds its own changes. At startup, these would be a second copy of the table.
-            if !self.in_sync && self.ipvs.is_none() {
-                self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
-                self.pending_removals.record(&delta);
-                delta.clear();
+            for proxy in &mut self.families {
+                proxy.set_service(&key, state.as_ref(), self.zone.as_deref(), &self.reserved);
             }
         }
 
-        self.pending_conntrack.extend(conntrack::changed_udp_frontends(&delta));
-        if let Some(ipvs) = &mut self.ipvs {
-            delta = ipvs.sync(&self.table, &delta);
+        // A failure in one family must not keep the other from being updated.
+        let mut result = Ok(());
+        for proxy in &mut self.families {
+            result = result.and(proxy.sync(&mut self.socket, services));
         }
-        // IPVS has its own table of connections, so only the endpoints that stay in nftables count.
-        self.pending_removals.record(&delta);
-
-        if self.in_sync && delta.is_empty() {
-            return self.flush_conntrack();
-        }
-
-        let nftables = self.ipvs.as_ref().map_or(&self.table, IpvsSync::nftables);
-        let mut elements = delta.len();
-        if self.in_sync
-            && let Err(error) = self.kernel.apply(nftables, &delta)
-        {
-            tracing::warn!(%error, "failed to update service rules; doing a full resync");
-            self.in_sync = false;
-        }
-
-        if !self.in_sync {
-            elements = self.kernel.resync(nftables)?;
-            self.in_sync = true;
-            if elements > 0 {
-                // UDP flows that began while rules were missing have bypassed DNAT.
-                self.pending_conntrack.extend(conntrack::udp_frontends(&self.table));
-            }
-        }
-
-        if std::mem::take(&mut self.ipvs_cleanup_pending)
-            && let Err(error) = ipvs::remove()
-        {
-            tracing::warn!("failed to remove the virtual services of IPVS mode: {error:#}");
-        }
-
-        tracing::debug!(services, elements, "synced service rules");
-        self.flush_conntrack()
+        result
     }
-
-    fn flush_conntrack(&mut self) -> Result<()> {
-        if let Some(removals) = self.pending_removals.take_due(Instant::now()) {
-            let flushed = removals.flush(&self.table, &local_addresses()?)?;
-            if flushed > 0 {
-                tracing::debug!(flushed, "deleted unanswered TCP conntrack entries");
-            }
-        }
-
-        if self.pending_conntrack.is_empty() {
-            return Ok(());
-        }
-
-        let flushed = conntrack::flush(&self.pending_conntrack, &self.table, &local_addresses()?)?;
-        if flushed > 0 {
-            tracing::debug!(flushed, "deleted stale UDP conntrack entries");
-        }
-
-        self.pending_conntrack.clear();
-        Ok(())
-    }
-}
-
-fn local_addresses() -> Result<BTreeSet<Ipv4Addr>> {
-    let addresses = Links::open()?.addresses()?;
-    Ok(addresses.into_iter().map(|assigned| assigned.address).collect())
 }

@@ -3,7 +3,7 @@
 //! The node needs neither. While another program has a port, it is tried again from time to time.
 
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use super::metrics;
 use crate::reconcile::{Informer, Object};
 use crate::stdx::data_plane::DataPlane;
+use crate::stdx::ip::{DualStack, Family};
 use crate::stdx::retry::Retry;
 use crate::stdx::sockets::{self, Port, Purpose};
 use crate::stdx::tasks::{RESTART, Tasks};
@@ -45,6 +46,7 @@ const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 pub(in crate::net) struct ProxyStatus {
     pub node_name: String,
     pub nodes: Informer<Node>,
+    pub families: DualStack<Family>,
     /// `nftables` or `ipvs`.
     pub mode: &'static str,
     /// Whether the last sync of the rules succeeded.
@@ -60,16 +62,16 @@ impl ProxyStatus {
         let status = Arc::new(self);
 
         if let Some(port) = health {
-            let address = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, port);
+            let address = SocketAddr::new(sockets::any_address(status.families), port);
             status.clone().spawn(address, Self::health_routes, tasks);
         }
         if let Some(port) = metrics {
-            let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+            let address = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
             status.spawn(address, Self::metrics_routes, tasks);
         }
     }
 
-    fn spawn(self: Arc<Self>, address: SocketAddrV4, routes: Routes, tasks: &Tasks) {
+    fn spawn(self: Arc<Self>, address: SocketAddr, routes: Routes, tasks: &Tasks) {
         let name = format!("proxy status on {address}");
         let data_plane = tasks.data_plane();
         let tasks = data_plane.tasks.clone();
@@ -80,7 +82,7 @@ impl ProxyStatus {
 
     async fn serve(
         self: Arc<Self>,
-        address: SocketAddrV4,
+        address: SocketAddr,
         routes: Routes,
         data_plane: DataPlane,
     ) -> anyhow::Result<()> {
@@ -90,7 +92,7 @@ impl ProxyStatus {
         let mut open = FuturesUnordered::new();
         loop {
             tokio::select! {
-                accepted = port.listener.accept(), if open.len() < CONNECTIONS_MAX => {
+                accepted = port.accept(), if open.len() < CONNECTIONS_MAX => {
                     open.push(self.clone().serve_connection(accepted?.0, routes));
                 }
                 Some(()) = open.next(), if !open.is_empty() => {}
@@ -122,10 +124,10 @@ impl ProxyStatus {
     fn health_routes(&self, path: &str) -> Response<String> {
         let is_synced = self.is_synced.load(Ordering::Relaxed);
         match path {
-            "/livez" => health(is_synced, None),
+            "/livez" => health(self.families, is_synced, None),
             "/healthz" => {
                 let node = self.nodes.get("", &self.node_name);
-                health(is_synced, Some(node.is_some_and(|node| is_eligible(&node))))
+                health(self.families, is_synced, Some(node.is_some_and(|node| is_eligible(&node))))
             }
             _ => not_found(),
         }
@@ -145,10 +147,10 @@ impl ProxyStatus {
     }
 }
 
-async fn bind_when_free(address: SocketAddrV4) -> Port {
+async fn bind_when_free(address: SocketAddr) -> Port {
     let mut retry = Retry::every(BIND_INTERVAL);
     loop {
-        match sockets::listen(Purpose::Health, address.into(), BACKLOG) {
+        match sockets::listen(Purpose::Health, address, BACKLOG) {
             Ok(port) => return port,
             Err(_) if retry.failures() > 0 => {}
             Err(error) => {
@@ -166,14 +168,21 @@ fn is_eligible(node: &Node) -> bool {
 }
 
 /// Builds kube-proxy's response. Only `/healthz` considers whether the node is eligible.
-fn health(is_synced: bool, is_eligible: Option<bool>) -> Response<String> {
+fn health(
+    families: DualStack<Family>,
+    is_synced: bool,
+    is_eligible: Option<bool>,
+) -> Response<String> {
     let updated = metrics::last_sync().to_string();
     let mut body = json!({
         "lastUpdated": updated,
         "currentTime": Timestamp::now().to_string(),
         "healthy": is_synced,
-        "status": {"IPv4": {"lastUpdated": updated, "healthy": is_synced}},
     });
+    // One sync covers all families.
+    for family in families.iter() {
+        body["status"][family.name()] = json!({"lastUpdated": updated, "healthy": is_synced});
+    }
     if let Some(is_eligible) = is_eligible {
         body["nodeEligible"] = json!(is_eligible);
     }
@@ -210,14 +219,17 @@ mod tests {
         assert!(is_eligible(&node(json!({"metadata": {}, "spec": {"unschedulable": true}}))));
         assert!(!is_eligible(&node(json!({"metadata": {}, "spec": {"taints": taints}}))));
 
-        assert_eq!(health(true, None).status(), 200);
-        assert_eq!(health(true, Some(true)).status(), 200);
-        assert_eq!(health(false, None).status(), 503);
+        let families = DualStack::single(Family::V6);
+        assert_eq!(health(families, true, None).status(), 200);
+        assert_eq!(health(families, true, Some(true)).status(), 200);
+        assert_eq!(health(families, false, None).status(), 503);
 
-        let leaving = health(true, Some(false));
+        let leaving = health(families, true, Some(false));
         let body: serde_json::Value = serde_json::from_str(leaving.body()).unwrap();
         assert_eq!(leaving.status(), 503);
         assert_eq!(body["healthy"], true);
+        assert_eq!(body["status"]["IPv6"]["healthy"], true);
+        assert!(body["status"]["IPv4"].is_null());
         assert_eq!(body["nodeEligible"], false);
     }
 
@@ -225,7 +237,7 @@ mod tests {
     async fn a_taken_port_is_bound_once_it_is_free() {
         let other = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = other.local_addr().unwrap().port();
-        let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+        let address = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
 
         let mut binding = std::pin::pin!(bind_when_free(address));
         assert!(tokio::time::timeout(BIND_INTERVAL * 3, &mut binding).await.is_err());

@@ -4,14 +4,15 @@
 //! endpoint, and also any new connection that happens to get the same source port.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::conntrack::{flow_of, frontend_of, is_stale};
-use super::plan::{Frontend, Protocol, Value};
-use super::table::{Delta, Table};
+use super::flows::{flow_of, frontend_of, is_stale};
+use super::merged::{Delta, Table};
+use super::planner::{Frontend, Protocol, Value};
 use crate::net::conntrack::delete_unanswered;
 use crate::net::netlink::Result;
+use crate::stdx::ip::{Family, HasFamily};
 
 /// The least time that a removed endpoint gets to answer. In a rolling update it is alive, and deleting the
 /// entry of a running handshake would break that connection. It is also the least time between two scans.
@@ -19,14 +20,19 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The endpoints that have lost a slot, each with the frontends of those slots.
 #[derive(Default)]
-pub(super) struct Removals(BTreeMap<Ipv4Addr, BTreeSet<Frontend>>);
+pub(super) struct Removals(BTreeMap<IpAddr, BTreeSet<Frontend>>);
 
 impl Removals {
     /// Returns how many entries were deleted. `local` are the host's addresses.
-    pub(super) fn flush(&self, table: &Table, local: &BTreeSet<Ipv4Addr>) -> Result<usize> {
-        delete_unanswered(|original, reply| {
+    pub(super) fn flush(
+        &self,
+        family: Family,
+        table: &Table,
+        local: &BTreeSet<IpAddr>,
+    ) -> Result<usize> {
+        delete_unanswered(family, |original, reply| {
             let Some(flow) = flow_of(original, reply, Protocol::Tcp) else { return false };
-            let Some(frontends) = self.0.get(flow.from.ip()) else { return false };
+            let Some(frontends) = self.0.get(&flow.from.ip()) else { return false };
             is_stale(&flow, Protocol::Tcp, frontends, table, local)
         })
     }
@@ -49,11 +55,11 @@ impl PendingRemovals {
     pub(super) fn record(&mut self, delta: &Delta) {
         for (element, (before, _)) in delta {
             if let Some(Value::Endpoint(endpoint)) = before
-                && let Some(frontend) = frontend_of(element, Protocol::Tcp)
+                && let Some(frontend) = frontend_of(element, endpoint.family(), Protocol::Tcp)
             {
                 // An endpoint that has only changed its slot before may be gone now, so its time restarts.
-                let earlier = self.next.0.remove(endpoint.ip()).unwrap_or_default();
-                self.later.0.entry(*endpoint.ip()).or_insert(earlier).insert(frontend);
+                let earlier = self.next.0.remove(&endpoint.ip()).unwrap_or_default();
+                self.later.0.entry(endpoint.ip()).or_insert(earlier).insert(frontend);
             }
         }
     }
@@ -72,21 +78,22 @@ impl PendingRemovals {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddrV4;
+    use std::net::SocketAddr;
 
     use super::*;
     use crate::net::proxy::layout::Set;
-    use crate::net::proxy::plan::frontend_key;
+    use crate::net::proxy::planner::frontend_key;
+    use crate::stdx::ip::to_octets;
 
     fn removal_of(host: u8) -> Delta {
         let frontend =
             Frontend { address: [10, 43, 0, 1].into(), protocol: Protocol::Tcp, port: 80 };
-        let endpoint = Value::Endpoint(SocketAddrV4::new([10, 42, 0, host].into(), 80));
+        let endpoint = Value::Endpoint(SocketAddr::new([10, 42, 0, host].into(), 80));
         Delta::from([((Set::Endpoints, frontend_key(&frontend)), (Some(endpoint), None))])
     }
 
     fn hosts(removals: Option<Removals>) -> Vec<u8> {
-        removals.unwrap_or_default().0.keys().map(|address| address.octets()[3]).collect()
+        removals.unwrap_or_default().0.keys().map(|address| to_octets(*address)[3]).collect()
     }
 
     #[test]

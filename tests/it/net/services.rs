@@ -16,7 +16,10 @@ use super::podnet::{fetch, serve};
 
 /// Starts a UDP server that replies to each packet with `response`.
 fn serve_udp(space: &Namespace, port: u16, response: &'static str) {
-    let socket = space.run(move || UdpSocket::bind(("0.0.0.0", port)).unwrap());
+    answer_udp(space.run(move || UdpSocket::bind(("0.0.0.0", port)).unwrap()), response);
+}
+
+pub fn answer_udp(socket: UdpSocket, response: &'static str) {
     std::thread::spawn(move || {
         let mut buffer = [0; 16];
         while let Ok((_, from)) = socket.recv_from(&mut buffer) {
@@ -26,10 +29,11 @@ fn serve_udp(space: &Namespace, port: u16, response: &'static str) {
 }
 
 /// Returns a UDP client that uses the same source port for every request.
-fn udp_client(space: &Namespace, to: &str) -> impl Fn() -> Option<String> + use<> {
+pub fn udp_client(space: &Namespace, to: &str) -> impl Fn() -> Option<String> + use<> {
     let to = to.to_owned();
     let socket = space.run(move || {
-        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let local = if to.starts_with('[') { "[::]:0" } else { "0.0.0.0:0" };
+        let socket = UdpSocket::bind(local).unwrap();
         socket.connect(to).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         socket
@@ -106,7 +110,7 @@ fn forwarded_service_traffic_passes_dockers_drop_policy() {
 }
 
 /// Returns the HTTP status and the local endpoint count of a health check.
-fn health(space: &Namespace, address: &'static str) -> Option<(String, String)> {
+pub fn health(space: &Namespace, address: &'static str) -> Option<(String, String)> {
     space.run(move || {
         let mut stream = TcpStream::connect(address).ok()?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: lb\r\n\r\n").ok()?;

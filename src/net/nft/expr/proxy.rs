@@ -1,6 +1,7 @@
 //! The rule expressions for marks and for passing packets to IPVS.
 
 use super::Expr;
+use crate::stdx::ip::Family;
 
 const EQUAL: u32 = 0;
 const NOT_EQUAL: u32 = 1;
@@ -30,9 +31,16 @@ impl Expr<'_> {
     pub(crate) fn overwrite_destination_address(&mut self, from: u32) -> &mut Self {
         const INTERNET_CHECKSUM: u32 = 1;
         const UPDATE_PSEUDO_HEADER: u32 = 1;
+
+        let family = self.family;
         self.push_expression("payload", |data| {
-            data.be32(5, from).be32(2, 1).be32(3, 16).be32(4, 4);
-            data.be32(6, INTERNET_CHECKSUM).be32(7, 10).be32(8, UPDATE_PSEUDO_HEADER);
+            data.be32(5, from).be32(2, 1);
+            match family {
+                Family::V4 => data.be32(3, 16).be32(4, 4).be32(6, INTERNET_CHECKSUM).be32(7, 10),
+                // The IPv6 header has no checksum of its own.
+                Family::V6 => data.be32(3, 24).be32(4, 16),
+            };
+            data.be32(8, UPDATE_PSEUDO_HEADER);
         })
     }
 

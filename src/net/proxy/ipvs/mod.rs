@@ -16,18 +16,19 @@ pub(crate) mod rules;
 mod socket;
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
+use super::flows::local_addresses;
 use super::layout::{SERVICE_MARK, Set};
-use super::plan::{Elements, Frontend, Protocol, frontend_key};
-use super::table::{Delta, Table};
+use super::merged::{Delta, Table};
+use super::planner::{Elements, Frontend, Protocol, frontend_key};
 use crate::net::options::IpvsScheduler;
-use crate::net::podnet::links::Links;
 use crate::net::{conntrack, netlink};
+use crate::stdx::ip::{Family, HasFamily};
 use plan::{FRONTEND_SETS, VirtualService};
 use socket::{DestinationChange, IpvsSocket, ServiceOptions};
 
@@ -41,6 +42,7 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sysctls in `net.ipv4.vs` that must be 1. Masquerading and NetworkPolicy need conntrack. The other
 /// two stop UDP flows, reused source ports and session affinity from leading to removed endpoints.
+/// They also apply to IPv6.
 const SYSCTLS: [&str; 3] = ["conntrack", "expire_nodest_conn", "expire_quiescent_template"];
 
 impl IpvsScheduler {
@@ -55,13 +57,13 @@ impl IpvsScheduler {
     }
 }
 
-/// Keeps the virtual services in sync with the desired state. Its methods block.
+/// Keeps the virtual services of one family in sync with the desired state. Its methods block.
 pub(crate) struct IpvsSync {
     socket: IpvsSocket,
     scheduler: IpvsScheduler,
-    dns: Ipv4Addr,
+    dns: IpAddr,
     /// The addresses on which IPVS serves node ports. Until the next full sync, DNAT serves new ones.
-    node_addresses: BTreeSet<Ipv4Addr>,
+    node_addresses: BTreeSet<IpAddr>,
     /// The elements that nftables needs in this mode.
     nftables: Table,
     /// The frontends with removed endpoints that still have connections.
@@ -74,7 +76,7 @@ pub(crate) struct IpvsSync {
 
 impl IpvsSync {
     /// Loads the kernel modules and sets the sysctls. Existing virtual services keep working.
-    pub(crate) fn open(scheduler: IpvsScheduler, dns: Ipv4Addr) -> anyhow::Result<Self> {
+    pub(crate) fn open(scheduler: IpvsScheduler, dns: IpAddr) -> anyhow::Result<Self> {
         let socket = open_with_scheduler(scheduler)?;
         for name in SYSCTLS {
             std::fs::write(Path::new("/proc/sys/net/ipv4/vs").join(name), "1")
@@ -113,13 +115,14 @@ impl IpvsSync {
 
     /// Applies `changes` of the desired state to IPVS. Returns the changes that nftables needs.
     pub(crate) fn sync(&mut self, desired: &Table, changes: &Delta) -> Delta {
+        let family = self.dns.family();
         let now = Instant::now();
         let mut frontends = BTreeSet::new();
         let mut delta = Delta::new();
 
         for (element, (_, value)) in changes {
-            frontends.extend(plan::frontend_of(element));
-            if plan::bypasses_ipvs(element) {
+            frontends.extend(plan::frontend_of(element, family));
+            if plan::bypasses_ipvs(element, family) {
                 self.nftables.set_element(element, value.clone(), &mut delta);
             }
         }
@@ -149,16 +152,16 @@ impl IpvsSync {
         desired: &Table,
         frontends: &mut BTreeSet<Frontend>,
     ) -> anyhow::Result<()> {
+        let family = self.dns.family();
         let dispatched = [Set::Services, Set::NodePorts].map(|set| desired.with_prefix(set, &[]));
         let installed = self.nftables.with_prefix(Set::Services, &[]);
         let elements = dispatched.into_iter().flatten().chain(installed);
-        frontends.extend(elements.filter_map(|(element, _)| plan::frontend_of(element)));
+        frontends.extend(elements.filter_map(|(element, _)| plan::frontend_of(element, family)));
         frontends.extend(self.failed.iter().chain(&self.draining));
-        frontends.extend(self.socket.own_services()?);
+        frontends.extend(self.socket.own_services(family)?);
 
-        let addresses = Links::open()?.addresses()?.into_iter().map(|assigned| assigned.address);
-        self.node_addresses =
-            addresses.filter(|address| !address.is_loopback() && *address != self.dns).collect();
+        self.node_addresses = local_addresses(family)?;
+        self.node_addresses.retain(|address| is_forwardable(*address) && *address != self.dns);
         Ok(())
     }
 
@@ -186,7 +189,7 @@ impl IpvsSync {
                 }
             }
             Err(error) if self.failed.insert(frontend) => {
-                let address = SocketAddrV4::new(frontend.address, frontend.port);
+                let address = SocketAddr::new(frontend.address, frontend.port);
                 tracing::warn!(%address, "using nftables for a Service address: {error:#}");
             }
             Err(_) => {}
@@ -231,7 +234,7 @@ impl IpvsSync {
     fn sync_destinations(
         &mut self,
         frontend: Frontend,
-        wanted: &BTreeSet<SocketAddrV4>,
+        wanted: &BTreeSet<SocketAddr>,
     ) -> anyhow::Result<bool> {
         let mut draining = false;
         // The second round deletes the destinations that have no connection after getting weight 0.
@@ -263,6 +266,14 @@ impl IpvsSync {
     }
 }
 
+/// Returns whether the clients of a local address can be forwarded to another link.
+fn is_forwardable(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V6(address) if address.is_unicast_link_local() => false,
+        _ => !address.is_loopback(),
+    }
+}
+
 /// Returns the elements of a frontend in [`FRONTEND_SETS`].
 fn frontend_elements(table: &Table, frontend: Frontend) -> Elements {
     let key = frontend_key(&frontend);
@@ -282,7 +293,7 @@ fn open_with_scheduler(scheduler: IpvsScheduler) -> anyhow::Result<IpvsSocket> {
     let mut socket = IpvsSocket::open().map_err(|error| unavailable("ip_vs", error))?;
 
     // No packet has this destination.
-    let probe = Frontend { address: Ipv4Addr::BROADCAST, protocol: Protocol::Tcp, port: 1 };
+    let probe = Frontend { address: Ipv4Addr::BROADCAST.into(), protocol: Protocol::Tcp, port: 1 };
     match socket.add_service(probe, &ServiceOptions::new(scheduler.name(), None)) {
         Err(error) if error.errno() == Some(libc::EEXIST) => {}
         result => {
@@ -306,21 +317,26 @@ fn open_if_loaded() -> anyhow::Result<Option<IpvsSocket>> {
 /// Describes the virtual services that clusterd created, if there are any.
 pub(crate) fn inventory() -> anyhow::Result<Option<String>> {
     let Some(mut socket) = open_if_loaded()? else { return Ok(None) };
-    let count = socket.own_services()?.len();
+    let count = socket.own_services(Family::V4)?.len() + socket.own_services(Family::V6)?.len();
     Ok((count > 0).then(|| format!("{count} IPVS virtual services")))
 }
 
 /// Deletes the virtual services that clusterd created, which ends their connections.
 pub(crate) fn remove() -> anyhow::Result<()> {
+    Family::ALL.into_iter().try_for_each(remove_family)
+}
+
+/// Like [`remove`], for one family.
+pub(super) fn remove_family(family: Family) -> anyhow::Result<()> {
     let Some(mut socket) = open_if_loaded()? else { return Ok(()) };
-    let frontends = socket.own_services()?;
+    let frontends = socket.own_services(family)?;
     for frontend in &frontends {
         socket.delete_service(*frontend)?;
     }
 
     if !frontends.is_empty() {
         // With its conntrack entry, a connection would bypass DNAT until it times out.
-        conntrack::delete_marked(SERVICE_MARK | rules::IPVS_MARK)?;
+        conntrack::delete_marked(family, SERVICE_MARK | rules::IPVS_MARK)?;
         tracing::info!(services = frontends.len(), "removed IPVS virtual services");
     }
     Ok(())

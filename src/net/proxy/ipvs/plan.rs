@@ -2,14 +2,16 @@
 //! the nftables mode would install.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use super::socket::{Destination, DestinationChange, WEIGHT};
 use crate::net::proxy::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
-use crate::net::proxy::plan::{
-    ElementKey, Elements, Frontend, Protocol, Value, endpoint_bytes, frontend_key,
+use crate::net::proxy::merged::Table;
+use crate::net::proxy::planner::{
+    self, ElementKey, Elements, Frontend, Protocol, Value, dispatch_key, endpoint_bytes,
+    frontend_key,
 };
-use crate::net::proxy::table::Table;
+use crate::stdx::ip::{Family, HasFamily};
 
 /// The sets in which the elements of a frontend depend on the proxy mode.
 pub(super) const FRONTEND_SETS: [Set; 3] = [Set::Services, Set::Endpoints, Set::Sticky];
@@ -20,46 +22,36 @@ pub(super) struct VirtualService {
     /// The ClientIP session affinity timeout.
     pub(super) persistence_seconds: Option<u32>,
     /// If empty, the virtual service exists only until its connections have ended.
-    pub(super) endpoints: BTreeSet<SocketAddrV4>,
+    pub(super) endpoints: BTreeSet<SocketAddr>,
     /// The frontend's elements in [`FRONTEND_SETS`].
     pub(super) elements: Elements,
 }
 
-/// Returns the frontend whose virtual service an element affects. A node port has the address 0.0.0.0.
+/// Returns the frontend whose virtual service an element affects. A node port has no address.
 ///
 /// A cluster IP that forwards all ports has none: IPVS accepts the port 0 only with session affinity.
-pub(super) fn frontend_of((set, key): &ElementKey) -> Option<Frontend> {
-    let key = match set {
-        Set::Services | Set::Endpoints | Set::Sticky | Set::Refused => key.clone(),
-        Set::NodePorts | Set::RefusedNodePorts => [&[0; 4], &key[..]].concat(),
-        Set::Hairpin | Set::Remote | Set::Allowed => return None,
-    };
-
-    let [a, b, c, d, number, _, _, _, high, low, ..] = key[..] else { return None };
-    let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
-    Some(Frontend {
-        address: Ipv4Addr::new(a, b, c, d),
-        protocol: protocols.find(|protocol| *protocol as u8 == number)?,
-        port: Some(u16::from_be_bytes([high, low])).filter(|port| *port != 0)?,
-    })
+pub(super) fn frontend_of(element: &ElementKey, family: Family) -> Option<Frontend> {
+    let frontend = planner::frontend_of(element, family)?;
+    (element.0 != Set::Allowed && frontend.port != 0).then_some(frontend)
 }
 
 /// Returns whether nftables gets an element unchanged. The others go through [`virtual_service`].
-pub(super) fn bypasses_ipvs(element: &ElementKey) -> bool {
+pub(super) fn bypasses_ipvs(element: &ElementKey, family: Family) -> bool {
     !FRONTEND_SETS.contains(&element.0)
-        || frontend_of(element).is_none_or(|frontend| frontend.address.is_unspecified())
+        || frontend_of(element, family).is_none_or(|frontend| frontend.address.is_unspecified())
 }
 
 /// Plans one address and port. Returns `None` if no Service has it.
 pub(super) fn virtual_service(
     desired: &Table,
     frontend: Frontend,
-    node_addresses: &BTreeSet<Ipv4Addr>,
+    node_addresses: &BTreeSet<IpAddr>,
 ) -> Option<VirtualService> {
     let key = frontend_key(&frontend);
+    let any_address = Frontend { address: frontend.address.family().unspecified(), ..frontend };
     let find = |by_address: Set, by_node_port: Set| {
         let on_node = node_addresses.contains(&frontend.address);
-        let node_port = on_node.then(|| (by_node_port, key[4..].to_vec()));
+        let node_port = on_node.then(|| (by_node_port, dispatch_key(&any_address)));
         let mut candidates = [(by_address, key.clone())].into_iter().chain(node_port);
         candidates.find(|element| desired.get(element).is_some())
     };
@@ -74,8 +66,8 @@ pub(super) fn virtual_service(
         return None;
     }
 
-    let source = if pick.node_port { [&[0; 4], &key[4..]].concat() } else { key.clone() };
-    let endpoints = |first: u32, count: u32| -> Vec<SocketAddrV4> {
+    let source = if pick.node_port { frontend_key(&any_address) } else { key.clone() };
+    let endpoints = |first: u32, count: u32| -> Vec<SocketAddr> {
         let keys = (first..first + count).map(|slot| [&source[..], &slot.to_ne_bytes()].concat());
         let endpoint = |key| match desired.get(&(Set::Endpoints, key))? {
             Value::Endpoint(endpoint) => Some(*endpoint),
@@ -101,7 +93,7 @@ pub(super) fn virtual_service(
 fn nftables_elements(
     key: &[u8],
     pick: EndpointSelectionChain,
-    for_dnat: &[SocketAddrV4],
+    for_dnat: &[SocketAddr],
 ) -> Elements {
     // For IPVS, the chain only needs to know whether there are endpoints.
     let chain = match pick.local {
@@ -129,7 +121,7 @@ fn nftables_elements(
 pub(super) fn destination_changes(
     protocol: Protocol,
     existing: &[Destination],
-    wanted: &BTreeSet<SocketAddrV4>,
+    wanted: &BTreeSet<SocketAddr>,
 ) -> Vec<DestinationChange> {
     let known: BTreeSet<_> = existing.iter().map(|destination| destination.address).collect();
     let mut changes: Vec<_> =
@@ -155,18 +147,19 @@ pub(super) fn destination_changes(
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
     use std::sync::Arc;
 
     use serde_json::json;
 
     use super::*;
-    use crate::client::node::PortMapping;
-    use crate::net::proxy::plan::{self, NodeInfo, ReservedPorts, ServiceState};
-    use crate::net::proxy::table::Delta;
+    use crate::client::node::IpPortMapping;
+    use crate::net::proxy::merged::Delta;
+    use crate::net::proxy::planner::{NodeInfo, ReservedPorts, ServiceState};
     use crate::object::annotations::ALL_PORTS;
     use crate::reconcile::ObjectKey;
 
-    const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
+    const NODE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 7, 1));
 
     fn desired_table(spec: serde_json::Value, endpoints: serde_json::Value) -> Table {
         annotated_table(json!({}), spec, endpoints)
@@ -188,7 +181,7 @@ mod tests {
             slices: vec![Arc::new(serde_json::from_value(slice).unwrap())],
         };
         let node = NodeInfo { name: "here".into(), dns: [10, 43, 0, 10].into() };
-        let elements = plan::plan(&state, &node, &ReservedPorts::default());
+        let elements = planner::plan(&state, &node, &ReservedPorts::default());
         let mut table = Table::default();
         table.set(ObjectKey::new("default", "web"), elements, &mut Delta::new());
         table
@@ -200,10 +193,15 @@ mod tests {
 
     /// Returns the IPVS endpoints and the values of the nftables elements of a frontend.
     fn describe(table: &Table, frontend: &str) -> Option<String> {
-        let at: SocketAddrV4 = frontend.parse().unwrap();
-        let frontend = Frontend { address: *at.ip(), protocol: Protocol::Tcp, port: at.port() };
+        let at: SocketAddr = frontend.parse().unwrap();
+        let frontend = Frontend { address: at.ip(), protocol: Protocol::Tcp, port: at.port() };
         let service = virtual_service(table, frontend, &BTreeSet::from([NODE]))?;
-        assert!(service.elements.keys().all(|element| frontend_of(element) == Some(frontend)));
+        assert!(
+            service
+                .elements
+                .keys()
+                .all(|element| frontend_of(element, Family::V4) == Some(frontend))
+        );
         let values = service.elements.values().map(|value| match value {
             Value::Pick(pick) => format!(" {pick}"),
             Value::Endpoint(endpoint) => format!(" {endpoint}"),
@@ -232,14 +230,15 @@ mod tests {
         let of_cluster_ip = FRONTEND_SETS.map(|set| table.with_prefix(set, &[10, 43, 1, 1]));
         let elements: Vec<_> = of_cluster_ip.into_iter().flatten().map(|(key, _)| key).collect();
         assert_eq!(elements.len(), 3 * 3, "a chain and two endpoints for each protocol");
-        assert!(elements.iter().all(|key| bypasses_ipvs(key) && frontend_of(key).is_none()));
+        assert!(elements.iter().all(|key| bypasses_ipvs(key, Family::V4)));
+        assert!(elements.iter().all(|key| frontend_of(key, Family::V4).is_none()));
         assert_eq!(describe(&table, "10.43.1.1:80"), None);
         let node_port = describe(&table, "192.168.7.1:30080");
         assert_eq!(node_port.unwrap(), "{10.42.0.2:8080, 10.42.1.2:8080} pick-1");
 
         let table = desired_table(json!({}), two_endpoints());
         let (listed_port, _) = table.with_prefix(Set::Services, &[]).next().unwrap();
-        assert!(!bypasses_ipvs(listed_port));
+        assert!(!bypasses_ipvs(listed_port, Family::V4));
     }
 
     #[test]
@@ -256,8 +255,8 @@ mod tests {
         for host_ip in [None, Some(NODE)] {
             let mut table = desired_table(json!({}), two_endpoints());
             let port =
-                PortMapping { host_ip, protocol: "TCP".into(), host_port: 30080, pod_port: 1 };
-            let elements = plan::host_ports(&[([10, 42, 0, 9].into(), port)]);
+                IpPortMapping { host_ip, protocol: "TCP".into(), host_port: 30080, pod_port: 1 };
+            let elements = planner::host_ports(&[([10, 42, 0, 9].into(), port)], Family::V4);
             table.set(ObjectKey::new("", ""), elements, &mut Delta::new());
             assert_eq!(describe(&table, "192.168.7.1:30080"), None);
         }
@@ -266,7 +265,7 @@ mod tests {
     #[test]
     fn removed_endpoints_drain_unless_they_use_udp() {
         use DestinationChange::{Add, Delete, SetWeight};
-        let at = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+        let at = |port| SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
         let existing = [(1, 1, 0), (2, 0, 3), (3, 0, 0), (4, 0, 1), (5, 1, 1)].map(
             |(port, weight, connections)| Destination { address: at(port), weight, connections },
         );

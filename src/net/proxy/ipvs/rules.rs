@@ -1,18 +1,18 @@
-//! The rules that IPVS mode adds to the table `ip clusterd`.
+//! The rules that IPVS mode adds to the table `clusterd` of each family.
 //!
 //! IPVS only sees packets that the host sends or that are routed to the host. Assigning the Service
 //! addresses to the host would achieve that, but for all ports, and a load balancer's address may belong
 //! to another host. The destination of a marked connection's packets is therefore replaced by a local
 //! placeholder address just before routing, and restored just before IPVS.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use crate::net::nft::{Expr, Hook, Transaction, Verdict, register};
 use crate::net::podnet::links::NODE_LINK;
 use crate::net::proxy::layout::{
-    self, ClusterCidrs, INPUT, LOOPBACK, OUTPUT, POSTROUTING, PREROUTING, PRIORITY_SNAT,
+    self, INPUT, LOOPBACK, Layout, OUTPUT, POSTROUTING, PREROUTING, PRIORITY_SNAT,
 };
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{IpCidr, to_number, to_octets};
 
 /// The conntrack mark bit of connections that are passed to IPVS.
 pub(crate) const IPVS_MARK: u32 = 1 << 22;
@@ -46,13 +46,13 @@ pub(crate) fn add_accept_rule(transaction: &mut Transaction, chain: &str) {
 }
 
 /// Adds the base chains. `placeholder` is a local address that no Service uses.
-pub(crate) fn add_chains(
+pub(in crate::net::proxy) fn add_chains(
     transaction: &mut Transaction,
-    ranges: &ClusterCidrs,
-    placeholder: Ipv4Addr,
+    layout: &Layout,
+    placeholder: IpAddr,
 ) {
     // This empty chain makes a change of the address replace the table.
-    transaction.add_chain(&format!("layout-ipvs-{:08x}", u32::from(placeholder)), None);
+    transaction.add_chain(&format!("layout-ipvs-{:08x}", to_number(placeholder)), None);
     let mut add = |chain, kind, number, priority, rules: &[&dyn Fn(&mut Expr<'_>)]| {
         transaction.add_chain(chain, Some(Hook { kind, number, priority }));
         for fill in rules {
@@ -61,13 +61,13 @@ pub(crate) fn add_chains(
     };
 
     let set_placeholder = |rule: &mut Expr<'_>| {
-        rule.destination_is_local(false).constant(&placeholder.octets(), register(0));
+        rule.destination_is_local(false).constant(&to_octets(placeholder), register(0));
         rule.overwrite_destination_address(register(0));
     };
     add(PREROUTING_CHAIN, "filter", PREROUTING, PRIORITY_BEFORE_ROUTING, &[&set_placeholder]);
     let restore_destination = |rule: &mut Expr<'_>| {
         rule.destination_address(register(0));
-        rule.in_range(register(0), Cidr::new(placeholder, 32), true);
+        rule.in_cidr(register(0), IpCidr::host(placeholder), true);
         rule.original_address(register(0)).overwrite_destination_address(register(0));
     };
     add("ipvs-input", "filter", INPUT, PRIORITY_INPUT_BEFORE_IPVS, &[&restore_destination]);
@@ -84,7 +84,7 @@ pub(crate) fn add_chains(
     let reset_own = |rule: &mut Expr<'_>| reset(rule.to_link(NODE_LINK));
     add("ipvs-output", "route", OUTPUT, PRIORITY_OUTPUT_AFTER_IPVS, &[&reroute, &reset_own]);
 
-    let remote = |rule: &mut Expr<'_>| layout::masquerade_to_remote_endpoint(rule, ranges);
+    let remote = |rule: &mut Expr<'_>| layout::masquerade_to_remote_endpoint(rule, layout);
     add(
         "ipvs-postrouting",
         "nat",

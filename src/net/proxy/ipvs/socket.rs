@@ -1,12 +1,12 @@
-//! The IPVS commands of generic netlink (`linux/ip_vs.h`), for IPv4 virtual services with NAT.
+//! The IPVS commands of generic netlink (`linux/ip_vs.h`), for virtual services with NAT.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
-use crate::net::proxy::plan::{Frontend, Protocol};
+use crate::net::proxy::planner::{Frontend, Protocol};
+use crate::stdx::ip::{Family, HasFamily, to_octets};
 
 const VERSION: u8 = 1;
-const AF_INET: u16 = 2;
 
 /// `IPVS_CMD_` values.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +84,7 @@ impl ServiceOptions {
 /// An endpoint of a virtual service, as read from the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
-    pub(super) address: SocketAddrV4,
+    pub(super) address: SocketAddr,
     pub(super) weight: u32,
     /// All connections, also those that are still opening or already closing.
     pub(super) connections: u32,
@@ -93,9 +93,9 @@ pub(super) struct Destination {
 /// A change to one destination of a virtual service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DestinationChange {
-    Add(SocketAddrV4),
-    SetWeight(SocketAddrV4, u32),
-    Delete(SocketAddrV4),
+    Add(SocketAddr),
+    SetWeight(SocketAddr, u32),
+    Delete(SocketAddr),
 }
 
 /// The weight of a destination that receives new connections. Endpoints have no weights of their own.
@@ -104,15 +104,15 @@ pub(super) const WEIGHT: u32 = 1;
 /// A blocking IPVS client for the network namespace of the thread that opened it.
 pub(super) struct IpvsSocket {
     socket: Socket,
-    family: u16,
+    netlink_family: u16,
 }
 
 impl IpvsSocket {
     /// Opens the socket, which loads the kernel module.
     pub(super) fn open() -> Result<Self> {
         let mut socket = Socket::open_generic()?;
-        let family = socket.family_id("IPVS")?;
-        Ok(Self { socket, family })
+        let netlink_family = socket.family_id("IPVS")?;
+        Ok(Self { socket, netlink_family })
     }
 
     fn message(
@@ -121,11 +121,12 @@ impl IpvsSocket {
         frontend: Frontend,
         options: Option<&ServiceOptions>,
     ) -> Message {
-        let mut message = Message::new(self.family, 0, &[command as u8, VERSION, 0, 0]);
+        let family = frontend.address.family();
+        let mut message = Message::new(self.netlink_family, 0, &[command as u8, VERSION, 0, 0]);
         message.nest(SERVICE, |list| {
-            list.attr(service::FAMILY, &AF_INET.to_ne_bytes());
+            list.attr(service::FAMILY, &family_number(family).to_ne_bytes());
             list.attr(service::PROTOCOL, &(frontend.protocol as u16).to_ne_bytes());
-            list.attr(service::ADDRESS, &frontend.address.octets());
+            list.attr(service::ADDRESS, &to_octets(frontend.address));
             list.attr(service::PORT, &frontend.port.to_be_bytes());
 
             let Some(options) = options else { return };
@@ -133,17 +134,19 @@ impl IpvsSocket {
             // The flags are followed by the mask of those to change.
             list.attr(service::FLAGS, &[options.flags.to_ne_bytes(), [0xff; 4]].concat());
             list.attr(service::TIMEOUT, &options.persistence_seconds.to_ne_bytes());
-            list.attr(service::NETMASK, &[0xff; 4]);
+            list.attr(service::NETMASK, &single_client_mask(family).to_ne_bytes());
         });
         message
     }
 
     /// Lists the virtual services that clusterd created.
-    pub(super) fn own_services(&mut self) -> Result<Vec<Frontend>> {
-        let request = Message::new(self.family, 0, &[Command::GetService as u8, VERSION, 0, 0]);
+    pub(super) fn own_services(&mut self, family: Family) -> Result<Vec<Frontend>> {
+        let request =
+            Message::new(self.netlink_family, 0, &[Command::GetService as u8, VERSION, 0, 0]);
         self.socket.dump("list IPVS virtual services", &request, |found, received| {
             let service = parse_service(received.payload).filter(|(_, options)| options.is_ours());
-            found.extend(service.map(|(frontend, _)| frontend));
+            let frontend = service.map(|(frontend, _)| frontend);
+            found.extend(frontend.filter(|frontend| frontend.address.family() == family));
         })
     }
 
@@ -183,7 +186,7 @@ impl IpvsSocket {
     pub(super) fn destinations(&mut self, frontend: Frontend) -> Result<Vec<Destination>> {
         let request = self.message(Command::GetDestination, frontend, None);
         self.socket.dump("list IPVS destinations", &request, |found, received| {
-            found.extend(parse_destination(received.payload));
+            found.extend(parse_destination(received.payload, frontend.address.family()));
         })
     }
 
@@ -201,7 +204,7 @@ impl IpvsSocket {
 
         let mut request = self.message(command, frontend, None);
         request.nest(DESTINATION, |list| {
-            list.attr(destination::ADDRESS, &address.ip().octets());
+            list.attr(destination::ADDRESS, &to_octets(address.ip()));
             list.attr(destination::PORT, &address.port().to_be_bytes());
             list.attr(destination::FORWARDING_METHOD, &NAT.to_ne_bytes());
             list.attr(destination::WEIGHT, &weight.to_ne_bytes());
@@ -210,6 +213,21 @@ impl IpvsSocket {
         });
 
         self.socket.request("change IPVS destination", request)
+    }
+}
+
+fn family_number(family: Family) -> u16 {
+    match family {
+        Family::V4 => libc::AF_INET as u16,
+        Family::V6 => libc::AF_INET6 as u16,
+    }
+}
+
+/// Returns the mask that gives each client its own session affinity. In IPv6 it is a prefix length.
+fn single_client_mask(family: Family) -> u32 {
+    match family {
+        Family::V4 => u32::MAX,
+        Family::V6 => family.bits().into(),
     }
 }
 
@@ -223,18 +241,23 @@ fn field<const BYTES: usize>(list: &Attr<'_>, kind: u16) -> Option<[u8; BYTES]> 
     list.attrs().find(|attr| attr.kind == kind)?.value.first_chunk().copied()
 }
 
-/// Parses a virtual service. Returns `None` for IPv6 and for those that match a packet mark.
+/// The kernel pads an IPv4 address to 16 bytes, so its length does not tell the family.
+fn address_field(list: &Attr<'_>, kind: u16, family: Family) -> Option<IpAddr> {
+    match family {
+        Family::V4 => field::<4>(list, kind).map(IpAddr::from),
+        Family::V6 => field::<16>(list, kind).map(IpAddr::from),
+    }
+}
+
+/// Parses a virtual service. Returns `None` for those that match a packet mark.
 fn parse_service(payload: &[u8]) -> Option<(Frontend, ServiceOptions)> {
     let list = find_attribute(payload, SERVICE)?;
-    if u16::from_ne_bytes(field(&list, service::FAMILY)?) != AF_INET {
-        return None;
-    }
+    let number = u16::from_ne_bytes(field(&list, service::FAMILY)?);
+    let family = Family::ALL.into_iter().find(|family| family_number(*family) == number)?;
 
-    let number = u16::from_ne_bytes(field(&list, service::PROTOCOL)?);
-    let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
     let frontend = Frontend {
-        address: Ipv4Addr::from(field::<4>(&list, service::ADDRESS)?),
-        protocol: protocols.find(|protocol| *protocol as u16 == number)?,
+        address: address_field(&list, service::ADDRESS, family)?,
+        protocol: Protocol::from_number(u16::from_ne_bytes(field(&list, service::PROTOCOL)?))?,
         port: u16::from_be_bytes(field(&list, service::PORT)?),
     };
 
@@ -246,15 +269,15 @@ fn parse_service(payload: &[u8]) -> Option<(Frontend, ServiceOptions)> {
     Some((frontend, options))
 }
 
-fn parse_destination(payload: &[u8]) -> Option<Destination> {
+fn parse_destination(payload: &[u8], family: Family) -> Option<Destination> {
     let list = find_attribute(payload, DESTINATION)?;
     let number = |kind| field(&list, kind).map(u32::from_ne_bytes);
-    let address = Ipv4Addr::from(field::<4>(&list, destination::ADDRESS)?);
+    let address = address_field(&list, destination::ADDRESS, family)?;
     let active = number(destination::ACTIVE_CONNECTIONS)?;
     let inactive = number(destination::INACTIVE_CONNECTIONS)?;
 
     Some(Destination {
-        address: SocketAddrV4::new(address, u16::from_be_bytes(field(&list, destination::PORT)?)),
+        address: SocketAddr::new(address, u16::from_be_bytes(field(&list, destination::PORT)?)),
         weight: number(destination::WEIGHT)?,
         connections: active.saturating_add(inactive),
     })

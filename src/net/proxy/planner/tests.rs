@@ -88,9 +88,9 @@ fn matches_ports_by_name_and_adds_one_element_per_endpoint() {
 
 #[test]
 fn dns_failover_needs_other_nodes() {
-    let [dns, local_gateway, other] =
-        [[10, 43, 0, 10], [10, 42, 0, 1], [10, 42, 1, 1]].map(Into::into);
-    let lines = format_elements(&resolvers(dns, Some(local_gateway), &[other]));
+    let dns = SocketAddr::new(test_node_info().dns, DNS_PORT);
+    let [local_gateway, other] = [[10_u8, 42, 0, 1], [10, 42, 1, 1]].map(IpAddr::from);
+    let lines = format_elements(&dns_elements(dns, Some(local_gateway), &[other]));
     let udp = lines.into_iter().filter(|line| line.contains(".17.0.0.0.0.53."));
     assert_eq!(
         udp.collect::<Vec<_>>(),
@@ -101,7 +101,7 @@ fn dns_failover_needs_other_nodes() {
             "endpoints 10.43.0.10.17.0.0.0.0.53.0.0.0.0.0.0 10.42.1.1:53",
         ]
     );
-    assert!(resolvers(dns, None, &[]).is_empty());
+    assert!(dns_elements(dns, None, &[]).is_empty());
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn topology_hints_limit_the_endpoints_unless_none_would_remain() {
         let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
         let backends =
             Backends::for_service_port(&state, &port, Protocol::Tcp, &test_node_info(), zone);
-        backends.all.iter().map(|address| address.ip().octets()[3]).collect::<Vec<_>>()
+        backends.all.iter().map(|address| to_octets(address.ip())[3]).collect::<Vec<_>>()
     };
     let (here, near, far) =
         (endpoint(1, "here", "a"), endpoint(2, "near", "a"), endpoint(3, "far", "b"));
@@ -202,7 +202,7 @@ fn load_balancer_has_ingress_frontends_and_a_health_check() {
         {"addresses": ["10.42.0.3"], "nodeName": "here", "conditions": {"ready": false}},
         {"addresses": ["10.42.1.2"], "nodeName": "there"}]);
     let state = ServiceState { service, slices: vec![test_endpoint_slice(endpoints)] };
-    assert_eq!(health_check(&state, &test_node_info()), Some((32_000, 1)));
+    assert_eq!(health_check(&state, "here", Family::V4), Some((32_000, 1)));
     let lines = format_elements(&plan(&state, &test_node_info(), &ReservedPorts::default()));
     let pick = "services 192.0.2.1.6.0.0.0.0.80.0.0 pick-2-local-1-ranged";
     assert!(lines.contains(&pick.to_owned()), "{lines:?}");
@@ -238,16 +238,16 @@ fn external_ips_cannot_claim_reserved_node_ports() {
 
 #[test]
 fn host_port_is_a_frontend_with_one_endpoint() {
-    let port = |host_ip: Option<Ipv4Addr>| PortMapping {
+    let port = |host_ip: Option<IpAddr>| IpPortMapping {
         host_ip,
         protocol: "UDP".to_owned(),
         host_port: 53,
         pod_port: 5353,
     };
-    let pod = Ipv4Addr::new(10, 42, 0, 2);
-    let ports = [(pod, port(None)), (pod, port(Some(Ipv4Addr::LOCALHOST)))];
+    let pod = IpAddr::from([10, 42, 0, 2]);
+    let ports = [(pod, port(None)), (pod, port(Some(Family::V4.loopback())))];
     assert_eq!(
-        format_elements(&host_ports(&ports)),
+        format_elements(&host_ports(&ports, Family::V4)),
         [
             "services 127.0.0.1.17.0.0.0.0.53.0.0 pick-1",
             "nodeports 17.0.0.0.0.53.0.0 node-1",
@@ -280,4 +280,88 @@ fn a_slice_with_the_headless_label_gets_no_traffic() {
     let state = ServiceState { service: test_service(spec.clone()), slices: vec![slice] };
     let elements = plan(&state, &test_node_info(), &ReservedPorts::default());
     assert_eq!(format_elements(&elements), planned_element_lines(spec, json!([])));
+}
+
+/// Formats each dispatched or refused frontend as "address:port chain".
+fn format_frontends(elements: &Elements, family: Family) -> Vec<String> {
+    let line = |(element, value): (&ElementKey, &Value)| {
+        let frontend = frontend_of(element, family)?;
+        let address = SocketAddr::new(frontend.address, frontend.port);
+        match (element.0, value) {
+            (_, Value::Pick(pick)) => Some(format!("{address} {pick}")),
+            (Set::Refused | Set::RefusedNodePorts, _) => Some(format!("{address} refused")),
+            _ => None,
+        }
+    };
+    elements.iter().filter_map(line).collect()
+}
+
+fn ipv6_frontends(state: &ServiceState, reserved: &ReservedPorts) -> Vec<String> {
+    let node = NodeInfo { name: "here".into(), dns: "fd00:43::a".parse().unwrap() };
+    format_frontends(&plan(state, &node, reserved), Family::V6)
+}
+
+#[test]
+fn each_family_has_its_own_addresses_endpoints_and_source_ranges() {
+    let mut service = test_service(json!({"type": "LoadBalancer",
+        "clusterIPs": ["10.43.1.1", "fd00:43::101"], "loadBalancerSourceRanges": ["10.0.0.0/8"],
+        "externalIPs": ["2001:db8::2", "::ffff:192.0.2.2", "::1"],
+        "ports": [{"name": "http", "port": 80, "nodePort": 30080}]}));
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"ip": "2001:db8::1"}]}});
+    Arc::make_mut(&mut service).status = serde_json::from_value(status).ok();
+
+    let ipv4 = test_endpoint_slice(json!([{"addresses": ["10.42.0.2"]}]));
+    let endpoints = ["fd00:42::2", "fd00:42::3", "10.42.0.4"].map(|ip| json!({"addresses": [ip]}));
+    let mut ipv6 = test_endpoint_slice(json!(endpoints));
+    Arc::make_mut(&mut ipv6).address_type = "IPv6".into();
+    let state = ServiceState { service, slices: vec![ipv4, ipv6] };
+
+    let reserved = ReservedPorts::default();
+    assert_eq!(
+        format_frontends(&plan(&state, &test_node_info(), &reserved), Family::V4),
+        ["10.43.1.1:80 pick-1", "192.0.2.1:80 pick-1-ranged", "0.0.0.0:30080 node-1"]
+    );
+    assert_eq!(
+        ipv6_frontends(&state, &reserved),
+        [
+            "[2001:db8::1]:80 pick-2",
+            "[2001:db8::2]:80 pick-2",
+            "[fd00:43::101]:80 pick-2",
+            "[::]:30080 node-2"
+        ]
+    );
+}
+
+#[test]
+fn a_single_stack_service_has_no_frontend_in_the_other_family() {
+    let spec = service_spec_with_overrides(json!({"externalIPs": ["2001:db8::2"]}));
+    let state = ServiceState { service: test_service(spec), slices: Vec::new() };
+
+    assert_eq!(ipv6_frontends(&state, &ReservedPorts::default()), Vec::<String>::new());
+}
+
+#[test]
+fn a_nodes_ipv6_address_is_reserved_in_any_spelling() {
+    let node = json!({"status": {"addresses": [{"type": "InternalIP", "address": "fd00:7::1"}]}});
+    let reserved = ReservedPorts::of(&[serde_json::from_value(node).unwrap()], &[]);
+
+    let spec = json!({"clusterIP": "fd00:43::101", "externalIPs": ["FD00:7:0::01", "::"],
+        "ports": [{"port": 22}]});
+    let state = ServiceState { service: test_service(spec), slices: Vec::new() };
+    assert_eq!(ipv6_frontends(&state, &reserved), ["[fd00:43::101]:22 refused"]);
+}
+
+#[test]
+fn a_host_ip_limits_a_host_port_to_its_family() {
+    let mut ports: Vec<(IpAddr, IpPortMapping)> = Vec::new();
+    for (host_port, host_ip) in [(1, ""), (2, "0.0.0.0"), (3, "::"), (4, "fd00:7::1")] {
+        let host_ip = host_ip.parse().ok();
+        let port = IpPortMapping { host_ip, protocol: "TCP".into(), host_port, pod_port: 80 };
+        ports.extend(["10.42.0.2", "fd00:42::2"].map(|pod| (pod.parse().unwrap(), port.clone())));
+    }
+
+    let [ipv4, ipv6] =
+        Family::ALL.map(|family| format_frontends(&host_ports(&ports, family), family));
+    assert_eq!(ipv4, ["0.0.0.0:1 node-1", "0.0.0.0:2 node-1"]);
+    assert_eq!(ipv6, ["[fd00:7::1]:4 pick-1", "[::]:1 node-1", "[::]:3 node-1"]);
 }

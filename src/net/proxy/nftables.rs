@@ -1,4 +1,4 @@
-//! Applies the desired state to the nftables table, one transaction per sync.
+//! Applies the desired state to the nftables table of one family, one transaction per sync.
 //!
 //! Startup also applies only a diff, so the previous process's rules keep working. The table is replaced
 //! if its chains, rules or sets are not what this release would create: after an upgrade, a change of a
@@ -6,16 +6,16 @@
 //! affinity.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
-use super::layout::{self, ClusterCidrs, EndpointSelectionChain, SETS, Set, Variant};
-use super::plan::{Elements, Value};
-use super::table::{self, Delta, Table};
+use super::layout::{self, EndpointSelectionChain, Layout, SETS, Set};
+use super::merged::{self, Delta, Table};
+use super::planner::{Elements, Value};
 use super::{affinity, all_ports, ipvs};
 use crate::net::netlink::{Error, Result, Socket, default_if_unreadable};
 use crate::net::nft::ruleset::{self, Element, TableId};
-use crate::net::nft::{self, TABLE, Transaction, Verdict};
+use crate::net::nft::{TABLE, Transaction, Verdict};
 use crate::reconcile::ObjectKey;
+use crate::stdx::ip::{Family, HasFamily};
 
 /// The table in which kernel features are probed. It exists only within a transaction.
 pub(crate) const PROBE_TABLE: &str = "clusterd-trial";
@@ -25,37 +25,29 @@ const LARGE_TABLE_ELEMENTS: usize = 20_000;
 /// Beyond this number, the unused chains are deleted.
 const UNUSED_CHAINS_MAX: usize = 256;
 
-/// Manages the nftables table in the network namespace of the thread that created it.
-pub struct Kernel {
-    socket: Socket,
-    ranges: ClusterCidrs,
-    /// In IPVS mode, the local address through which packets are routed to IPVS.
-    ipvs_placeholder: Option<Ipv4Addr>,
-    variant: Variant,
+/// Manages the table `ip clusterd` or `ip6 clusterd`.
+pub(super) struct KernelTable {
+    layout: Layout,
     /// The endpoint selection chains that exist in the kernel.
     picks: BTreeSet<EndpointSelectionChain>,
 }
 
-impl Kernel {
-    /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
-    pub fn open(ranges: ClusterCidrs) -> Result<Self> {
-        Self::open_for_mode(ranges, None, Variant::default())
+impl HasFamily for KernelTable {
+    fn family(&self) -> Family {
+        self.layout.family()
     }
+}
 
-    /// Like [`Kernel::open`]. With an `ipvs_placeholder` address, the table has the rules of IPVS mode.
-    pub(super) fn open_for_mode(
-        ranges: ClusterCidrs,
-        ipvs_placeholder: Option<Ipv4Addr>,
-        variant: Variant,
-    ) -> Result<Self> {
-        let socket = Socket::open()?;
-        let mut kernel = Self { socket, ranges, ipvs_placeholder, variant, picks: BTreeSet::new() };
+impl KernelTable {
+    /// Creates the table's sets and static rules if needed. Keeps elements left by a previous process.
+    pub(super) fn open(socket: &mut Socket, layout: Layout) -> Result<Self> {
+        let mut kernel = Self { layout, picks: BTreeSet::new() };
 
-        if !kernel.has_expected_layout()? && !kernel.is_leaving_ipvs_mode()? {
-            let existing = kernel.read_existing_services();
-            if let Err(error) = kernel.replace_table(&existing) {
+        if !kernel.has_expected_layout(socket)? && !kernel.is_leaving_ipvs_mode(socket)? {
+            let existing = kernel.read_existing_services(socket);
+            if let Err(error) = kernel.replace_table(socket, &existing) {
                 tracing::debug!(%error, "failed to migrate nftables Service rules; starting empty");
-                kernel.replace_table(&Table::default())?;
+                kernel.replace_table(socket, &Table::default())?;
             }
         }
 
@@ -64,33 +56,32 @@ impl Kernel {
 
     /// Returns whether the table is still that of IPVS mode. It lacks the endpoints, so it must remain
     /// until the first resync.
-    fn is_leaving_ipvs_mode(&mut self) -> Result<bool> {
-        let chains = nft::chains(&mut self.socket, TABLE)?;
-        Ok(self.ipvs_placeholder.is_none()
+    fn is_leaving_ipvs_mode(&self, socket: &mut Socket) -> Result<bool> {
+        let chains = self.id().chain_names(socket)?;
+        Ok(self.layout.ipvs_placeholder.is_none()
             && chains.iter().any(|chain| chain == ipvs::rules::PREROUTING_CHAIN))
     }
 
     fn add_pick_chain(&self, transaction: &mut Transaction, pick: EndpointSelectionChain) {
-        layout::add_pick_chain(transaction, &self.ranges, pick);
-        if self.ipvs_placeholder.is_some() {
+        layout::add_selection_chain(transaction, &self.layout, pick);
+        if self.layout.ipvs_placeholder.is_some() {
             ipvs::rules::add_mark_rule(transaction, &pick.to_string());
         }
     }
 
-    /// Returns the netlink port ID that identifies our own transactions in notifications.
-    pub fn port(&self) -> Result<u32> {
-        self.socket.port()
+    fn id(&self) -> TableId {
+        TableId::of(self.family(), TABLE)
     }
 
     /// Probes whether nftables supports the `socket` expression, which may need a kernel module.
-    pub fn supports_socket_match(&mut self) -> bool {
-        let mut transaction = Transaction::on(PROBE_TABLE);
+    pub(super) fn supports_socket_match(&self, socket: &mut Socket) -> bool {
+        let mut transaction = Transaction::of(self.family(), PROBE_TABLE);
         transaction.add_table().add_chain("rule", None).add_rule("rule", |rule| {
             rule.has_local_socket().verdict(Verdict::Accept);
         });
         transaction.delete_table();
 
-        let result = transaction.commit(&mut self.socket, "probe the socket expression");
+        let result = transaction.commit(socket, "probe the socket expression");
         result
             .inspect_err(|error| {
                 tracing::warn!(%error, "cluster DNS cannot fail over to other nodes: the kernel \
@@ -101,15 +92,20 @@ impl Kernel {
 
     /// Applies a diff of set elements to nftables. If this fails, the table was probably modified
     /// externally and needs a full resync.
-    pub fn apply(&mut self, table: &Table, delta: &Delta) -> Result<()> {
-        let mut transaction = Transaction::on(TABLE);
+    pub(super) fn apply(
+        &mut self,
+        socket: &mut Socket,
+        table: &Table,
+        delta: &Delta,
+    ) -> Result<()> {
+        let mut transaction = Transaction::of(self.family(), TABLE);
         self.write_changes(&mut transaction, &self.picks, table, delta);
         let invalidates_affinity = affinity::write_timeouts(&mut transaction, delta);
-        transaction.commit(&mut self.socket, "update service rules")?;
+        transaction.commit(socket, "update service rules")?;
 
         self.picks = chains_to_keep(&self.picks, table);
         if invalidates_affinity {
-            affinity::delete_invalid_entries(&mut self.socket, table)?;
+            affinity::delete_invalid_entries(socket, self.family(), table)?;
         }
         Ok(())
     }
@@ -131,7 +127,7 @@ impl Kernel {
             affinity::add_rules(transaction.flush_chain(affinity::CHAIN), &wanted);
         }
 
-        table::write(transaction, delta);
+        merged::write(transaction, delta);
         for pick in existing.difference(&wanted) {
             transaction.delete_chain(&pick.to_string());
         }
@@ -139,34 +135,35 @@ impl Kernel {
 
     /// Compares the whole nftables table with the desired state and repairs it. Returns the number of
     /// changed set elements.
-    pub fn resync(&mut self, table: &Table) -> Result<usize> {
-        if self.has_expected_layout()? {
-            let elements = match self.read_elements() {
+    pub(super) fn resync(&mut self, socket: &mut Socket, table: &Table) -> Result<usize> {
+        if self.has_expected_layout(socket)? {
+            let elements = match self.read_elements(socket) {
                 // A change of any table interrupts the reading, which takes seconds in a large cluster.
-                Err(Error::Unsteady(_)) => return self.replace_table(table),
+                Err(Error::Unsteady(_)) => return self.replace_table(socket, table),
                 result => result?,
             };
-            if self.has_affinity_timeouts_of(&elements)? {
+            if self.has_affinity_timeouts_of(socket, &elements)? {
                 let delta = table.difference(&elements);
-                self.apply(table, &delta)?;
-                affinity::delete_invalid_entries(&mut self.socket, table)?;
+                self.apply(socket, table, &delta)?;
+                affinity::delete_invalid_entries(socket, self.family(), table)?;
                 return Ok(delta.len());
             }
         }
 
-        if !self.is_leaving_ipvs_mode()? {
+        if !self.is_leaving_ipvs_mode(socket)? {
             tracing::info!(
-                "recreating the nftables table `ip {TABLE}`, which was changed externally"
+                "recreating the nftables table `{}`, which was changed externally",
+                self.id()
             );
         }
-        self.replace_table(table)
+        self.replace_table(socket, table)
     }
 
     /// Reads the elements of all managed sets from the kernel.
-    pub fn read_elements(&mut self) -> Result<Elements> {
+    pub(super) fn read_elements(&self, socket: &mut Socket) -> Result<Elements> {
         let mut found = Elements::new();
         for set in Set::ALL {
-            for (key, data) in all_ports::read_set(&mut self.socket, set)? {
+            for (key, data) in all_ports::read_set(socket, self.family(), set)? {
                 found.insert((set, key), Value::from_data(&data));
             }
         }
@@ -174,11 +171,11 @@ impl Kernel {
     }
 
     /// Reads the elements that a table of any release has, so that its Services work until the first sync.
-    fn read_existing_services(&mut self) -> Table {
+    fn read_existing_services(&self, socket: &mut Socket) -> Table {
         let mut elements = Elements::new();
         for set in Set::ALL {
             // The table or the set may not exist.
-            let found = default_if_unreadable(all_ports::read_set(&mut self.socket, set));
+            let found = default_if_unreadable(all_ports::read_set(socket, self.family(), set));
             elements
                 .extend(found.into_iter().map(|(key, data)| ((set, key), Value::from_data(&data))));
         }
@@ -191,67 +188,67 @@ impl Kernel {
 
     /// Reloads the list of endpoint selection chains. Returns whether the table has the sets, chains and
     /// rules that this release creates for them.
-    fn has_expected_layout(&mut self) -> Result<bool> {
-        let id = TableId::ip(TABLE);
-        if !ruleset::active_tables(&mut self.socket)?.contains(&id) {
+    fn has_expected_layout(&mut self, socket: &mut Socket) -> Result<bool> {
+        let id = self.id();
+        if !ruleset::active_tables(socket)?.contains(&id) {
             return Ok(false);
         }
 
-        let found = id.chains(&mut self.socket)?;
+        let found = id.chains(socket)?;
         self.picks = found.keys().filter_map(|chain| chain.parse().ok()).collect();
 
-        let mut expected = Transaction::on(TABLE);
-        layout::replace_for_mode(&mut expected, &self.ranges, self.ipvs_placeholder, self.variant);
+        let mut expected = Transaction::of(self.family(), TABLE);
+        layout::replace_table(&mut expected, &self.layout);
         for pick in &self.picks {
             self.add_pick_chain(&mut expected, *pick);
         }
         affinity::add_rules(&mut expected, &self.picks);
 
-        let sets = id.set_names(&mut self.socket)?;
+        let sets = id.set_names(socket)?;
         let mut expected_sets = SETS.iter().chain([&affinity::TIMEOUTS, &all_ports::MAP]);
         Ok(expected_sets.all(|spec| sets.iter().any(|name| name == spec.name))
             && ruleset::have_same_structure(&found, &expected.into_chains()))
     }
 
-    fn has_affinity_timeouts_of(&mut self, elements: &Elements) -> Result<bool> {
-        let found = nft::elements(&mut self.socket, TABLE, affinity::TIMEOUTS.name)?;
+    fn has_affinity_timeouts_of(&self, socket: &mut Socket, elements: &Elements) -> Result<bool> {
+        let found = self.id().entries(socket, affinity::TIMEOUTS.name)?;
         let found: BTreeSet<_> = found.into_iter().map(|(key, _)| key).collect();
-        let expected = elements.iter().filter_map(|(key, value)| affinity::timeout_key(key, value));
+        let expected = elements
+            .iter()
+            .filter_map(|(key, value)| affinity::timeout_key(key, value, self.family()));
         Ok(found == expected.collect::<BTreeSet<_>>())
     }
 
     /// Reads the session affinity entries that are valid for `table`, from a table of any release.
-    fn read_affinity_entries(&mut self, table: &Table) -> Result<Vec<Element>> {
+    fn read_affinity_entries(&self, socket: &mut Socket, table: &Table) -> Result<Vec<Element>> {
         // The table or the map may not exist.
-        let mut entries = default_if_unreadable(affinity::read_entries(&mut self.socket));
+        let mut entries = default_if_unreadable(affinity::read_entries(socket, self.family()));
 
         // In version 2 of the layout, the client's address was the first part of the key.
-        let chains = nft::chains(&mut self.socket, TABLE)?;
-        if chains.contains(&self.ranges.layout_chain_of_version(2)) {
+        let chains = self.id().chain_names(socket)?;
+        if chains.contains(&self.layout.marker_chain_of_version(2)) {
             entries.retain(|entry| entry.key.len() >= 4);
             entries.iter_mut().for_each(|entry| entry.key.rotate_left(4));
         }
 
-        entries.retain(|entry| entry.expires_in_ms > 0 && affinity::is_valid(entry, table));
+        entries.retain(|entry| {
+            entry.expires_in_ms > 0 && affinity::is_valid(entry, self.family(), table)
+        });
         Ok(entries)
     }
 
     /// Replaces the nftables table in one transaction. Returns the number of set elements.
-    fn replace_table(&mut self, table: &Table) -> Result<usize> {
+    fn replace_table(&mut self, socket: &mut Socket, table: &Table) -> Result<usize> {
         let everything = table.difference(&Elements::new());
 
-        let mut transaction = Transaction::on(TABLE);
-        layout::replace_for_mode(
-            &mut transaction,
-            &self.ranges,
-            self.ipvs_placeholder,
-            self.variant,
-        );
+        let mut transaction = Transaction::of(self.family(), TABLE);
+        layout::replace_table(&mut transaction, &self.layout);
         self.write_changes(&mut transaction, &BTreeSet::new(), table, &everything);
         affinity::write_timeouts(&mut transaction, &everything);
-        transaction.add_expiring_elements(affinity::MAP, &self.read_affinity_entries(table)?);
+        transaction
+            .add_expiring_elements(affinity::MAP, &self.read_affinity_entries(socket, table)?);
 
-        transaction.commit(&mut self.socket, "create table `ip clusterd`")?;
+        transaction.commit(socket, &format!("create table `{}`", self.id()))?;
         self.picks = table.picks();
         Ok(everything.len())
     }
@@ -273,22 +270,36 @@ fn chains_to_keep(
     chains
 }
 
-/// Deletes the table. Returns whether it existed.
-pub fn remove() -> Result<bool> {
+/// Deletes the tables of both families. Returns whether any existed.
+pub(crate) fn remove_tables() -> Result<bool> {
     let mut socket = Socket::open()?;
-    if !exists(&mut socket)? {
-        return Ok(false);
+    let mut existed = false;
+
+    for family in Family::ALL {
+        let id = TableId::of(family, TABLE);
+        if id.exists(&mut socket)? {
+            let mut transaction = Transaction::of(family, TABLE);
+            transaction.delete_table();
+            transaction.commit(&mut socket, &format!("delete table `{id}`"))?;
+            existed = true;
+        }
     }
 
-    let mut transaction = Transaction::on(TABLE);
-    transaction.delete_table();
-    transaction.commit(&mut socket, "delete table `ip clusterd`")?;
-    Ok(true)
+    Ok(existed)
 }
 
-/// Returns whether the table exists.
-pub fn exists(socket: &mut Socket) -> Result<bool> {
-    Ok(nft::tables(socket)?.iter().any(|table| table == TABLE))
+/// Describes the tables that exist.
+pub(crate) fn inventory() -> anyhow::Result<Vec<String>> {
+    let mut socket = Socket::open()?;
+    let mut found = Vec::new();
+
+    for id in Family::ALL.map(|family| TableId::of(family, TABLE)) {
+        if id.exists(&mut socket)? {
+            found.push(format!("nftables table {id}"));
+        }
+    }
+
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -1,27 +1,32 @@
-//! Computes the nftables set elements of one Service. A pure function of the Service, its EndpointSlices
-//! and this node's identity.
+//! Computes the nftables set elements of one Service in one IP family. A pure function of the Service, its
+//! EndpointSlices and this node's identity.
 //!
 //! Each Service is planned independently. Elements that several Services share, such as hairpin entries,
-//! are merged by [`super::table::Table`].
+//! are merged by [`super::merged::Table`].
 
 mod backends;
+mod keys;
+
+pub(crate) use keys::{
+    dispatch_key, endpoint_bytes, frontend_key, frontend_key_bytes, frontend_of,
+};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::layout::{EndpointSelectionChain, LOCAL_SLOTS, Set};
-use crate::client::node::PortMapping;
+use crate::client::node::IpPortMapping;
 use crate::model::floating::RESERVED_ANNOTATION;
 use crate::net::DNS_PORT;
 use crate::net::nft::Data;
 use crate::object::annotations::ALL_PORTS;
 use crate::object::well_known::label::HEADLESS_SERVICE;
 use crate::reconcile::Object;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr, to_octets};
 use crate::stdx::limits::RESERVED_PORTS;
 use backends::{Backends, Readiness, endpoint_readiness};
 
@@ -32,18 +37,24 @@ const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
 /// The properties of this node that affect a Service's nftables elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeInfo {
+pub(crate) struct NodeInfo {
     /// The node name, as in `endpoints[].nodeName`.
-    pub name: String,
+    pub(crate) name: String,
     /// The cluster DNS address. The built-in DNS server handles it even if a Service has this cluster IP.
-    pub dns: Ipv4Addr,
+    pub(crate) dns: IpAddr,
+}
+
+impl HasFamily for NodeInfo {
+    fn family(&self) -> Family {
+        self.dns.family()
+    }
 }
 
 /// Addresses and ports of nodes and API servers that Services may not claim. Otherwise a Service with an
 /// external IP could intercept SSH, API or tunnel traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReservedPorts {
-    addresses: BTreeSet<Ipv4Addr>,
+    addresses: BTreeSet<IpAddr>,
     ports: BTreeSet<(Protocol, u16)>,
 }
 
@@ -51,7 +62,7 @@ pub struct ReservedPorts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reservation {
     Port(Protocol, u16),
-    Address(Ipv4Addr),
+    Address(IpAddr),
 }
 
 impl Reservation {
@@ -126,10 +137,10 @@ pub struct ServiceState {
 
 impl ServiceState {
     /// Returns the slices whose endpoints get traffic.
-    fn proxied_slices(&self) -> impl Iterator<Item = &Arc<EndpointSlice>> {
-        let ipv4 = self.slices.iter().filter(|slice| slice.address_type == "IPv4");
+    fn proxied_slices(&self, family: Family) -> impl Iterator<Item = &Arc<EndpointSlice>> {
+        let slices = self.slices.iter().filter(move |slice| slice.address_type == family.name());
         // The slices of a headless Service are only for DNS.
-        ipv4.filter(|slice| slice.label(HEADLESS_SERVICE).is_none())
+        slices.filter(|slice| slice.label(HEADLESS_SERVICE).is_none())
     }
 }
 
@@ -145,6 +156,10 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    pub(super) fn from_number(number: u16) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| *protocol as u16 == number)
+    }
+
     /// Parses a protocol name from the API. Defaults to TCP.
     pub fn parse(name: Option<&str>) -> Option<Self> {
         match name {
@@ -158,31 +173,31 @@ impl Protocol {
 
 /// An address, protocol and port that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Frontend {
-    /// The destination address, or 0.0.0.0 for a node port.
-    pub address: Ipv4Addr,
+pub(crate) struct Frontend {
+    /// The destination address, which is unspecified for a node port.
+    pub(crate) address: IpAddr,
     /// The transport protocol.
-    pub protocol: Protocol,
+    pub(crate) protocol: Protocol,
     /// The destination port.
-    pub port: u16,
+    pub(crate) port: u16,
 }
 
 /// The value of a set element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Value {
+pub(crate) enum Value {
     /// No value: the element is in a plain set.
     Member,
     /// A `goto` to an endpoint selection chain.
     Pick(EndpointSelectionChain),
     /// The address and port of an endpoint.
-    Endpoint(SocketAddrV4),
+    Endpoint(SocketAddr),
     /// An unrecognized value read from the kernel.
     Foreign,
 }
 
 impl Value {
     /// Encodes the value for nftables.
-    pub fn data(&self) -> Data {
+    pub(crate) fn data(&self) -> Data {
         match self {
             Self::Member | Self::Foreign => Data::None,
             Self::Pick(pick) => Data::Goto(pick.to_string()),
@@ -191,17 +206,11 @@ impl Value {
     }
 
     /// Decodes a value read from nftables.
-    pub fn from_data(data: &Data) -> Self {
+    pub(crate) fn from_data(data: &Data) -> Self {
         match data {
             Data::None => Self::Member,
             Data::Goto(chain) => chain.parse().map_or(Self::Foreign, Self::Pick),
-            Data::Bytes(bytes) => match bytes[..] {
-                [a, b, c, d, high, low, ..] => Self::Endpoint(SocketAddrV4::new(
-                    Ipv4Addr::new(a, b, c, d),
-                    u16::from_be_bytes([high, low]),
-                )),
-                _ => Self::Foreign,
-            },
+            Data::Bytes(bytes) => keys::parse_endpoint(bytes).map_or(Self::Foreign, Self::Endpoint),
         }
     }
 }
@@ -209,10 +218,10 @@ impl Value {
 /// Identifies an nftables element by its set and its encoded key.
 pub type ElementKey = (Set, Vec<u8>);
 /// Set elements with their values.
-pub type Elements = BTreeMap<ElementKey, Value>;
+pub(crate) type Elements = BTreeMap<ElementKey, Value>;
 
 /// Returns the nftables set elements of one Service, skipping reserved node addresses and ports.
-pub fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
+pub(crate) fn plan(state: &ServiceState, node: &NodeInfo, reserved: &ReservedPorts) -> Elements {
     plan_in_zone(state, node, None, reserved, &[])
 }
 
@@ -228,17 +237,15 @@ pub(super) fn plan_in_zone(
     let mut elements = Elements::new();
     let Some(spec) = &state.service.spec else { return elements };
 
-    let labels = state.service.metadata.labels.as_ref();
-    let other = labels.is_some_and(|labels| labels.contains_key(OTHER_PROXY_LABEL));
-    let addresses = addresses(spec);
-    if other || spec.type_.as_deref() == Some("ExternalName") || addresses.contains(&node.dns) {
+    if !is_proxied(&state.service, spec, node) {
         return elements;
     }
 
-    let external: BTreeSet<Ipv4Addr> =
-        spec.external_ips.iter().flatten().filter_map(|text| text.parse().ok()).collect();
-    let load_balancer = load_balancer_ips(&state.service);
-    let ranges = source_ranges(spec);
+    let family = node.family();
+    let addresses = parse_addresses(cluster_ip_texts(spec), family);
+    let external = parse_addresses(spec.external_ips.iter().flatten(), family);
+    let load_balancer = load_balancer_ips(&state.service, family);
+    let ranges = source_ranges(spec, family);
     let has_all_ports = state.service.annotation(ALL_PORTS) == Some("true")
         && session_affinity_seconds(spec).is_none();
 
@@ -249,7 +256,7 @@ pub(super) fn plan_in_zone(
         let external_targets = all.external_targets(spec);
         let sticky = session_affinity_seconds(spec);
 
-        let mut add = |address, port: i32, targets: &FrontendEndpoints<'_>, clients: &[Cidr]| {
+        let mut add = |address, port: i32, targets: &FrontendEndpoints<'_>, clients: &[IpCidr]| {
             let Ok(port @ 1..) = u16::try_from(port) else { return };
             let frontend = Frontend { address, protocol, port };
             if reserved.contains(&frontend) {
@@ -268,10 +275,10 @@ pub(super) fn plan_in_zone(
             .iter()
             .for_each(|address| add(*address, port.port, &external_targets, &ranges));
         if is_on_localhost(localhost, protocol, port.port) {
-            add(Ipv4Addr::LOCALHOST, port.port, &external_targets, &ranges);
+            add(family.loopback(), port.port, &external_targets, &ranges);
         }
         if matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer")) {
-            add(Ipv4Addr::UNSPECIFIED, port.node_port.unwrap_or(0), &external_targets, &[]);
+            add(family.unspecified(), port.node_port.unwrap_or(0), &external_targets, &[]);
         }
 
         if !addresses.is_empty() {
@@ -285,19 +292,33 @@ pub(super) fn plan_in_zone(
     elements
 }
 
+/// Returns whether the Service gets rules in the family of `node`.
+fn is_proxied(service: &Service, spec: &ServiceSpec, node: &NodeInfo) -> bool {
+    if service.label(OTHER_PROXY_LABEL).is_some() || spec.type_.as_deref() == Some("ExternalName") {
+        return false;
+    }
+
+    // A single-stack Service has no node ports or external addresses in the other family.
+    let addresses = cluster_ips(spec);
+    let has_family = addresses.iter().any(|address| address.family() == node.family());
+    (has_family || addresses.is_empty()) && !addresses.contains(&node.dns)
+}
+
 fn is_on_localhost(frontends: &[Frontend], protocol: Protocol, port: i32) -> bool {
     u16::try_from(port).is_ok_and(|port| {
-        frontends.binary_search(&Frontend { address: Ipv4Addr::LOCALHOST, protocol, port }).is_ok()
+        frontends
+            .binary_search(&Frontend { address: Family::V4.loopback(), protocol, port })
+            .is_ok()
     })
 }
 
 /// Adds the frontends with the port 0, which forward every port of the cluster IPs to the `targets`.
 fn add_all_ports(
     elements: &mut Elements,
-    addresses: &BTreeSet<Ipv4Addr>,
+    addresses: &BTreeSet<IpAddr>,
     targets: &FrontendEndpoints<'_>,
 ) {
-    let all: Vec<_> = targets.all.iter().map(|one| SocketAddrV4::new(*one.ip(), 0)).collect();
+    let all: Vec<_> = targets.all.iter().map(|one| SocketAddr::new(one.ip(), 0)).collect();
     let targets = FrontendEndpoints { all: &all, ..*targets };
     for &address in addresses {
         for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
@@ -306,33 +327,51 @@ fn add_all_ports(
     }
 }
 
-/// Returns the Service's IPv4 cluster IPs. Empty for a headless Service.
-pub fn addresses(spec: &ServiceSpec) -> BTreeSet<Ipv4Addr> {
-    let all = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    all.filter_map(|text| text.parse().ok()).collect()
+/// Returns the Service's cluster IPs of both families. Empty for a headless Service.
+pub(crate) fn cluster_ips(spec: &ServiceSpec) -> BTreeSet<IpAddr> {
+    cluster_ip_texts(spec).filter_map(|text| text.parse().ok()).collect()
+}
+
+fn cluster_ip_texts(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip)
+}
+
+/// Parses an address of `family`. An IPv4-mapped address belongs to neither, because no packet has one.
+fn parse_address(text: &str, family: Family) -> Option<IpAddr> {
+    let address: IpAddr = text.parse().ok()?;
+    (address.family() == family && address == address.to_canonical()).then_some(address)
+}
+
+fn parse_addresses<'a>(
+    texts: impl Iterator<Item = &'a String>,
+    family: Family,
+) -> BTreeSet<IpAddr> {
+    texts.filter_map(|text| parse_address(text, family)).collect()
 }
 
 /// Returns the load balancer ingress IPs, except those with `ipMode: Proxy`.
-pub(super) fn load_balancer_ips(service: &Service) -> BTreeSet<Ipv4Addr> {
+pub(super) fn load_balancer_ips(service: &Service, family: Family) -> BTreeSet<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|status| status.ingress.as_ref()).into_iter().flatten();
     let vips = ingress.filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
-    vips.filter_map(|ingress| ingress.ip.as_ref()?.parse().ok()).collect()
+    parse_addresses(vips.filter_map(|ingress| ingress.ip.as_ref()), family)
 }
 
-/// Returns the IPv4 CIDRs of `loadBalancerSourceRanges`. If empty, all clients are allowed.
-fn source_ranges(spec: &ServiceSpec) -> Vec<Cidr> {
-    let ranges = spec.load_balancer_source_ranges.iter().flatten();
-    ranges.filter_map(|text| text.trim().parse().ok()).collect()
+/// Returns the `loadBalancerSourceRanges` of one family. If there are none, all its clients are allowed,
+/// even if the other family has ranges. kube-proxy does the same.
+fn source_ranges(spec: &ServiceSpec, family: Family) -> Vec<IpCidr> {
+    let texts = spec.load_balancer_source_ranges.iter().flatten();
+    let ranges = texts.filter_map(|text| text.trim().parse::<IpCidr>().ok());
+    ranges.filter(|range| range.family() == family).collect()
 }
 
 /// Returns the nftables set elements for host ports, each like a Service port with one endpoint.
-pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
+pub(crate) fn host_ports(ports: &[(IpAddr, IpPortMapping)], family: Family) -> Elements {
     let mut elements = Elements::new();
-    for (pod, port) in ports {
+    for (pod, port) in ports.iter().filter(|(pod, _)| pod.family() == family) {
         let Some(protocol) = Protocol::parse(Some(&port.protocol)) else { continue };
-        let address = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
-        let endpoint = [SocketAddrV4::new(*pod, port.pod_port)];
+        let Some(address) = port.host_ip_in(family) else { continue };
+        let endpoint = [SocketAddr::new(*pod, port.pod_port)];
         let targets =
             FrontendEndpoints { has_endpoints: true, all: &endpoint, local: None, spare: false };
 
@@ -343,26 +382,21 @@ pub fn host_ports(ports: &[(Ipv4Addr, PortMapping)]) -> Elements {
             None,
             &[],
         );
-        elements.insert((Set::Hairpin, [pod.octets(), pod.octets()].concat()), Value::Member);
+        elements.insert((Set::Hairpin, to_octets(*pod).repeat(2)), Value::Member);
     }
     elements
 }
 
 /// Returns the elements for DNS failover. While the local DNS server is down, queries go to the pod
 /// gateway addresses of other nodes. Queries to this node's gateway go to the local server.
-pub fn resolvers(dns: Ipv4Addr, local_gateway: Option<Ipv4Addr>, others: &[Ipv4Addr]) -> Elements {
-    dns_elements(SocketAddrV4::new(dns, DNS_PORT), local_gateway, others)
-}
-
-/// Like [`resolvers`], for a local DNS server on any port. Port 53 of its address is translated to it.
+/// Port 53 of the server's address is translated to its own port.
 pub(super) fn dns_elements(
-    server: SocketAddrV4,
-    local_gateway: Option<Ipv4Addr>,
-    others: &[Ipv4Addr],
+    server: SocketAddr,
+    local_gateway: Option<IpAddr>,
+    others: &[IpAddr],
 ) -> Elements {
     let mut elements = Elements::new();
-    let others: Vec<_> =
-        others.iter().map(|address| SocketAddrV4::new(*address, DNS_PORT)).collect();
+    let others: Vec<_> = others.iter().map(|address| SocketAddr::new(*address, DNS_PORT)).collect();
     let here = [server];
     let translated = (server.port() != DNS_PORT).then_some(&here[..]);
 
@@ -375,9 +409,9 @@ pub(super) fn dns_elements(
         };
 
         if !others.is_empty() {
-            add(*server.ip(), &others[..], true);
+            add(server.ip(), &others[..], true);
         } else if translated.is_some() {
-            add(*server.ip(), &here[..], false);
+            add(server.ip(), &here[..], false);
         }
         if let Some(local_gateway) = local_gateway {
             add(local_gateway, &here[..], false);
@@ -388,14 +422,18 @@ pub(super) fn dns_elements(
 
 /// Returns the health check node port and the number of ready local endpoints, for a LoadBalancer Service
 /// with `externalTrafficPolicy: Local`.
-pub fn health_check(state: &ServiceState, node: &NodeInfo) -> Option<(u16, usize)> {
+pub(super) fn health_check(
+    state: &ServiceState,
+    node_name: &str,
+    family: Family,
+) -> Option<(u16, usize)> {
     let spec = state.service.spec.as_ref()?;
     let applies = spec.type_.as_deref() == Some("LoadBalancer") && is_external_traffic_local(spec);
     let port = spec.health_check_node_port.filter(|_| applies)?;
 
-    let endpoints = state.proxied_slices().flat_map(|slice| slice.endpoints.iter().flatten());
+    let endpoints = state.proxied_slices(family).flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| {
-        endpoint.node_name.as_deref() == Some(&*node.name)
+        endpoint.node_name.as_deref() == Some(node_name)
             && endpoint_readiness(endpoint) == Some(Readiness::Ready)
     });
     let addresses: BTreeSet<&String> = ready.filter_map(|ready| ready.addresses.first()).collect();
@@ -423,9 +461,9 @@ struct FrontendEndpoints<'a> {
     /// but the traffic policy excludes them all, packets are dropped, as upstream.
     has_endpoints: bool,
     /// The default endpoints, for clients not restricted by `externalTrafficPolicy: Local`.
-    all: &'a [SocketAddrV4],
+    all: &'a [SocketAddr],
     /// The endpoints for external clients, with `externalTrafficPolicy: Local`.
-    local: Option<&'a [SocketAddrV4]>,
+    local: Option<&'a [SocketAddr]>,
     /// Whether these are DNS failover endpoints, used only while the local DNS server is down.
     spare: bool,
 }
@@ -435,11 +473,16 @@ fn add_frontend(
     frontend: Frontend,
     targets: &FrontendEndpoints<'_>,
     sticky: Option<u32>,
-    clients: &[Cidr],
+    clients: &[IpCidr],
 ) {
+    // IPv6 has no `route_localnet`, so a client of ::1 would hang. Once refused, it tries 127.0.0.1.
+    if frontend.address == Ipv6Addr::LOCALHOST {
+        return;
+    }
+
     let node_port = frontend.address.is_unspecified();
     let key = frontend_key(&frontend);
-    let dispatch_key = if node_port { key[4..].to_vec() } else { key.clone() };
+    let dispatch_key = dispatch_key(&frontend);
 
     if !targets.has_endpoints {
         let set = if node_port { Set::RefusedNodePorts } else { Set::Refused };
@@ -471,7 +514,7 @@ fn add_frontend(
 
     for range in clients {
         let length = u32::from(range.length()).to_ne_bytes();
-        let key = [&key[..], &range.base().octets(), &length].concat();
+        let key = [&key[..], &to_octets(range.base()), &length].concat();
         elements.insert((Set::Allowed, key), Value::Member);
     }
 }
@@ -479,38 +522,15 @@ fn add_frontend(
 /// Adds the endpoints to the `Hairpin` and `Remote` sets, which decide what traffic is masqueraded.
 fn add_endpoint_elements(elements: &mut Elements, backends: &Backends, protocol: Protocol) {
     for endpoint in &backends.local {
-        let octets = endpoint.ip().octets();
-        elements.insert((Set::Hairpin, [octets, octets].concat()), Value::Member);
+        elements.insert((Set::Hairpin, to_octets(endpoint.ip()).repeat(2)), Value::Member);
     }
 
     for endpoint in backends.all.iter().filter(|entry| backends.local.binary_search(entry).is_err())
     {
-        let frontend = Frontend { address: *endpoint.ip(), protocol, port: endpoint.port() };
+        let frontend = Frontend { address: endpoint.ip(), protocol, port: endpoint.port() };
         elements.insert((Set::Remote, frontend_key(&frontend)), Value::Member);
     }
 }
-
-/// Encodes a frontend as a set key: address, protocol and port, each padded to 32 bits.
-pub fn frontend_key(frontend: &Frontend) -> Vec<u8> {
-    let [high, low] = frontend.port.to_be_bytes();
-    let rest = [frontend.protocol as u8, 0, 0, 0, high, low, 0, 0];
-    [&frontend.address.octets()[..], &rest].concat()
-}
-
-pub(crate) fn endpoint_bytes(endpoint: &SocketAddrV4) -> Vec<u8> {
-    let [high, low] = endpoint.port().to_be_bytes();
-    [&endpoint.ip().octets()[..], &[high, low, 0, 0]].concat()
-}
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::ElementKey as Place;
-#[doc(hidden)]
-pub use self::Frontend as Front;
-#[doc(hidden)]
-pub use self::ReservedPorts as Reserved;
-#[doc(hidden)]
-pub use self::frontend_key as front_bytes;
 
 #[cfg(test)]
 mod tests;

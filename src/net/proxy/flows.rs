@@ -4,75 +4,64 @@
 //! connections keep their entries, except for those in `unanswered`.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 
 use super::layout::{LOCAL_SLOTS, Set};
-use super::plan::{Frontend, Protocol, Value, frontend_key};
-use super::table::{Delta, Table};
+use super::merged::{Delta, Table};
+use super::planner::{self, ElementKey, Frontend, Protocol, Value, frontend_key};
 use crate::net::conntrack::{Tuple, delete_matching};
 use crate::net::netlink::Result;
+use crate::net::podnet::links::Links;
+use crate::stdx::ip::{Family, HasFamily};
 
 /// A conntrack entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Flow {
+pub(crate) struct Flow {
     /// The original destination.
-    pub to: SocketAddrV4,
+    pub(crate) to: SocketAddr,
     /// The reply source, which is the endpoint after DNAT.
-    pub from: SocketAddrV4,
+    pub(crate) from: SocketAddr,
 }
 
 /// Returns the UDP Service frontends (address and port) that an nftables diff adds, changes or removes.
-pub fn changed_udp_frontends(delta: &Delta) -> BTreeSet<Frontend> {
-    delta.keys().filter_map(|element| frontend_of(element, Protocol::Udp)).collect()
+pub(crate) fn changed_udp_frontends(delta: &Delta, family: Family) -> BTreeSet<Frontend> {
+    delta.keys().filter_map(|element| frontend_of(element, family, Protocol::Udp)).collect()
 }
 
 /// Returns all UDP frontends that have endpoints.
-pub(super) fn udp_frontends(table: &Table) -> impl Iterator<Item = Frontend> {
+pub(super) fn udp_frontends(table: &Table, family: Family) -> impl Iterator<Item = Frontend> {
     let sets = [Set::Services, Set::NodePorts].into_iter();
     let elements = sets.flat_map(|set| table.with_prefix(set, &[]));
-    elements.filter_map(|(element, _)| frontend_of(element, Protocol::Udp))
+    elements.filter_map(move |(element, _)| frontend_of(element, family, Protocol::Udp))
 }
 
 /// Returns the frontend that a set element belongs to, if it has this protocol.
-pub(super) fn frontend_of((set, key): &(Set, Vec<u8>), protocol: Protocol) -> Option<Frontend> {
-    let full_key = match set {
-        Set::Services | Set::Endpoints => key.clone(),
-        Set::NodePorts => [&[0; 4], &key[..]].concat(),
-        _ => return None,
-    };
+pub(super) fn frontend_of(
+    element: &ElementKey,
+    family: Family,
+    protocol: Protocol,
+) -> Option<Frontend> {
+    if !matches!(element.0, Set::Services | Set::NodePorts | Set::Endpoints) {
+        return None;
+    }
 
-    let [a, b, c, d, number, _, _, _, high, low, ..] = full_key[..] else { return None };
-    (number == protocol as u8).then_some(Frontend {
-        address: Ipv4Addr::new(a, b, c, d),
-        protocol,
-        port: u16::from_be_bytes([high, low]),
-    })
+    planner::frontend_of(element, family).filter(|frontend| frontend.protocol == protocol)
 }
 
 /// Returns whether a conntrack entry is stale: it goes to one of the given Service frontends (address and
 /// port), but not to a current endpoint of that frontend.
-pub fn stale(
-    flow: &Flow,
-    frontends: &BTreeSet<Frontend>,
-    table: &Table,
-    local: &BTreeSet<Ipv4Addr>,
-) -> bool {
-    is_stale(flow, Protocol::Udp, frontends, table, local)
-}
-
-/// Like [`stale`], for any protocol.
 pub(super) fn is_stale(
     flow: &Flow,
     protocol: Protocol,
     frontends: &BTreeSet<Frontend>,
     table: &Table,
-    local: &BTreeSet<Ipv4Addr>,
+    local: &BTreeSet<IpAddr>,
 ) -> bool {
     let port = flow.to.port();
     let at = |address| Frontend { address, protocol, port };
-    let exact = at(*flow.to.ip());
+    let exact = at(flow.to.ip());
     let all_ports = Frontend { port: 0, ..exact };
+    let node_port = at(flow.to.family().unspecified());
 
     let mut endpoint = flow.from;
     let frontend = if frontends.contains(&exact) {
@@ -80,8 +69,8 @@ pub(super) fn is_stale(
     } else if frontends.contains(&all_ports) {
         endpoint.set_port(0);
         all_ports
-    } else if local.contains(flow.to.ip()) && frontends.contains(&at(Ipv4Addr::UNSPECIFIED)) {
-        at(Ipv4Addr::UNSPECIFIED)
+    } else if local.contains(&flow.to.ip()) && frontends.contains(&node_port) {
+        node_port
     } else {
         return false;
     };
@@ -96,14 +85,15 @@ pub(super) fn is_stale(
 }
 
 /// Scans the conntrack table and deletes stale entries. Returns how many were deleted.
-pub fn flush(
+pub(crate) fn flush(
+    family: Family,
     frontends: &BTreeSet<Frontend>,
     table: &Table,
-    local: &BTreeSet<Ipv4Addr>,
+    local: &BTreeSet<IpAddr>,
 ) -> Result<usize> {
-    delete_matching(|original, reply| {
+    delete_matching(family, |original, reply| {
         flow_of(original, reply, Protocol::Udp)
-            .is_some_and(|flow| stale(&flow, frontends, table, local))
+            .is_some_and(|flow| is_stale(&flow, Protocol::Udp, frontends, table, local))
     })
 }
 
@@ -114,15 +104,17 @@ pub(super) fn flow_of(original: &Tuple<'_>, reply: &Tuple<'_>, protocol: Protoco
     Some(Flow { to: original.destination()?, from: reply.source()? })
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use self::changed_udp_frontends as fronts;
+/// Returns the addresses of this host, on which it has node ports.
+pub(super) fn local_addresses(family: Family) -> Result<BTreeSet<IpAddr>> {
+    let addresses = Links::open()?.ip_addresses(family)?;
+    Ok(addresses.into_iter().map(|assigned| assigned.address).collect())
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::net::proxy::layout::EndpointSelectionChain;
-    use crate::net::proxy::plan::Elements;
+    use crate::net::proxy::planner::Elements;
     use crate::reconcile::ObjectKey;
 
     fn test_flow(to: &str, from: &str) -> Flow {
@@ -148,10 +140,11 @@ mod tests {
         elements.insert((Set::Services, frontend_key(&service)), pick);
         let (mut table, mut delta) = (Table::default(), Delta::new());
         table.set(ObjectKey::new("ns", "dns"), elements, &mut delta);
-        let frontends = changed_udp_frontends(&delta);
+        let frontends = changed_udp_frontends(&delta, Family::V4);
         assert_eq!(frontends, BTreeSet::from([service, node]));
-        let local = BTreeSet::from([Ipv4Addr::new(192, 168, 0, 1)]);
-        let is_stale = |to, from| stale(&test_flow(to, from), &frontends, &table, &local);
+        let local = BTreeSet::from([IpAddr::from([192, 168, 0, 1])]);
+        let is_stale =
+            |to, from| is_stale(&test_flow(to, from), Protocol::Udp, &frontends, &table, &local);
         assert!(!is_stale("10.43.1.1:53", "10.42.0.2:5353"));
         assert!(is_stale("10.43.1.1:53", "10.42.0.9:5353"), "the endpoint was removed");
         assert!(is_stale("10.43.1.1:53", "10.43.1.1:53"), "the flow was not DNATed");

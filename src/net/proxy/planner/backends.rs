@@ -1,20 +1,23 @@
 //! Selects the endpoints of a Service port by readiness, topology hints and traffic policy.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
+use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
-use super::{FrontendEndpoints, NodeInfo, Protocol, ServiceState, is_external_traffic_local};
+use super::{
+    FrontendEndpoints, NodeInfo, Protocol, ServiceState, is_external_traffic_local, parse_address,
+};
 use crate::net::proxy::topology::{Hints, Preference};
+use crate::stdx::ip::HasFamily;
 
 /// The endpoints of one Service port, sorted.
 #[derive(Debug, Default)]
 pub(super) struct Backends {
     /// The endpoints on any node, limited by the topology hints.
-    pub(super) all: Vec<SocketAddrV4>,
-    pub(super) local: Vec<SocketAddrV4>,
+    pub(super) all: Vec<SocketAddr>,
+    pub(super) local: Vec<SocketAddr>,
 }
 
 /// The readiness of an endpoint. Terminating endpoints that are still serving receive traffic only if no
@@ -46,7 +49,7 @@ struct Candidate {
     hints: Hints,
 }
 
-type Candidates = BTreeMap<SocketAddrV4, Candidate>;
+type Candidates = BTreeMap<SocketAddr, Candidate>;
 
 fn find_candidates(
     state: &ServiceState,
@@ -57,15 +60,13 @@ fn find_candidates(
 ) -> Candidates {
     let mut found = Candidates::new();
 
-    for slice in state.proxied_slices() {
+    for slice in state.proxied_slices(node.family()) {
         let Some(number) = target_port(slice, port, protocol) else { continue };
 
         for endpoint in slice.endpoints.iter().flatten() {
             let Some(readiness) = endpoint_readiness(endpoint) else { continue };
-            let Some(address) = endpoint.addresses.first().and_then(|text| text.parse().ok())
-            else {
-                continue;
-            };
+            let Some(text) = endpoint.addresses.first() else { continue };
+            let Some(address) = parse_address(text, node.family()) else { continue };
             let candidate = Candidate {
                 readiness,
                 is_local: endpoint.node_name.as_deref() == Some(&*node.name),
@@ -73,7 +74,7 @@ fn find_candidates(
             };
 
             // An endpoint may appear in two EndpointSlices while it moves from one to the other.
-            let entry = found.entry(SocketAddrV4::new(address, number));
+            let entry = found.entry(SocketAddr::new(address, number));
             entry.and_modify(|old| *old = candidate.max(*old)).or_insert(candidate);
         }
     }
@@ -93,7 +94,7 @@ fn target_port(slice: &EndpointSlice, port: &ServicePort, protocol: Protocol) ->
 }
 
 /// Returns the eligible endpoints that have the best readiness among them.
-fn most_ready(found: &Candidates, is_eligible: impl Fn(&Candidate) -> bool) -> Vec<SocketAddrV4> {
+fn most_ready(found: &Candidates, is_eligible: impl Fn(&Candidate) -> bool) -> Vec<SocketAddr> {
     let eligible = found.iter().filter(|(_, candidate)| is_eligible(candidate));
     let best = eligible.clone().map(|(_, candidate)| candidate.readiness).max();
 

@@ -11,13 +11,14 @@ use std::sync::{Arc, LazyLock};
 
 use super::all_ports;
 use super::layout::{EndpointSelectionChain, Set};
-use super::plan::{ElementKey, Elements, Value};
+use super::planner::{ElementKey, Elements, Value};
 use crate::net::nft::{Data, Transaction};
 use crate::reconcile::ObjectKey;
+use crate::stdx::ip::Family;
 
 /// The desired contents of the nftables sets.
 #[derive(Debug, Default)]
-pub struct Table {
+pub(crate) struct Table {
     /// The elements that each Service wants.
     by_service: HashMap<Arc<ObjectKey>, Box<[ElementKey]>>,
     /// The claim that applies to each element.
@@ -45,11 +46,11 @@ struct Change {
 static NO_SERVICE: LazyLock<Arc<ObjectKey>> = LazyLock::new(Arc::default);
 
 /// The old and new value of each changed element.
-pub type Delta = BTreeMap<ElementKey, (Option<Value>, Option<Value>)>;
+pub(crate) type Delta = BTreeMap<ElementKey, (Option<Value>, Option<Value>)>;
 
 impl Table {
     /// Replaces the elements of one Service and records the changes in `delta`.
-    pub fn set(&mut self, service: ObjectKey, wanted: Elements, delta: &mut Delta) {
+    pub(crate) fn set(&mut self, service: ObjectKey, wanted: Elements, delta: &mut Delta) {
         let known = self.by_service.remove_entry(&service);
         let (service, old) = known.unwrap_or_else(|| (Arc::new(service), Box::default()));
 
@@ -158,7 +159,7 @@ impl Table {
     }
 
     /// Returns the changes that turn the set elements read from nftables into the desired ones.
-    pub fn difference(&self, kernel: &Elements) -> Delta {
+    pub(crate) fn difference(&self, kernel: &Elements) -> Delta {
         let wrong = self.elements.iter().filter_map(|(element, Claim { value, .. })| {
             let found = kernel.get(element);
             (found != Some(value)).then(|| (element.clone(), (found.cloned(), Some(value.clone()))))
@@ -172,7 +173,7 @@ impl Table {
     }
 
     /// Returns the desired value of an element.
-    pub fn get(&self, element: &ElementKey) -> Option<&Value> {
+    pub(crate) fn get(&self, element: &ElementKey) -> Option<&Value> {
         self.elements.get(element).map(|claim| &claim.value)
     }
 
@@ -198,14 +199,14 @@ impl Table {
     }
 
     /// Returns the endpoint selection chains that are in use.
-    pub fn picks(&self) -> BTreeSet<EndpointSelectionChain> {
+    pub(crate) fn picks(&self) -> BTreeSet<EndpointSelectionChain> {
         self.picks.keys().copied().collect()
     }
 }
 
 /// Adds a diff of set elements to an nftables transaction: it deletes removed and changed elements, then
 /// adds the new values.
-pub fn write(transaction: &mut Transaction, delta: &Delta) {
+pub(crate) fn write(transaction: &mut Transaction, delta: &Delta) {
     for set in Set::ALL {
         let changes =
             || delta.range((set, Vec::new())..).take_while(move |((other, _), _)| *other == set);
@@ -213,13 +214,13 @@ pub fn write(transaction: &mut Transaction, delta: &Delta) {
         let removed = changes()
             .filter(|(_, (before, _))| before.is_some())
             .map(|(element, _)| (element, Data::None));
-        let [removed, removed_all_ports] = split_by_map(removed);
+        let [removed, removed_all_ports] = split_by_map(removed, transaction.ip_family());
         transaction.delete_elements(set.name(), &removed);
         transaction.delete_elements(all_ports::MAP.name, &removed_all_ports);
 
         let new =
             changes().filter_map(|(element, (_, after))| Some((element, after.as_ref()?.data())));
-        let [new, new_all_ports] = split_by_map(new);
+        let [new, new_all_ports] = split_by_map(new, transaction.ip_family());
         transaction.add_elements(set.name(), &new);
         transaction.add_elements(all_ports::MAP.name, &new_all_ports);
     }
@@ -228,12 +229,13 @@ pub fn write(transaction: &mut Transaction, delta: &Delta) {
 /// Returns the elements of their own set, and those that the kernel has in [`all_ports::MAP`].
 fn split_by_map<'a>(
     elements: impl Iterator<Item = (&'a ElementKey, Data)>,
+    family: Family,
 ) -> [Vec<(Vec<u8>, Data)>; 2] {
     let mut own = Vec::new();
     let mut moved = Vec::new();
 
     for (element, data) in elements {
-        match all_ports::encode(element, &data) {
+        match all_ports::encode(element, &data, family) {
             Some(encoded) => moved.push(encoded),
             None => own.push((element.1.clone(), data)),
         }
