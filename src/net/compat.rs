@@ -5,52 +5,37 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::ValueEnum;
+use anyhow::Context as _;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use super::Network;
-use super::config::NetworkConfig;
+use super::config::{IpStack, NetworkConfig};
+use super::dns::DnsRecords;
 use super::dns::server::Server;
 use super::dns::zone::Zone;
 use super::netlink::Result;
 use super::nft::Expr;
 use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
-use super::peers::kernel::{LocalAddresses, sync_unencrypted};
-use super::peers::plan::Peer;
-use super::peers::{RouteSettings, start_route_sync};
+use super::peers::PodNetworkMode;
+use super::podnet;
 use super::podnet::links::{Link, Links};
 use super::podnet::tunnel::Mac;
-use super::podnet::{self, PodSubnet};
 use super::proxy::Proxy;
 use super::proxy::health::HealthChecks;
 use super::proxy::kernel::Kernel;
-use super::service_sync::{DirtyServices, DnsRecords, ServiceSync};
+use super::service_sync::{DirtyServices, ServiceSync};
 use crate::client::SharedClient;
 use crate::reconcile::Informers;
 use crate::stdx::cidr::Cidr;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::{DualStack, IpCidr};
 use crate::stdx::tasks::Tasks;
 
-/// How pod traffic is carried between nodes. Must be the same on all nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum PodNetworkMode {
-    /// VXLAN tunnel: works whenever the nodes can reach each other.
-    #[default]
-    Vxlan,
-    /// Direct routes: faster, but all nodes must be on the same L2 network.
-    HostGw,
-}
-
-impl PodNetworkMode {
-    pub(crate) fn backend(self) -> PodNetworkBackend {
-        match self {
-            Self::Vxlan => PodNetworkBackend::Vxlan,
-            Self::HostGw => PodNetworkBackend::HostGw,
-        }
-    }
+/// Checks that this host can run the pod network. Returns one message per problem.
+pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
+    let cluster = DualStack::single(cluster.into());
+    let service = DualStack::single(service.into());
+    super::preflight_for(PodNetworkBackend::default(), cluster, service)
 }
 
 /// Configuration of the node's network.
@@ -86,6 +71,31 @@ pub struct NodeSettings {
     pub disable_network_policy: bool,
     /// The client for the node's API writes. The default is that of the informers.
     pub client: Option<SharedClient>,
+    /// Whether IPv6 traffic that leaves the cluster keeps the pod's address.
+    pub disable_ipv6_masquerade: bool,
+    stacks: Option<DualStack<IpStack>>,
+}
+
+impl NodeSettings {
+    /// Replaces the IPv4 ranges of [`Config`] by values of `--cluster-cidr` and `--service-cidr`, which may
+    /// have either family or both. DNS gets the tenth address of each Service CIDR.
+    pub fn set_cidrs(&mut self, cluster: &str, service: &str) -> anyhow::Result<()> {
+        let clusters: DualStack<IpCidr> = cluster.parse()?;
+        let services: DualStack<IpCidr> = service.parse()?;
+        anyhow::ensure!(
+            clusters.families() == services.families(),
+            "{clusters} and {services} must have the same families in the same order"
+        );
+
+        let mut stacks = Vec::new();
+        for (cluster, service) in clusters.iter().zip(services.iter()) {
+            let dns = service.nth(10).with_context(|| format!("{service} is too small"))?;
+            stacks.push(IpStack { cluster, service, dns });
+        }
+
+        self.stacks = DualStack::first_of_each(stacks);
+        Ok(())
+    }
 }
 
 impl Config {
@@ -96,13 +106,18 @@ impl Config {
             self.pod_network.backend()
         };
 
+        let ipv4 = IpStack {
+            cluster: self.cluster_cidr.into(),
+            service: self.service_cidr.into(),
+            dns: self.cluster_dns.into(),
+        };
+
         NetworkConfig {
             node_name: self.node_name,
-            cluster_cidr: self.cluster_cidr,
-            service_cidr: self.service_cidr,
-            cluster_dns: self.cluster_dns,
+            stacks: settings.stacks.unwrap_or(DualStack::single(ipv4)),
+            masquerades_ipv6: !settings.disable_ipv6_masquerade,
             cluster_domain: self.cluster_domain,
-            node_ip: None,
+            node_ips: None,
             cni: CniOptions::default(),
             cni_directory: self.directory.join(super::cni::DIRECTORY),
             has_proxy: true,
@@ -158,55 +173,6 @@ impl ServiceSync {
         let config = config.clone().with_settings(NodeSettings::default(), informers);
         Self::subscribe(informers, &config, proxy, Some(DnsRecords::new(dns, zone)), pods, health)
     }
-}
-
-/// Static configuration of inter-node routing.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The name of this node's Node object.
-    pub node_name: String,
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub cluster: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub service: Cidr,
-    /// The address of the cluster DNS server.
-    pub dns: Ipv4Addr,
-    /// Whether to use VXLAN or direct routes.
-    pub mode: PodNetworkMode,
-}
-
-impl Settings {
-    fn into_route_settings(self) -> RouteSettings {
-        let Self { node_name, cluster, service, dns, mode } = self;
-        RouteSettings { node_name, cluster, service, dns, backend: mode.backend() }
-    }
-}
-
-/// Starts the route sync loop. This node's pod CIDR and MTU are published to `subnet`.
-pub fn start(
-    settings: Settings,
-    informers: &Informers,
-    subnet: watch::Sender<Option<PodSubnet>>,
-    tasks: &Tasks,
-) -> anyhow::Result<()> {
-    start_route_sync(settings.into_route_settings(), informers.client(), informers, subnet, tasks)
-}
-
-/// Programs the host's routes to the pods of the nodes in `others`.
-///
-/// Returns this node's pod subnet and, separately, the result of programming those routes: a peer address
-/// that the kernel rejects must not prevent local pods from starting. Set `cidr_changed` if this process
-/// has not configured the pod CIDR yet, so that the pod gateway address is assigned first.
-pub fn sync(
-    settings: &Settings,
-    range: Cidr,
-    address: Option<Ipv4Addr>,
-    others: &[Peer],
-    cidr_changed: bool,
-) -> anyhow::Result<(PodSubnet, anyhow::Result<()>)> {
-    let own = LocalAddresses { range, address, cidr_changed };
-    let synced = sync_unencrypted(&settings.clone().into_route_settings(), own, others)?;
-    Ok((synced.subnet, synced.routes))
 }
 
 impl ServiceSync {

@@ -1,11 +1,12 @@
 //! The configuration of a node's network, and the ports that are the same in every cluster.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::options::{CniOptions, IpvsScheduler, PodNetworkBackend};
 use crate::client::SharedClient;
 use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 /// The port of the cluster DNS server.
 pub const DNS_PORT: u16 = 53;
@@ -20,13 +21,12 @@ pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(crate) struct NetworkConfig {
     /// The name of this node's Node object.
     pub(crate) node_name: String,
-    pub(crate) node_ip: Option<IpAddr>,
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub(crate) cluster_cidr: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub(crate) service_cidr: Cidr,
-    /// The address of the cluster DNS server.
-    pub(crate) cluster_dns: Ipv4Addr,
+    /// The node's addresses. They need not cover all of the cluster's families.
+    pub(crate) node_ips: Option<DualStack<IpAddr>>,
+    /// The cluster's addresses in each of its families.
+    pub(crate) stacks: DualStack<IpStack>,
+    /// Whether IPv6 traffic that leaves the cluster gets the node's address, as IPv4 traffic does.
+    pub(crate) masquerades_ipv6: bool,
     /// The cluster domain, such as "cluster.local".
     pub(crate) cluster_domain: String,
     /// The directory for IPAM lease files, such as `DATA/network`.
@@ -40,7 +40,7 @@ pub(crate) struct NetworkConfig {
     pub(crate) cni_directory: PathBuf,
     /// False if another program implements Services.
     pub(crate) has_proxy: bool,
-    /// False if `cluster_dns` is the address of an ordinary Service.
+    /// False if the DNS address is the address of an ordinary Service.
     pub(crate) has_dns: bool,
     /// If set, Services are implemented with IPVS and this scheduler.
     pub(crate) ipvs: Option<IpvsScheduler>,
@@ -61,12 +61,34 @@ impl NetworkConfig {
 
     /// Returns the address in the Service CIDR that every node has itself, and that the proxy leaves alone.
     /// IPVS mode needs one even without our DNS server. No Service gets the network address.
-    pub(super) fn node_link_address(&self) -> Ipv4Addr {
-        if self.has_dns { self.cluster_dns } else { self.service_cidr.base() }
+    pub(super) fn node_link_address(&self, stack: IpStack) -> IpAddr {
+        if self.has_dns { stack.dns } else { stack.service.base() }
     }
 
-    pub(super) fn ranges(&self) -> ClusterCidrs {
-        ClusterCidrs { cluster: self.cluster_cidr, service: self.service_cidr }
+    /// Returns the stacks with [`Self::node_link_address`] in place of the DNS address.
+    pub(super) fn node_link_stacks(&self) -> DualStack<IpStack> {
+        self.stacks.map(|stack| IpStack { dns: self.node_link_address(stack), ..stack })
+    }
+
+    pub(super) fn node_ip(&self, family: Family) -> Option<IpAddr> {
+        self.node_ips?.get(family)
+    }
+}
+
+/// The cluster's addresses in one family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IpStack {
+    /// The CIDR that contains the pod CIDRs of all nodes.
+    pub(crate) cluster: IpCidr,
+    /// The CIDR of Service cluster IPs.
+    pub(crate) service: IpCidr,
+    /// The address of the cluster DNS server.
+    pub(crate) dns: IpAddr,
+}
+
+impl HasFamily for IpStack {
+    fn family(&self) -> Family {
+        self.cluster.family()
     }
 }
 

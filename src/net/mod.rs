@@ -27,19 +27,22 @@
 //!
 //! With `--pod-network cni`, plug-ins create the pods' interfaces and the routes between nodes (`cni`).
 //!
+//! IPv6 takes the same path, with /128 addresses and `ip6` tables. A dual-stack node sets up each part once
+//! for each family (`IpStack`), and shares the links between them.
+//!
 //! # Control flow
 //!
 //! [`service_sync`] watches Services and EndpointSlices. For each changed Service, two pure functions
-//! compute the desired state ([`proxy::plan::plan`], [`dns::records::plan`]). The difference is applied
+//! compute the desired state (`proxy::planner`, [`dns::records`]). The difference is applied
 //! to nftables in one transaction and to DNS as a new snapshot. Kernel state outlives the process: at
 //! startup it is read back and only the difference is applied.
 //!
 //! # Host resources
 //!
 //! clusterd creates the links `clusterd0`, `clusterd1`, `clusterd-vxlan`, `clusterd-wg` and `cld…`, routes
-//! with protocol 201,
-//! the tables `ip clusterd` and `ip clusterd-policy`, and three labelled rules in iptables' DOCKER-USER or
-//! FORWARD chain. Floating addresses (`floating`) are on the host's own interfaces, with a label.
+//! with protocol 201, and in each family the tables `clusterd` and `clusterd-policy` and three labelled rules
+//! in iptables' DOCKER-USER or FORWARD chain.
+//! Floating addresses (`floating`) are on the host's own interfaces, with a label.
 //! [`inventory`] lists them and [`uninstall`] removes them. Other firewall rules are only read (`firewall`).
 
 pub(crate) mod cni;
@@ -65,15 +68,15 @@ mod service_cidrs;
 pub mod service_sync;
 
 pub use crate::stdx::cidr;
-pub use compat::{Config, NodeSettings, PodNetworkMode};
+pub use compat::{Config, NodeSettings, preflight};
 pub use config::{DNS_PORT, RESOLV_CONF};
-pub(crate) use config::{DNS_SERVER_PORT, NetworkConfig};
+pub(crate) use config::{DNS_SERVER_PORT, IpStack, NetworkConfig};
+pub use peers::PodNetworkMode;
 
-use std::net::SocketAddrV4;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -81,27 +84,22 @@ use tokio_util::sync::CancellationToken;
 use crate::client::node::SharedPodNetwork;
 use crate::reconcile::Informers;
 use crate::stdx::clock::SharedClock;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::tasks::{RESTART, Tasks};
 
-use cidr::Cidr;
 use cni::CniNetwork;
-use config::ClusterCidrs;
-use dns::forward::Forwarder;
 use dns::pods::PodResolvers;
-use dns::server::Server;
-use dns::zone::{Zone, ZoneConfig};
 use netlink::{Notifications, Socket};
 use nft::NFTABLES_GROUP;
 use options::PodNetworkBackend;
+use podnet::docker_user::ForwardRules;
 use podnet::links::Links;
-use podnet::{PodSubnet, docker_user, host};
+use podnet::{PodSubnets, docker_user, forwarding, host, ipv6};
 use proxy::health::HealthChecks;
-use proxy::layout::Variant;
-use proxy::plan::NodeInfo;
 use proxy::status::ProxyStatus;
 use proxy::{Proxy, ipvs};
 use service_cidrs::RouteSource;
-use service_sync::{DirtyServices, DnsRecords, ServiceSync};
+use service_sync::{DirtyServices, ServiceSync};
 
 /// A handle to this node's running network components.
 pub struct Network {
@@ -129,12 +127,17 @@ impl Network {
 
         let (subnet_tx, subnet_rx) = watch::channel(None);
         let kernel_config = config.clone();
-        let KernelState { pods, proxy, route_source } = tokio::task::spawn_blocking(move || {
+        let KernelState { pods, proxy, route_sources } = tokio::task::spawn_blocking(move || {
             set_up_kernel_networking(&kernel_config, subnet_rx)
         })
         .await??;
 
-        let resolvers = Arc::new(PodResolvers::new(config.cluster_dns));
+        let families = config.stacks.families();
+        if families.get(Family::V6).is_some() {
+            forwarding::watch_new_links(tasks)?;
+        }
+
+        let resolvers = Arc::new(PodResolvers::new(config.stacks.map(|stack| stack.dns), tasks));
         resolvers.clone().delay_takeover(&tasks.data_plane(), tasks);
         let pods = pods.with_resolvers(resolvers.clone());
         let pods = policy::start(policy::Settings::of(&config), pods, informers, tasks).await?;
@@ -149,9 +152,9 @@ impl Network {
         notifications.ignore_port(port);
         let notifications = Arc::new(tokio::sync::Mutex::new(notifications));
         let proxy = Arc::new(Mutex::new(proxy));
-        let dns = config.has_dns.then(|| open_dns(&config, resolvers, informers, tasks, clock));
+        let dns = config.has_dns.then(|| dns::start(&config, resolvers, informers, tasks, clock));
 
-        let health = HealthChecks::new(tasks, node_info(&config));
+        let health = HealthChecks::for_node(tasks, &config);
         if config.has_proxy {
             serve_proxy_status(&config, &health, informers, tasks);
         }
@@ -168,10 +171,20 @@ impl Network {
         let ready = sync.ready();
         tasks.spawn("service rules", RESTART, move |stop| sync.clone().run(stop));
         tasks.spawn("nftables monitor", RESTART, move |stop| {
-            restore_rules_on_change(notifications.clone(), port, proxy.clone(), dirty.clone(), stop)
+            let notifications = notifications.clone();
+            restore_rules_on_change(
+                notifications,
+                port,
+                families,
+                proxy.clone(),
+                dirty.clone(),
+                stop,
+            )
         });
 
-        service_cidrs::start(config.ranges(), route_source, informers, tasks);
+        for (stack, source) in config.stacks.iter().zip(route_sources) {
+            service_cidrs::start(stack, source, informers, tasks);
+        }
         if cni.is_none() {
             let settings = peers::RouteSettings::of(&config);
             peers::start_route_sync(settings, config.client, informers, subnet_tx, tasks)?;
@@ -203,10 +216,6 @@ impl Network {
     }
 }
 
-fn node_info(config: &NetworkConfig) -> NodeInfo {
-    NodeInfo { name: config.node_name.clone(), dns: config.node_link_address() }
-}
-
 fn serve_proxy_status(
     config: &NetworkConfig,
     health: &HealthChecks,
@@ -217,6 +226,7 @@ fn serve_proxy_status(
         node_name: config.node_name.clone(),
         nodes: informers.of(),
         mode: if config.ipvs.is_some() { "ipvs" } else { "nftables" },
+        families: config.stacks.families(),
         is_synced: health.healthy_flag(),
     };
     status.start(config.proxy_health_port, config.proxy_metrics_port, tasks);
@@ -226,67 +236,50 @@ fn serve_proxy_status(
 struct KernelState {
     pods: podnet::Network,
     proxy: Proxy,
-    route_source: RouteSource,
+    /// One for each stack.
+    route_sources: Vec<RouteSource>,
 }
 
 /// Does all kernel setup needed at startup. Must run on a blocking thread.
 fn set_up_kernel_networking(
     config: &NetworkConfig,
-    subnet_rx: watch::Receiver<Option<PodSubnet>>,
+    subnet_rx: watch::Receiver<Option<PodSubnets>>,
 ) -> anyhow::Result<KernelState> {
-    let ranges = config.ranges();
     let mut links = Links::open().context("failed to open netlink socket (are you root?)")?;
-    let prepared = if config.uses_cni() {
-        cni::prepare_host(&mut links, config).map(RouteSource::Fixed)
-    } else {
-        let prepared = host::prepare(&mut links, &ranges, config.node_link_address());
-        prepared.map(|()| RouteSource::Gateway(subnet_rx.clone()))
-    };
-    let route_source = prepared.context("failed to set up the host network")?;
+    let route_sources = prepare_host(&mut links, config, &subnet_rx)
+        .context("failed to set up the host network")?;
 
-    let variant = Variant { has_cni: config.uses_cni(), has_other_proxy: !config.has_proxy };
-    let scheduler = config.ipvs.filter(|_| config.has_proxy);
-    let proxy = Proxy::open_variant(ranges, node_info(config), scheduler, variant)?;
+    let proxy = Proxy::for_node(config)?;
     if config.uses_cni() {
-        return Ok(KernelState { pods: podnet::Network::external(), proxy, route_source });
+        return Ok(KernelState { pods: podnet::Network::external(), proxy, route_sources });
     }
 
-    let pods = podnet::Network::open(&config.directory, &mut links, subnet_rx)?;
-    if let Err(error) = docker_user::ensure() {
-        tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
+    let pods = podnet::Network::restore(&config.directory, &mut links, Arc::new(subnet_rx))?;
+    for stack in config.stacks.iter() {
+        if let Err(error) = ForwardRules::of(stack.family()).ensure() {
+            tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
+        }
     }
 
-    Ok(KernelState { pods, proxy, route_source })
+    Ok(KernelState { pods, proxy, route_sources })
 }
 
-fn open_dns(
+/// Sets up forwarding and the node link. Returns each stack's source address for connections to Services.
+fn prepare_host(
+    links: &mut Links,
     config: &NetworkConfig,
-    resolvers: Arc<PodResolvers>,
-    informers: &Informers,
-    tasks: &Tasks,
-    clock: SharedClock,
-) -> anyhow::Result<DnsRecords> {
-    let zone = Zone::new(&ZoneConfig {
-        domain: config.cluster_domain.clone(),
-        address: config.cluster_dns,
-        ranges: vec![config.cluster_cidr, config.service_cidr],
-    })?;
+    subnet_rx: &watch::Receiver<Option<PodSubnets>>,
+) -> anyhow::Result<Vec<RouteSource>> {
+    if config.uses_cni() {
+        return Ok(cni::prepare_host(links, config)?.iter().map(RouteSource::Fixed).collect());
+    }
 
-    let server = Arc::new(Server {
-        snapshot: ArcSwap::from_pointee(zone.snapshot()),
-        forwarder: Forwarder::new(config.resolv_conf.clone(), config.cluster_dns.into(), clock)
-            .with_pods(resolvers),
-    });
-    dns::overrides::start(config, server.clone(), informers, tasks);
-
-    let address = SocketAddrV4::new(config.cluster_dns, DNS_SERVER_PORT);
-    dns::server::start(server.clone(), address, tasks).with_context(|| {
-        format!(
-            "failed to serve DNS on {address}: stop the process that uses this port (ss -lntup)"
-        )
-    })?;
-
-    Ok(DnsRecords::new(server, zone))
+    let mut sources = Vec::new();
+    for stack in config.node_link_stacks().iter() {
+        host::prepare_stack(links, stack)?;
+        sources.push(RouteSource::Gateway(subnet_rx.clone()));
+    }
+    Ok(sources)
 }
 
 /// Restores clusterd's nftables rules after external changes, such as a ruleset flush or a recreated
@@ -294,6 +287,7 @@ fn open_dns(
 async fn restore_rules_on_change(
     notifications: Arc<tokio::sync::Mutex<Notifications>>,
     own_port: u32,
+    families: DualStack<Family>,
     proxy: Arc<Mutex<Proxy>>,
     dirty: Arc<DirtyServices>,
     stop: CancellationToken,
@@ -308,7 +302,7 @@ async fn restore_rules_on_change(
         tokio::select! {
             batch = notifications.next() => match batch? {
                 Some(batch) => for message in batch.filter(|message| message.port != own_port) {
-                    let table = nft::table_of(message.payload);
+                    let table = nft::table_name(message.payload);
                     proxy_changed |= table == Some(nft::TABLE);
                     docker_changed |= table == Some(docker_user::TABLE);
                 },
@@ -326,7 +320,9 @@ async fn restore_rules_on_change(
         }
         // The discarded notifications may have been about Docker's table.
         if docker_changed || proxy_changed {
-            tokio::task::spawn_blocking(docker_user::ensure_nft).await??;
+            for rules in families.iter().map(ForwardRules::of) {
+                tokio::task::spawn_blocking(move || rules.ensure_nft()).await??;
+            }
         }
     }
 }
@@ -339,10 +335,7 @@ pub fn inventory() -> anyhow::Result<Vec<String>> {
 
 fn list_host_network_changes() -> anyhow::Result<Vec<String>> {
     let mut found = host::inventory(&mut Links::open()?)?;
-    if proxy::kernel::exists(&mut Socket::open()?)? {
-        found.push(format!("nftables table ip {}", nft::TABLE));
-    }
-
+    found.extend(proxy::inventory()?);
     found.extend(policy::inventory()?);
     found.extend(cni::inventory()?);
     for (chain, rules) in docker_user::count_by_chain()? {
@@ -366,31 +359,34 @@ fn uninstall_blocking() -> anyhow::Result<()> {
     host::remove(&mut Links::open()?)?;
     policy::remove()?;
     cni::remove()?;
-    proxy::kernel::remove()?;
+    proxy::remove_tables()?;
     Ok(())
 }
 
 /// Checks that this host can run the pod network. Returns one message per problem.
-pub fn preflight(cluster: Cidr, service: Cidr) -> Vec<String> {
-    preflight_for(PodNetworkBackend::default(), cluster, service)
-}
-
-/// Like [`preflight`], for any pod network.
 pub(crate) fn preflight_for(
     backend: PodNetworkBackend,
-    cluster: Cidr,
-    service: Cidr,
+    cluster: DualStack<IpCidr>,
+    service: DualStack<IpCidr>,
 ) -> Vec<String> {
     on_new_thread(move || preflight_blocking(backend, cluster, service))
 }
 
-/// Returns the name of the interface of the default route.
+/// Returns the name of the interface of the default route, in IPv4 or else in IPv6.
 pub(crate) fn default_route_interface() -> anyhow::Result<Option<String>> {
-    on_new_thread(|| Ok(Links::open()?.uplink()?.map(|link| link.name)))
+    on_new_thread(|| {
+        let mut links = Links::open()?;
+        for family in Family::ALL {
+            if let Some(link) = links.default_route_link(family)? {
+                return Ok(Some(link.name));
+            }
+        }
+        Ok(None)
+    })
 }
 
 /// Returns `source`, or if that is a floating address, the host's own address in the same network.
-pub(crate) fn own_address_for(source: std::net::Ipv4Addr) -> Option<std::net::Ipv4Addr> {
+pub(crate) fn own_address_for(source: IpAddr) -> Option<IpAddr> {
     on_new_thread(|| floating::own_address_for(source))
 }
 
@@ -403,16 +399,16 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-fn preflight_blocking(backend: PodNetworkBackend, cluster: Cidr, service: Cidr) -> Vec<String> {
+fn preflight_blocking(
+    backend: PodNetworkBackend,
+    cluster: DualStack<IpCidr>,
+    service: DualStack<IpCidr>,
+) -> Vec<String> {
     let mut problems = Vec::new();
-    let ranges = ClusterCidrs { cluster, service };
-
-    let overlap = Links::open().map_err(Into::into).and_then(|mut links| match backend {
-        PodNetworkBackend::Cni => host::check_service_route_overlap(&mut links, service),
-        _ => host::check_route_overlap(&mut links, &ranges),
-    });
-    if let Err(error) = overlap {
-        problems.push(format!("{error:#}"));
+    for (cluster, service) in cluster.iter().zip(service.iter()) {
+        if let Err(error) = check_ranges(backend, cluster, service) {
+            problems.push(format!("{error:#}"));
+        }
     }
 
     if let Err(error) = Links::open().and_then(|mut links| links.probe_veth()) {
@@ -431,6 +427,24 @@ fn preflight_blocking(backend: PodNetworkBackend, cluster: Cidr, service: Cidr) 
     }
 
     problems
+}
+
+/// Fails if the host cannot route the CIDRs of one family.
+fn check_ranges(
+    backend: PodNetworkBackend,
+    cluster: IpCidr,
+    service: IpCidr,
+) -> anyhow::Result<()> {
+    if cluster.family() == Family::V6 {
+        ipv6::require_support()?;
+    }
+
+    let mut links = Links::open()?;
+    // CNI plug-ins add routes of their own to the cluster CIDR.
+    if backend != PodNetworkBackend::Cni {
+        host::check_pod_route_overlap(&mut links, cluster)?;
+    }
+    host::check_service_route_overlap(&mut links, service)
 }
 
 // Former names, kept for compatibility.

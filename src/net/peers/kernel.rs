@@ -1,37 +1,28 @@
 //! Reconciles the host's routes, neighbour entries and FDB entries for other nodes' pods.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use anyhow::Context as _;
 
 use super::RouteSettings;
-use super::plan::{self, LocalNode, NextHop, OutputLink, Peer, State, Step};
+use super::local_host::{LocalAddresses, LocalHost, Transport};
+use super::plan::{self, Change, Hop, OutputLink, Routing};
 use super::remote_nodes::{NodeChange, RemoteNode};
 use super::wireguard::{self, Device, PublicKey};
 use crate::net::netlink::Result;
 use crate::net::options::PodNetworkBackend;
-use crate::net::podnet::links::{Link, Links, ROUTE_PROTOCOL, Route};
-use crate::net::podnet::tunnel::{TUNNEL_LINK, VXLAN_OVERHEAD_BYTES, WIREGUARD_LINK, tunnel_mac};
-use crate::net::podnet::{self, PodSubnet, host};
-use crate::stdx::cidr::Cidr;
+use crate::net::podnet::PodSubnets;
+use crate::net::podnet::links::{IpRoute, Links, ROUTE_PROTOCOL};
+use crate::net::podnet::tunnel::{TUNNEL_LINK, WIREGUARD_LINK, vxlan_mac};
+use crate::stdx::ip::{Family, HasFamily};
 
-pub use crate::net::compat::sync;
-
-/// This node's addresses, from its Node object.
-#[derive(Clone, Copy)]
-pub(in crate::net) struct LocalAddresses {
-    /// The pod CIDR.
-    pub(in crate::net) range: Cidr,
-    pub(in crate::net) address: Option<Ipv4Addr>,
-    /// Whether this process has not configured the pod CIDR yet, so that the gateway must be assigned.
-    pub(in crate::net) cidr_changed: bool,
-}
+pub use super::compat::sync;
 
 /// The outcome of a sync.
-pub(in crate::net) struct Synced {
-    pub(in crate::net) subnet: PodSubnet,
+pub(super) struct Synced {
+    pub(super) subnets: PodSubnets,
     /// Apart from the rest, because a peer address that the kernel rejects must not stop local pods.
-    pub(in crate::net) routes: anyhow::Result<()>,
+    pub(super) routes: anyhow::Result<()>,
     /// This node's public key, if it has a working WireGuard link.
     pub(super) key: Option<PublicKey>,
     /// `None` if `routes` is an error.
@@ -39,17 +30,16 @@ pub(in crate::net) struct Synced {
 }
 
 impl Synced {
-    fn new(subnet: PodSubnet, result: anyhow::Result<Programmed>, key: Option<PublicKey>) -> Self {
+    fn new(host: &LocalHost, result: anyhow::Result<Programmed>, key: Option<PublicKey>) -> Self {
         let programmed = result.as_ref().ok().copied();
-        Self { subnet, routes: result.map(drop), key, programmed }
+        Self { subnets: host.subnets, routes: result.map(drop), key, programmed }
     }
 }
 
 /// What a successful sync has left in the kernel.
 #[derive(Clone, Copy)]
 pub(super) struct Programmed {
-    local: LocalNode,
-    indexes: LinkIndexes,
+    router: Router,
     routes: usize,
 }
 
@@ -66,8 +56,8 @@ impl Programmed {
             (backend == PodNetworkBackend::Wireguard).then(Device::open).transpose()?;
 
         for change in changes {
-            let old = Entries::of(backend, &self.local, change.old.as_slice());
-            let new = Entries::of(backend, &self.local, change.new.as_slice());
+            let old = Entries::of(backend, &self.router.host, change.old.as_slice());
+            let new = Entries::of(backend, &self.router.host, change.new.as_slice());
 
             // The VXLAN link is created with the first route and removed with the last.
             let other_routes = self.routes.saturating_sub(old.state.routes.len());
@@ -75,17 +65,17 @@ impl Programmed {
                 return Ok(None);
             }
 
-            warn_about_unreachable(&new.unreachable);
+            new.warn_about_unreachable();
             if let Some(device) = &mut device {
                 device.replace_peers(&old.wireguard, &new.wireguard)?;
             }
-            for step in plan::steps(&old.state, &new.state) {
-                self.indexes.apply_route_change(&mut links, &step)?;
+            for step in plan::changes(&old.state, &new.state) {
+                self.router.apply_route_change(&mut links, &step)?;
             }
             self.routes = other_routes + new.state.routes.len();
         }
 
-        tracing::debug!(nodes = self.routes, changes = changes.len(), "updated node routes");
+        tracing::debug!(routes = self.routes, changes = changes.len(), "updated node routes");
         Ok(Some(self))
     }
 }
@@ -93,37 +83,60 @@ impl Programmed {
 /// What some nodes need in the kernel.
 #[derive(Default)]
 struct Entries {
-    state: State,
+    state: Routing,
     wireguard: wireguard::Peers,
-    unreachable: Vec<Ipv4Addr>,
+    on_other_network: Vec<IpAddr>,
+    /// The nodes that lack a node IP in the family of the underlay.
+    in_other_family: Vec<IpAddr>,
 }
 
 impl Entries {
-    fn of(backend: PodNetworkBackend, local: &LocalNode, nodes: &[RemoteNode]) -> Self {
-        if backend != PodNetworkBackend::Wireguard {
-            let peers: Vec<Peer> = nodes.iter().map(RemoteNode::peer).collect();
-            let (state, unreachable) = plan::desired_state(local, &peers);
-            return Self { state, unreachable, ..Self::default() };
+    fn of(backend: PodNetworkBackend, host: &LocalHost, nodes: &[RemoteNode]) -> Self {
+        let is_encrypted = backend == PodNetworkBackend::Wireguard;
+        let mut entries = Self::default();
+        let mut with_key = Vec::new();
+
+        for transport in host.transports.iter() {
+            let mut peers = Vec::new();
+            // With WireGuard, a node without a key gets no route.
+            for node in nodes.iter().filter(|node| !is_encrypted || node.key.is_some()) {
+                let peer = node.peer(transport.family(), transport.underlay);
+                if peer.range.is_some() && peer.address.is_none() {
+                    entries.in_other_family.push(node.addresses.primary());
+                }
+
+                peers.push(peer);
+                with_key.extend(node.key.map(|key| (peer, key)));
+            }
+
+            let (state, unreachable) = plan::desired_routing(&transport.local, &peers);
+            entries.state.merge(state);
+            entries.on_other_network.extend(unreachable);
         }
 
-        // A node without a key gets no route.
-        let with_key: Vec<_> =
-            nodes.iter().filter_map(|node| Some((node.peer(), node.key?))).collect();
-        let peers: Vec<Peer> = with_key.iter().map(|(peer, _)| peer.clone()).collect();
+        if is_encrypted {
+            entries.wireguard = wireguard::desired_peers(&entries.state, &with_key);
+            if let Some(cluster) = host.clusters.get(Family::V6) {
+                wireguard::allow_node_ips(&mut entries.wireguard, nodes, cluster);
+            }
 
-        let state =
-            State { routes: plan::desired_state(local, &peers).0.routes, ..State::default() };
-        Self { wireguard: wireguard::desired_peers(&state, &with_key), state, ..Self::default() }
+            entries.state.neighbours.clear();
+            entries.state.forwards.clear();
+        }
+        entries
     }
-}
 
-/// This node, once its pod gateway address is assigned.
-struct PreparedNode {
-    local: LocalNode,
-    /// The index of the link to other nodes, or 0.
-    uplink: u32,
-    /// The MTU of its pods.
-    mtu: u32,
+    fn warn_about_unreachable(&self) {
+        for node in &self.on_other_network {
+            tracing::warn!(%node, "pods on node are unreachable: it is on another L2 network; use \
+                --pod-network vxlan");
+        }
+
+        for node in &self.in_other_family {
+            tracing::warn!(%node, "pods on node are unreachable: it has only an {} address; add one \
+                of the other family to its --node-ip", node.family());
+        }
+    }
 }
 
 /// Programs the host's routes to the pods of the nodes in `others`.
@@ -132,64 +145,53 @@ pub(super) fn sync_peers(
     own: LocalAddresses,
     others: &[RemoteNode],
 ) -> anyhow::Result<Synced> {
-    match settings.backend {
-        PodNetworkBackend::Cni => anyhow::bail!("routes to other nodes are the CNI plug-in's job"),
-        PodNetworkBackend::Wireguard => sync_wireguard(settings, own, others),
-        PodNetworkBackend::Vxlan | PodNetworkBackend::HostGw => {
-            let peers: Vec<Peer> = others.iter().map(RemoteNode::peer).collect();
-            sync_unencrypted(settings, own, &peers)
-        }
-    }
-}
+    let backend = settings.backend;
+    anyhow::ensure!(
+        backend != PodNetworkBackend::Cni,
+        "routes to other nodes are the CNI plug-in's job"
+    );
 
-/// Programs VXLAN or direct routes.
-pub(in crate::net) fn sync_unencrypted(
-    settings: &RouteSettings,
-    own: LocalAddresses,
-    others: &[Peer],
-) -> anyhow::Result<Synced> {
     let mut links = Links::open()?;
-    let PreparedNode { local, uplink, mtu } = prepare_local_node(&mut links, settings, own)?;
-    links.remove_link(WIREGUARD_LINK)?;
+    let host = LocalHost::prepare(&mut links, settings, own)?;
+    let desired = Entries::of(backend, &host, others);
+    desired.warn_about_unreachable();
 
-    let routes = sync_routes(&mut links, &local, uplink, mtu, others);
-    Ok(Synced::new(PodSubnet { range: own.range, mtu }, routes, None))
+    if backend == PodNetworkBackend::Wireguard {
+        links.remove_link(TUNNEL_LINK)?;
+        return sync_wireguard(&mut links, &host, &desired);
+    }
+
+    links.remove_link(WIREGUARD_LINK)?;
+    Ok(Synced::new(&host, sync_unencrypted(&mut links, &host, &desired), None))
 }
 
 fn sync_wireguard(
-    settings: &RouteSettings,
-    own: LocalAddresses,
-    others: &[RemoteNode],
+    links: &mut Links,
+    host: &LocalHost,
+    desired: &Entries,
 ) -> anyhow::Result<Synced> {
-    let mut links = Links::open()?;
-    let PreparedNode { local, uplink, mtu } = prepare_local_node(&mut links, settings, own)?;
-    let subnet = PodSubnet { range: own.range, mtu };
-    links.remove_link(TUNNEL_LINK)?;
-
-    let (tunnel, mut device, key) = match start_wireguard(&mut links, &local, mtu) {
+    let (tunnel, mut device, key) = match start_wireguard(links, host) {
         Ok(started) => started,
         Err(error) => {
             // Routes that host-gw left must not carry unencrypted traffic.
-            LinkIndexes { tunnel: 0, uplink }.apply(&mut links, &State::default())?;
-            return Ok(Synced::new(subnet, Err(error), None));
+            Router { host: *host, tunnel: 0 }.apply(links, &Routing::default())?;
+            return Ok(Synced::new(host, Err(error), None));
         }
     };
 
-    let desired = Entries::of(settings.backend, &local, others);
-    let indexes = LinkIndexes { tunnel, uplink };
+    let router = Router { host: *host, tunnel };
     let peers_result = device.set_peers(&desired.wireguard);
-    let routes_result = indexes.apply(&mut links, &desired.state);
+    let routes_result = router.apply(links, &desired.state);
 
     let result = peers_result.map_err(anyhow::Error::from).and(routes_result);
-    let programmed = Programmed { local, indexes, routes: desired.state.routes.len() };
-    Ok(Synced::new(subnet, result.map(|()| programmed), key))
+    let programmed = Programmed { router, routes: desired.state.routes.len() };
+    Ok(Synced::new(host, result.map(|()| programmed), key))
 }
 
 /// Creates and configures the WireGuard link. Returns its index, its handle and its public key.
 fn start_wireguard(
     links: &mut Links,
-    local: &LocalNode,
-    mtu: u32,
+    host: &LocalHost,
 ) -> anyhow::Result<(u32, Device, Option<PublicKey>)> {
     let link = links.ensure_wireguard_link().context(
         "pods on other nodes are unreachable: --pod-network wireguard needs the kernel module \
@@ -198,97 +200,71 @@ fn start_wireguard(
 
     let mut device = Device::open()?;
     let key = device.ensure_key_and_port()?;
-    links.start_wireguard_link(&link, mtu, local.gateway)?;
+    links.start_tunnel(&link, host.subnets.mtu, host.gateways())?;
     Ok((link.index, device, key))
 }
 
-/// Assigns the pod gateway address if needed, and finds the uplink.
-fn prepare_local_node(
+/// Programs VXLAN or direct routes.
+fn sync_unencrypted(
     links: &mut Links,
-    settings: &RouteSettings,
-    own: LocalAddresses,
-) -> anyhow::Result<PreparedNode> {
-    let LocalAddresses { range, address, cidr_changed } = own;
-    let gateway = podnet::gateway(range).context("the node's pod CIDR is too small")?;
-    if cidr_changed {
-        host::set_gateway(links, settings.service, settings.dns, gateway)?;
-    }
-
-    let tunnel_overhead = match settings.backend {
-        PodNetworkBackend::Vxlan => Some(VXLAN_OVERHEAD_BYTES),
-        PodNetworkBackend::Wireguard => Some(wireguard::OVERHEAD_BYTES),
-        PodNetworkBackend::HostGw | PodNetworkBackend::Cni => None,
-    };
-    let (uplink, link_network) = host::uplink(links, address)?.unzip();
-    let mtu = uplink.as_ref().map_or(host::MTU_DEFAULT, |link| link.mtu);
-    let mtu = mtu.saturating_sub(tunnel_overhead.unwrap_or(0));
-
-    let local = LocalNode {
-        range,
-        gateway,
-        address,
-        link_network: link_network.flatten(),
-        tunnel: tunnel_overhead.is_some(),
-    };
-    Ok(PreparedNode { local, uplink: uplink.map_or(0, |link| link.index), mtu })
-}
-
-/// Configures the VXLAN link, its neighbour and FDB entries, and the routes to other nodes.
-fn sync_routes(
-    links: &mut Links,
-    local: &LocalNode,
-    uplink: u32,
-    mtu: u32,
-    others: &[Peer],
+    host: &LocalHost,
+    desired: &Entries,
 ) -> anyhow::Result<Programmed> {
-    let (desired, unreachable) = plan::desired_state(local, others);
-    warn_about_unreachable(&unreachable);
-
-    let before = links.link(TUNNEL_LINK)?;
-    let index = match (desired.forwards.is_empty(), &before) {
-        (false, _) => links
-            .ensure_tunnel(own_mac(local), mtu, local.gateway)
-            .context("failed to create VXLAN link (load vxlan, or use --pod-network host-gw)")?,
-        (true, Some(link)) => link.index,
-        (true, None) => 0,
+    let needs_tunnel = !desired.state.forwards.is_empty();
+    let tunnel = if needs_tunnel {
+        start_vxlan(links, host)
+            .context("failed to create VXLAN link (load vxlan, or use --pod-network host-gw)")?
+    } else {
+        links.link(TUNNEL_LINK)?.map_or(0, |link| link.index)
     };
 
-    let indexes = LinkIndexes { tunnel: index, uplink };
-    let result = indexes.apply(links, &desired);
-    if desired.forwards.is_empty() && before.is_some() {
+    let router = Router { host: *host, tunnel };
+    let result = router.apply(links, &desired.state);
+    if !needs_tunnel && tunnel != 0 {
         links.remove_link(TUNNEL_LINK)?;
     }
-    result.map(|()| Programmed { local: *local, indexes, routes: desired.routes.len() })
-}
 
-fn warn_about_unreachable(unreachable: &[Ipv4Addr]) {
-    for node in unreachable {
-        tracing::warn!(%node, "pods on node are unreachable: it is on another L2 network; use \
-            --pod-network vxlan");
+    // A link that was down gets its IPv6 addresses back some time after its notification, so retry.
+    if let Some(Transport { local, .. }) = host.transports.get(Family::V6)
+        && let Some(address) = local.address
+        && !local.tunnel
+        && local.link_network.is_none()
+    {
+        anyhow::bail!(
+            "pods on other nodes are unreachable: no interface is in a subnet with {address}"
+        );
     }
+    result.map(|()| Programmed { router, routes: desired.state.routes.len() })
 }
 
-/// Returns the MAC of this node's VXLAN link. Other nodes derive it from this node's IP, and send no
-/// VXLAN traffic here until that IP is known.
-fn own_mac(local: &LocalNode) -> [u8; 6] {
-    tunnel_mac(local.address.unwrap_or(local.gateway))
+/// Creates and configures the VXLAN link. Returns its index.
+fn start_vxlan(links: &mut Links, host: &LocalHost) -> Result<u32> {
+    // Other nodes derive the MAC from this node's IP, and send nothing here until that IP is known.
+    let Transport { local, underlay, .. } = host.transports.primary();
+    let mac = vxlan_mac(local.address.unwrap_or(local.gateway));
+
+    // The kernel cannot change the family of an existing link.
+    if links.link(TUNNEL_LINK)?.is_some_and(|link| link.mac.first() != mac.first()) {
+        links.remove_link(TUNNEL_LINK)?;
+    }
+    links.ensure_vxlan_link(underlay, mac, host.subnets.mtu, host.gateways())
 }
 
-/// The interface indexes of the links used for routes to other nodes. An index is 0 if its link does not
-/// exist.
+/// Reads and writes the kernel's entries for other nodes.
 #[derive(Clone, Copy)]
-struct LinkIndexes {
+struct Router {
+    host: LocalHost,
+    /// The index of the tunnel, or 0 if it does not exist.
     tunnel: u32,
-    uplink: u32,
 }
 
-impl LinkIndexes {
+impl Router {
     /// Changes the kernel's routes, neighbour entries and FDB entries to `desired`.
-    fn apply(&self, links: &mut Links, desired: &State) -> anyhow::Result<()> {
-        let steps = plan::steps(&self.read_routing_state(links)?, desired);
+    fn apply(&self, links: &mut Links, desired: &Routing) -> anyhow::Result<()> {
+        let steps = plan::changes(&self.read_routing_state(links)?, desired);
         if !steps.is_empty() {
             tracing::info!(
-                nodes = desired.routes.len(),
+                routes = desired.routes.len(),
                 changes = steps.len(),
                 "updating node routes"
             );
@@ -309,38 +285,48 @@ impl LinkIndexes {
         Ok(())
     }
 
-    fn read_routing_state(&self, links: &mut Links) -> Result<State> {
-        let ours = |route: &Route| route.protocol == ROUTE_PROTOCOL;
-        let routes = links.routes()?.into_iter().filter(ours).filter_map(|route| {
-            let over = match route.link {
-                0 => OutputLink::Other,
-                link if link == self.tunnel => OutputLink::Tunnel,
-                link if link == self.uplink => OutputLink::Uplink,
-                _ => OutputLink::Other,
-            };
-            Some((route.to, NextHop { over, node: route.gateway?, source: route.source }))
-        });
+    fn read_routing_state(&self, links: &mut Links) -> Result<Routing> {
+        let mut state = Routing::default();
+        let families = self.host.transports.families();
+        for family in families.iter() {
+            for route in links.ip_routes(family)? {
+                state.routes.extend(self.hop_of(&route).map(|hop| (route.to, hop)));
+            }
+        }
 
-        let mut state = State { routes: routes.collect(), ..State::default() };
         if self.tunnel != 0 {
-            let link = Link { index: self.tunnel, ..Link::default() };
-            state.neighbours = links.neighbours(&link)?;
-            state.forwards = links.fdb_entries(&link)?;
+            for family in families.iter() {
+                state.neighbours.extend(links.ip_neighbours(self.tunnel, family)?);
+            }
+            state.forwards = links.vxlan_remotes(self.tunnel)?;
         }
         Ok(state)
     }
 
-    fn apply_route_change(&self, links: &mut Links, step: &Step) -> Result<()> {
+    /// Returns `None` unless this is one of our routes to another node.
+    fn hop_of(&self, route: &IpRoute) -> Option<Hop> {
+        let node = route.gateway.filter(|_| route.protocol == ROUTE_PROTOCOL)?;
+        let over = match route.link {
+            0 => OutputLink::Other,
+            link if link == self.tunnel => OutputLink::Tunnel,
+            link if link == self.host.uplink(node.family()) => OutputLink::Uplink,
+            _ => OutputLink::Other,
+        };
+        Some(Hop { over, node, source: route.source })
+    }
+
+    fn apply_route_change(&self, links: &mut Links, step: &Change) -> Result<()> {
         match *step {
-            Step::Forward(mac, node) => links.add_fdb_entry(self.tunnel, mac, node),
-            Step::Neighbour(node, mac) => links.add_neighbour(self.tunnel, node, mac),
-            Step::Route(to, NextHop { over, node, source }) => {
-                let link = if over == OutputLink::Tunnel { self.tunnel } else { self.uplink };
-                links.add_route(to, link, Some(node), source)
+            Change::Forward(mac, node) => links.add_vxlan_remote(self.tunnel, mac, node),
+            Change::Neighbour(node, mac) => links.add_ip_neighbour(self.tunnel, node, mac),
+            Change::Route(to, Hop { over, node, source }) => {
+                let uplink = self.host.uplink(to.family());
+                let link = if over == OutputLink::Tunnel { self.tunnel } else { uplink };
+                links.add_ip_route(to, link, Some(node), source)
             }
-            Step::NoRoute(to) => links.remove_route(&Route::to(to)),
-            Step::NoNeighbour(node) => links.remove_neighbour(self.tunnel, node),
-            Step::NoForward(mac) => links.remove_fdb_entry(self.tunnel, mac),
+            Change::NoRoute(to) => links.remove_ip_route(&IpRoute::to(to)),
+            Change::NoNeighbour(node) => links.remove_ip_neighbour(self.tunnel, node),
+            Change::NoForward(mac) => links.remove_fdb_entry(self.tunnel, mac),
         }
     }
 }

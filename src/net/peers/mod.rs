@@ -4,15 +4,18 @@
 //! `plan` computes the desired state and [`kernel`] applies the difference. A full sync reads the current
 //! state from the kernel, so the same code handles startup, a flapping link and an external
 //! `ip route flush`. When another node joins or leaves, only its own entries are written (`remote_nodes`).
+//!
+//! One tunnel carries both families of a dual-stack cluster. Direct routes need a node IP in each.
 
+mod compat;
 pub mod kernel;
+mod local_host;
 pub mod plan;
 mod remote_nodes;
 mod wireguard;
 
-pub use super::compat::{PodNetworkMode, Settings, start};
+pub use compat::{PodNetworkMode, Settings, start};
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,23 +29,25 @@ use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::cidr::Cidr;
-use super::config::NetworkConfig;
+use super::config::{IpStack, NetworkConfig};
 use super::options::PodNetworkBackend;
-use super::podnet::PodSubnet;
+use super::podnet::PodSubnets;
 use super::podnet::connection::{NotificationStream, listen};
-use super::podnet::links::{concerns_peers, deleted_route};
+use super::podnet::links::concerns_peers;
+use super::podnet::routes::deleted_route;
 use crate::client::{PatchKind, SharedClient, WriteOptions};
 use crate::reconcile::Object as _;
 use crate::reconcile::informer::{
     CacheSync as _, Informer, InformerEvent, Informers, Subscription,
 };
 use crate::stdx::backoff::Backoff;
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 use crate::stdx::retry::Retry;
 use crate::stdx::tasks::{RESTART, Tasks};
 
-use kernel::{LocalAddresses, Programmed};
-use plan::Peer;
+use kernel::Programmed;
+use local_host::LocalAddresses;
+use plan::{internal_ips, pod_cidrs};
 use remote_nodes::{RemoteNode, RemoteNodes};
 use wireguard::{KEY_ANNOTATION, PublicKey};
 
@@ -56,12 +61,7 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(super) struct RouteSettings {
     pub(super) node_name: String,
-    /// The CIDR that contains the pod CIDRs of all nodes.
-    pub(super) cluster: Cidr,
-    /// The CIDR of Service cluster IPs.
-    pub(super) service: Cidr,
-    /// The address of the cluster DNS server.
-    pub(super) dns: Ipv4Addr,
+    pub(super) stacks: DualStack<IpStack>,
     pub(super) backend: PodNetworkBackend,
 }
 
@@ -69,11 +69,13 @@ impl RouteSettings {
     pub(super) fn of(config: &NetworkConfig) -> Self {
         Self {
             node_name: config.node_name.clone(),
-            cluster: config.cluster_cidr,
-            service: config.service_cidr,
-            dns: config.node_link_address(),
+            stacks: config.node_link_stacks(),
             backend: config.pod_network,
         }
+    }
+
+    fn clusters(&self) -> DualStack<IpCidr> {
+        self.stacks.map(|stack| stack.cluster)
     }
 }
 
@@ -95,14 +97,16 @@ impl Pending {
         let Some(name) = event.newest().map(|node| node.name()) else { return };
 
         if name == settings.node_name {
-            let inputs = |node: &Arc<Node>| (Peer::of(node, settings.cluster), PublicKey::of(node));
+            let inputs = |node: &Arc<Node>| {
+                (internal_ips(node), pod_cidrs(node, settings.clusters()), PublicKey::of(node))
+            };
             if event.old.map(inputs) != event.new.map(inputs) {
                 self.request_full_sync();
             }
             return;
         }
 
-        let remote = event.new.and_then(|node| RemoteNode::of(node, settings.cluster));
+        let remote = event.new.and_then(|node| RemoteNode::of(node, settings.clusters()));
         if self.others.lock().set(name, remote) {
             self.wake.notify_one();
         }
@@ -117,7 +121,7 @@ struct RouteSync {
     pending: Arc<Pending>,
     /// `None` unless the last sync succeeded.
     programmed: Mutex<Option<Programmed>>,
-    subnet: watch::Sender<Option<PodSubnet>>,
+    subnet: watch::Sender<Option<PodSubnets>>,
     _subscription: Subscription,
 }
 
@@ -128,7 +132,7 @@ pub(super) fn start_route_sync(
     settings: RouteSettings,
     client: SharedClient,
     informers: &Informers,
-    subnet: watch::Sender<Option<PodSubnet>>,
+    subnet: watch::Sender<Option<PodSubnets>>,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
     let nodes = informers.of::<Node>();
@@ -138,7 +142,12 @@ pub(super) fn start_route_sync(
     let own_settings = settings.clone();
     let subscription = nodes.subscribe(move |event| on_node.record(event, &own_settings));
 
-    let notifications = listen(&[MulticastGroup::Link, MulticastGroup::Ipv4Route], tasks)?;
+    let mut groups = vec![MulticastGroup::Link];
+    groups.extend(settings.stacks.iter().map(|stack| match stack.family() {
+        Family::V4 => MulticastGroup::Ipv4Route,
+        Family::V6 => MulticastGroup::Ipv6Route,
+    }));
+    let notifications = listen(&groups, tasks)?;
     tasks.spawn_once("link monitor", watch_links(notifications, pending.clone()));
 
     let peers = Arc::new(RouteSync {
@@ -242,24 +251,29 @@ impl RouteSync {
         // First, so that a later change of this node's own addresses requests another full sync.
         let others = self.pending.others.lock().start_full_sync();
 
-        let cluster = self.settings.cluster;
         let Some(node) = self.nodes.get("", &self.settings.node_name) else { return Ok(Ok(())) };
-        let local = Peer::of(&node, cluster);
-        // Without a pod CIDR, the node has no pods and no source address for routes to other pods.
-        let Some(range) = local.range else { return Ok(Ok(())) };
 
-        let known = self.subnet.borrow().map(|subnet| subnet.range);
-        let own =
-            LocalAddresses { range, address: local.address, cidr_changed: known != Some(range) };
+        // Without a pod CIDR of the primary family, the node has no pods and needs no routes to others.
+        let clusters = self.settings.clusters();
+        let ranges = pod_cidrs(&node, clusters)
+            .filter(|ranges| ranges.primary().family() == clusters.primary().family());
+        let Some(ranges) = ranges else { return Ok(Ok(())) };
+
+        let known = self.subnet.borrow().map(|subnet| subnet.ranges);
+        let own = LocalAddresses {
+            ranges,
+            addresses: internal_ips(&node),
+            cidr_changed: known != Some(ranges),
+        };
         let settings = self.settings.clone();
         let synced =
             tokio::task::spawn_blocking(move || kernel::sync_peers(&settings, own, &others))
                 .await??;
 
-        let subnet = synced.subnet;
+        let subnet = synced.subnets;
         let before = self.subnet.send_replace(Some(subnet));
         if before != Some(subnet) {
-            tracing::info!(pods = %subnet.range, mtu = subnet.mtu, "pod CIDR configured");
+            tracing::info!(pods = %subnet.ranges, mtu = subnet.mtu, "pod CIDR configured");
         }
 
         let published = self.publish_key(&node, synced.key).await;

@@ -5,45 +5,71 @@
 //! are then the same case, and correct entries are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::net::podnet::gateway;
-use crate::net::podnet::tunnel::{Mac, tunnel_mac};
-use crate::stdx::cidr::Cidr;
+use crate::net::podnet::gateway_of;
+use crate::net::podnet::tunnel::{Mac, vxlan_mac};
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
-/// The network addresses of a Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
-    /// The node's first IPv4 InternalIP.
-    pub address: Option<Ipv4Addr>,
+pub use super::compat::{LocalNode, NextHop, Peer, State, Step, desired_state, steps};
+
+/// A pod CIDR of a Node, and the address at which it is reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IpPeer {
+    /// An InternalIP. With a tunnel, it may be of the other family.
+    pub(crate) address: Option<IpAddr>,
     /// The node's pod CIDR.
-    pub range: Option<Cidr>,
+    pub(crate) range: Option<IpCidr>,
 }
 
-impl Peer {
-    /// Extracts the addresses of a Node. A pod CIDR outside `cluster` is ignored, because it would divert
-    /// unrelated traffic to that node.
-    pub fn of(node: &Node, cluster: Cidr) -> Self {
-        let addresses = node.status.as_ref().and_then(|status| status.addresses.as_ref());
-        let internal = addresses.into_iter().flatten().filter(|entry| entry.type_ == "InternalIP");
-        let address = internal.filter_map(|entry| entry.address.parse::<Ipv4Addr>().ok()).next();
+impl IpPeer {
+    /// Extracts a Node's addresses in the family of `cluster`. A pod CIDR outside `cluster` is ignored,
+    /// because it would divert unrelated traffic to that node.
+    pub(crate) fn of(node: &Node, cluster: IpCidr) -> Self {
+        let address = internal_ips(node).and_then(|addresses| addresses.get(cluster.family()));
 
         let spec = node.spec.as_ref();
         let ranges = spec.and_then(|spec| spec.pod_cidrs.as_ref()).into_iter().flatten();
         let ranges = ranges.chain(spec.and_then(|spec| spec.pod_cidr.as_ref()));
         let range = ranges
-            .filter_map(|text| text.parse::<Cidr>().ok())
-            .find(|range| range.length() >= cluster.length() && cluster.contains(range.base()));
+            .filter_map(|text| text.parse::<IpCidr>().ok())
+            .find(|range| cluster.covers(*range));
 
         Self { address, range }
     }
 
     /// Returns the gateway address of the node's pods.
-    pub fn gateway(&self) -> Option<Ipv4Addr> {
-        gateway(self.range?)
+    pub(crate) fn gateway(&self) -> Option<IpAddr> {
+        gateway_of(self.range?)
     }
+}
+
+/// Returns a Node's first InternalIP of each family.
+pub(super) fn internal_ips(node: &Node) -> Option<DualStack<IpAddr>> {
+    let addresses = node.status.as_ref()?.addresses.as_ref()?;
+    let internal = addresses.iter().filter(|entry| entry.type_ == "InternalIP");
+    let parsed = internal.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+    DualStack::first_of_each(parsed.map(|address| address.to_canonical()))
+}
+
+/// Returns a Node's pod CIDRs in the order of `clusters`.
+pub(super) fn pod_cidrs(node: &Node, clusters: DualStack<IpCidr>) -> Option<DualStack<IpCidr>> {
+    DualStack::first_of_each(clusters.iter().filter_map(|cluster| IpPeer::of(node, cluster).range))
+}
+
+/// Returns the family of a tunnel's outer packets. It is the cluster's primary one if the node has such an
+/// address, so that the tunnel stays as it is while hosts gain their second family.
+pub(super) fn tunnel_family(primary: Family, addresses: Option<DualStack<IpAddr>>) -> Family {
+    let usable = addresses.into_iter().flat_map(DualStack::iter).filter(|&ip| is_usable(ip));
+    let families = usable.map(|address| address.family());
+    families.max_by_key(|family| *family == primary).unwrap_or(primary)
+}
+
+fn is_usable(node: IpAddr) -> bool {
+    let needs_zone = matches!(node, IpAddr::V6(node) if node.is_unicast_link_local());
+    !(node.is_loopback() || node.is_unspecified() || node.is_multicast() || needs_zone)
 }
 
 /// The output link of a route.
@@ -59,75 +85,103 @@ pub enum OutputLink {
 
 /// The next hop of a route to a pod CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NextHop {
+pub(crate) struct Hop {
     /// The output link.
-    pub over: OutputLink,
-    /// The IP of the node that owns the pod CIDR.
-    pub node: Ipv4Addr,
+    pub(crate) over: OutputLink,
+    /// The IP of the node that owns the pod CIDR, or its [`tunnel_neighbour`].
+    pub(crate) node: IpAddr,
     /// The preferred source address for the host's own connections.
-    pub source: Option<Ipv4Addr>,
+    pub(crate) source: Option<IpAddr>,
 }
 
 /// The kernel state that routes traffic to other nodes' pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub(crate) struct Routing {
     /// Routes by pod CIDR.
-    pub routes: BTreeMap<Cidr, NextHop>,
-    /// Neighbour (ARP) entries on the VXLAN link: node IP to tunnel MAC.
-    pub neighbours: BTreeMap<Ipv4Addr, Mac>,
+    pub(crate) routes: BTreeMap<IpCidr, Hop>,
+    /// Neighbour entries on the VXLAN link: next hop to tunnel MAC.
+    pub(crate) neighbours: BTreeMap<IpAddr, Mac>,
     /// FDB entries on the VXLAN link: tunnel MAC to node IP.
-    pub forwards: BTreeMap<Mac, Ipv4Addr>,
+    pub(crate) forwards: BTreeMap<Mac, IpAddr>,
 }
 
-/// This node's addresses and network mode.
+impl Routing {
+    /// Adds the entries of the other family.
+    pub(super) fn merge(&mut self, mut other: Self) {
+        self.routes.append(&mut other.routes);
+        self.neighbours.append(&mut other.neighbours);
+        self.forwards.append(&mut other.forwards);
+    }
+
+    /// Returns the IP of the node to which the tunnel sends packets for `range`.
+    pub(super) fn tunnel_endpoint(&self, range: IpCidr) -> Option<IpAddr> {
+        let mac = self.neighbours.get(&self.routes.get(&range)?.node)?;
+        self.forwards.get(mac).copied()
+    }
+}
+
+/// This node's addresses and network mode, for the pods' addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LocalNode {
+pub(crate) struct LocalStack {
     /// The pod CIDR.
-    pub range: Cidr,
+    pub(crate) range: IpCidr,
     /// The gateway address of the node's pods.
-    pub gateway: Ipv4Addr,
-    /// The node IP.
-    pub address: Option<Ipv4Addr>,
+    pub(crate) gateway: IpAddr,
+    /// The node IP, in the family of the peers' addresses.
+    pub(crate) address: Option<IpAddr>,
     /// The subnet of the link that has the node IP.
-    pub link_network: Option<Cidr>,
+    pub(crate) link_network: Option<IpCidr>,
     /// Whether a tunnel is used.
-    pub tunnel: bool,
+    pub(crate) tunnel: bool,
 }
 
 /// Returns the desired state, and the IPs of the nodes that are unreachable without a tunnel.
-pub fn desired_state(local_node: &LocalNode, peers: &[Peer]) -> (State, Vec<Ipv4Addr>) {
-    let mut state = State::default();
+pub(crate) fn desired_routing(local: &LocalStack, peers: &[IpPeer]) -> (Routing, Vec<IpAddr>) {
+    let mut state = Routing::default();
     let mut unreachable = BTreeSet::new();
 
     for peer in peers {
         let (Some(node), Some(range)) = (peer.address, peer.range) else { continue };
-        let usable = !node.is_loopback() && !node.is_unspecified() && !node.is_multicast();
-        if !usable
-            || Some(node) == local_node.address
-            || range.overlaps(local_node.range)
+        if !is_usable(node)
+            || Some(node) == local.address
+            || range.overlaps(local.range)
             || overlaps_a_route(&state.routes, range)
         {
             continue;
         }
 
-        if local_node.tunnel {
-            let mac = tunnel_mac(node);
-            state.neighbours.insert(node, mac);
+        let source = Some(local.gateway);
+        if local.tunnel {
+            let mac = vxlan_mac(node);
+            let neighbour = tunnel_neighbour(node, range);
             state.forwards.insert(mac, node);
-        } else if !local_node.link_network.is_some_and(|network| network.contains(node)) {
+            state.neighbours.insert(neighbour, mac);
+            state.routes.insert(range, Hop { over: OutputLink::Tunnel, node: neighbour, source });
+        } else if local.link_network.is_some_and(|network| network.contains(node)) {
+            state.routes.insert(range, Hop { over: OutputLink::Uplink, node, source });
+        } else {
             unreachable.insert(node);
-            continue;
         }
-
-        let over = if local_node.tunnel { OutputLink::Tunnel } else { OutputLink::Uplink };
-        state.routes.insert(range, NextHop { over, node, source: Some(local_node.gateway) });
     }
 
     (state, unreachable.into_iter().collect())
 }
 
+/// Returns the next hop for `range` in a tunnel. It only selects a neighbour entry, and is in no packet.
+fn tunnel_neighbour(node: IpAddr, range: IpCidr) -> IpAddr {
+    match range.family() {
+        Family::V4 if node.is_ipv4() => node,
+        Family::V4 => range.base(),
+        // Link-local, because the kernel refuses an IPv6 next hop that has a route on another link.
+        Family::V6 => {
+            let [a, b, c, d, e, f] = vxlan_mac(node);
+            Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d, e, f]).into()
+        }
+    }
+}
+
 /// The routes do not overlap each other, so only the two that sort next to `range` can overlap it.
-fn overlaps_a_route(routes: &BTreeMap<Cidr, NextHop>, range: Cidr) -> bool {
+fn overlaps_a_route(routes: &BTreeMap<IpCidr, Hop>, range: IpCidr) -> bool {
     let previous = routes.range(..range).next_back();
     let next = routes.range(range..).next();
     previous.into_iter().chain(next).any(|(other, _)| other.overlaps(range))
@@ -135,47 +189,47 @@ fn overlaps_a_route(routes: &BTreeMap<Cidr, NextHop>, range: Cidr) -> bool {
 
 /// A change to the kernel state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Change {
     /// Add or replace an FDB entry.
-    Forward(Mac, Ipv4Addr),
+    Forward(Mac, IpAddr),
     /// Add or replace a neighbour entry.
-    Neighbour(Ipv4Addr, Mac),
+    Neighbour(IpAddr, Mac),
     /// Add or replace a route.
-    Route(Cidr, NextHop),
+    Route(IpCidr, Hop),
     /// Remove a route.
-    NoRoute(Cidr),
+    NoRoute(IpCidr),
     /// Remove a neighbour entry.
-    NoNeighbour(Ipv4Addr),
+    NoNeighbour(IpAddr),
     /// Remove an FDB entry.
     NoForward(Mac),
 }
 
 /// Returns the changes that turn `actual` into `desired`. Neighbour and FDB entries are added before the
 /// routes that use them and removed after them, so that no route is ever incomplete.
-pub fn steps(actual: &State, desired: &State) -> Vec<Step> {
-    let mut steps = Vec::new();
+pub(crate) fn changes(actual: &Routing, desired: &Routing) -> Vec<Change> {
+    let mut changes = Vec::new();
 
     for (mac, node) in added_or_changed(&desired.forwards, &actual.forwards) {
-        steps.push(Step::Forward(*mac, *node));
+        changes.push(Change::Forward(*mac, *node));
     }
     for (node, mac) in added_or_changed(&desired.neighbours, &actual.neighbours) {
-        steps.push(Step::Neighbour(*node, *mac));
+        changes.push(Change::Neighbour(*node, *mac));
     }
     for (to, next_hop) in added_or_changed(&desired.routes, &actual.routes) {
-        steps.push(Step::Route(*to, *next_hop));
+        changes.push(Change::Route(*to, *next_hop));
     }
 
     for to in keys_to_remove(&actual.routes, &desired.routes) {
-        steps.push(Step::NoRoute(*to));
+        changes.push(Change::NoRoute(*to));
     }
     for node in keys_to_remove(&actual.neighbours, &desired.neighbours) {
-        steps.push(Step::NoNeighbour(*node));
+        changes.push(Change::NoNeighbour(*node));
     }
     for mac in keys_to_remove(&actual.forwards, &desired.forwards) {
-        steps.push(Step::NoForward(*mac));
+        changes.push(Change::NoForward(*mac));
     }
 
-    steps
+    changes
 }
 
 fn added_or_changed<'a, K: Ord, V: PartialEq>(
@@ -204,8 +258,11 @@ pub use self::desired_state as wanted;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::net::Ipv4Addr;
+
     use serde_json::json;
+
+    use super::*;
 
     fn local_node(tunnel: bool) -> LocalNode {
         LocalNode {
@@ -236,7 +293,7 @@ mod tests {
         assert!(matches!(all[0], Step::Forward(..)) && matches!(all[5], Step::Route(..)));
         assert_eq!(steps(&state, &state), []);
         let (smaller, _) = desired_state(&local_node(true), &peers[..2]);
-        let mac = tunnel_mac([10, 0, 0, 3].into());
+        let mac = vxlan_mac([10, 0, 0, 3].into());
         assert_eq!(
             steps(&state, &smaller),
             [
@@ -275,15 +332,34 @@ mod tests {
     fn finds_the_same_overlaps_as_a_scan() {
         let peers = ["10.42.2.0/23", "10.42.5.0/24", "10.42.5.0/25", "10.42.9.128/25"]
             .map(|range| test_peer([192, 168, 0, 2], range));
-        let routes = desired_state(&local_node(true), &peers).0.routes;
+        let routes = desired_state(&local_node(true), &peers).0.to_routing().routes;
         assert_eq!(routes.len(), 3);
 
         for length in 19..28 {
             for third in 0..16 {
-                let range = Cidr::new(Ipv4Addr::new(10, 42, third, 64), length);
+                let range = IpCidr::new([10, 42, third, 64].into(), length);
                 let scanned = routes.keys().any(|other| other.overlaps(range));
                 assert_eq!(overlaps_a_route(&routes, range), scanned, "{range}");
             }
         }
+    }
+
+    #[test]
+    fn the_tunnel_uses_the_primary_family_if_the_node_has_it() {
+        for (primary, addresses, expected) in [
+            (Family::V4, "fd00::1,192.168.0.1", Family::V4),
+            (Family::V6, "fd00::1,192.168.0.1", Family::V6),
+            (Family::V6, "192.168.0.1", Family::V4),
+            (Family::V4, "127.0.0.1,fd00::1", Family::V6),
+            (Family::V6, "", Family::V6),
+        ] {
+            assert_eq!(tunnel_family(primary, addresses.parse().ok()), expected, "{addresses}");
+        }
+    }
+
+    /// Nodes of different versions must agree on it.
+    #[test]
+    fn the_tunnel_mac_of_an_ipv6_node_is_fixed() {
+        assert_eq!(vxlan_mac("fd00::1".parse().unwrap()), [0x02, 0x68, 0x46, 0x5f, 0x2b, 0xde]);
     }
 }

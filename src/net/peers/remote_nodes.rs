@@ -4,14 +4,14 @@
 //! changes can be applied without looking at the rest. Any other change needs a full sync.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::plan::Peer;
+use super::plan::{IpPeer, internal_ips, pod_cidrs};
 use super::wireguard::PublicKey;
 use crate::net::multiset::Multiset;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, IpCidr};
 
 /// The number of waiting changes beyond which a full sync replaces them.
 const CHANGES_MAX: usize = 1024;
@@ -19,20 +19,24 @@ const CHANGES_MAX: usize = 1024;
 /// What routing needs to know of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RemoteNode {
-    address: Ipv4Addr,
-    range: Cidr,
+    pub(super) addresses: DualStack<IpAddr>,
+    pub(super) ranges: DualStack<IpCidr>,
     pub(super) key: Option<PublicKey>,
 }
 
 impl RemoteNode {
     /// Returns `None` until the node has an address and a pod CIDR.
-    pub(super) fn of(node: &Node, cluster: Cidr) -> Option<Self> {
-        let peer = Peer::of(node, cluster);
-        Some(Self { address: peer.address?, range: peer.range?, key: PublicKey::of(node) })
+    pub(super) fn of(node: &Node, clusters: DualStack<IpCidr>) -> Option<Self> {
+        Some(Self {
+            addresses: internal_ips(node)?,
+            ranges: pod_cidrs(node, clusters)?,
+            key: PublicKey::of(node),
+        })
     }
 
-    pub(super) fn peer(&self) -> Peer {
-        Peer { address: Some(self.address), range: Some(self.range) }
+    /// Returns the pod CIDR of the family `pods`, with the node IP of the family `underlay`.
+    pub(super) fn peer(&self, pods: Family, underlay: Family) -> IpPeer {
+        IpPeer { address: self.addresses.get(underlay), range: self.ranges.get(pods) }
     }
 }
 
@@ -46,8 +50,8 @@ pub(super) struct NodeChange {
 #[derive(Default)]
 pub(super) struct RemoteNodes {
     by_name: BTreeMap<String, RemoteNode>,
-    addresses: Multiset<Ipv4Addr>,
-    ranges: Multiset<Cidr>,
+    addresses: Multiset<IpAddr>,
+    ranges: Multiset<IpCidr>,
     keys: Multiset<PublicKey>,
     /// `None` if a full sync is due.
     changes: Option<Vec<NodeChange>>,
@@ -90,14 +94,19 @@ impl RemoteNodes {
         self.by_name.values().copied().collect()
     }
 
-    pub(super) fn has_range(&self, range: Cidr) -> bool {
+    pub(super) fn has_range(&self, range: IpCidr) -> bool {
         self.ranges.contains(range)
     }
 
     fn insert(&mut self, name: &str, node: RemoteNode) {
         self.by_name.insert(name.to_owned(), node);
-        self.addresses.insert(node.address);
-        self.ranges.insert(node.range);
+
+        for address in node.addresses.iter() {
+            self.addresses.insert(address);
+        }
+        for range in node.ranges.iter() {
+            self.ranges.insert(range);
+        }
         if let Some(key) = node.key {
             self.keys.insert(key);
         }
@@ -105,8 +114,13 @@ impl RemoteNodes {
 
     fn remove(&mut self, name: &str) -> Option<RemoteNode> {
         let node = self.by_name.remove(name)?;
-        self.addresses.remove(node.address);
-        self.ranges.remove(node.range);
+
+        for address in node.addresses.iter() {
+            self.addresses.remove(address);
+        }
+        for range in node.ranges.iter() {
+            self.ranges.remove(range);
+        }
         if let Some(key) = node.key {
             self.keys.remove(key);
         }
@@ -114,13 +128,13 @@ impl RemoteNodes {
     }
 
     fn conflicts_with(&self, node: &RemoteNode) -> bool {
-        self.addresses.contains(node.address)
+        node.addresses.iter().any(|address| self.addresses.contains(address))
             || node.key.is_some_and(|key| self.keys.contains(key))
-            || self.overlaps(node.range)
+            || node.ranges.iter().any(|range| self.overlaps(range))
     }
 
-    fn overlaps(&self, range: Cidr) -> bool {
-        let mut wider = (0..range.length()).map(|length| Cidr::new(range.base(), length));
+    fn overlaps(&self, range: IpCidr) -> bool {
+        let mut wider = (0..range.length()).map(|length| IpCidr::new(range.base(), length));
         // The parts of a range sort directly after it.
         let next = self.ranges.range(range..).next();
 
@@ -133,23 +147,29 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
-    use crate::net::peers::plan::{LocalNode, State, desired_state, steps};
+    use crate::net::peers::plan::{LocalStack, Routing, changes, desired_routing};
 
-    fn node(host: u32, subnet: u32, length: u8) -> RemoteNode {
-        let range = Cidr::new(Ipv4Addr::from(0x0a80_0000 + (subnet << 8)), length);
-        RemoteNode { address: Ipv4Addr::from(0xac10_0000 + host), range, key: None }
+    fn node(host: u128, subnet: u128, length: u8) -> RemoteNode {
+        let range = IpCidr::new(Family::V4.address(0x0a80_0000 + (subnet << 8)), length);
+        let address = Family::V4.address(0xac10_0000 + host);
+        RemoteNode {
+            addresses: DualStack::single(address),
+            ranges: DualStack::single(range),
+            key: None,
+        }
     }
 
-    fn state_of(nodes: &[RemoteNode]) -> State {
-        let local = LocalNode {
+    fn state_of(nodes: &[RemoteNode]) -> Routing {
+        let local = LocalStack {
             range: "10.42.0.0/24".parse().unwrap(),
             gateway: [10, 42, 0, 1].into(),
             address: None,
             link_network: None,
             tunnel: true,
         };
-        let peers: Vec<Peer> = nodes.iter().map(RemoteNode::peer).collect();
-        desired_state(&local, &peers).0
+        let peers: Vec<IpPeer> =
+            nodes.iter().map(|node| node.peer(Family::V4, Family::V4)).collect();
+        desired_routing(&local, &peers).0
     }
 
     #[test]
@@ -184,8 +204,8 @@ mod tests {
             nodes.set(&name, random.random_bool(0.7).then_some(new));
 
             for NodeChange { old, new } in nodes.take_changes().unwrap_or_default() {
-                let alone = steps(&state_of(old.as_slice()), &state_of(new.as_slice()));
-                assert_eq!(alone, steps(&before, &state_of(&nodes.start_full_sync())));
+                let alone = changes(&state_of(old.as_slice()), &state_of(new.as_slice()));
+                assert_eq!(alone, changes(&before, &state_of(&nodes.start_full_sync())));
                 compared += 1;
             }
         }

@@ -4,18 +4,19 @@
 //! reboot. Each node publishes its public key in an annotation of its Node, which no other node may write.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Node;
 
-use super::plan::{Peer, State};
+use super::plan::{IpPeer, Routing};
+use super::remote_nodes::RemoteNode;
 use crate::client::node_feed::projection::WIREGUARD_KEY_ANNOTATION;
 use crate::net::netlink::{Attr, Message, Result, Socket, attrs};
 use crate::net::podnet::tunnel::WIREGUARD_LINK;
 use crate::reconcile::Object as _;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{Family, HasFamily, IpCidr, from_octets, to_octets};
 use crate::stdx::limits::TUNNEL_PORT;
 
 /// The Node annotation with the node's public key in base64.
@@ -42,6 +43,7 @@ const ALLOWED_IP_FAMILY: u16 = 1;
 const ALLOWED_IP_ADDRESS: u16 = 2;
 const ALLOWED_IP_LENGTH: u16 = 3;
 const AF_INET: u16 = libc::AF_INET as u16;
+const AF_INET6: u16 = libc::AF_INET6 as u16;
 
 /// A Curve25519 public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,25 +67,40 @@ impl PublicKey {
 /// Where a WireGuard peer is, and which addresses it may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PeerConfig {
-    endpoint: Option<SocketAddrV4>,
-    allowed_ips: BTreeSet<Cidr>,
+    endpoint: Option<SocketAddr>,
+    allowed_ips: BTreeSet<IpCidr>,
 }
 
 pub(super) type Peers = BTreeMap<PublicKey, PeerConfig>;
 
 /// Returns the WireGuard peers for the routes of `state`. Two Nodes have the same key if a host has joined
 /// again under another name.
-pub(super) fn desired_peers(state: &State, nodes: &[(Peer, PublicKey)]) -> Peers {
+pub(super) fn desired_peers(state: &Routing, nodes: &[(IpPeer, PublicKey)]) -> Peers {
     let mut peers = Peers::new();
     for (node, key) in nodes {
         let (Some(address), Some(range)) = (node.address, node.range) else { continue };
-        if state.routes.get(&range).is_some_and(|next_hop| next_hop.node == address) {
+        if state.tunnel_endpoint(range) == Some(address) {
             let peer = peers.entry(*key).or_default();
-            peer.endpoint.get_or_insert(SocketAddrV4::new(address, TUNNEL_PORT));
+            peer.endpoint.get_or_insert(SocketAddr::new(address, TUNNEL_PORT));
             peer.allowed_ips.insert(range);
         }
     }
     peers
+}
+
+/// Lets peers send from their node IPs in the family of `cluster`. Without masquerading, a node answers the
+/// pods of other nodes through the tunnel.
+pub(super) fn allow_node_ips(peers: &mut Peers, nodes: &[RemoteNode], cluster: IpCidr) {
+    for node in nodes {
+        // A node that claimed a pod's address would get that pod's traffic.
+        if let Some(address) = node.addresses.get(cluster.family())
+            && !cluster.contains(address)
+            && let Some(key) = node.key
+            && let Some(peer) = peers.get_mut(&key)
+        {
+            peer.allowed_ips.insert(IpCidr::host(address));
+        }
+    }
 }
 
 /// The configuration that the kernel reports.
@@ -181,19 +198,14 @@ fn encode_peer(entry: &mut Message, key: &PublicKey, peer: Option<&PeerConfig>) 
 
     let Some(peer) = peer else { return };
     if let Some(endpoint) = peer.endpoint {
-        // A `struct sockaddr_in`.
-        let mut address = [0; 16];
-        address[..2].copy_from_slice(&AF_INET.to_ne_bytes());
-        address[2..4].copy_from_slice(&endpoint.port().to_be_bytes());
-        address[4..8].copy_from_slice(&endpoint.ip().octets());
-        entry.attr(PEER_ENDPOINT, &address);
+        entry.attr(PEER_ENDPOINT, &encode_endpoint(endpoint));
     }
 
     entry.nest(PEER_ALLOWED_IPS, |list| {
         for range in &peer.allowed_ips {
             list.nest(0, |item| {
-                item.attr(ALLOWED_IP_FAMILY, &AF_INET.to_ne_bytes());
-                item.attr(ALLOWED_IP_ADDRESS, &range.base().octets());
+                item.attr(ALLOWED_IP_FAMILY, &encode_family(range.family()));
+                item.attr(ALLOWED_IP_ADDRESS, &to_octets(range.base()));
                 item.attr(ALLOWED_IP_LENGTH, &[range.length()]);
             });
         }
@@ -207,18 +219,49 @@ fn decode_peer(entry: Attr<'_>, peers: &mut Peers) {
     };
 
     let peer = peers.entry(key).or_default();
-    if let Some(&[_, _, high, low, a, b, c, d, ..]) = value_of(entry, PEER_ENDPOINT) {
-        let port = u16::from_be_bytes([high, low]);
-        peer.endpoint = Some(SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), port));
+    if let Some(endpoint) = value_of(entry, PEER_ENDPOINT) {
+        peer.endpoint = decode_endpoint(endpoint);
     }
 
     for item in attrs(value_of(entry, PEER_ALLOWED_IPS).unwrap_or(&[])) {
-        if let (Some(&[a, b, c, d]), Some(&[length])) =
-            (value_of(item, ALLOWED_IP_ADDRESS), value_of(item, ALLOWED_IP_LENGTH))
+        if let Some(base) = value_of(item, ALLOWED_IP_ADDRESS).and_then(from_octets)
+            && let Some(&[length]) = value_of(item, ALLOWED_IP_LENGTH)
         {
-            peer.allowed_ips.insert(Cidr::new(Ipv4Addr::new(a, b, c, d), length));
+            peer.allowed_ips.insert(IpCidr::new(base, length));
         }
     }
+}
+
+fn encode_family(family: Family) -> [u8; 2] {
+    match family {
+        Family::V4 => AF_INET.to_ne_bytes(),
+        Family::V6 => AF_INET6.to_ne_bytes(),
+    }
+}
+
+/// Returns a `struct sockaddr_in` or `struct sockaddr_in6`.
+fn encode_endpoint(endpoint: SocketAddr) -> Vec<u8> {
+    let mut bytes = encode_family(endpoint.family()).to_vec();
+    bytes.extend(endpoint.port().to_be_bytes());
+
+    match endpoint {
+        SocketAddr::V4(endpoint) => {
+            bytes.extend(endpoint.ip().octets());
+            bytes.extend([0_u8; 8]);
+        }
+        SocketAddr::V6(endpoint) => {
+            bytes.extend(endpoint.flowinfo().to_be_bytes());
+            bytes.extend(endpoint.ip().octets());
+            bytes.extend(endpoint.scope_id().to_ne_bytes());
+        }
+    }
+    bytes
+}
+
+fn decode_endpoint(bytes: &[u8]) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes(bytes.get(2..4)?.try_into().ok()?);
+    let address = if bytes.starts_with(&encode_family(Family::V4)) { 4..8 } else { 8..24 };
+    Some(SocketAddr::new(from_octets(bytes.get(address)?)?, port))
 }
 
 fn value_of(parent: Attr<'_>, kind: u16) -> Option<&[u8]> {
@@ -229,12 +272,12 @@ fn value_of(parent: Attr<'_>, kind: u16) -> Option<&[u8]> {
 mod tests {
     use super::*;
     use crate::net::netlink::HEADER;
-    use crate::net::peers::plan::{LocalNode, desired_state};
+    use crate::net::peers::plan::{LocalStack, desired_routing};
     use serde_json::json;
 
     #[test]
     fn each_key_gets_the_routed_pod_cidrs_of_its_nodes() {
-        let local = LocalNode {
+        let local = LocalStack {
             range: "10.42.0.0/24".parse().unwrap(),
             gateway: [10, 42, 0, 1].into(),
             address: Some([192, 168, 0, 1].into()),
@@ -242,8 +285,8 @@ mod tests {
             tunnel: true,
         };
         let node = |host: u8, range: &str, key: u8| {
-            let address = Some(Ipv4Addr::new(192, 168, 0, host));
-            (Peer { address, range: range.parse().ok() }, PublicKey([key; 32]))
+            let address = Some([192, 168, 0, host].into());
+            (IpPeer { address, range: range.parse().ok() }, PublicKey([key; 32]))
         };
         let nodes = [
             node(2, "10.42.1.0/24", 2),
@@ -251,8 +294,8 @@ mod tests {
             node(3, "10.42.1.0/24", 3),
             node(4, "", 4),
         ];
-        let others: Vec<Peer> = nodes.iter().map(|(peer, _)| peer.clone()).collect();
-        let peers = desired_peers(&desired_state(&local, &others).0, &nodes);
+        let others: Vec<IpPeer> = nodes.iter().map(|(peer, _)| *peer).collect();
+        let peers = desired_peers(&desired_routing(&local, &others).0, &nodes);
         let expected = PeerConfig {
             endpoint: "192.168.0.2:8472".parse().ok(),
             allowed_ips: ["10.42.1.0/24", "10.42.2.0/24"].map(|it| it.parse().unwrap()).into(),
@@ -265,6 +308,37 @@ mod tests {
         let (bytes, mut decoded) = (message.finish(0), Peers::new());
         attrs(&bytes[HEADER..]).for_each(|entry| decode_peer(entry, &mut decoded));
         assert_eq!(decoded, peers);
+    }
+
+    #[test]
+    fn a_dual_stack_peer_with_an_ipv6_endpoint_round_trips() {
+        let key = PublicKey([2; 32]);
+        let endpoint = "[fd00:7::2]:8472".parse().unwrap();
+        let allowed_ips =
+            ["10.42.1.0/24", "fd00:42:0:1::/64"].map(|it| it.parse::<IpCidr>().unwrap());
+        let peer = PeerConfig { endpoint: Some(endpoint), allowed_ips: allowed_ips.into() };
+        assert_eq!(encode_endpoint(endpoint).len(), size_of::<libc::sockaddr_in6>());
+
+        let mut message = Message::new(0, 0, &[]);
+        message.nest(0, |entry| encode_peer(entry, &key, Some(&peer)));
+        let bytes = message.finish(0);
+
+        let mut decoded = Peers::new();
+        attrs(&bytes[HEADER..]).for_each(|entry| decode_peer(entry, &mut decoded));
+        assert_eq!(decoded, Peers::from([(key, peer)]));
+    }
+
+    #[test]
+    fn a_node_ip_is_allowed_unless_it_is_the_address_of_a_pod() {
+        let key = PublicKey([2; 32]);
+        for (address, expected) in [("fd00:7::2", 1), ("fd00:42::2", 0), ("192.168.7.2", 0)] {
+            let ranges = "fd00:42:0:1::/64".parse().unwrap();
+            let node = RemoteNode { addresses: address.parse().unwrap(), ranges, key: Some(key) };
+            let mut peers = Peers::from([(key, PeerConfig::default())]);
+
+            allow_node_ips(&mut peers, &[node], "fd00:42::/56".parse().unwrap());
+            assert_eq!(peers[&key].allowed_ips.len(), expected, "{address}");
+        }
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! What the pod network calls while it attaches and detaches pods. `policy` and `dns` implement it.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
+
+use crate::stdx::ip::DualStack;
 
 /// Enforces NetworkPolicies for the node's pods.
 #[async_trait]
@@ -23,7 +25,7 @@ pub(in crate::net) trait PolicyHooks: Send + Sync {
     /// different watches, so a pod can arrive before an older policy.
     async fn wait_for_policies(&self, namespace: &str) -> anyhow::Result<()>;
 
-    /// Applies the rules of a new pod, which has an address but cannot use it yet. Blocks.
+    /// Applies the rules of a new pod, which has its addresses but cannot use them yet. Blocks.
     fn apply_to_new_pod(&self, namespace: &str) -> anyhow::Result<()>;
 }
 
@@ -33,8 +35,8 @@ pub(in crate::net) trait ResolverHooks: Send + Sync {
     fn set_pods(&self, pods: &[Arc<Pod>]);
 
     /// Sets up the resolver of a pod that wants one. Blocks, and is idempotent.
-    fn attach(&self, uid: &str, address: Ipv4Addr, netns: File) -> anyhow::Result<()>;
+    fn attach(&self, uid: &str, addresses: DualStack<IpAddr>, netns: File) -> anyhow::Result<()>;
 
     /// Forgets the pod that had an address.
-    fn detach(&self, address: Ipv4Addr);
+    fn detach(&self, address: IpAddr);
 }

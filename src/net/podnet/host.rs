@@ -4,116 +4,148 @@
 //! This runs first, so that packets for unknown pods or Services never leave through the default route,
 //! even if nothing else has started.
 
-use std::fs;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use crate::net::config::ClusterCidrs;
-use crate::stdx::cidr::Cidr;
+use crate::net::config::IpStack;
+use crate::stdx::ip::{Family, HasFamily, IpCidr};
 
-use super::links::{Link, Links, NODE_LINK, NODE_LINK_PEER, POD_LINK_PREFIX, ROUTE_PROTOCOL};
+use super::links::{
+    IpAssignment, IpRoute, Link, Links, NODE_LINK, NODE_LINK_PEER, POD_LINK_PREFIX, ROUTE_PROTOCOL,
+    is_pod_link_name,
+};
 use super::tunnel::{TUNNEL_LINK, WIREGUARD_LINK};
+use super::{forwarding, ipv6};
 
-const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
+pub use super::compat::{check_route_overlap, prepare, set_gateway, uplink};
+
 /// The MTU used when the host has no uplink.
 pub const MTU_DEFAULT: u32 = 1500;
 
 /// Enables IP forwarding, creates the `clusterd0` interface with the cluster DNS address, and adds
 /// catch-all routes for the cluster and Service CIDRs. Idempotent.
-pub fn prepare(links: &mut Links, ranges: &ClusterCidrs, dns: Ipv4Addr) -> anyhow::Result<()> {
-    check_route_overlap(links, ranges)?;
-    links.add_unreachable_route(ranges.cluster)?;
-    enable_forwarding()?;
+pub(in crate::net) fn prepare_stack(links: &mut Links, stack: IpStack) -> anyhow::Result<()> {
+    let IpStack { cluster, service, dns } = stack;
+    check_pod_route_overlap(links, cluster)?;
+    check_service_route_overlap(links, service)?;
 
-    let index = links.ensure_node_link()?;
-    links.add_address(index, dns)?;
+    let index = prepare_node_link(links, stack.family())?;
+    links.make_unreachable(cluster)?;
+    links.add_ip_address(index, dns)?;
 
-    let routed = links.routes()?.iter().any(|route| {
-        route.protocol == ROUTE_PROTOCOL && route.to == ranges.service && route.link == index
+    let routed = links.ip_routes(stack.family())?.iter().any(|route| {
+        route.protocol == ROUTE_PROTOCOL && route.to == service && route.link == index
     });
     if !routed {
-        links.add_route(ranges.service, index, None, None)?;
+        links.add_ip_route(service, index, None, None)?;
     }
 
-    tracing::info!(link = NODE_LINK, pods = %ranges.cluster, services = %ranges.service, %dns,
+    tracing::info!(link = NODE_LINK, pods = %cluster, services = %service, %dns,
         "host network configured");
     Ok(())
 }
 
-pub(in crate::net) fn enable_forwarding() -> std::io::Result<()> {
-    if fs::read_to_string(IP_FORWARD)?.trim() != "1" {
-        fs::write(IP_FORWARD, "1")?;
-        tracing::info!("enabled IPv4 forwarding ({IP_FORWARD})");
+/// Enables forwarding, and makes `clusterd0` ready for addresses of `family`. Returns its index.
+pub(in crate::net) fn prepare_node_link(links: &mut Links, family: Family) -> anyhow::Result<u32> {
+    forwarding::enable(links, family)?;
+    let index = links.ensure_node_link()?;
+
+    if family == Family::V6 {
+        // Packets from the host to its own addresses pass the loopback interface.
+        ipv6::enable("lo")?;
+        ipv6::enable_without_autoconfiguration(NODE_LINK)?;
+        ipv6::disable_ipv6(NODE_LINK_PEER);
     }
-    Ok(())
+    Ok(index)
 }
 
 /// Assigns the pod gateway address to the `clusterd0` interface, replacing any previous one, and makes it
 /// the source address of the host's connections to Services.
-pub fn set_gateway(
+pub(in crate::net) fn assign_gateway(
     links: &mut Links,
-    service: Cidr,
-    dns: Ipv4Addr,
-    gateway: Ipv4Addr,
+    service: IpCidr,
+    dns: IpAddr,
+    gateway: IpAddr,
 ) -> anyhow::Result<()> {
     let index = links.ensure_node_link()?;
 
     // Update the route before removing the old address: the kernel deletes routes that lose their source.
-    links.add_address(index, gateway)?;
-    links.add_route(service, index, None, Some(gateway))?;
-    links.set_addresses(index, &[dns, gateway])?;
+    links.add_ip_address(index, gateway)?;
+    links.add_ip_route(service, index, None, Some(gateway))?;
+    links.set_ip_addresses(index, gateway.family(), &[dns, gateway])?;
     Ok(())
 }
 
-/// Returns the network interface that leads to other nodes, and its subnet. This is the interface that
-/// has `address`, or else that of the default route.
-pub fn uplink(
+/// The network interface that leads to other nodes.
+pub(crate) struct Uplink {
+    pub(crate) link: Link,
+    /// The subnet of the node IP, if the interface has that address.
+    pub(crate) network: Option<IpCidr>,
+}
+
+/// Returns the interface that has `address`, or else that of the family's default route.
+pub(crate) fn find_uplink(
     links: &mut Links,
-    address: Option<Ipv4Addr>,
-) -> anyhow::Result<Option<(Link, Option<Cidr>)>> {
+    family: Family,
+    address: Option<IpAddr>,
+) -> anyhow::Result<Option<Uplink>> {
     let all = links.links()?;
     let assigned = links
-        .addresses()?
+        .ip_addresses(family)?
         .into_iter()
         .find(|assigned| Some(assigned.address) == address && !assigned.address.is_loopback());
 
     if let Some(assigned) = assigned
         && let Some(link) = all.into_iter().find(|link| link.index == assigned.link)
     {
-        return Ok(Some((link, Some(Cidr::new(assigned.address, assigned.length)))));
+        return Ok(Some(Uplink { link, network: subnet_of(links, assigned)? }));
     }
 
-    Ok(links.uplink()?.map(|link| (link, None)))
+    Ok(links.default_route_link(family)?.map(|link| Uplink { link, network: None }))
+}
+
+fn subnet_of(links: &mut Links, assigned: IpAssignment) -> anyhow::Result<Option<IpCidr>> {
+    if assigned.length < Family::V6.bits() {
+        return Ok(Some(IpCidr::new(assigned.address, assigned.length)));
+    }
+
+    // DHCPv6 assigns single addresses. The subnet is a route from a router advertisement.
+    let routes = links.ip_routes(Family::V6)?.into_iter();
+    let direct = routes.filter(|route| route.link == assigned.link && route.gateway.is_none());
+    let subnets = direct.map(|route| route.to).filter(|to| to.size() > 1);
+    Ok(subnets.filter(|to| to.contains(assigned.address)).max_by_key(|to| to.length()))
 }
 
 /// Returns whether an existing route would divert traffic for the cluster or Service CIDR `range`. A
 /// wider route, as VPNs often add, does not, because the kernel prefers clusterd's more specific routes.
-fn route_shadows_range(route: Cidr, range: Cidr) -> bool {
-    route.length() >= range.length() && range.contains(route.base())
+fn route_shadows_range(route: IpCidr, range: IpCidr) -> bool {
+    range.covers(route)
 }
 
-/// Fails if a route that clusterd did not create lies within the cluster CIDR or the Service CIDR.
-pub fn check_route_overlap(links: &mut Links, ranges: &ClusterCidrs) -> anyhow::Result<()> {
-    check_range_is_free(links, ranges.cluster, "pod", "--cluster-cidr")?;
-    check_service_route_overlap(links, ranges.service)
+/// Fails if a route that clusterd did not create lies within the cluster CIDR.
+pub(in crate::net) fn check_pod_route_overlap(
+    links: &mut Links,
+    cluster: IpCidr,
+) -> anyhow::Result<()> {
+    check_range_is_free(links, cluster, "pod", "--cluster-cidr")
 }
 
-/// Like [`check_route_overlap`], for a host on which CNI plug-ins route the cluster CIDR.
+/// Fails if a route that clusterd did not create lies within the Service CIDR.
 pub(in crate::net) fn check_service_route_overlap(
     links: &mut Links,
-    service: Cidr,
+    service: IpCidr,
 ) -> anyhow::Result<()> {
     check_range_is_free(links, service, "Service", "--service-cidr")
 }
 
 fn check_range_is_free(
     links: &mut Links,
-    range: Cidr,
+    range: IpCidr,
     what: &str,
     flag: &str,
 ) -> anyhow::Result<()> {
     let names = links.links()?;
 
-    for route in links.routes()? {
+    for route in links.ip_routes(range.family())? {
         if route.protocol == ROUTE_PROTOCOL || route.to.length() == 0 {
             continue;
         }
@@ -140,10 +172,8 @@ pub fn inventory(links: &mut Links) -> anyhow::Result<Vec<String>> {
         }
     }
 
-    for route in links.routes()? {
-        if route.protocol == ROUTE_PROTOCOL {
-            found.push(format!("route {}", route.to));
-        }
+    for route in own_routes(links)? {
+        found.push(format!("route {}", route.to));
     }
     Ok(found)
 }
@@ -156,17 +186,25 @@ pub fn remove(links: &mut Links) -> anyhow::Result<()> {
         }
     }
 
-    for route in links.routes()? {
-        if route.protocol == ROUTE_PROTOCOL {
-            links.remove_route(&route)?;
-        }
+    for route in own_routes(links)? {
+        links.remove_ip_route(&route)?;
     }
     Ok(())
 }
 
+fn own_routes(links: &mut Links) -> anyhow::Result<Vec<IpRoute>> {
+    let mut routes = links.ip_routes(Family::V4)?;
+    if ipv6::is_supported() {
+        routes.extend(links.ip_routes(Family::V6)?);
+    }
+
+    routes.retain(|route| route.protocol == ROUTE_PROTOCOL);
+    Ok(routes)
+}
+
 fn is_clusterd_link(name: &str) -> bool {
     let own = [NODE_LINK, NODE_LINK_PEER, TUNNEL_LINK, WIREGUARD_LINK];
-    super::links::address_of_link(name).is_some() || own.contains(&name)
+    is_pod_link_name(name) || own.contains(&name)
 }
 
 // Former names, kept for compatibility.
@@ -179,7 +217,7 @@ mod tests {
 
     #[test]
     fn only_routes_inside_a_cidr_shadow_it() {
-        let range: Cidr = "10.42.0.0/16".parse().unwrap();
+        let range: IpCidr = "10.42.0.0/16".parse().unwrap();
         for (route, expected) in [
             ("10.42.0.0/16", true),
             ("10.42.3.0/24", true),

@@ -1,33 +1,30 @@
-//! Manages links, addresses, routes and neighbours through `rtnetlink`.
+//! Manages links through `rtnetlink`, and names those of pods.
 //!
-//! Pods get routed /32 addresses instead of a bridge. Traffic between pods on one node then passes the
+//! Pods get single routed addresses instead of a bridge. Traffic between pods on one node then passes the
 //! same netfilter hooks as all other traffic, regardless of bridge-nf-call-iptables, and nothing is
 //! flooded. Both ends have permanent neighbour entries, with MACs derived from the pod IP, so the first
-//! packet needs no ARP.
+//! packet needs no ARP or neighbour discovery.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 use netlink_packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED};
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkMessage,
     State,
 };
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{
-    AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, MulticastGroup,
-    RouteMessageBuilder,
-};
+use netlink_packet_route::route::RouteAttribute;
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, MulticastGroup};
 
 use crate::net::netlink::Result;
-use crate::stdx::cidr::Cidr;
+use crate::stdx::ip::{DualStack, Family, to_number};
 
 use super::connection::{Connection, Listener};
+
+pub use super::compat::{InterfaceAddress, Route, address_of_link, host_mac, pod_link, pod_mac};
+pub(crate) use super::routes::{IpAssignment, IpRoute};
 
 /// The name prefix of host-side pod links. It is followed by the pod IP in hexadecimal.
 pub const POD_LINK_PREFIX: &str = "cld";
@@ -40,8 +37,6 @@ pub const NODE_LINK_PEER: &str = "clusterd1";
 pub const POD_INTERFACE: &str = "eth0";
 /// The `rtm_protocol` that marks our routes (`ip route show proto 201`).
 pub const ROUTE_PROTOCOL: u8 = 201;
-/// The metric of the `unreachable` routes, high enough that any other route is preferred.
-const UNREACHABLE_METRIC: u32 = 0xff00_0000;
 
 /// The attribute that holds a link's IPv4 settings.
 const IFLA_INET_CONF: u16 = 1;
@@ -56,6 +51,15 @@ const POD_LINK_SETTINGS: [(u16, u32); 6] = [
     (3, 0),  // proxy_arp: only answer ARP for the gateway address
     (9, 0),  // accept_source_route
     (26, 1), // route_localnet
+];
+
+/// The IPv4 settings of a link that carries only IPv6, for which no rule filters IPv4. On a link without an
+/// address, `rp_filter` drops packets from every source.
+const IPV6_ONLY_LINK_SETTINGS: [(u16, u32); 4] = [
+    (1, 0),  // forwarding
+    (4, 0),  // accept_redirects
+    (8, 2),  // rp_filter
+    (26, 0), // route_localnet
 ];
 
 /// A network interface.
@@ -75,52 +79,6 @@ pub struct Link {
     pub up: bool,
     /// Whether the link is operationally up.
     pub running: bool,
-}
-
-/// An IPv4 address assigned to an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InterfaceAddress {
-    /// The local address.
-    pub address: Ipv4Addr,
-    /// The prefix length.
-    pub length: u8,
-    /// The interface index.
-    pub link: u32,
-}
-
-/// An IPv4 route in the main table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// The destination CIDR.
-    pub to: Cidr,
-    /// The index of the output interface, or 0.
-    pub link: u32,
-    /// The `rtm_protocol`, which identifies the route's creator.
-    pub protocol: u8,
-    /// The metric. Lower values are preferred.
-    pub metric: u32,
-    /// The next hop.
-    pub gateway: Option<Ipv4Addr>,
-    /// The preferred source address.
-    pub source: Option<Ipv4Addr>,
-    /// The route type, such as unicast or unreachable.
-    pub kind: RouteType,
-}
-
-impl Route {
-    /// Returns a route for use in a delete request. It matches clusterd's route to the CIDR `to` on any
-    /// interface.
-    pub fn to(to: Cidr) -> Self {
-        Self {
-            to,
-            link: 0,
-            protocol: ROUTE_PROTOCOL,
-            metric: 0,
-            gateway: None,
-            source: None,
-            kind: RouteType::Unicast,
-        }
-    }
 }
 
 /// A netlink client for the network namespace of the thread that opened it. Its methods block and must
@@ -147,37 +105,24 @@ impl Links {
         Ok(self.links()?.into_iter().find(|link| link.name == name))
     }
 
-    /// Lists all IPv4 addresses.
-    pub fn addresses(&mut self) -> Result<Vec<InterfaceAddress>> {
-        let mut request = AddressMessage::default();
-        request.header.family = AddressFamily::Inet;
-        let request = RouteNetlinkMessage::GetAddress(request);
-        let found = self.kernel.dump("list addresses", &request)?;
-        Ok(found.into_iter().filter_map(parse_address).collect())
-    }
-
-    /// Lists the IPv4 routes of the main table.
-    pub fn routes(&mut self) -> Result<Vec<Route>> {
-        let mut request = RouteMessage::default();
-        request.header.address_family = AddressFamily::Inet;
-        let request = RouteNetlinkMessage::GetRoute(request);
-        let found = self.kernel.dump("list routes", &request)?;
-        Ok(found.into_iter().filter_map(parse_route).collect())
-    }
-
-    /// Creates a pod's veth pair, with one end in `netns`.
-    pub fn add_pod_pair(&mut self, pod: Ipv4Addr, mtu: u32, netns: BorrowedFd<'_>) -> Result<()> {
-        let name = pod_link(pod);
+    /// Creates a pod's veth pair, with one end in `netns`. `pod` is its [`naming_address`].
+    pub(super) fn add_veth_pair(
+        &mut self,
+        pod: IpAddr,
+        mtu: u32,
+        netns: BorrowedFd<'_>,
+    ) -> Result<()> {
+        let name = pod_link_name(pod);
         let peer = LinkUnspec::new_with_name(POD_INTERFACE)
             .mtu(mtu)
-            .address(pod_mac(pod).to_vec())
+            .address(pod_end_mac(pod).to_vec())
             .setns_by_fd(netns.as_raw_fd())
             .build();
 
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(&name)
             .mtu(mtu)
-            .address(host_mac(pod).to_vec())
+            .address(host_end_mac(pod).to_vec())
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
             .build();
 
@@ -215,11 +160,16 @@ impl Links {
     }
 
     /// Applies the IPv4 settings and the alias to a host-side pod link, and brings it up.
-    pub fn configure_pod_link(&mut self, link: &Link, alias: &str) -> Result<()> {
+    pub(super) fn start_pod_link(
+        &mut self,
+        link: &Link,
+        alias: &str,
+        families: DualStack<Family>,
+    ) -> Result<()> {
         let change = LinkUnspec::new_with_index(link.index)
             .up()
             .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
-            .append_extra_attribute(encode_pod_link_settings())
+            .append_extra_attribute(encode_ipv4_settings(families))
             .build();
         let request = self.kernel.handle().link().change(change).execute();
         self.kernel.run(&format!("configure {}", link.name), request)
@@ -243,36 +193,6 @@ impl Links {
         ignore_errno(result, &[libc::ENODEV])
     }
 
-    /// Adds a /32 address to a link.
-    pub fn add_address(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
-        let add = self.kernel.handle().address().add(link, IpAddr::V4(address), 32);
-        self.kernel.run(&format!("add address {address}"), add.replace().execute())
-    }
-
-    /// Makes `wanted` the only IPv4 addresses of a link. Missing ones are added as /32.
-    pub fn set_addresses(&mut self, link: u32, wanted: &[Ipv4Addr]) -> Result<()> {
-        let assigned: Vec<InterfaceAddress> =
-            self.addresses()?.into_iter().filter(|entry| entry.link == link).collect();
-
-        for address in
-            wanted.iter().filter(|want| assigned.iter().all(|entry| entry.address != **want))
-        {
-            self.add_address(link, *address)?;
-        }
-
-        for old in assigned.iter().filter(|entry| !wanted.contains(&entry.address)) {
-            self.remove_address(link, old.address)?;
-        }
-        Ok(())
-    }
-
-    fn remove_address(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
-        let message = AddressMessageBuilder::<Ipv4Addr>::new().index(link).address(address, 32);
-        let request = self.kernel.handle().address().del(message.build()).execute();
-        let result = self.kernel.run(&format!("remove address {address}"), request);
-        ignore_errno(result, &[libc::EADDRNOTAVAIL])
-    }
-
     /// Sets a link's MTU if it differs.
     pub fn set_mtu(&mut self, link: &Link, mtu: u32) -> Result<()> {
         if link.mtu == mtu {
@@ -282,74 +202,6 @@ impl Links {
         let change = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
         let request = self.kernel.handle().link().change(change).execute();
         self.kernel.run(&format!("set the MTU of {}", link.name), request)
-    }
-
-    /// Adds or replaces a permanent neighbour entry.
-    pub fn add_neighbour(&mut self, link: u32, address: Ipv4Addr, mac: [u8; 6]) -> Result<()> {
-        let add = self.kernel.handle().neighbours().add(link, IpAddr::V4(address));
-        let request = add.link_layer_address(&mac).replace().execute();
-        self.kernel.run(&format!("add neighbour {address}"), request)
-    }
-
-    /// Adds or replaces a route to `to` on a link, optionally via `gateway`. `source` is the preferred
-    /// source address.
-    pub fn add_route(
-        &mut self,
-        to: Cidr,
-        link: u32,
-        gateway: Option<Ipv4Addr>,
-        source: Option<Ipv4Addr>,
-    ) -> Result<()> {
-        let mut route = clusterd_route_builder(to).output_interface(link);
-        route = match gateway {
-            Some(gateway) => route.gateway(gateway).onlink(),
-            None => route.scope(RouteScope::Link),
-        };
-        if let Some(source) = source {
-            route = route.pref_source(source);
-        }
-
-        let request = self.kernel.handle().route().add(route.build()).replace().execute();
-        self.kernel.run(&format!("add route to {to}"), request)
-    }
-
-    /// Adds a low-priority `unreachable` route for `range`.
-    pub fn add_unreachable_route(&mut self, range: Cidr) -> Result<()> {
-        let route = clusterd_route_builder(range)
-            .kind(RouteType::Unreachable)
-            .priority(UNREACHABLE_METRIC)
-            .build();
-        let request = self.kernel.handle().route().add(route).replace().execute();
-        self.kernel.run(&format!("make {range} unreachable"), request)
-    }
-
-    /// Removes one of our routes.
-    pub fn remove_route(&mut self, route: &Route) -> Result<()> {
-        let mut message = clusterd_route_builder(route.to)
-            .scope(RouteScope::NoWhere)
-            .kind(route.kind)
-            .priority(route.metric);
-        if route.link != 0 {
-            message = message.output_interface(route.link);
-        }
-
-        let request = self.kernel.handle().route().del(message.build()).execute();
-        let result = self.kernel.run(&format!("remove route to {}", route.to), request);
-        ignore_errno(result, &[libc::ESRCH])
-    }
-
-    /// Returns the link of the default route.
-    pub fn uplink(&mut self) -> Result<Option<Link>> {
-        let routes = self.routes()?;
-        let best = routes
-            .iter()
-            .filter(|route| {
-                route.to.length() == 0 && route.kind == RouteType::Unicast && route.link != 0
-            })
-            .min_by_key(|route| route.metric);
-        let Some(best) = best else { return Ok(None) };
-
-        Ok(self.links()?.into_iter().find(|link| link.index == best.link))
     }
 }
 
@@ -388,24 +240,12 @@ pub fn concerns_peers(message: &RouteNetlinkMessage) -> bool {
     }
 }
 
-/// Returns the destination of the route whose deletion a notification reports.
-pub(crate) fn deleted_route(message: &RouteNetlinkMessage) -> Option<Cidr> {
-    let RouteNetlinkMessage::DelRoute(entry) = message else { return None };
-
-    entry.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => {
-            Some(Cidr::new(*address, entry.header.destination_prefix_length))
-        }
-        _ => None,
-    })
-}
-
 fn is_pod_link(entry: &LinkMessage) -> bool {
     let name = entry.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::IfName(name) => Some(name.as_str()),
         _ => None,
     });
-    name.and_then(address_of_link).is_some()
+    name.is_some_and(is_pod_link_name)
 }
 
 fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
@@ -427,95 +267,62 @@ fn parse_link(entry: RouteNetlinkMessage) -> Option<Link> {
     Some(link)
 }
 
-fn parse_address(entry: RouteNetlinkMessage) -> Option<InterfaceAddress> {
-    let RouteNetlinkMessage::NewAddress(entry) = entry else { return None };
+/// Returns the address from which the name and the MACs of a pod's link are derived.
+pub(super) fn naming_address(addresses: DualStack<IpAddr>) -> IpAddr {
+    addresses.get(Family::V4).unwrap_or(addresses.primary())
+}
 
-    let mut local = None;
-    let mut peer_address = None;
-    for attribute in &entry.attributes {
-        match attribute {
-            AddressAttribute::Local(IpAddr::V4(address)) => local = Some(*address),
-            AddressAttribute::Address(IpAddr::V4(address)) => peer_address = Some(*address),
-            _ => {}
+/// Returns the name of the host-side link of the pod with this [`naming_address`].
+///
+/// A name has at most 15 bytes, so it holds the last 32 bits of an IPv6 address and a checksum of the rest.
+/// The checksum tells pods apart after the node's pod CIDR has changed.
+pub(crate) fn pod_link_name(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("{POD_LINK_PREFIX}{:08x}", address.to_bits()),
+        IpAddr::V6(address) => {
+            let [prefix @ .., high, low] = address.segments();
+            let checksum = prefix.into_iter().fold(0, u16::wrapping_add);
+            format!("{POD_LINK_PREFIX}{checksum:04x}{high:04x}{low:04x}")
         }
     }
+}
 
-    Some(InterfaceAddress {
-        address: local.or(peer_address)?,
-        length: entry.header.prefix_len,
-        link: entry.header.index,
+pub(crate) fn is_pod_link_name(name: &str) -> bool {
+    name.strip_prefix(POD_LINK_PREFIX).is_some_and(|hex| {
+        matches!(hex.len(), 8 | 12) && hex.bytes().all(|digit| digit.is_ascii_hexdigit())
     })
 }
 
-fn parse_route(entry: RouteNetlinkMessage) -> Option<Route> {
-    let RouteNetlinkMessage::NewRoute(entry) = entry else { return None };
-    let header = &entry.header;
-    if header.table != RouteHeader::RT_TABLE_MAIN {
-        return None;
-    }
-
-    let mut to = Ipv4Addr::UNSPECIFIED;
-    let mut link = 0;
-    let mut metric = 0;
-    let mut gateway = None;
-    let mut source = None;
-    for attribute in &entry.attributes {
-        match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(address)) => to = *address,
-            RouteAttribute::Gateway(RouteAddress::Inet(address)) => gateway = Some(*address),
-            RouteAttribute::PrefSource(RouteAddress::Inet(address)) => source = Some(*address),
-            RouteAttribute::Oif(index) => link = *index,
-            RouteAttribute::Priority(priority) => metric = *priority,
-            _ => {}
-        }
-    }
-
-    let to = Cidr::new(to, header.destination_prefix_length);
-    Some(Route {
-        to,
-        link,
-        protocol: header.protocol.into(),
-        metric,
-        gateway,
-        source,
-        kind: header.kind,
-    })
-}
-
-/// Returns the name of the host-side link of the pod at `address`.
-pub fn pod_link(address: Ipv4Addr) -> String {
-    format!("{POD_LINK_PREFIX}{:08x}", u32::from(address))
-}
-
-/// Parses the pod IP from the name of a host-side link.
-pub fn address_of_link(name: &str) -> Option<Ipv4Addr> {
+/// Returns the IPv4 address that a pod's link is named after.
+pub(super) fn address_in_name(name: &str) -> Option<IpAddr> {
     let hex = name.strip_prefix(POD_LINK_PREFIX).filter(|hex| hex.len() == 8)?;
-    u32::from_str_radix(hex, 16).ok().map(Ipv4Addr::from)
+    Some(u32::from_str_radix(hex, 16).ok()?.to_be_bytes().into())
 }
 
-/// Returns the locally administered MAC of a pod's interface, derived from the pod IP.
-pub fn pod_mac(address: Ipv4Addr) -> [u8; 6] {
-    let [a, b, c, d] = address.octets();
+/// Returns the locally administered MAC of a pod's interface.
+pub(super) fn pod_end_mac(address: IpAddr) -> [u8; 6] {
+    let [.., a, b, c, d] = to_number(address).to_be_bytes();
     [0x0a, 0x58, a, b, c, d]
 }
 
 /// Returns the MAC of the host end of a pod's veth pair.
-pub fn host_mac(address: Ipv4Addr) -> [u8; 6] {
-    let [a, b, c, d] = address.octets();
+pub(super) fn host_end_mac(address: IpAddr) -> [u8; 6] {
+    let [.., a, b, c, d] = to_number(address).to_be_bytes();
     [0x0e, 0x58, a, b, c, d]
 }
 
-fn clusterd_route_builder(to: Cidr) -> RouteMessageBuilder<Ipv4Addr> {
-    RouteMessageBuilder::<Ipv4Addr>::new()
-        .destination_prefix(to.base(), to.length())
-        .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
-}
+/// Encodes the settings of a link that carries `families` as raw netlink attributes, because the netlink
+/// crate's typed attribute omits settings that are 0.
+pub(super) fn encode_ipv4_settings(families: DualStack<Family>) -> LinkAttribute {
+    let values = match families.get(Family::V4) {
+        Some(_) => POD_LINK_SETTINGS.as_slice(),
+        None => IPV6_ONLY_LINK_SETTINGS.as_slice(),
+    };
 
-/// Encodes [`POD_LINK_SETTINGS`] as raw netlink attributes, because the netlink crate's typed attribute
-/// omits settings that are 0.
-pub(super) fn encode_pod_link_settings() -> LinkAttribute {
-    let settings = POD_LINK_SETTINGS
-        .map(|(setting, value)| DefaultNla::new(setting, value.to_ne_bytes().to_vec()));
+    let settings: Vec<_> = values
+        .iter()
+        .map(|(setting, value)| DefaultNla::new(*setting, value.to_ne_bytes().to_vec()))
+        .collect();
     let mut bytes = vec![0; settings.as_slice().buffer_len()];
     settings.as_slice().emit(&mut bytes);
 
@@ -543,12 +350,26 @@ mod tests {
 
     #[test]
     fn link_name_round_trips_the_pod_ip() {
-        let address = Ipv4Addr::new(10, 42, 0, 7);
+        let address = std::net::Ipv4Addr::new(10, 42, 0, 7);
         let name = pod_link(address);
         assert_eq!(name, "cld0a2a0007");
         assert!(name.len() <= 15, "name exceeds IFNAMSIZ");
         assert_eq!(address_of_link(&name), Some(address));
         assert_eq!(address_of_link("clusterd0"), None);
         assert_ne!(pod_mac(address), host_mac(address));
+    }
+
+    #[test]
+    fn only_pods_without_ipv4_get_the_longer_name() {
+        for (addresses, expected) in [
+            ("fd00:42::7,10.42.0.7", "cld0a2a0007"),
+            ("fd00:42::7", "cldfd4200000007"),
+            ("fd00:42:0:1::7", "cldfd4300000007"),
+        ] {
+            assert_eq!(pod_link_name(naming_address(addresses.parse().unwrap())), expected);
+            assert!(is_pod_link_name(expected));
+        }
+
+        assert!(!is_pod_link_name("cld-backup0"));
     }
 }

@@ -3,19 +3,26 @@
 //! Every step is idempotent. The kubelet calls `attach` again after a restart, and an interrupted attach
 //! is repaired by repeating it. All state is in the kernel and in the IPAM lease files.
 
+mod compat;
 pub mod connection;
 pub mod docker_user;
+pub(super) mod forwarding;
 pub(super) mod hooks;
 pub mod host;
 pub mod ipam;
+pub(super) mod ipv6;
 pub mod links;
+pub(super) mod routes;
 pub mod tunnel;
+mod veth;
 
-use std::collections::BTreeMap;
+pub use compat::{PodSubnet, gateway};
+pub(super) use ipv6::disable_ipv6;
+pub(super) use veth::in_namespace;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsFd;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,40 +32,59 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::{Notify, watch};
 
-use crate::client::node::{PodAddresses, PodNetwork, PodRef, PortMapping};
-use crate::stdx::cidr::Cidr;
+use crate::client::node::{IpPortMapping, PodAddresses, PodNetwork, PodRef, PortMapping};
+use crate::stdx::ip::{DualStack, Family, HasFamily, IpCidr};
 
 use hooks::{PolicyHooks, ResolverHooks};
-use ipam::{Ipam, Lease};
-use links::{LinkMonitor, Links, POD_INTERFACE, address_of_link, host_mac, pod_link, pod_mac};
+use ipam::{Allocator, PodLease, recorded_addresses};
+use links::{Links, is_pod_link_name, naming_address, pod_link_name};
+use veth::VethPair;
 
 /// How long pod network setup waits for the node's pod CIDR before it fails and is retried.
 const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long pod network setup waits for the next netlink notification while the pod's veth is not yet up.
-const LINK_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The network parameters of this node's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PodSubnet {
-    /// The node's pod CIDR.
-    pub range: Cidr,
+pub(crate) struct PodSubnets {
+    /// The node's pod CIDRs, in the order of the cluster's families. The second can be added later.
+    pub(crate) ranges: DualStack<IpCidr>,
     /// The MTU of pod interfaces.
-    pub mtu: u32,
+    pub(crate) mtu: u32,
+}
+
+impl PodSubnets {
+    pub(crate) fn gateway(self, family: Family) -> Option<IpAddr> {
+        gateway_of(self.ranges.get(family)?)
+    }
+}
+
+/// Provides the node's pod CIDRs.
+#[async_trait]
+pub(super) trait SubnetSource: Send + Sync {
+    /// Waits until the node has a pod CIDR. Returns `None` if it will get none.
+    async fn wait(&self) -> Option<PodSubnets>;
+}
+
+#[async_trait]
+impl SubnetSource for watch::Receiver<Option<PodSubnets>> {
+    async fn wait(&self) -> Option<PodSubnets> {
+        let mut receiver = self.clone();
+        receiver.wait_for(Option::is_some).await.ok().and_then(|subnets| *subnets)
+    }
 }
 
 /// Returns the pod gateway address, which is the first host address of the pod CIDR.
-pub fn gateway(range: Cidr) -> Option<Ipv4Addr> {
+pub(crate) fn gateway_of(range: IpCidr) -> Option<IpAddr> {
     range.nth(1)
 }
 
 /// The pod network of this node.
 #[derive(Clone)]
 pub struct Network {
-    ipam: Arc<Mutex<Ipam>>,
-    subnet: watch::Receiver<Option<PodSubnet>>,
+    ipam: Arc<Mutex<Allocator>>,
+    subnet: Arc<dyn SubnetSource>,
     /// Notified when the host port mappings change.
     ports_changed: Arc<Notify>,
     pub(super) policies: Option<Arc<dyn PolicyHooks>>,
@@ -66,18 +92,21 @@ pub struct Network {
 }
 
 impl Network {
-    /// Restores state from the lease files in `directory` and from the existing links. `subnet` is set
-    /// once the node has a pod CIDR.
-    pub fn open(
+    /// Restores state from the lease files in `directory` and from the existing links.
+    pub(super) fn restore(
         directory: &Path,
         links: &mut Links,
-        subnet: watch::Receiver<Option<PodSubnet>>,
+        subnet: Arc<dyn SubnetSource>,
     ) -> anyhow::Result<Self> {
         let mut live = Vec::new();
         for link in links.links()? {
-            let Some(address) = address_of_link(&link.name) else { continue };
-            if Lease::from_label(&link.alias).is_some() {
-                live.push((address, link.alias));
+            if !is_pod_link_name(&link.name) {
+                continue;
+            }
+
+            if PodLease::from_label(&link.alias).is_some() {
+                let addresses = recorded_addresses(&link).into_iter();
+                live.extend(addresses.map(|address| (address, link.alias.clone())));
             } else {
                 // This veth is left over from a pod network setup that was interrupted before it set the
                 // interface alias.
@@ -85,8 +114,8 @@ impl Network {
             }
         }
 
-        let ipam = Ipam::open(directory, &live)?;
-        tracing::info!(pods = ipam.leases().len(), "pod network initialized");
+        let ipam = Allocator::open(directory, &live)?;
+        tracing::info!(addresses = ipam.leases().len(), "pod network initialized");
 
         let ipam = Arc::new(Mutex::new(ipam));
         Ok(Self { ipam, subnet, ports_changed: Arc::default(), policies: None, resolvers: None })
@@ -95,8 +124,8 @@ impl Network {
     /// Returns a pod network that only passes on the addresses of pods that CNI plug-ins have attached.
     pub(super) fn external() -> Self {
         Self {
-            ipam: Arc::new(Mutex::new(Ipam::external(BTreeMap::new()))),
-            subnet: watch::channel(None).1,
+            ipam: Arc::new(Mutex::new(Allocator::external(BTreeMap::new()))),
+            subnet: Arc::new(watch::channel(None::<PodSubnets>).1),
             ports_changed: Arc::default(),
             policies: None,
             resolvers: None,
@@ -104,14 +133,14 @@ impl Network {
     }
 
     /// Replaces the addresses of a network from [`Self::external`].
-    pub(super) fn set_external_leases(&self, leases: BTreeMap<Ipv4Addr, Lease>) {
-        let old_ports = self.host_ports();
-        *self.ipam.lock() = Ipam::external(leases);
+    pub(super) fn set_external_leases(&self, leases: BTreeMap<IpAddr, PodLease>) {
+        let old_ports = Family::ALL.map(|family| self.host_ports_in(family));
+        *self.ipam.lock() = Allocator::external(leases);
 
         if let Some(policies) = &self.policies {
             policies.addresses_changed();
         }
-        if self.host_ports() != old_ports {
+        if Family::ALL.map(|family| self.host_ports_in(family)) != old_ports {
             self.ports_changed.notify_one();
         }
     }
@@ -126,14 +155,14 @@ impl Network {
         Self { resolvers: Some(resolvers), ..self }
     }
 
-    pub(super) fn ipam(&self) -> Arc<Mutex<Ipam>> {
+    pub(super) fn ipam(&self) -> Arc<Mutex<Allocator>> {
         self.ipam.clone()
     }
 
-    /// Returns all host port mappings, each with its pod's IP.
-    pub fn host_ports(&self) -> Vec<(Ipv4Addr, PortMapping)> {
+    /// Returns the host port mappings of the pods that have an address of `family`, each with that address.
+    pub(crate) fn host_ports_in(&self, family: Family) -> Vec<(IpAddr, IpPortMapping)> {
         let ipam = self.ipam.lock();
-        let leases = ipam.leases().iter();
+        let leases = ipam.leases().iter().filter(|(address, _)| address.family() == family);
         leases
             .flat_map(|(address, lease)| lease.ports.iter().map(|port| (*address, port.clone())))
             .collect()
@@ -144,55 +173,56 @@ impl Network {
         self.ports_changed.notified().await;
     }
 
-    async fn wait_for_subnet(&self) -> anyhow::Result<PodSubnet> {
-        let mut subnet = self.subnet.clone();
-        let known = tokio::time::timeout(POD_CIDR_TIMEOUT, subnet.wait_for(Option::is_some));
+    async fn wait_for_subnets(&self) -> anyhow::Result<PodSubnets> {
+        let known = tokio::time::timeout(POD_CIDR_TIMEOUT, self.subnet.wait());
         let known = known.await.context("the node has no pod CIDR yet (spec.podCIDR)")?;
-        known.ok().and_then(|subnet| *subnet).context("the pod network is shutting down")
+        known.context("the pod network is shutting down")
     }
 
     fn attach_blocking(
         &self,
         pod: &PodRef,
         path: &Path,
-        ports: &[PortMapping],
-        subnet: PodSubnet,
-    ) -> anyhow::Result<Ipv4Addr> {
-        let PodSubnet { range, mtu } = subnet;
+        ports: &[IpPortMapping],
+        subnets: PodSubnets,
+    ) -> anyhow::Result<DualStack<IpAddr>> {
         let netns = File::open(path).with_context(|| format!("open {}", path.display()))?;
         let inode = netns.metadata()?.ino();
-        let gateway = self::gateway(range).context("the node's pod CIDR is too small")?;
 
         let mut links = Links::open()?;
-        if let Err(error) = docker_user::ensure_before_pod() {
-            tracing::warn!("failed to add iptables rules; pod traffic may be dropped: {error:#}");
+        for family in subnets.ranges.families().iter() {
+            if let Err(error) = docker_user::ForwardRules::of(family).ensure_before_pod() {
+                tracing::warn!(
+                    "failed to add iptables rules; pod traffic may be dropped: {error:#}"
+                );
+            }
         }
 
-        let lease = Lease::new(pod, inode, ports);
-        let address = self.reuse_or_allocate_address(&mut links, range, &lease)?;
-        let result =
-            self.ensure_pod_veth_pair(&mut links, pod, address, mtu, &netns).and_then(|()| {
-                configure_pod_veth_pair(&mut links, &lease, address, gateway, mtu, &netns)
-            });
+        let lease = PodLease::new(pod, inode, ports);
+        let addresses = self.reuse_or_allocate_addresses(&mut links, subnets.ranges, &lease)?;
+        let pair = VethPair { addresses, subnets, netns: &netns };
+        let result = self
+            .ensure_pod_veth_pair(&mut links, pod, &pair)
+            .and_then(|()| pair.configure(&mut links, &lease));
         if let Err(error) = result {
-            // Remove the partly configured link, but keep the address for the pod's next attempt.
-            links.remove_link(&pod_link(address))?;
+            // Remove the partly configured link, but keep the addresses for the pod's next attempt.
+            links.remove_link(&pair.name())?;
             return Err(error.context(format!("connect pod {}/{}", pod.namespace, pod.name)));
         }
 
-        self.attach_resolver(pod, address, netns);
+        self.attach_resolver(pod, addresses, netns);
         if !ports.is_empty() {
             self.ports_changed.notify_one();
         }
 
-        tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %address, "set up pod network");
-        Ok(address)
+        tracing::debug!(pod = %pod.name, namespace = %pod.namespace, %addresses, "set up pod network");
+        Ok(addresses)
     }
 
     /// Gives the pod of a stack Docker's resolver. Blocks.
-    pub(super) fn attach_resolver(&self, pod: &PodRef, address: Ipv4Addr, netns: File) {
+    pub(super) fn attach_resolver(&self, pod: &PodRef, addresses: DualStack<IpAddr>, netns: File) {
         if let Some(resolvers) = &self.resolvers
-            && let Err(error) = resolvers.attach(&pod.uid, address, netns)
+            && let Err(error) = resolvers.attach(&pod.uid, addresses, netns)
         {
             // Most pods of a stack never use the address.
             tracing::warn!(pod = %pod.name, namespace = %pod.namespace, "127.0.0.11 will not answer: {error:#}");
@@ -204,65 +234,69 @@ impl Network {
         &self,
         links: &mut Links,
         pod: &PodRef,
-        address: Ipv4Addr,
-        mtu: u32,
-        netns: &File,
+        pair: &VethPair<'_>,
     ) -> anyhow::Result<()> {
-        if links.link(&pod_link(address))?.is_some() {
+        if links.link(&pair.name())?.is_some() {
             return Ok(());
         }
 
         if let Some(policies) = &self.policies {
             policies.apply_to_new_pod(&pod.namespace)?;
         }
-        Ok(links.add_pod_pair(address, mtu, netns.as_fd())?)
+        pair.create(links)
     }
 
-    /// Returns the pod's existing IP if its network namespace is unchanged, and otherwise allocates a new
-    /// IP.
-    fn reuse_or_allocate_address(
+    /// Returns the pod's existing addresses if its network namespace is unchanged, even if the node has
+    /// gained a family since. Otherwise allocates new ones. They are in the order of `ranges`.
+    fn reuse_or_allocate_addresses(
         &self,
         links: &mut Links,
-        range: Cidr,
-        lease: &Lease,
-    ) -> anyhow::Result<Ipv4Addr> {
+        ranges: DualStack<IpCidr>,
+        lease: &PodLease,
+    ) -> anyhow::Result<DualStack<IpAddr>> {
         let existing = {
             let ipam = self.ipam.lock();
-            ipam.of(&lease.uid).map(|(address, existing)| (address, existing.netns))
+            ipam.of(&lease.uid).map(|(addresses, existing)| (addresses, existing.netns))
         };
 
         match existing {
-            Some((address, netns)) if netns == lease.netns => {
-                self.ipam.lock().renew(address, lease.clone())?;
-                return Ok(address);
+            Some((addresses, netns)) if netns == lease.netns => {
+                for address in addresses.iter() {
+                    self.ipam.lock().renew(address, lease.clone())?;
+                }
+
+                let primary = addresses.get(ranges.primary().family());
+                let ordered = DualStack::first_of_each(primary.into_iter().chain(addresses.iter()));
+                return Ok(ordered.unwrap_or(addresses));
             }
-            Some((address, _)) => {
-                // The pod has a new sandbox. Release the old sandbox's link and address.
-                links.remove_link(&pod_link(address))?;
-                self.release(address)?;
-            }
+            // The pod has a new sandbox.
+            Some((addresses, _)) => self.release(links, addresses)?,
             None => {}
         }
 
-        Ok(self.ipam.lock().allocate(range, lease.clone())?)
+        Ok(self.ipam.lock().allocate(ranges, lease)?)
     }
 
-    fn release(&self, address: Ipv4Addr) -> anyhow::Result<()> {
-        // First, because the next pod may get the address at once.
-        if let Some(resolvers) = &self.resolvers {
-            resolvers.detach(address);
+    /// Removes a pod's link and frees its addresses.
+    fn release(&self, links: &mut Links, addresses: DualStack<IpAddr>) -> anyhow::Result<()> {
+        links.remove_link(&pod_link_name(naming_address(addresses)))?;
+
+        for address in addresses.iter() {
+            // First, because the next pod may get the address at once.
+            if let Some(resolvers) = &self.resolvers {
+                resolvers.detach(address);
+            }
+            self.ipam.lock().release(address)?;
         }
-        self.ipam.lock().release(address)?;
         Ok(())
     }
 
     fn detach_blocking(&self, uid: &str) -> anyhow::Result<()> {
         let existing =
-            self.ipam.lock().of(uid).map(|(address, lease)| (address, lease.ports.len()));
-        let Some((address, ports)) = existing else { return Ok(()) };
+            self.ipam.lock().of(uid).map(|(addresses, lease)| (addresses, lease.ports.len()));
+        let Some((addresses, ports)) = existing else { return Ok(()) };
 
-        Links::open()?.remove_link(&pod_link(address))?;
-        self.release(address)?;
+        self.release(&mut Links::open()?, addresses)?;
 
         if let Some(policies) = &self.policies {
             policies.addresses_changed();
@@ -271,7 +305,7 @@ impl Network {
             self.ports_changed.notify_one();
         }
 
-        tracing::debug!(uid, %address, "removed pod veth and released pod IP");
+        tracing::debug!(uid, %addresses, "removed pod veth and released pod IP");
         Ok(())
     }
 }
@@ -284,17 +318,28 @@ impl PodNetwork for Network {
         netns: &Path,
         ports: &[PortMapping],
     ) -> anyhow::Result<PodAddresses> {
-        let subnet = self.wait_for_subnet().await?;
+        let ports: Vec<_> = ports.iter().map(IpPortMapping::from).collect();
+        self.attach_dual_stack(pod, netns, &ports).await
+    }
+
+    async fn attach_dual_stack(
+        &self,
+        pod: &PodRef,
+        netns: &Path,
+        ports: &[IpPortMapping],
+    ) -> anyhow::Result<PodAddresses> {
+        let subnets = self.wait_for_subnets().await?;
 
         let this = self.clone();
         let pod = pod.clone();
         let netns = netns.to_owned();
         let ports = ports.to_vec();
-        let address =
-            tokio::task::spawn_blocking(move || this.attach_blocking(&pod, &netns, &ports, subnet))
-                .await??;
+        let addresses = tokio::task::spawn_blocking(move || {
+            this.attach_blocking(&pod, &netns, &ports, subnets)
+        })
+        .await??;
 
-        Ok(PodAddresses { ips: vec![IpAddr::V4(address)] })
+        Ok(PodAddresses { ips: addresses.iter().collect() })
     }
 
     async fn detach(&self, uid: &str) -> anyhow::Result<()> {
@@ -304,7 +349,10 @@ impl PodNetwork for Network {
     }
 
     async fn list(&self) -> Vec<String> {
-        self.ipam.lock().leases().values().map(|lease| lease.uid.clone()).collect()
+        let ipam = self.ipam.lock();
+        let mut seen = BTreeSet::new();
+        let uids = ipam.leases().values().map(|lease| &lease.uid);
+        uids.filter(|uid| seen.insert(*uid)).cloned().collect()
     }
 
     fn set_pods(&self, pods: Vec<Arc<Pod>>, is_complete: bool) {
@@ -322,84 +370,6 @@ impl PodNetwork for Network {
             None => Ok(()),
         }
     }
-}
-
-/// Turns IPv6 off on the host's end of a pod's link. Otherwise the pod could reach the host at its
-/// link-local address, which no policy filters.
-pub(super) fn disable_ipv6(link: &str) {
-    // The file does not exist if the kernel has no IPv6.
-    if let Err(error) = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1")
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(link, %error, "failed to disable IPv6 on a pod's link");
-    }
-}
-
-/// Configures both ends of the pod's veth pair.
-fn configure_pod_veth_pair(
-    links: &mut Links,
-    lease: &Lease,
-    address: Ipv4Addr,
-    gateway: Ipv4Addr,
-    mtu: u32,
-    netns: &File,
-) -> anyhow::Result<()> {
-    let name = pod_link(address);
-    disable_ipv6(&name);
-
-    let link = links.link(&name)?.with_context(|| format!("link {name} disappeared"))?;
-    links.set_mtu(&link, mtu)?;
-    links.configure_pod_link(&link, &lease.label())?;
-
-    links.add_address(link.index, gateway)?;
-    links.add_neighbour(link.index, address, pod_mac(address))?;
-    links.add_route(Cidr::new(address, 32), link.index, None, Some(gateway))?;
-
-    let mut monitor = LinkMonitor::open()?;
-    in_namespace(netns, || configure_pod_netns(address, gateway, mtu))??;
-
-    // The veth end that came up first drops packets until the kernel sees a carrier from the other end.
-    let running = links.link(&name)?.is_some_and(|link| link.running);
-    if !running && !monitor.wait_running(link.index, LINK_UP_TIMEOUT)? {
-        tracing::warn!(link = %name, "timed out waiting for pod link to come up");
-    }
-    Ok(())
-}
-
-/// Blocks while `work` runs on a new thread, so that no pooled thread is left in the namespace.
-pub(super) fn in_namespace<T: Send>(
-    netns: &File,
-    work: impl FnOnce() -> T + Send,
-) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let builder = std::thread::Builder::new().name("netns".to_owned());
-        let thread = builder.spawn_scoped(scope, || -> io::Result<T> {
-            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
-            Ok(work())
-        })?;
-        thread.join().map_err(|_| io::Error::other("the thread in a pod's namespace panicked"))?
-    })
-}
-
-/// Configures the pod's namespace: loopback, address, gateway neighbour and default route.
-fn configure_pod_netns(address: Ipv4Addr, gateway: Ipv4Addr, mtu: u32) -> anyhow::Result<()> {
-    let mut links = Links::open()?;
-    let all = links.links()?;
-    for link in &all {
-        if link.name == "lo" || link.name == POD_INTERFACE {
-            links.up(link.index, &link.name)?;
-        }
-    }
-
-    let link = all.iter().find(|link| link.name == POD_INTERFACE);
-    let link = link.with_context(|| format!("the pod has no {POD_INTERFACE}"))?;
-    links.set_mtu(link, mtu)?;
-
-    links.add_address(link.index, address)?;
-    links.add_neighbour(link.index, gateway, host_mac(address))?;
-    links.add_route(Cidr::new(gateway, 32), link.index, None, None)?;
-    links.add_route(Cidr::new(Ipv4Addr::UNSPECIFIED, 0), link.index, Some(gateway), None)?;
-    Ok(())
 }
 
 // Former names, kept for compatibility.

@@ -4,18 +4,24 @@
 //! programmed from the Node objects.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
+use sha2::{Digest as _, Sha256};
 
 use crate::net::netlink::Result;
+use crate::stdx::ip::{DualStack, Family, HasFamily, from_octets};
 use crate::stdx::limits::TUNNEL_PORT;
 
-use super::links::{Link, Links, encode_pod_link_settings, ignore_errno};
+use super::ipv6;
+use super::links::{Link, Links, encode_ipv4_settings, ignore_errno};
+use super::routes::address_family;
+
+pub use super::compat::tunnel_mac;
 
 /// The name of the VXLAN link.
 pub const TUNNEL_LINK: &str = "clusterd-vxlan";
@@ -23,39 +29,58 @@ pub const TUNNEL_LINK: &str = "clusterd-vxlan";
 pub(crate) const WIREGUARD_LINK: &str = "clusterd-wg";
 /// The VXLAN network identifier (VNI).
 const VXLAN_VNI: u32 = 201;
-/// The bytes that VXLAN adds to a packet: the outer IP, UDP, VXLAN and Ethernet headers.
+/// The bytes that VXLAN adds to a packet: the outer IPv4, UDP, VXLAN and Ethernet headers.
 pub const VXLAN_OVERHEAD_BYTES: u32 = 50;
 
 /// An Ethernet MAC address.
 pub type Mac = [u8; 6];
 
-/// Returns the locally administered MAC of a node's VXLAN link, derived from the node IP.
-pub fn tunnel_mac(node: Ipv4Addr) -> Mac {
-    let [a, b, c, d] = node.octets();
-    [0x06, 0x58, a, b, c, d]
+/// Returns the locally administered MAC of a node's VXLAN link, derived from the node IP. Its first byte
+/// tells the family.
+pub(in crate::net) fn vxlan_mac(node: IpAddr) -> Mac {
+    match node {
+        IpAddr::V4(node) => {
+            let [a, b, c, d] = node.octets();
+            [0x06, 0x58, a, b, c, d]
+        }
+        // Hosts may differ in any part of their addresses.
+        IpAddr::V6(node) => {
+            let [a, b, c, d, e, ..]: [u8; 32] = Sha256::digest(node.octets()).into();
+            [0x02, a, b, c, d, e]
+        }
+    }
 }
 
 impl Links {
-    /// Creates or updates the VXLAN link. Returns its index.
-    pub fn ensure_tunnel(&mut self, mac: Mac, mtu: u32, address: Ipv4Addr) -> Result<u32> {
+    /// Creates or updates the VXLAN link, which sends packets of the family `underlay`. Returns its index.
+    pub(in crate::net) fn ensure_vxlan_link(
+        &mut self,
+        underlay: Family,
+        mac: Mac,
+        mtu: u32,
+        addresses: DualStack<IpAddr>,
+    ) -> Result<u32> {
         let link = match self.link(TUNNEL_LINK)? {
             Some(link) => link,
             None => {
-                let vxlan = LinkVxlan::new(TUNNEL_LINK, VXLAN_VNI).port(TUNNEL_PORT);
+                let mut vxlan = LinkVxlan::new(TUNNEL_LINK, VXLAN_VNI).port(TUNNEL_PORT);
+                if underlay == Family::V6 {
+                    vxlan = vxlan.local6(Ipv6Addr::UNSPECIFIED);
+                }
+
                 let vxlan = vxlan.learning(false).mtu(mtu).address(mac.to_vec()).build();
                 self.add_link(TUNNEL_LINK, vxlan)?;
                 self.link(TUNNEL_LINK)?.unwrap_or_default()
             }
         };
 
-        if link.mac != mac || link.mtu != mtu || !link.up {
-            let change = LinkUnspec::new_with_index(link.index).mtu(mtu).address(mac.to_vec());
-            let change = change.append_extra_attribute(encode_pod_link_settings()).up().build();
+        if link.mac != mac {
+            let change = LinkUnspec::new_with_index(link.index).address(mac.to_vec()).build();
             let request = self.kernel.handle().link().change(change).execute();
             self.kernel.run(&format!("configure {TUNNEL_LINK}"), request)?;
         }
 
-        self.set_addresses(link.index, &[address])?;
+        self.start_tunnel(&link, mtu, addresses)?;
         Ok(link.index)
     }
 
@@ -67,59 +92,92 @@ impl Links {
         Ok(self.link(WIREGUARD_LINK)?.unwrap_or_default())
     }
 
-    /// Sets the MTU and the address of the WireGuard link and brings it up, which binds its port.
-    pub(crate) fn start_wireguard_link(
+    /// Sets the MTU and the addresses of a tunnel and brings it up, which binds its port.
+    pub(in crate::net) fn start_tunnel(
         &mut self,
         link: &Link,
         mtu: u32,
-        address: Ipv4Addr,
+        addresses: DualStack<IpAddr>,
     ) -> Result<()> {
-        if link.mtu != mtu || !link.up {
-            let change = LinkUnspec::new_with_index(link.index).mtu(mtu);
-            let change = change.append_extra_attribute(encode_pod_link_settings()).up().build();
-            let request = self.kernel.handle().link().change(change).execute();
-            self.kernel.run(&format!("bring up {WIREGUARD_LINK} on {TUNNEL_PORT}/udp"), request)?;
+        // First, because a link with a small MTU has no IPv6 settings.
+        self.set_mtu(link, mtu)?;
+        if addresses.get(Family::V6).is_some() {
+            ipv6::enable_without_autoconfiguration(&link.name)?;
         }
-        self.set_addresses(link.index, &[address])
+
+        // A needless change would be notified, and so cause the next sync.
+        let gains_ipv4 = addresses.get(Family::V4).is_some()
+            && self.ip_addresses(Family::V4)?.iter().all(|assigned| assigned.link != link.index);
+        if !link.up || gains_ipv4 {
+            let settings = encode_ipv4_settings(addresses.families());
+            let change = LinkUnspec::new_with_index(link.index).append_extra_attribute(settings);
+            let request = self.kernel.handle().link().change(change.up().build()).execute();
+            self.kernel.run(&format!("bring up {} on {TUNNEL_PORT}/udp", link.name), request)?;
+        }
+
+        for address in addresses.iter() {
+            self.set_ip_addresses(link.index, address.family(), &[address])?;
+        }
+        Ok(())
     }
 
     /// Lists the permanent neighbour entries of a link.
-    pub fn neighbours(&mut self, link: &Link) -> Result<BTreeMap<Ipv4Addr, Mac>> {
-        Ok(self.neighbour_entries(link, AddressFamily::Inet)?.into_iter().collect())
+    pub(in crate::net) fn ip_neighbours(
+        &mut self,
+        link: u32,
+        family: Family,
+    ) -> Result<Vec<(IpAddr, Mac)>> {
+        self.neighbour_entries(link, address_family(family))
+    }
+
+    /// Adds or replaces a permanent neighbour entry.
+    pub(in crate::net) fn add_ip_neighbour(
+        &mut self,
+        link: u32,
+        address: IpAddr,
+        mac: Mac,
+    ) -> Result<()> {
+        let add = self.kernel.handle().neighbours().add(link, address);
+        let request = add.link_layer_address(&mac).replace().execute();
+        self.kernel.run(&format!("add neighbour {address}"), request)
     }
 
     /// Lists the permanent FDB entries of a link, as a map from MAC to remote node IP.
-    pub fn fdb_entries(&mut self, link: &Link) -> Result<BTreeMap<Mac, Ipv4Addr>> {
+    pub(in crate::net) fn vxlan_remotes(&mut self, link: u32) -> Result<BTreeMap<Mac, IpAddr>> {
         let found = self.neighbour_entries(link, AddressFamily::Bridge)?;
         Ok(found.into_iter().map(|(address, mac)| (mac, address)).collect())
     }
 
     fn neighbour_entries(
         &mut self,
-        link: &Link,
+        link: u32,
         family: AddressFamily,
-    ) -> Result<Vec<(Ipv4Addr, Mac)>> {
+    ) -> Result<Vec<(IpAddr, Mac)>> {
         let mut request = NeighbourMessage::default();
         request.header.family = family;
         let request = RouteNetlinkMessage::GetNeighbour(request);
         let found = self.kernel.dump("list neighbours", &request)?;
-        Ok(found.iter().filter_map(|entry| parse_permanent_entry(entry, link.index)).collect())
+        Ok(found.iter().filter_map(|entry| parse_permanent_entry(entry, link)).collect())
     }
 
     /// Deletes a neighbour entry. Succeeds if it does not exist.
-    pub fn remove_neighbour(&mut self, link: u32, address: Ipv4Addr) -> Result<()> {
+    pub(in crate::net) fn remove_ip_neighbour(&mut self, link: u32, address: IpAddr) -> Result<()> {
         let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Inet;
+        message.header.family = address_family(address.family());
         message.header.ifindex = link;
-        let address = NeighbourAddress::Inet(address);
-        message.attributes.push(NeighbourAttribute::Destination(address));
+        message.attributes.push(NeighbourAttribute::Destination(address.into()));
         self.remove_neighbour_entry(message)
     }
 
     /// Adds or replaces the FDB entry that sends frames for `mac` to the node `to`.
-    pub fn add_fdb_entry(&mut self, link: u32, mac: Mac, to: Ipv4Addr) -> Result<()> {
+    pub(in crate::net) fn add_vxlan_remote(
+        &mut self,
+        link: u32,
+        mac: Mac,
+        to: IpAddr,
+    ) -> Result<()> {
         let add = self.kernel.handle().neighbours().add_bridge(link, &mac);
-        let add = add.flags(NeighbourFlags::Own).destination(IpAddr::V4(to)).replace();
+        let add = add.flags(NeighbourFlags::Own).destination(to).replace();
         self.kernel.run(&format!("add FDB entry for {to}"), add.execute())
     }
 
@@ -139,7 +197,7 @@ impl Links {
     }
 }
 
-fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4Addr, Mac)> {
+fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(IpAddr, Mac)> {
     let RouteNetlinkMessage::NewNeighbour(entry) = entry else { return None };
     let header = &entry.header;
     if header.ifindex != link || header.state != NeighbourState::Permanent {
@@ -150,10 +208,15 @@ fn parse_permanent_entry(entry: &RouteNetlinkMessage, link: u32) -> Option<(Ipv4
     let mut mac = None;
     for attribute in &entry.attributes {
         match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(*ip),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                address = Some(IpAddr::V4(*ip));
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                address = Some(IpAddr::V6(*ip));
+            }
             // The netlink crate leaves the IP address of an FDB (AF_BRIDGE) entry as raw bytes.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                address = <[u8; 4]>::try_from(bytes.as_slice()).ok().map(Ipv4Addr::from);
+                address = from_octets(bytes);
             }
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
             _ => {}

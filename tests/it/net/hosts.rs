@@ -14,8 +14,8 @@ use super::podnet::{fetch, serve};
 const TRANSFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Starts TCP and UDP echo servers.
-fn echo(space: &Namespace, port: u16) {
-    let tcp = space.run(move || TcpListener::bind(("0.0.0.0", port)).unwrap());
+pub fn echo(space: &Namespace, address: SocketAddr) {
+    let tcp = space.run(move || TcpListener::bind(address).unwrap());
     std::thread::spawn(move || {
         for stream in tcp.incoming() {
             let mut stream = stream.unwrap();
@@ -25,7 +25,7 @@ fn echo(space: &Namespace, port: u16) {
             });
         }
     });
-    let udp = space.run(move || UdpSocket::bind(("0.0.0.0", port)).unwrap());
+    let udp = space.run(move || UdpSocket::bind(address).unwrap());
     std::thread::spawn(move || {
         let mut buffer = vec![0; 65_536];
         while let Ok((length, from)) = udp.recv_from(&mut buffer) {
@@ -35,7 +35,7 @@ fn echo(space: &Namespace, port: u16) {
 }
 
 /// Echoes MTU-sized and fragmented packets over TCP and UDP.
-fn transfer(space: &Namespace, to: SocketAddr) {
+pub fn transfer(space: &Namespace, to: SocketAddr) {
     space.run(move || {
         let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(30)).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -48,7 +48,7 @@ fn transfer(space: &Namespace, to: SocketAddr) {
         stream.read_to_end(&mut echoed).unwrap();
         sent.join().unwrap();
         assert_eq!(echoed.len(), TRANSFER_BYTES);
-        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let socket = UdpSocket::bind(if to.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" }).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         socket.connect(to).unwrap();
         for length in [1, 1_400, 1_472, 9_000] {
@@ -104,7 +104,7 @@ fn check_cross_host_traffic(mode: PodNetworkMode) {
     serve(&hosts[1].space, "0.0.0.0:81", "host");
     assert_eq!(fetch(&one, "192.168.7.2:81").unwrap(), "host to 192.168.7.1");
     assert_eq!(fetch(&two, "192.168.7.2:81").unwrap(), format!("host to {two_ip}"));
-    echo(&two, 7);
+    echo(&two, (two_ip, 7).into());
     transfer(&one, (two_ip, 7).into());
     transfer(&hosts[0].space, (two_ip, 7).into());
     // Unallocated pod addresses.

@@ -1,7 +1,7 @@
 //! A simulated cluster for network tests. Each host is a namespace that runs the node's network stack.
 //! The hosts share an isolated bridge and an in-memory API server.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,22 +16,47 @@ use clusterd::stdx::tasks::Tasks;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::namespace::{Namespace, command};
+use super::namespace::{Namespace, command, has_ipv6};
 
 /// The timeout for polling, generous enough for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The IP families of a cluster or a host, the primary one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Families {
+    V4,
+    V6,
+    V4V6,
+    V6V4,
+}
+
+impl Families {
+    /// Returns the values of these families, in their order.
+    pub fn select<T>(self, ipv4: T, ipv6: T) -> Vec<T> {
+        match self {
+            Self::V4 => vec![ipv4],
+            Self::V6 => vec![ipv6],
+            Self::V4V6 => vec![ipv4, ipv6],
+            Self::V6V4 => vec![ipv6, ipv4],
+        }
+    }
+}
 
 /// The bridge and the fake API server.
 pub struct Lan {
     pub server: FakeServer,
     /// The settings of the hosts that start from now on.
     pub settings: NodeSettings,
+    /// The families of those hosts' pods and Services.
+    pub families: Families,
+    /// The families of the addresses on the bridge.
+    pub underlay: Families,
     switch: Namespace,
-    mode: PodNetworkMode,
+    pub mode: PodNetworkMode,
 }
 
-fn thread_id(space: &Namespace) -> String {
-    space.path.iter().nth(4).unwrap().to_str().unwrap().to_owned()
+fn ipv6_address(number: u8) -> Ipv6Addr {
+    format!("fd00:7::{number}").parse().unwrap()
 }
 
 pub fn nodes() -> Gvr {
@@ -54,28 +79,53 @@ pub fn until<T: PartialEq + std::fmt::Debug>(want: T, mut poll: impl FnMut() -> 
 
 impl Lan {
     pub fn new(mode: PodNetworkMode) -> Option<Self> {
+        Self::with_families(mode, Families::V4)
+    }
+
+    pub fn with_families(mode: PodNetworkMode, families: Families) -> Option<Self> {
+        if families != Families::V4 && !has_ipv6() {
+            return None;
+        }
+
         let switch = Namespace::new()?;
         switch.run(|| {
             command("ip link add br0 type bridge");
             command("ip link set br0 up");
         });
         let server = FakeServer::new(SystemClock::shared());
-        Some(Self { server, settings: super::node_settings(), switch, mode })
+        Some(Self {
+            server,
+            settings: super::node_settings(),
+            families,
+            underlay: families,
+            switch,
+            mode,
+        })
     }
 
-    /// Connects a namespace to the bridge.
+    /// Connects a namespace to the bridge. Its IPv6 address ends with the same digits as `address`.
     pub fn connect(&self, space: &Namespace, address: Ipv4Addr) {
         let [.., last] = address.octets();
-        let id = thread_id(space);
+        let id = space.thread_id();
         self.switch.run(move || {
             command(&format!("ip link add port{last} type veth peer name up0 netns {id}"));
             command(&format!("ip link set port{last} master br0 up"));
         });
-        space.run(move || {
-            command("ip link set lo up");
-            command(&format!("ip addr add {address}/24 dev up0"));
-            command("ip link set up0 up");
-        });
+
+        if self.underlay != Families::V6 {
+            space.command(&format!("ip addr add {address}/24 dev up0"));
+        }
+        if self.underlay != Families::V4 {
+            space.set_sysctl("ipv6/conf/up0/accept_dad", 0);
+            space.command(&format!("ip addr add {}/64 dev up0 nodad", ipv6_address(last)));
+        }
+
+        space.command("ip link set lo up");
+        space.command("ip link set up0 up");
+        if self.underlay != Families::V4 {
+            // Neighbour discovery starts when the kernel has noticed the carrier.
+            until(true, || space.command("ip -6 addr show dev up0 -tentative").contains("fe80"));
+        }
     }
 
     /// Creates a namespace on the bridge that is not part of the cluster.
@@ -95,6 +145,24 @@ impl Lan {
         );
     }
 
+    /// Writes the Node object of a host, in the current families.
+    pub fn register(&self, number: u8) {
+        let ipv4 = IpAddr::from([192, 168, 7, number]);
+        let ips = self.underlay.select(ipv4, ipv6_address(number).into());
+        let addresses: Vec<_> =
+            ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip})).collect();
+        let ranges = self
+            .families
+            .select(format!("10.42.{number}.0/24"), format!("fd00:42:0:{number}::/64"));
+
+        self.server.put(
+            &nodes(),
+            json!({"metadata": {"name": format!("node-{number}")},
+                "spec": {"podCIDR": ranges[0], "podCIDRs": ranges},
+                "status": {"addresses": addresses}}),
+        );
+    }
+
     pub fn delete_node(&self, host: &Host, name: &str) {
         let (client, target) = (self.server.client(), Target::object(&nodes(), "", name));
         let delete_request = async move { client.delete(&target, &DeleteOptions::default()).await };
@@ -102,22 +170,29 @@ impl Lan {
     }
 
     /// Starts a host with the address 192.168.7.`number` and the pod CIDR 10.42.`number`.0/24.
+    /// In IPv6 they are `fd00:7::number` and `fd00:42:0:number::/64`.
     pub fn host(&self, number: u8) -> Host {
-        let (space, address) = (Namespace::new().unwrap(), Ipv4Addr::new(192, 168, 7, number));
+        let mut host = self.stopped_host(number);
+        host.start(self);
+        host
+    }
+
+    /// Like [`Lan::host`], but leaves [`Host::start`] to the caller.
+    pub fn stopped_host(&self, number: u8) -> Host {
+        let space = Namespace::new().unwrap();
+        let address = Ipv4Addr::new(192, 168, 7, number);
         self.connect(&space, address);
         // Enable strict reverse path filtering, as many distributions do.
         let strict = "/proc/sys/net/ipv4/conf/all/rp_filter";
         space.run(move || std::fs::write(strict, "1").unwrap());
         let name = format!("node-{number}");
-        self.put_node(&name, address, &format!("10.42.{number}.0/24"));
+        self.register(number);
         let runtime = space.run(|| {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             Arc::new(builder.worker_threads(2).enable_all().build().unwrap())
         });
         let data = tempfile::tempdir().unwrap();
-        let mut host = Host { space, runtime, data, name, address, running: None };
-        host.start(self);
-        host
+        Host { space, runtime, data, name, address, running: None }
     }
 
     /// Writes the Service `web` and an EndpointSlice with these endpoint addresses and hosts.
@@ -149,11 +224,11 @@ impl Lan {
     }
 }
 
-/// Returns whether a socket in this thread's namespace listens on 10.43.0.10:10053.
+/// Returns whether a socket in this thread's namespace listens on port 10053.
 fn is_dns_port_bound() -> bool {
-    ["udp", "tcp"].iter().any(|protocol| {
-        let sockets = std::fs::read_to_string(format!("/proc/thread-self/net/{protocol}")).unwrap();
-        sockets.contains("0A002B0A:2745 00000000:0000")
+    ["udp", "tcp", "udp6", "tcp6"].iter().any(|protocol| {
+        let sockets = std::fs::read_to_string(format!("/proc/thread-self/net/{protocol}"));
+        sockets.is_ok_and(|sockets| sockets.contains(":2745 00000000"))
     })
 }
 
@@ -163,7 +238,7 @@ pub struct Host {
     pub runtime: Arc<Runtime>,
     pub name: String,
     pub address: Ipv4Addr,
-    data: tempfile::TempDir,
+    pub data: tempfile::TempDir,
     running: Option<(Network, Tasks)>,
 }
 
@@ -184,7 +259,13 @@ impl Host {
             pod_network: lan.mode,
         };
         let (client, network_tasks) = (lan.server.client(), tasks.clone());
-        let settings = lan.settings.clone();
+        let mut settings = lan.settings.clone();
+        if lan.families != Families::V4 {
+            let cluster = lan.families.select("10.42.0.0/16", "fd00:42::/56").join(",");
+            let service = lan.families.select("10.43.0.0/16", "fd00:43::/112").join(",");
+            settings.set_cidrs(&cluster, &service).unwrap();
+        }
+
         let build = async move {
             let informers = Informers::new(client, &network_tasks);
             let clock = SystemClock::shared();
@@ -217,15 +298,26 @@ impl Host {
     }
 
     pub fn attach(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Ipv4Addr {
+        match self.attach_ips(space, uid, ports)[0] {
+            IpAddr::V4(address) => address,
+            other => panic!("{other}"),
+        }
+    }
+
+    /// Like [`Host::pod`], with all of the pod's addresses.
+    pub fn pod_ips(&self, uid: &str, ports: &[PortMapping]) -> (Namespace, Vec<IpAddr>) {
+        let space = Namespace::new().unwrap();
+        let addresses = self.attach_ips(&space, uid, ports);
+        (space, addresses)
+    }
+
+    pub fn attach_ips(&self, space: &Namespace, uid: &str, ports: &[PortMapping]) -> Vec<IpAddr> {
         let network = self.pod_network();
         let (netns, ports) = (space.path.clone(), ports.to_vec());
         let pod = PodRef { uid: uid.to_owned(), ..PodRef::default() };
         let attach = async move { network.attach(&pod, &netns, &ports).await.unwrap() };
         let addresses = self.runtime.block_on(self.runtime.spawn(attach)).unwrap();
-        match addresses.ips[0] {
-            std::net::IpAddr::V4(address) => address,
-            other => panic!("{other}"),
-        }
+        addresses.ips
     }
 
     pub fn detach(&self, uid: &str) {

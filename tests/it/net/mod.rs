@@ -5,6 +5,7 @@
 
 mod cni;
 mod dns;
+mod dual_stack;
 mod firewall;
 mod full_stack;
 pub mod hosts;
@@ -12,6 +13,8 @@ pub mod lan;
 pub mod namespace;
 pub mod podnet;
 pub mod proxy;
+pub mod proxy_ipv6;
+mod router_advertisements;
 mod ruleset;
 mod service_cidrs;
 pub mod services;

@@ -59,6 +59,29 @@ impl Namespace {
         Ok(Self { jobs: Some(jobs), thread: Some(thread), path })
     }
 
+    /// Returns the ID by which `ip link ... netns` finds the namespace.
+    pub fn thread_id(&self) -> String {
+        self.path.iter().nth(4).unwrap().to_str().unwrap().to_owned()
+    }
+
+    /// Runs a [`command`] in the namespace.
+    pub fn command(&self, line: &str) -> String {
+        let line = line.to_owned();
+        self.run(move || command(&line))
+    }
+
+    /// Writes a file below `/proc/sys/net`.
+    pub fn set_sysctl(&self, name: &str, value: u8) {
+        let path = format!("/proc/sys/net/{name}");
+        self.run(move || std::fs::write(path, value.to_string()).unwrap());
+    }
+
+    /// Reads a file below `/proc/sys/net`.
+    pub fn sysctl(&self, name: &str) -> u8 {
+        let path = format!("/proc/sys/net/{name}");
+        self.run(move || std::fs::read_to_string(path).unwrap().trim().parse().unwrap())
+    }
+
     /// Starts `work` in the namespace without waiting for it.
     pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Work<T> {
         let (sender, receiver) = mpsc::channel();
@@ -98,6 +121,15 @@ impl<T> Work<T> {
             Err(panic) => std::panic::resume_unwind(panic),
         }
     }
+}
+
+/// Returns whether the kernel has IPv6. Skips the test if not.
+pub fn has_ipv6() -> bool {
+    let has_ipv6 = std::path::Path::new("/proc/sys/net/ipv6").exists();
+    if !has_ipv6 {
+        skipped("this kernel has no IPv6");
+    }
+    has_ipv6
 }
 
 /// Runs a command, asserts success and returns its stdout.

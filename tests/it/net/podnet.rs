@@ -91,7 +91,7 @@ pub fn serve(space: &Namespace, address: &str, name: &'static str) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let client = stream.peer_addr().unwrap().ip();
+            let client = stream.peer_addr().unwrap().ip().to_canonical();
             let _ = write!(stream, "{name} to {client}");
         }
     });
