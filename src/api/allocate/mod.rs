@@ -34,9 +34,9 @@ const PORTS_PREFIX: &str = "~nodeports/";
 pub fn prepare_update(new: &mut Value, old: &Value) {
     let before = ServiceSpec::from_service(old);
     let mut after = ServiceSpec::from_service(new);
-    after.drop_by_type(&before);
     after.keep_allocated_values(&before);
     after.normalize_cluster_ips(Some(&before));
+    after.drop_by_type(&before);
     after.write_to_service(new);
 }
 

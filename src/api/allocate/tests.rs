@@ -391,3 +391,72 @@ fn a_new_range_spares_existing_services_and_the_ports_of_the_nodes() {
         assert!(message.ends_with(cause), "{message}");
     }
 }
+
+fn with_policy(policy: &str) -> Value {
+    json!({"ipFamilyPolicy": policy, "ports": [{"port": 80}]})
+}
+
+#[test]
+fn a_full_second_range_leaves_no_address_of_the_first_allocated() {
+    let mut cluster = InMemoryStore::with_range(&["fd00:43::/64", "10.43.0.0/30"]);
+    let single = cluster.create("a", basic_spec()).unwrap();
+    assert_eq!(single["spec"]["ipFamilies"], json!(["IPv6"]));
+
+    let dual = cluster.update(&single, with_policy("RequireDualStack")).unwrap();
+    assert_eq!(dual["spec"]["clusterIPs"][0], single["spec"]["clusterIP"]);
+    cluster.create("b", with_policy("PreferDualStack")).unwrap();
+
+    let refusal = cluster.create("c", with_policy("PreferDualStack")).unwrap_err();
+    assert!(refusal.message.ends_with("range is full"), "{refusal}");
+    assert_eq!(cluster.allocated_ip_count(), 4);
+
+    let downgraded = cluster.update(&dual, with_policy("SingleStack")).unwrap();
+    assert_eq!(downgraded["spec"]["clusterIPs"], single["spec"]["clusterIPs"]);
+    cluster.create("c", with_policy("PreferDualStack")).unwrap();
+}
+
+#[test]
+fn an_ipv6_address_has_one_owner_in_any_spelling() {
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
+    cluster.create("a", json!({"clusterIP": "FD00:43:0::FFFF"})).unwrap();
+
+    for (address, cause) in [
+        ("fd00:43::ffff", "provided IP is already allocated"),
+        ("fd00:43::", "The range of valid IPs is fd00:43::/112"),
+        ("::ffff:10.43.0.5", "must not be an IPv4-mapped IPv6 address"),
+    ] {
+        let message = cluster.create("b", json!({"clusterIP": address})).unwrap_err().message;
+        assert!(message.ends_with(cause), "{message}");
+    }
+}
+
+#[test]
+fn the_settings_decide_the_families_and_a_new_one_spares_existing_services() {
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
+    let key = storage::key("configmaps", "", "kube-system", CONFIG_MAP);
+    cluster.put(key.clone(), &json!({"data": {"serviceCIDR": "10.43.0.0/16"}}));
+    let old = cluster.create("old", with_policy("PreferDualStack")).unwrap();
+    assert_eq!(old["spec"]["ipFamilies"], json!(["IPv4"]));
+
+    let dual = json!({"serviceCIDR": "10.43.0.0/16", "secondaryServiceCIDR": "fd00:43::/112"});
+    cluster.put(key.clone(), &json!({"data": dual}));
+    assert_eq!(cluster.update(&old, old["spec"].clone()).unwrap(), old);
+
+    let new = cluster.create("new", with_policy("PreferDualStack")).unwrap();
+    assert_eq!(new["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]));
+
+    let mut without_range = InMemoryStore::with_range(&["10.43.0.0/16"]);
+    without_range.put(key, &json!({"data": dual}));
+    let early = without_range.create("early", with_policy("PreferDualStack")).unwrap();
+    assert_eq!(early["spec"]["ipFamilies"], json!(["IPv4"]));
+}
+
+#[test]
+fn a_client_that_omits_cluster_ips_can_change_the_type_to_external_name() {
+    let mut cluster = InMemoryStore::with_range(&["10.43.0.0/16", "fd00:43::/112"]);
+    let old = cluster.create("a", with_policy("RequireDualStack")).unwrap();
+
+    let spec = json!({"type": "ExternalName", "clusterIP": old["spec"]["clusterIP"]});
+    assert_eq!(cluster.update(&old, spec).unwrap()["spec"], json!({"type": "ExternalName"}));
+    assert_eq!(cluster.allocated_ip_count(), 0);
+}
