@@ -42,11 +42,14 @@ pub(super) fn advertised_family(server: &ServerOptions) -> Check {
     let bound = Some(server.bind_address).filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
     let own = server.node_ip.map(|ips| ips.get(family).unwrap_or(ips.primary()));
 
-    let advertised = match server.advertise_address {
-        Some(ip) => ("--advertise-address", Some(ip)),
-        None => ("--node-ip", own),
-    };
-    for (flag, address) in [advertised, ("--bind-address", bound)] {
+    // The node IP is the default of the advertised address, and the end of the node's tunnels.
+    let is_node_ip_used = server.advertise_address.is_none() || !server.disable_agent;
+
+    for (flag, address) in [
+        ("--advertise-address", server.advertise_address),
+        ("--node-ip", own.filter(|_| is_node_ip_used)),
+        ("--bind-address", bound),
+    ] {
         if let Some(ip) = address.filter(|ip| ip.family() != family) {
             return refuse(format!(
                 "{flag} {ip}: a master needs an {family} address, because that is the first family \
