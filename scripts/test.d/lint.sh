@@ -19,7 +19,8 @@ lint_scripts() {
     scripts/{public-api,public-api.d/rustdoc-json,stack-test.d/*.sh,tutorial-test,tutorial-test.d/entrypoint} \
     scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
     scripts/dev-cluster{,.d/*} scripts/shim-test{,.d/*} scripts/traffic.d/run scripts/volume-test benches/node/boot.sh \
-    scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh
+    scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh \
+    src/runtime/volumes/san/login.sh
 
   for program in scripts/soak.d/workload.rs embedded/sample/main.rs; do
     rustfmt --check --edition 2024 $program
