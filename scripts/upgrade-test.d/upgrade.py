@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 STATE, OLD, NEW = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
-# The first release had no persistent volumes, and another layout of its nftables table.
+# The first release had no persistent volumes, metrics or log search, and another layout of its nftables table.
 IS_FIRST_RELEASE = sys.argv[4] == "d591c38"
 HAS_VOLUMES = not IS_FIRST_RELEASE
 HERE = Path(__file__).parent
@@ -276,6 +276,33 @@ def check_volume_is_guarded() -> None:
     check_volume_is_kept()
 
 
+class Telemetry:
+    """Metrics and logs that the old release has stored, and that no release can collect again."""
+
+    def __init__(self) -> None:
+        wait_until("every node has metrics", lambda: len(self.read_samples(time.time() - 15)) == len(HOSTS))
+
+        # A scrape that is still running could add a sample to the last seconds.
+        self.until = time.time() - 15
+        self.samples = self.read_samples(self.until)
+        self.lines = stored_database_log()
+        require(self.lines, "the log of the deleted database pod is not stored")
+
+    @staticmethod
+    def read_samples(until: float) -> dict[str, object]:
+        path = f"/clusterd/v1/prometheus/api/v1/query?query=node_load1%5B1h%5D&time={until:.3f}"
+        return {series["metric"]["instance"]: series["values"] for series in api(1, "GET", path)["data"]["result"]}
+
+    def check(self) -> None:
+        wait_until("the old samples are all there", lambda: self.read_samples(self.until) == self.samples)
+        wait_until("the old log lines are all there", lambda: self.lines <= stored_database_log())
+        print("The metrics of every node and the log of a deleted pod are unchanged")
+
+
+def stored_database_log() -> set[str]:
+    return {line for line in ctl("search listening -n volume").splitlines() if "database" in line}
+
+
 def start(host: int, executable: str) -> None:
     log = host_dir(host) / "clusterd.log"
     offset = log.stat().st_size
@@ -320,7 +347,10 @@ def main() -> None:
     if HAS_VOLUMES:
         start_database()
         database_file().write_text("kept")
+        wait_until("the database's log is stored", stored_database_log)
         stop_database()
+
+    telemetry = None if IS_FIRST_RELEASE else Telemetry()
     old_containers = running_containers()
     load = Load()
     load.wait_for_writes()
@@ -329,6 +359,8 @@ def main() -> None:
     step("Upgrading")
     replace_executable(MASTERS + AGENTS, NEW, load)
     check_pods_work("upgraded")
+    if telemetry:
+        telemetry.check()
     if HAS_VOLUMES:
         check_volume_is_guarded()
     require_same_containers(old_containers)
@@ -340,6 +372,8 @@ def main() -> None:
     step("Rolling back")
     replace_executable(AGENTS + MASTERS, OLD, load)
     check_pods_work("rolled-back")
+    if telemetry:
+        telemetry.check()
     if HAS_VOLUMES:
         check_volume_is_kept()
     require_same_containers(all_containers)
