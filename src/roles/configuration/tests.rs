@@ -125,7 +125,7 @@ fn refusals_name_the_file_the_key_and_the_cause() {
         ("node-ip: 10.0.0.1\ncluster-cidr: fd00:42::/56", "needs an IPv6 address"),
         ("advertise-address: fd00::1", "needs an IPv4 address"),
         (
-            "cluster-cidr: 10.42.0.0/16,fd01::/56\nnode-ip: fd00::1\nadvertise-address: 10.0.0.1",
+            "node-ip: fd00::1\ncluster-cidr: 10.42.0.0/16,fd01::/56\nadvertise-address: 10.0.0.1",
             "--node-ip fd00::1: a master needs an IPv4 address",
         ),
         ("cluster-cidr: fd00:42::/56\nservice-cidr: 10.43.0.0/16", "same IP families"),
