@@ -21,6 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["object_store"],
     &["masters"],
     &["compiled"],
+    &["network_settings"],
     &["allocate"],
     &["quota"],
     &["authn"],
