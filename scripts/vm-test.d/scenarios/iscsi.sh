@@ -97,7 +97,7 @@ check_wwid() {
   local links
   modprobe scsi_debug dev_size_mb=32
   udevadm settle
-  links=(/dev/disk/by-id/scsi-3*)
+  links=(/dev/disk/by-id/scsi-*)
   create_claim wwid Filesystem "fc: {wwids: ['${links[0]##*/scsi-}']}"
 
   use_claim first wwid
