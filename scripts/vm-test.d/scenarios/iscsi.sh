@@ -116,7 +116,7 @@ check_multipath() {
   systemctl start multipathd
 
   create_pod paths "$IDLE" "volumes: [{name: data, iscsi: {$TARGET, lun: 3, portals: ['[::1]:3260']}}]" "$MOUNT"
-  expect "a multipath device" "$(in_pod paths 'grep -c "^/dev/mapper/.* /data " /proc/mounts')" 1
+  expect "a multipath device" "$(in_pod paths 'grep -cE "^/dev/(dm-|mapper/).* /data " /proc/mounts')" 1
   expect "its sessions" "$(session_count)" 2
 
   sessions=(/sys/class/iscsi_session/session*)
