@@ -75,6 +75,8 @@
 //! - **Failover** (`client::connections`): HTTPS clients know all masters and switch when one fails.
 //!   `membership::discovery` reads the list from an EndpointSlice.
 //! - **Restore** (`backup`): a snapshot becomes a new first master, with the same keys and a new cluster ID.
+//! - **IP families**: a setting has a value for one family or for both (`stdx::ip`), and [`net`] runs the
+//!   same code for each, with its own nftables tables.
 //! - **Routing**: `controllers::node_ipam` assigns pod CIDRs, and [`net::peers`] turns Node objects into
 //!   VXLAN, WireGuard or direct routes.
 //! - **No master reachable**: [`client::watch_cache`] serves informers the last known objects, also after
@@ -97,7 +99,8 @@
 //! - **Admission**: built-in plugins, then policies, then webhooks (`api::admission`). Webhooks and
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
-//!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers.
+//!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers and `runtime::volumes::san` for
+//!   iSCSI and Fibre Channel.
 //! - **Devices**: `controllers::device_claims` creates and releases claims, `scheduler::devices` allocates,
 //!   and `runtime::devices::dra` calls the drivers.
 //! - **CNI**: `net::cni` is a second `client::node::PodNetwork`, which runs plug-ins.
