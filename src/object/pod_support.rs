@@ -166,6 +166,16 @@ fn check_volume(volume: &Value, found: &mut Vec<UnsupportedField>) {
             found.push(UnsupportedField::new(path, Effect::Rejected).because(OFF_BY_DEFAULT));
         }
     }
+
+    found.extend(ignored_volume_field(volume));
+}
+
+/// Returns the field without effect in a pod's volume or in the spec of a PersistentVolume.
+pub(crate) fn ignored_volume_field(volume: &Value) -> Option<UnsupportedField> {
+    (volume["iscsi"]["chapAuthDiscovery"] == true).then(|| {
+        UnsupportedField::new("iscsi.chapAuthDiscovery", Effect::Ignored)
+            .because("nodes log in to the target without discovery")
+    })
 }
 
 fn missing_driver_reason(volume_type: &str) -> &'static str {
@@ -233,6 +243,7 @@ mod tests {
     fn a_warning_gives_the_reason() {
         for (spec, reason) in [
             (json!({"hostUsers": false}), "(Docker cannot"),
+            (json!({"volumes": [{"iscsi": {"chapAuthDiscovery": true}}]}), "without discovery)"),
             (json!({"schedulingGroup": {}}), "has no effect (Kubernetes 1.36 has it off"),
             (json!({"volumes": [{"rbd": {}}]}), "(Kubernetes has removed"),
             (json!({"volumes": [{"flexVolume": {}}]}), "(clusterd does not have"),

@@ -18,6 +18,7 @@ use crate::api::resources::diff::unified_diff;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::warnings;
 use crate::api::resources::validate;
+use crate::object::pod_support::ignored_volume_field;
 use crate::object::status::FieldError;
 use crate::object::storage_class::{DATA_CONTROLLER, PROVISIONER};
 use crate::object::well_known::label;
@@ -135,6 +136,8 @@ impl Strategy for PersistentVolume {
         {
             out.push(format!("spec.{name}: has no effect: nodes need a CSI driver for this type"));
         }
+
+        out.extend(ignored_volume_field(&new["spec"]).map(|field| field.warning("spec")));
         out
     }
 
