@@ -47,6 +47,8 @@ struct FakeState {
     exec: Option<ExecHandler>,
     exits: BTreeMap<String, i32>,
     killed: Vec<String>,
+    /// The grace period of each stop request, by container id.
+    stops: BTreeMap<String, Vec<Duration>>,
     unreachable: bool,
     start_errors: BTreeMap<String, String>,
     pullable: BTreeSet<String>,
@@ -160,6 +162,12 @@ impl FakeEngine {
     async fn wait_while_blocked(&self, operation: &str) {
         // Waiting cannot fail: the fake engine owns the channel's sender.
         let _ = self.blocked.subscribe().wait_for(|blocked| *blocked != operation).await;
+    }
+
+    /// Returns the grace period of each stop request for a container.
+    #[cfg(test)]
+    pub(crate) fn stop_seconds(&self, id: &str) -> Vec<u64> {
+        self.state.lock().stops.get(id).into_iter().flatten().map(Duration::as_secs).collect()
     }
 
     /// Returns the ids of the execs that were killed.
@@ -399,8 +407,8 @@ impl Engine for FakeEngine {
         Ok(())
     }
 
-    async fn stop(&self, id: &str, _grace: Duration) -> Result<()> {
-        drop(self.lock_state_if_reachable()?);
+    async fn stop(&self, id: &str, grace: Duration) -> Result<()> {
+        self.lock_state_if_reachable()?.stops.entry(id.to_owned()).or_default().push(grace);
         self.wait_while_blocked("stop").await;
         self.mark_container_exited(id, 0);
         Ok(())

@@ -12,6 +12,7 @@ mod handlers;
 pub mod hooks;
 mod http_exchange;
 pub mod http_get;
+mod kill;
 mod ops;
 pub mod plan;
 pub(super) mod probe_types;
@@ -161,6 +162,7 @@ pub struct Worker {
     cancel_starts: CancellationToken,
     /// The grace period in seconds. It only shrinks while the pod is stopping.
     grace: i64,
+    waiting_sidecars: kill::WaitingSidecars,
     ended: bool,
     /// Whether the pod's containers have been listed from the container engine. No operation is planned
     /// before that.
@@ -230,6 +232,7 @@ impl Worker {
             last_patch: None,
             cancel_starts: CancellationToken::new(),
             grace,
+            waiting_sidecars: kill::WaitingSidecars::new(BTreeSet::new()),
             ended: false,
             observed: false,
         };
@@ -443,6 +446,7 @@ impl Worker {
             now,
         };
         let Plan { mut steps, wake } = plan::plan(&state);
+        self.waiting_sidecars.send_replace(plan::waiting_sidecars(&state));
 
         if self.is_suspended && !self.has_ended_for_good() {
             // A pod suspended for a node shutdown keeps its sandbox and volumes.

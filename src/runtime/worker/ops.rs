@@ -1,4 +1,4 @@
-//! A pod worker's operations: setup, container start and kill, and teardown. Each is a future that
+//! A pod worker's operations: setup, container start and teardown. Each is a future that
 //! returns an [`OperationResult`] and has no access to the worker's state.
 
 use std::fmt::Display;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::LifecycleHandler;
 use tokio_util::sync::CancellationToken;
 
-use super::plan::{self, FailedProbe, POD_KEY, Round};
-use super::probe_types::ProbeKind;
+use super::kill::KillContainerOperation;
+use super::plan::{self, POD_KEY, Round};
 use super::setup::{
     SandboxRequest, read_env_and_volume_inputs, remove_container_attempt, set_up_pod,
     try_remove_container,
@@ -37,8 +37,6 @@ use crate::runtime::{
     Host, Kubelet, SharedHost, SharedKubelet, cgroups, devices, images, labels, static_pods,
 };
 
-/// The minimum grace period that remains after a preStop hook.
-const GRACE_MIN: Duration = Duration::from_secs(2);
 /// Timeout for the initial sync of the Service informer.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of container instances retained per container name: the current and the previous one.
@@ -129,46 +127,6 @@ impl Worker {
         unstarted.into_iter().chain(old).map(|container| container.id.clone()).collect()
     }
 
-    pub(super) fn kill_container(
-        &mut self,
-        name: &str,
-        id: &str,
-        message: String,
-        because: Option<FailedProbe>,
-    ) {
-        let Some(unit) = self.model.unit(name) else { return };
-        self.busy.insert(name.to_owned());
-        self.kubelet.record_container_event(
-            &self.model,
-            unit,
-            EventType::Normal,
-            "Killing",
-            message,
-        );
-
-        // A restart of all containers has no grace period, and so no preStop hooks.
-        let round = Round::current(&self.model, &self.attempts);
-        let grace = match round.is_pending && !self.is_stopping() {
-            true => Duration::ZERO,
-            false => termination_grace_period(&self.model, unit, because, self.grace),
-        };
-
-        let kill = KillContainerOperation {
-            host: self.kubelet.host.clone(),
-            model: self.model.clone(),
-            unit: unit.clone(),
-            id: id.to_owned(),
-            grace,
-            address: self.probe_pod_ip(),
-        };
-
-        let name = name.to_owned();
-        self.spawn_operation(&name.clone(), async move {
-            let container = kill.run().await;
-            OperationResult::Kill { name, container }
-        });
-    }
-
     pub(super) fn start_pod_teardown(&mut self) {
         self.busy.insert(POD_KEY.to_owned());
         self.sandbox_id = None;
@@ -180,32 +138,6 @@ impl Worker {
             let result = teardown(&kubelet, &model, sandbox).await;
             OperationResult::TearDown(result.map_err(|error| error.to_string()))
         });
-    }
-}
-
-fn termination_grace_period(
-    model: &PodModel,
-    unit: &PodContainer,
-    because: Option<FailedProbe>,
-    grace: i64,
-) -> Duration {
-    let kind = match because {
-        Some(FailedProbe::Liveness) => Some(ProbeKind::Liveness),
-        Some(FailedProbe::Startup) => Some(ProbeKind::Startup),
-        None => None,
-    };
-    let own = kind
-        .and_then(|kind| kind.of(unit))
-        .and_then(|probe| probe.termination_grace_period_seconds)
-        .filter(|_| !model.pod.is_deleting());
-    Duration::from_secs(u64::try_from(own.unwrap_or(grace)).unwrap_or(0))
-}
-
-/// Stops a container with a shorter grace period, while an earlier stop is still in progress.
-pub(super) async fn stop_with_shorter_grace(host: SharedHost, id: String, grace: i64) {
-    let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-    if let Err(error) = host.engine.stop(&id, grace).await {
-        tracing::debug!(container = %id, %error, "failed to stop container");
     }
 }
 
@@ -481,6 +413,7 @@ impl StartContainerOperation {
             id: id.to_owned(),
             grace: Duration::from_secs(u64::try_from(self.model.grace_seconds()).unwrap_or(0)),
             address: self.address,
+            waiting_sidecars: None,
         };
 
         let mut failed = self.retryable_start_error("PostStartHookError", &error);
@@ -538,59 +471,13 @@ fn image_error(error: images::ImageError) -> StartError {
 
 /// Returns a container's state after an operation on it. Without one, the worker waits for an engine event
 /// or a relist.
-async fn try_inspect(host: &Host, id: &str) -> Option<Container> {
+pub(super) async fn try_inspect(host: &Host, id: &str) -> Option<Container> {
     let inspected = host.engine.inspect(id).await;
     inspected
         .inspect_err(
             |error| tracing::debug!(container = %id, %error, "failed to inspect container"),
         )
         .ok()
-}
-
-/// The operation that runs a container's preStop hook and stops it.
-struct KillContainerOperation {
-    host: SharedHost,
-    model: Arc<PodModel>,
-    unit: PodContainer,
-    id: String,
-    grace: Duration,
-    address: Option<IpAddr>,
-}
-
-impl KillContainerOperation {
-    async fn run(self) -> Option<Container> {
-        let started = self.host.clock.monotonic();
-        let lifecycle = self.unit.spec.lifecycle.as_ref();
-        let hook = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-        let mut grace = self.grace;
-
-        if let Some(hook) = hook.filter(|_| !self.grace.is_zero()) {
-            let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
-            if let Ok(Err(error)) = tokio::time::timeout(self.grace, run).await {
-                tracing::debug!(container = %self.id, %error, "preStop hook failed");
-                self.host.record_container_event(
-                    &self.model,
-                    &self.unit,
-                    EventType::Warning,
-                    "FailedPreStopHook",
-                    "PreStopHook failed".to_owned(),
-                );
-            }
-
-            let used = self.host.clock.monotonic().saturating_sub(started);
-            grace = self.grace.saturating_sub(used).max(GRACE_MIN);
-        }
-
-        match self.host.engine.stop(&self.id, grace).await {
-            Ok(()) | Err(EngineError::NotFound(_)) => {}
-            Err(error) => {
-                let message = format!("error killing pod: {error}");
-                self.host.pod_event(&self.model, EventType::Warning, "FailedKillPod", message);
-            }
-        }
-
-        try_inspect(&self.host, &self.id).await
-    }
 }
 
 /// Releases the pod's sandbox, network, claims and volumes. Containers are retained for their logs.

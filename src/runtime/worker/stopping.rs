@@ -5,9 +5,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
+use super::Worker;
 use super::plan::{self, TerminationReason};
 use super::registry::{Activity, StopRequest};
-use super::{Worker, ops};
 use crate::reconcile::{EventType, Object};
 
 impl Worker {
@@ -105,11 +105,7 @@ impl Worker {
             if let Some(container) = plan::newest(&self.attempts, name)
                 && plan::is_running(Some(container))
             {
-                self.spawn_detached(ops::stop_with_shorter_grace(
-                    self.kubelet.host.clone(),
-                    container.id.clone(),
-                    grace,
-                ));
+                self.stop_with_shorter_grace(name, &container.id);
             }
         }
     }

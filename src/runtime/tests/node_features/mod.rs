@@ -11,6 +11,7 @@ mod kubelet_api;
 mod restart_all;
 mod shims;
 mod shutdown;
+mod sidecars;
 mod static_pods;
 
 use super::*;

@@ -270,10 +270,7 @@ pub fn plan(state: &PodState<'_>) -> Plan {
         return plan;
     }
 
-    if state.end.is_some()
-        || is_pod_completed(state.model, state.attempts)
-        || state.model.is_terminal()
-    {
+    if is_terminating(state) {
         plan_termination(state, &mut plan);
         return plan;
     }
@@ -362,22 +359,41 @@ fn back_off_after(
     back_off(known.copied(), exit.finished_at, state.now)
 }
 
-/// Plans termination: containers first, then sidecars in reverse order, then the teardown.
-fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
-    let running = |unit: &&PodContainer| is_running(newest(state.attempts, unit.name()));
-    let (sidecars, others): (Vec<&PodContainer>, Vec<&PodContainer>) = state
-        .model
-        .units
-        .iter()
-        .filter(running)
-        .partition(|unit| unit.kind == ContainerKind::Sidecar);
+fn is_terminating(state: &PodState<'_>) -> bool {
+    state.end.is_some()
+        || is_pod_completed(state.model, state.attempts)
+        || state.model.is_terminal()
+}
 
-    if !others.is_empty() {
-        others.iter().for_each(|unit| plan_container_kill(state, unit, "", plan));
-        return;
+/// Returns the running containers in the order in which they stop: sidecars last, and in reverse order.
+fn stop_order<'a>(state: &PodState<'a>) -> Vec<&'a PodContainer> {
+    let units = state.model.units.iter();
+    let running = units.filter(|unit| is_running(newest(state.attempts, unit.name())));
+    let (sidecars, mut order): (Vec<&PodContainer>, Vec<&PodContainer>) =
+        running.partition(|unit| unit.kind == ContainerKind::Sidecar);
+
+    order.extend(sidecars.into_iter().rev());
+    order
+}
+
+/// Returns the names of a terminating pod's sidecars that other running containers may still need.
+pub(super) fn waiting_sidecars(state: &PodState<'_>) -> BTreeSet<String> {
+    if !is_terminating(state) {
+        return BTreeSet::new();
     }
-    if let Some(last) = sidecars.last() {
-        plan_container_kill(state, last, "", plan);
+
+    let later = stop_order(state).into_iter().skip(1);
+    let sidecars = later.filter(|unit| unit.kind == ContainerKind::Sidecar);
+    sidecars.map(|unit| unit.name().to_owned()).collect()
+}
+
+/// Plans termination: the containers, then the teardown.
+fn plan_termination(state: &PodState<'_>, plan: &mut Plan) {
+    // All kills begin together, so that they share the grace period and every preStop hook runs at once.
+    // A sidecar's kill delays its stop signal for as long as it is in `waiting_sidecars`.
+    let running = stop_order(state);
+    if !running.is_empty() {
+        running.iter().for_each(|unit| plan_container_kill(state, unit, "", plan));
         return;
     }
 

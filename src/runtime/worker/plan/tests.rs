@@ -270,9 +270,10 @@ fn termination_stops_containers_then_sidecars_in_reverse_then_the_sandbox() {
         case
     };
     let case = base().with_container("a", running_state());
-    assert_eq!(case.planned_steps(), ["kill a-0: Stopping container a"]);
+    let kills = ["a", "t", "s"].map(|name| format!("kill {name}-0: Stopping container {name}"));
+    assert_eq!(case.planned_steps(), kills);
     let mut case = base().with_container("a", exited_state(0, 999));
-    assert_eq!(case.planned_steps(), ["kill t-0: Stopping container t"]);
+    assert_eq!(case.planned_steps(), kills[1..]);
     case.attempts.get_mut("t").unwrap()[0].state = exited_state(0, 999);
     case.attempts.get_mut("s").unwrap()[0].state = exited_state(0, 999);
     assert_eq!(case.planned_steps(), ["TearDown"]);

@@ -1,0 +1,159 @@
+//! Stops containers. The preStop hook, a sidecar's wait for its turn and the exit share one grace period.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::ops::try_inspect;
+use super::plan::{FailedProbe, Round};
+use super::probe_types::ProbeKind;
+use super::{OperationResult, Worker, hooks};
+use crate::reconcile::{EventType, Object};
+use crate::runtime::SharedHost;
+use crate::runtime::engine::{Container, EngineError};
+use crate::runtime::pod::model::{PodContainer, PodModel};
+
+/// The time to exit for a container whose grace period was used up before it got the stop signal.
+const GRACE_MIN: Duration = Duration::from_secs(2);
+
+/// Publishes the names of the sidecars that must keep running until other containers have exited.
+pub(super) type WaitingSidecars = watch::Sender<BTreeSet<String>>;
+
+impl Worker {
+    pub(super) fn kill_container(
+        &mut self,
+        name: &str,
+        id: &str,
+        message: String,
+        because: Option<FailedProbe>,
+    ) {
+        let Some(unit) = self.model.unit(name) else { return };
+        self.busy.insert(name.to_owned());
+        self.kubelet.record_container_event(
+            &self.model,
+            unit,
+            EventType::Normal,
+            "Killing",
+            message,
+        );
+
+        // A restart of all containers has no grace period, and so no preStop hooks.
+        let round = Round::current(&self.model, &self.attempts);
+        let grace = match round.is_pending && !self.is_stopping() {
+            true => 0,
+            false => probe_grace_seconds(&self.model, unit, because).unwrap_or(self.grace),
+        };
+
+        let kill = self.kill_operation(unit, id, grace);
+        let name = name.to_owned();
+        self.spawn_operation(&name.clone(), async move {
+            let container = kill.run().await;
+            OperationResult::Kill { name, container }
+        });
+    }
+
+    /// Stops a container with the current grace period, while an earlier stop is still in progress.
+    pub(super) fn stop_with_shorter_grace(&self, name: &str, id: &str) {
+        let Some(unit) = self.model.unit(name) else { return };
+        let mut kill = self.kill_operation(unit, id, self.grace);
+
+        self.spawn_detached(async move {
+            if let Err(error) = kill.stop_in_turn(Instant::now()).await {
+                tracing::debug!(container = %kill.id, %error, "failed to stop container");
+            }
+        });
+    }
+
+    fn kill_operation(&self, unit: &PodContainer, id: &str, grace: i64) -> KillContainerOperation {
+        KillContainerOperation {
+            host: self.kubelet.host.clone(),
+            model: self.model.clone(),
+            unit: unit.clone(),
+            id: id.to_owned(),
+            grace: Duration::from_secs(u64::try_from(grace).unwrap_or(0)),
+            address: self.probe_pod_ip(),
+            waiting_sidecars: Some(self.waiting_sidecars.subscribe()),
+        }
+    }
+}
+
+/// Returns the grace period of the probe that caused a kill, if it has its own.
+fn probe_grace_seconds(
+    model: &PodModel,
+    unit: &PodContainer,
+    because: Option<FailedProbe>,
+) -> Option<i64> {
+    let kind = match because? {
+        FailedProbe::Liveness => ProbeKind::Liveness,
+        FailedProbe::Startup => ProbeKind::Startup,
+    };
+
+    kind.of(unit)?.termination_grace_period_seconds.filter(|_| !model.pod.is_deleting())
+}
+
+/// The operation that runs a container's preStop hook and stops it.
+pub(super) struct KillContainerOperation {
+    pub host: SharedHost,
+    pub model: Arc<PodModel>,
+    pub unit: PodContainer,
+    pub id: String,
+    pub grace: Duration,
+    pub address: Option<IpAddr>,
+    /// `None` stops the container regardless of the pod's other containers.
+    pub waiting_sidecars: Option<watch::Receiver<BTreeSet<String>>>,
+}
+
+impl KillContainerOperation {
+    pub(super) async fn run(mut self) -> Option<Container> {
+        let started = Instant::now();
+        self.run_pre_stop_hook().await;
+
+        match self.stop_in_turn(started).await {
+            Ok(()) | Err(EngineError::NotFound(_)) => {}
+            Err(error) => {
+                let message = format!("error killing pod: {error}");
+                self.host.pod_event(&self.model, EventType::Warning, "FailedKillPod", message);
+            }
+        }
+
+        try_inspect(&self.host, &self.id).await
+    }
+
+    async fn run_pre_stop_hook(&self) {
+        let lifecycle = self.unit.spec.lifecycle.as_ref();
+        let hook = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
+        let Some(hook) = hook.filter(|_| !self.grace.is_zero()) else { return };
+
+        let run = hooks::run(&self.host, &self.unit, &self.id, self.address, hook);
+        if let Ok(Err(error)) = timeout(self.grace, run).await {
+            tracing::debug!(container = %self.id, %error, "preStop hook failed");
+            self.host.record_container_event(
+                &self.model,
+                &self.unit,
+                EventType::Warning,
+                "FailedPreStopHook",
+                "PreStopHook failed".to_owned(),
+            );
+        }
+    }
+
+    /// Stops the container once it is its turn, or once the grace period that began at `started` is over.
+    async fn stop_in_turn(&mut self, started: Instant) -> Result<(), EngineError> {
+        if let Some(waiting) = &mut self.waiting_sidecars {
+            let name = self.unit.name();
+            let turn = async { waiting.wait_for(|names| !names.contains(name)).await.is_ok() };
+            timeout(self.grace.saturating_sub(started.elapsed()), turn).await.ok();
+        }
+
+        // The engine counts whole seconds, so the time used is rounded down.
+        let remaining = match started.elapsed().as_secs() {
+            0 => self.grace,
+            used => self.grace.saturating_sub(Duration::from_secs(used)).max(GRACE_MIN),
+        };
+        self.host.engine.stop(&self.id, remaining).await
+    }
+}
