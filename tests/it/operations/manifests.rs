@@ -143,10 +143,17 @@ async fn broken_files_are_reported_and_prune_nothing() {
     wait_for_log(&master, "deleted ConfigMap default/marker").await;
     assert_eq!(get_map(&master, "two").await["metadata"]["uid"], uid);
     wait_for_log(&master, "others.yaml: line 3: Secret default/s: rejected").await;
+    // An unknown kind is reported only after several passes, because its CRD may be on the way.
+    wait_for_log(&master, "no matches for kind \"Gadget\"").await;
     let log = server_log(&master);
     assert_eq!(log.matches("no matches for kind \"Gadget\"").count(), 1, "{log}");
-    let events = master.get("/api/v1/events?fieldSelector=reason=ApplyManifestFailed").await.text;
-    assert!(events.contains("Gadget") && !(events + &log).contains("hunter2"));
+
+    let events = "/api/v1/events?fieldSelector=reason=ApplyManifestFailed";
+    eventually("an event names the kind", async || {
+        master.get(events).await.text.contains("Gadget")
+    })
+    .await;
+    assert!(!(master.get(events).await.text + &log).contains("hunter2"));
 
     fs::remove_dir_all(master.path("data/manifests")).unwrap();
     master.restart().await;
