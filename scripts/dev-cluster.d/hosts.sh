@@ -1,7 +1,7 @@
 # The hosts of scripts/dev-cluster: their namespaces and their power. Sourced, never run.
 # shellcheck shell=bash
 
-hosts() { find "$DIR/hosts" -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -V; }
+hosts() { find "$DIR/hosts" -mindepth 1 -maxdepth 1 -regex '.*/host[0-9]+' -printf '%f\n' 2>/dev/null | sort -V; }
 dir_of() { echo "$DIR/hosts/$1"; }
 masters() { for host in $(hosts); do [ ! -e "$(dir_of "$host")/master" ] || echo "$host"; done; }
 
