@@ -18,10 +18,11 @@ use clusterd::object::meta;
 use clusterd::store::Config;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustix::fs::FallocateFlags;
+use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::net::namespace::command;
 use crate::support::lan::{CLUSTERD, Lan, eventually};
 use crate::support::workload::{self, Shared};
 use crate::support::{post, skipped};
@@ -78,12 +79,28 @@ impl Disk {
         None
     }
 
+    /// Allocates in steps, because a master that has just recovered takes space for its ballast meanwhile.
     fn fill(&self) {
-        let free = rustix::fs::statvfs(&self.mount_point).unwrap();
-        let free = free.f_bavail * free.f_frsize;
-        // Leave space for Raft log entries, which a follower must still accept.
-        let length = free.saturating_sub(64 * 1024 * 1024);
-        command(&format!("fallocate -l {length} {}", self.mount_point.join("filler").display()));
+        // For Raft log entries, which a follower must still accept.
+        const LEFT_BYTES: u64 = 64 * 1024 * 1024;
+        const STEP_BYTES: u64 = 16 * 1024 * 1024;
+
+        let filler = std::fs::File::create(self.mount_point.join("filler")).unwrap();
+        let mut length = 0;
+
+        loop {
+            let disk = rustix::fs::statvfs(&self.mount_point).unwrap();
+            let step = (disk.f_bavail * disk.f_frsize).saturating_sub(LEFT_BYTES).min(STEP_BYTES);
+            if step == 0 {
+                return;
+            }
+
+            match rustix::fs::fallocate(&filler, FallocateFlags::empty(), length, step) {
+                Ok(()) => length += step,
+                Err(Errno::NOSPC) => return,
+                Err(error) => panic!("cannot fill {}: {error}", self.mount_point.display()),
+            }
+        }
     }
 
     fn free(&self) {
@@ -178,6 +195,7 @@ fn acknowledged_writes_survive_master_faults() {
     add_node(&lan, rounds);
 
     let shared = Shared::new(3);
+    let _abort = shared.abort_on_drop();
     let accesses: Vec<_> = lan.masters.iter().map(|master| master.access()).collect();
     let workload_state = shared.clone();
     let work = lan.client.start(move || workload::run(&accesses, &workload_state));
@@ -252,6 +270,7 @@ fn all_masters_stay_available_during_repeated_leader_kills() {
     let files = files.map(|name| state.join(name));
     let accesses: Vec<_> = files.iter().map(|file| kubeconfig::load(file, None).unwrap()).collect();
     let shared = Shared::new(3);
+    let _abort = shared.abort_on_drop();
     let workload_state = shared.clone();
     let work = std::thread::spawn(move || workload::run(&accesses, &workload_state));
     let deadline = Instant::now() + Duration::from_secs(seconds);

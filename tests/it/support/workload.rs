@@ -21,6 +21,7 @@ use clusterd::stdx::tasks::Tasks;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 const NAMESPACE: &str = "default";
 const COUNTER: &str = "counter";
@@ -47,6 +48,7 @@ pub struct Shared {
     /// The longest gap between acknowledged writes on each master, in milliseconds.
     pub longest_gap: Vec<AtomicU64>,
     finished: AtomicBool,
+    aborted: CancellationToken,
     /// The highest acknowledged value of the counter.
     highest: AtomicU64,
     /// Counter increments that were acknowledged, and those with an unknown outcome.
@@ -68,6 +70,12 @@ impl Shared {
         self.finished.store(true, Ordering::SeqCst);
     }
 
+    /// Returns a guard that ends the clients. After a panic they would otherwise wait for the stopped
+    /// masters forever, and the test would hang instead of failing.
+    pub fn abort_on_drop(&self) -> DropGuard {
+        self.aborted.clone().drop_guard()
+    }
+
     fn is_finished(&self) -> bool {
         self.finished.load(Ordering::SeqCst)
     }
@@ -82,7 +90,7 @@ impl Shared {
 pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(async {
+    runtime.block_on(shared.aborted.run_until_cancelled(async {
         let tasks = Tasks::new();
         let clients: Vec<Http> = accesses
             .iter()
@@ -111,7 +119,7 @@ pub fn run(accesses: &[Access], shared: &Arc<Shared>) -> Vec<String> {
         // Close idle connections, which would delay the shutdown.
         drop(clients);
         tasks.shutdown().await;
-    });
+    }));
     std::mem::take(&mut *shared.violations.lock())
 }
 
