@@ -30,6 +30,7 @@ pub(crate) mod metrics;
 pub(crate) mod mounts;
 pub(crate) mod p521;
 pub(crate) mod percent;
+pub(crate) mod program;
 pub(crate) mod progress;
 pub(crate) mod regex;
 pub(crate) mod relay;

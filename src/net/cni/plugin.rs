@@ -1,22 +1,18 @@
 //! Runs one plug-in, with limits on its time and output.
 
-use std::io;
 use std::path::PathBuf;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 use super::conflist::type_of;
 use crate::object::Value;
-use crate::stdx::duration;
+use crate::stdx::program::{self, RunError};
 
 pub(super) const CONTAINER_ID: &str = "CNI_CONTAINERID";
-/// Further output is discarded.
-const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The part of a plug-in's message that goes into events.
 const MESSAGE_CHARS_MAX: usize = 600;
 
@@ -30,10 +26,8 @@ pub(super) enum PluginError {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    #[error("cannot run it: {0}")]
-    Io(#[from] io::Error),
-    #[error("it did not finish within {} and was killed", duration::format(*.0))]
-    Timeout(Duration),
+    #[error(transparent)]
+    Run(RunError),
     #[error("{0}")]
     Reported(String),
     #[error("its result is not a JSON object")]
@@ -77,7 +71,8 @@ impl Programs {
         program.env("CNI_COMMAND", command).env("CNI_PATH", self.search_path());
         program.envs(variables.iter().cloned());
 
-        let output = self.execute(program, request.to_string()).await.map_err(failed)?;
+        let output = program::run(program, request.to_string(), self.timeout).await;
+        let output = output.map_err(|error| failed(Failure::Run(error)))?;
         if !output.status.success() {
             return Err(failed(Failure::Reported(error_message(&output))));
         }
@@ -88,52 +83,6 @@ impl Programs {
         let result = serde_json::from_slice(&output.stdout).ok();
         result.filter(Value::is_object).ok_or_else(|| failed(Failure::NoResult))
     }
-
-    async fn execute(&self, mut program: Command, input: String) -> Result<Output, Failure> {
-        program.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut group = ProcessGroup(program.process_group(0).spawn()?);
-
-        match tokio::time::timeout(self.timeout, communicate(&mut group.0, input)).await {
-            Ok(output) => Ok(output?),
-            Err(_) => Err(Failure::Timeout(self.timeout)),
-        }
-    }
-}
-
-/// A plug-in with the programs that it delegates to. They are killed if it has not finished, because they
-/// could otherwise allocate an address after the DEL.
-struct ProcessGroup(Child);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        // There is no ID once the process has been waited for.
-        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id as i32)) {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-}
-
-async fn communicate(child: &mut Child, input: String) -> io::Result<Output> {
-    let stdin = child.stdin.take();
-    let write = async move {
-        // A plug-in may exit without reading. Its exit status then tells more than the broken pipe.
-        if let Some(mut stdin) = stdin {
-            let _ = stdin.write_all(input.as_bytes()).await;
-        }
-    };
-
-    let ((), stdout, stderr) =
-        tokio::join!(write, read_start(child.stdout.take()), read_start(child.stderr.take()));
-    Ok(Output { stdout: stdout?, stderr: stderr?, status: child.wait().await? })
-}
-
-async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
-    let mut start = Vec::new();
-    if let Some(mut pipe) = pipe {
-        (&mut pipe).take(OUTPUT_BYTES_MAX).read_to_end(&mut start).await?;
-        tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;
-    }
-    Ok(start)
 }
 
 /// Returns the error that a plug-in has printed as JSON, or else what is known about its end.
