@@ -68,6 +68,22 @@ fn unwrap_pkcs8(mut der: &[u8]) -> Option<String> {
     Some(to_pem("EC PRIVATE KEY", &with_curve(key, curve)?))
 }
 
+/// Returns the modulus of an RSA key of any size, as the content of a DER integer.
+pub(crate) fn rsa_modulus<'a>(key: &'a PrivateKeyDer<'_>) -> Option<&'a [u8]> {
+    let mut der = key.secret_der();
+    if let PrivateKeyDer::Pkcs8(_) = key {
+        let mut fields = take(&mut der, SEQUENCE)?;
+        take(&mut fields, INTEGER)?;
+        take(&mut fields, SEQUENCE).filter(|algorithm| *algorithm == RSA)?;
+        der = take(&mut fields, OCTET_STRING)?;
+    }
+
+    // The modulus follows the version. An EC key has no integer there.
+    let mut fields = take(&mut der, SEQUENCE)?;
+    take(&mut fields, INTEGER)?;
+    take(&mut fields, INTEGER)
+}
+
 /// Adds the curve to a SEC1 key. Inside PKCS#8 it is usually left out.
 fn with_curve(mut key: &[u8], curve: &[u8]) -> Option<Vec<u8>> {
     let mut rest = take(&mut key, SEQUENCE)?;

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::json;
 use x509_parser::prelude::{FromDer, Pem, X509CertificationRequest, X509Error};
-use x509_parser::public_key::PublicKey;
 
+use super::signature::has_wrong_signature;
 use crate::api::kind::{Column, Strategy, Write, age, human_duration};
 use crate::api::resources::columns::{AGE, integer_at, list_at, or_placeholder, string_column};
 use crate::api::resources::defaulting::{existing_map_mut, list_items_mut};
@@ -335,20 +335,6 @@ fn check_request(encoded: &str) -> Result<(), PemError> {
 
     let (_, request) = X509CertificationRequest::from_der(&block.contents)?;
     if has_wrong_signature(&request) { Err(PemError::Signature) } else { Ok(()) }
-}
-
-/// Returns false also if it cannot tell, as for short RSA keys. The built-in signers refuse such a request,
-/// but another signer may support it.
-fn has_wrong_signature(request: &X509CertificationRequest<'_>) -> bool {
-    // The moduli of 2048 to 8192 bits, with the leading zero of DER. ring fails all others.
-    const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 257..=1025;
-
-    if let Ok(PublicKey::RSA(key)) = request.certification_request_info.subject_pki.parsed()
-        && !MODULUS_BYTES.contains(&key.modulus.len())
-    {
-        return false;
-    }
-    matches!(crate::stdx::p521::verify_request(request), Err(X509Error::SignatureVerificationError))
 }
 
 /// Validates a base64-encoded PEM certificate chain.

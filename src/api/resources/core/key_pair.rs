@@ -3,7 +3,9 @@
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use x509_parser::prelude::{FromDer, Pem, SubjectPublicKeyInfo};
+use x509_parser::public_key::PublicKey;
 
+use crate::api::pki::keys::rsa_modulus;
 use crate::stdx::p521;
 
 const CERTIFICATE: &str = "CERTIFICATE";
@@ -54,8 +56,16 @@ pub(super) fn check(chain: &[u8], key: &[u8]) -> Result<(), KeyPairError> {
         PrivateKeyDer::try_from(key.contents.as_slice()).map_err(|_| KeyPairError::MalformedKey)?;
 
     let certified = certificate.public_key();
+    if let Some(modulus) = rsa_modulus(&key) {
+        return match certified.parsed() {
+            Ok(PublicKey::RSA(public)) if public.modulus == modulus => Ok(()),
+            Ok(PublicKey::RSA(_)) => Err(KeyPairError::OtherKey),
+            _ => Err(KeyPairError::OtherKeyType),
+        };
+    }
+
     let Ok(signer) = any_supported_type(&key) else {
-        // Other programs can use keys that cannot be loaded here, such as short RSA keys.
+        // Other programs can use keys that cannot be loaded here.
         return match p521::public_point(key.secret_der()) {
             Some(point) if point != *certified.subject_public_key.data => {
                 Err(KeyPairError::OtherKey)
@@ -108,6 +118,18 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 
     use super::*;
+
+    #[test]
+    fn short_rsa_keys_are_compared() {
+        let arguments = "req -x509 -newkey rsa:1024 -nodes -subj /CN=a -keyout -";
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(arguments.split(' '));
+        let first = openssl.output().unwrap().stdout;
+        let second = openssl.output().unwrap().stdout;
+
+        assert_eq!(check(&first, &first), Ok(()));
+        assert_eq!(check(&first, &second), Err(KeyPairError::OtherKey));
+    }
 
     #[test]
     fn each_mistake_in_a_pair_is_named() {
