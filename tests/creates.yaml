@@ -60,9 +60,6 @@
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, flexVolume: {driver: a}}]}}
-  warnings:
-  - 'spec.volumes[v].flexVolume is not supported: the pod will fail with UnsupportedField
-    (clusterd does not have this driver; use a CSI driver)'
 - kind: Pod
   object: {spec: {containers: [{name: c, image: i}],
     volumes: [{name: v, fc: {targetWWNs: [a]}}]}}

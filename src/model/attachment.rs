@@ -1,22 +1,26 @@
 //! Identifies the volumes that a node may use only while it has a VolumeAttachment for them.
 //!
-//! iSCSI and Fibre Channel volumes have no CSI driver, but are named as if they had one, so that the same
-//! controller keeps two nodes from writing to one disk.
+//! iSCSI, Fibre Channel and FlexVolume volumes have no CSI driver, but are named as if they had one, so that
+//! the same controller keeps two nodes from writing to one disk.
 
 use k8s_openapi::api::core::v1::{FCVolumeSource, ISCSIPersistentVolumeSource, PersistentVolume};
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sha2::{Digest, Sha256};
 
 use super::local_path;
+use crate::object::csi_migration;
 use crate::stdx::ids;
 
 const ISCSI_DRIVER: &str = "iscsi.clusterd.io";
 const FIBRE_CHANNEL_DRIVER: &str = "fc.clusterd.io";
+const FLEX_DRIVER: &str = "flex.clusterd.io";
 const UNIQUE_NAME_PREFIX: &str = "kubernetes.io/csi/";
 
 /// The storage behind a volume. Several PersistentVolumes may name the same.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct VolumeId {
     pub(crate) driver: String,
-    handle: String,
+    pub(crate) handle: String,
 }
 
 impl VolumeId {
@@ -30,9 +34,27 @@ impl VolumeId {
         if let Some(source) = spec.csi.as_ref().filter(|it| it.driver != local_path::DRIVER) {
             return Some(Self::new(&source.driver, &source.volume_handle));
         }
+        if let Some(migrated) = csi_migration::persistent(volume) {
+            let source = migrated.ok()?.source;
+            return Some(Self::new(&source.driver, &source.volume_handle));
+        }
+        if spec.flex_volume.is_some() {
+            return volume.metadata.name.as_deref().map(Self::of_flex);
+        }
 
         let iscsi = spec.iscsi.as_ref().map(Self::of_iscsi);
         iscsi.or_else(|| spec.fc.as_ref().map(Self::of_fibre_channel))
+    }
+
+    /// Returns the volume of an attachment that has no PersistentVolume.
+    pub(crate) fn of_inline(attachment: &VolumeAttachment) -> Option<Self> {
+        let source = attachment.spec.source.inline_volume_spec.as_ref()?.csi.as_ref()?;
+        Some(Self::new(&source.driver, &source.volume_handle))
+    }
+
+    /// Only its driver knows the storage behind a FlexVolume, so the PersistentVolume's name stands for it.
+    pub(crate) fn of_flex(volume_name: &str) -> Self {
+        Self::new(FLEX_DRIVER, volume_name)
     }
 
     pub(crate) fn of_iscsi(source: &ISCSIPersistentVolumeSource) -> Self {
@@ -69,6 +91,6 @@ impl VolumeId {
 
     /// Whether the node connects to the storage itself, so that an attachment is only a permission.
     pub(crate) fn is_attached_by_node(&self) -> bool {
-        [ISCSI_DRIVER, FIBRE_CHANNEL_DRIVER].contains(&self.driver.as_str())
+        [ISCSI_DRIVER, FIBRE_CHANNEL_DRIVER, FLEX_DRIVER].contains(&self.driver.as_str())
     }
 }

@@ -12,7 +12,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment};
 use serde_json::json;
 
+use super::attachment::VolumeId;
+use super::predicates::term_matches;
 use crate::object::Value;
+use crate::object::csi_migration::Plugin;
 use crate::object::quantity::Quantity;
 use crate::object::selector::Selector;
 use crate::object::storage_class::DataPolicy;
@@ -193,6 +196,31 @@ pub(crate) fn allows_topology(class: &StorageClass, node: &Node) -> bool {
         })
 }
 
+/// Whether a volume's `nodeAffinity` admits a node.
+pub(crate) fn affinity_admits(volume: &PersistentVolume, node: &Node) -> bool {
+    let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
+    let Some(required) = required else { return true };
+
+    let mut terms = required.node_selector_terms.iter();
+    let Some(plugin) = Plugin::of_persistent(volume) else {
+        return terms.any(|term| term_matches(term, node));
+    };
+
+    // An in-tree cloud volume may name labels that nodes no longer have.
+    let zone = plugin.zone_label.filter(|key| node.label(key).is_some()).unwrap_or(label::ZONE);
+    terms.cloned().any(|mut term| {
+        for expression in term.match_expressions.iter_mut().flatten() {
+            match expression.key.as_str() {
+                key if node.label(key).is_some() => {}
+                label::ZONE | label::BETA_ZONE => expression.key = zone.to_owned(),
+                label::BETA_REGION => expression.key = label::REGION.to_owned(),
+                _ => {}
+            }
+        }
+        term_matches(&term, node)
+    })
+}
+
 /// Returns the `nodeAffinity` of a volume on this node.
 pub(crate) fn affinity_for_node(node: &Node) -> Value {
     // Tools expect a PV's node affinity to use the hostname label, but only the node name is certain to
@@ -210,6 +238,17 @@ pub(crate) fn affinity_for_node(node: &Node) -> Value {
 /// claim has a pod as its owner only after a scale-down, when it is about to be deleted too.
 pub(crate) fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
     claim.controller().is_some_and(|owner| owner.kind == "Pod")
+}
+
+/// Counts the volumes of a pod that may need an attachment: claims and cloud disks.
+pub(crate) fn attachable_volume_count(pod: &Pod) -> usize {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let attachable = volumes.filter(|it| {
+        it.persistent_volume_claim.is_some()
+            || it.ephemeral.is_some()
+            || Plugin::of_inline(it).is_some()
+    });
+    attachable.count()
 }
 
 /// Returns the keys of a pod's PVCs, each with a flag that is true for a generic ephemeral volume.
@@ -325,12 +364,12 @@ impl StorageInformers {
         self.attachments.by_index(&ATTACHMENTS_BY_NODE, node)
     }
 
-    /// The PersistentVolume that a VolumeAttachment refers to.
-    pub(crate) fn attached_volume(
-        &self,
-        attachment: &VolumeAttachment,
-    ) -> Option<Arc<PersistentVolume>> {
-        self.volumes.get("", attachment.spec.source.persistent_volume_name.as_ref()?)
+    /// The storage that a VolumeAttachment refers to.
+    pub(crate) fn attached_volume(&self, attachment: &VolumeAttachment) -> Option<VolumeId> {
+        match &attachment.spec.source.persistent_volume_name {
+            Some(name) => VolumeId::of(&*self.volumes.get("", name)?),
+            None => VolumeId::of_inline(attachment),
+        }
     }
 
     /// Returns the PV bound to a PVC, if the two reference each other.

@@ -8,6 +8,7 @@
 pub(crate) mod annotations;
 pub(crate) mod cel;
 mod compat;
+pub(crate) mod csi_migration;
 pub(crate) mod csr;
 pub(crate) mod device_quota;
 pub(crate) mod dns_config;

@@ -2,10 +2,11 @@
 //!
 //! The API warns about them in pods and templates, and nodes reject pods, from this one list.
 
+use super::csi_migration::{INLINE_VOLUMES_MAX, Plugin};
 use super::{Value, meta};
 
-/// The members of a volume that nodes implement.
-const VOLUME_MEMBERS: [&str; 14] = [
+/// The members of a volume that nodes implement, besides those that they translate for a CSI driver.
+const VOLUME_MEMBERS: [&str; 15] = [
     "name",
     "configMap",
     "csi",
@@ -13,6 +14,7 @@ const VOLUME_MEMBERS: [&str; 14] = [
     "emptyDir",
     "ephemeral",
     "fc",
+    "flexVolume",
     "hostPath",
     "image",
     "iscsi",
@@ -20,18 +22,6 @@ const VOLUME_MEMBERS: [&str; 14] = [
     "persistentVolumeClaim",
     "projected",
     "secret",
-];
-
-/// The volume types for which upstream's nodes no longer have a driver either.
-const REMOVED_DRIVERS: [&str; 8] = [
-    "cephfs",
-    "flocker",
-    "glusterfs",
-    "photonPersistentDisk",
-    "quobyte",
-    "rbd",
-    "scaleIO",
-    "storageos",
 ];
 
 const OFF_BY_DEFAULT: &str = "Kubernetes 1.36 has it off by default";
@@ -143,6 +133,12 @@ fn check_pod(spec: &Value, found: &mut Vec<UnsupportedField>) {
         );
     }
 
+    if items(&spec["volumes"]).iter().filter_map(Plugin::of_json).count() > INLINE_VOLUMES_MAX {
+        let value = format!("more than {INLINE_VOLUMES_MAX} cloud volumes");
+        let field = UnsupportedField::new("volumes", Effect::Rejected).with_value(&value);
+        found.push(field.because("use PersistentVolumeClaims"));
+    }
+
     // Nodes always relabel as the other policy, `Recursive`, asks.
     if spec["securityContext"]["seLinuxChangePolicy"] == "MountOption" {
         let field = UnsupportedField::new("securityContext.seLinuxChangePolicy", Effect::Ignored);
@@ -152,7 +148,9 @@ fn check_pod(spec: &Value, found: &mut Vec<UnsupportedField>) {
 
 fn check_volume(volume: &Value, found: &mut Vec<UnsupportedField>) {
     for (member, source) in volume.as_object().into_iter().flatten() {
-        if !source.is_null() && !VOLUME_MEMBERS.contains(&member.as_str()) {
+        let is_supported = VOLUME_MEMBERS.contains(&member.as_str())
+            || Plugin::of_field(member.as_bytes()).is_some();
+        if !source.is_null() && !is_supported {
             found.push(
                 UnsupportedField::new(member, Effect::Rejected)
                     .because(missing_driver_reason(member)),
@@ -172,6 +170,13 @@ fn check_volume(volume: &Value, found: &mut Vec<UnsupportedField>) {
 
 /// Returns the field without effect in a pod's volume or in the spec of a PersistentVolume.
 pub(crate) fn ignored_volume_field(volume: &Value) -> Option<UnsupportedField> {
+    for [source, field] in [["cinder", "secretRef"], ["vsphereVolume", "storagePolicyID"]] {
+        if !volume[source][field].is_null() {
+            let field = UnsupportedField::new(format!("{source}.{field}"), Effect::Ignored);
+            return Some(field.because("Kubernetes does not pass it to the CSI driver"));
+        }
+    }
+
     (volume["iscsi"]["chapAuthDiscovery"] == true).then(|| {
         UnsupportedField::new("iscsi.chapAuthDiscovery", Effect::Ignored)
             .because("nodes log in to the target without discovery")
@@ -181,10 +186,7 @@ pub(crate) fn ignored_volume_field(volume: &Value) -> Option<UnsupportedField> {
 fn missing_driver_reason(volume_type: &str) -> &'static str {
     match volume_type {
         "gitRepo" => "Kubernetes 1.36 has disabled it; clone in an init container",
-        _ if REMOVED_DRIVERS.contains(&volume_type) => {
-            "Kubernetes has removed this driver; use a CSI driver"
-        }
-        _ => "clusterd does not have this driver; use a CSI driver",
+        _ => "Kubernetes has removed this driver; use a CSI driver",
     }
 }
 
@@ -208,7 +210,7 @@ mod tests {
             "hostUsers": false,
             "securityContext": {"seLinuxChangePolicy": "MountOption"},
             "volumes": [
-                {"name": "a", "flexVolume": {}},
+                {"name": "a", "rbd": {}},
                 {"name": "b", "projected": {"sources": [{"secret": {}}, {"podCertificate": {}}]}}],
             "containers": [{"name": "m", "volumeMounts": [{"recursiveReadOnly": "Enabled"}]}],
         });
@@ -220,7 +222,7 @@ mod tests {
             [
                 "spec.hostUsers: false",
                 "spec.securityContext.seLinuxChangePolicy: MountOption",
-                "spec.volumes[a].flexVolume",
+                "spec.volumes[a].rbd",
                 "spec.volumes[b].projected.sources.podCertificate",
                 "spec.containers[m].volumeMounts.recursiveReadOnly: Enabled",
             ]
@@ -246,7 +248,7 @@ mod tests {
             (json!({"volumes": [{"iscsi": {"chapAuthDiscovery": true}}]}), "without discovery)"),
             (json!({"schedulingGroup": {}}), "has no effect (Kubernetes 1.36 has it off"),
             (json!({"volumes": [{"rbd": {}}]}), "(Kubernetes has removed"),
-            (json!({"volumes": [{"flexVolume": {}}]}), "(clusterd does not have"),
+            (json!({"volumes": vec![json!({"cinder": {}}); 129]}), "more than 128 cloud volumes"),
         ] {
             let warning = unsupported_fields(&spec)[0].warning("spec");
             assert!(warning.contains(reason), "{warning}");
@@ -255,10 +257,7 @@ mod tests {
 
     #[test]
     fn an_invalid_name_is_not_multiplied() {
-        let spec = json!({"volumes": [{"name": "x".repeat(1 << 20), "flexVolume": {}}]});
-        assert_eq!(
-            unsupported_fields(&spec)[0].path,
-            format!("volumes[{}].flexVolume", "x".repeat(63))
-        );
+        let spec = json!({"volumes": [{"name": "x".repeat(1 << 20), "rbd": {}}]});
+        assert_eq!(unsupported_fields(&spec)[0].path, format!("volumes[{}].rbd", "x".repeat(63)));
     }
 }

@@ -14,6 +14,8 @@ use super::static_pods::ManifestUrlOptions;
 
 /// The default maximum number of pods on a node (as upstream).
 const DEFAULT_MAX_PODS: u16 = 110;
+/// Where the installers of FlexVolume drivers put them.
+const DEFAULT_VOLUME_PLUGIN_DIR: &str = "/usr/libexec/kubernetes/kubelet-plugins/volume/exec";
 
 /// The kubelet's flags. `Default` must equal the flags' defaults.
 #[derive(Args, Clone, Debug)]
@@ -39,6 +41,13 @@ pub(crate) struct KubeletOptions {
     /// Which containers share a containerd shim process, with Docker 24 or later
     #[arg(long, value_name = "SCOPE", value_enum, default_value_t)]
     pub shim_grouping: ShimGrouping,
+    /// Directory of FlexVolume drivers
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_VOLUME_PLUGIN_DIR)]
+    pub volume_plugin_dir: PathBuf,
+    // The configuration loader has already turned the file's fields into the other flags.
+    /// KubeletConfiguration file; flags and configuration keys override its fields
+    #[arg(long, value_name = "FILE")]
+    pub kubelet_config: Option<PathBuf>,
     #[command(flatten)]
     pub cgroups: CgroupOptions,
     #[command(flatten)]
@@ -59,6 +68,8 @@ impl Default for KubeletOptions {
             resolv_conf: None,
             allowed_unsafe_sysctls: Vec::new(),
             shim_grouping: ShimGrouping::default(),
+            volume_plugin_dir: DEFAULT_VOLUME_PLUGIN_DIR.into(),
+            kubelet_config: None,
             cgroups: CgroupOptions::default(),
             eviction: EvictionOptions::default(),
             images: ImageOptions::default(),

@@ -4,6 +4,7 @@
 //! clusterd always does, or is refused with advice.
 
 mod advice;
+mod kubelet_file;
 mod snapshots;
 
 use super::file::Entry;
@@ -56,7 +57,8 @@ const TRANSLATED: [&str; 12] = [
 const PROXY_ARGUMENTS: [&str; 2] = ["proxy-mode", "ipvs-scheduler"];
 
 /// Upstream kubelet flags in `kubelet-arg` that map to clusterd's own server or agent flags.
-const KUBELET_ARGUMENTS: [(&str, &str); 9] = [
+const KUBELET_ARGUMENTS: [(&str, &str); 10] = [
+    ("config", "kubelet-config"),
     ("node-labels", "node-label"),
     ("register-with-taints", "node-taint"),
     ("hostname-override", "node-name"),
@@ -207,6 +209,8 @@ pub(super) fn translate_key_groups(entries: &[Entry], role: &RoleFlags, merged: 
     if role.is_server {
         snapshots::translate(entries, &role.own, merged);
     }
+
+    kubelet_file::apply(&role.own, merged);
 }
 
 /// Passes the token on as `--token-file`, through a file that exists only in this process's memory.

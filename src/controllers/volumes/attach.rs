@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::attach_requests::{self, VOLUMES_BY_UNIQUE_NAME, requests_for};
 use super::{
     ControllerDefinition, EventHandlers, ReconcilePlan, VolumeControllerState, normal_event,
     warning_event,
 };
 use crate::client::{PatchKind, Target};
-use crate::controllers::common::pods::{is_terminal, node_name};
+use crate::controllers::common::pods::node_name;
 use crate::model::attachment::VolumeId;
-use crate::model::storage::{ClaimOrVolume, claim_key, claim_uid, pod_uses_claim};
 use crate::object::well_known::taint;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{CachedPod, Change, InformerEvent, Object, ObjectKey};
@@ -43,18 +43,13 @@ pub(super) const NODE_STATUS: ControllerDefinition = ControllerDefinition {
     plan: plan_node_volume_status,
 };
 
-static BY_UNIQUE_NAME: IndexBy<PersistentVolume> =
-    IndexBy(|volume| Vec::from_iter(unique_volume_name(volume)));
+static BY_INLINE_VOLUME: IndexBy<VolumeAttachment> =
+    IndexBy(|it| Vec::from_iter(VolumeId::of_inline(it).map(|id| id.unique_name())));
 static BY_VOLUME: IndexBy<VolumeAttachment> =
     IndexBy(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
 
-/// The volume's name in `volumesInUse` and `volumesAttached`.
-fn unique_volume_name(volume: &PersistentVolume) -> Option<String> {
-    Some(VolumeId::of(volume)?.unique_name())
-}
-
 fn volume_queue_key(volume: &PersistentVolume) -> Option<ObjectKey> {
-    Some(ObjectKey::new("", unique_volume_name(volume)?))
+    Some(ObjectKey::new("", VolumeId::of(volume)?.unique_name()))
 }
 
 fn node_key(attachment: &VolumeAttachment) -> ObjectKey {
@@ -62,7 +57,16 @@ fn node_key(attachment: &VolumeAttachment) -> ObjectKey {
 }
 
 fn all_keys(state: &VolumeControllerState) -> Vec<ObjectKey> {
-    state.volumes.list("").iter().filter_map(|volume| volume_queue_key(volume)).collect()
+    let mut keys = Vec::new();
+    keys.extend(state.volumes.list("").iter().filter_map(|volume| volume_queue_key(volume)));
+    keys.extend(state.attachments.list("").iter().filter_map(|it| key_for_attachment(state, it)));
+    keys.extend(state.pods.list("").iter().flat_map(|pod| inline_keys(pod)));
+    keys
+}
+
+fn inline_keys(pod: &CachedPod) -> Vec<ObjectKey> {
+    let names = attach_requests::inline_unique_names(pod);
+    names.into_iter().map(|name| ObjectKey::new("", name)).collect()
 }
 
 fn keys_for_claim(state: &VolumeControllerState, claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
@@ -73,7 +77,7 @@ fn key_for_attachment(
     state: &VolumeControllerState,
     attachment: &VolumeAttachment,
 ) -> Option<ObjectKey> {
-    volume_queue_key(&*state.attached_volume(attachment)?)
+    Some(ObjectKey::new("", state.attached_volume(attachment)?.unique_name()))
 }
 
 fn keys_for_attachment_event(
@@ -87,7 +91,8 @@ fn keys_for_attachment_event(
 }
 
 fn register_event_handlers(on: &mut EventHandlers) {
-    on.state.volumes.add_index(&BY_UNIQUE_NAME);
+    attach_requests::add_indexes(&on.state);
+    on.state.attachments.add_index(&BY_INLINE_VOLUME);
     on.state.attachments.add_index(&BY_VOLUME);
 
     on.enqueue_on_object_change(
@@ -101,7 +106,7 @@ fn register_event_handlers(on: &mut EventHandlers) {
         |state| &state.pods,
         |state, pod| {
             let claims = pod.claim_keys().filter_map(|key| state.claims.get_by_key(&key));
-            claims.flat_map(|claim| keys_for_claim(state, &claim)).collect()
+            claims.flat_map(|claim| keys_for_claim(state, &claim)).chain(inline_keys(pod)).collect()
         },
     );
     on.enqueue_on_object_change(
@@ -117,6 +122,7 @@ fn register_event_handlers(on: &mut EventHandlers) {
 }
 
 fn register_node_status_handlers(on: &mut EventHandlers) {
+    attach_requests::add_indexes(&on.state);
     on.state.attachments.add_index(&BY_VOLUME);
 
     on.enqueue_on_object_change(
@@ -145,30 +151,16 @@ fn is_managed(attachment: &VolumeAttachment) -> bool {
     attachment.name().strip_prefix("csi-").is_some_and(|hash| hash.len() == 64)
 }
 
-/// The pods that need the PersistentVolume attached to their node.
-fn pods_using_volume(
-    state: &VolumeControllerState,
-    volume: &PersistentVolume,
-) -> Vec<Arc<CachedPod>> {
-    let claim = claim_key(volume).and_then(|key| state.claims.get_by_key(&key));
-    let claim = claim.filter(|claim| claim.uid() == claim_uid(volume) && volume.phase() == "Bound");
-    let Some(claim) = claim else { return Vec::new() };
-
-    let mut pods = state.pods_referencing_claim(&claim.key());
-    pods.retain(|pod| {
-        !node_name(pod).is_empty() && !is_terminal(pod) && pod_uses_claim(pod, &claim)
-    });
-    pods
-}
-
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
-    let volumes = state.volumes.by_index(&BY_UNIQUE_NAME, &key.name);
-    let present =
-        volumes.iter().flat_map(|volume| state.attachments.by_index(&BY_VOLUME, volume.name()));
+    let volumes = state.volumes.by_index(&VOLUMES_BY_UNIQUE_NAME, &key.name);
+    let present = volumes
+        .iter()
+        .flat_map(|volume| state.attachments.by_index(&BY_VOLUME, volume.name()))
+        .chain(state.attachments.by_index(&BY_INLINE_VOLUME, &key.name));
     let present: BTreeMap<String, Arc<VolumeAttachment>> =
         present.filter(|it| is_managed(it)).map(|it| (it.spec.node_name.clone(), it)).collect();
 
-    let id = VolumeId::of(volumes.first()?)?;
+    let id = VolumeId::from_unique_name(&key.name)?;
     let driver = state.drivers.get("", &id.driver);
     let live = present.values().filter(|attachment| !attachment.is_deleting());
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
@@ -180,31 +172,27 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     let mut plan = ReconcilePlan::default();
     let mut wanted = BTreeSet::new();
     let mut occupied: BTreeSet<String> = present.keys().cloned().collect();
-    for volume in &volumes {
-        for pod in pods_using_volume(state, volume) {
-            let node = node_name(&pod);
-            let name = volume.name();
-            wanted.insert(node.to_owned());
-            let failure = if occupied.contains(node) {
-                let status = present.get(node).and_then(|it| it.status.as_ref());
-                let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
-                error.map(|error| {
-                    format!("AttachVolume.Attach failed for volume {name:?} : {error}")
-                })
-            } else if occupied.is_empty() || volume.is_multi_node() {
-                occupied.insert(node.to_owned());
-                plan.changes.push(create_attachment_change(volume, &id, node));
-                None
-            } else {
-                Some(format!(
-                    "Multi-Attach error for volume {name:?} Volume is already exclusively \
-                     attached to one node and can't be attached to another"
-                ))
-            };
-            plan.changes.extend(
-                failure.map(|failure| warning_event(&*pod, "FailedAttachVolume", &failure)),
-            );
-        }
+    for request in requests_for(state, &id) {
+        let node = node_name(&request.pod);
+        let name = &request.name;
+        wanted.insert(node.to_owned());
+        let failure = if occupied.contains(node) {
+            let status = present.get(node).and_then(|it| it.status.as_ref());
+            let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
+            error.map(|error| format!("AttachVolume.Attach failed for volume {name:?} : {error}"))
+        } else if occupied.is_empty() || request.is_multi_node {
+            occupied.insert(node.to_owned());
+            plan.changes.push(create_attachment_change(&request.source, &id, node));
+            None
+        } else {
+            Some(format!(
+                "Multi-Attach error for volume {name:?} Volume is already exclusively \
+                 attached to one node and can't be attached to another"
+            ))
+        };
+        plan.changes.extend(
+            failure.map(|failure| warning_event(&*request.pod, "FailedAttachVolume", &failure)),
+        );
     }
 
     for attachment in live {
@@ -218,13 +206,12 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     Some(plan)
 }
 
-fn create_attachment_change(volume: &PersistentVolume, id: &VolumeId, node: &str) -> Change {
+fn create_attachment_change(source: &Value, id: &VolumeId, node: &str) -> Change {
     let object = json!({
         "apiVersion": "storage.k8s.io/v1",
         "kind": "VolumeAttachment",
         "metadata": {"name": id.attachment_name(node)},
-        "spec": {"attacher": id.driver, "nodeName": node,
-            "source": {"persistentVolumeName": volume.name()}},
+        "spec": {"attacher": id.driver, "nodeName": node, "source": source},
     });
     Change::Create { target: Target::all(&VolumeAttachment::gvr(), ""), object }
 }
@@ -287,7 +274,7 @@ fn plan_node_volume_status(
         }
         match state.attached_volume(&attachment) {
             Some(volume) if attachment.status.as_ref().is_some_and(|it| it.attached) => {
-                attached.extend(unique_volume_name(&volume).map(|name| (name, volume)));
+                attached.insert(volume.unique_name(), volume);
             }
             // The PersistentVolume is gone, so the per-volume reconcile cannot find this
             // VolumeAttachment. Delete it here once the node no longer uses the volume.
@@ -315,12 +302,17 @@ fn plan_node_volume_status(
         });
 
         for (_, volume) in attached.iter().filter(|(name, _)| !listed.contains(name)) {
-            let message = format!("AttachVolume.Attach succeeded for volume {:?}", volume.name());
-            let pods = pods_using_volume(state, volume)
-                .into_iter()
-                .filter(|pod| node_name(pod) == key.name);
-            plan.changes
-                .extend(pods.map(|pod| normal_event(&*pod, "SuccessfulAttachVolume", &message)));
+            for request in requests_for(state, volume) {
+                if node_name(&request.pod) == key.name {
+                    let name = request.name;
+                    let message = format!("AttachVolume.Attach succeeded for volume {name:?}");
+                    plan.changes.push(normal_event(
+                        &*request.pod,
+                        "SuccessfulAttachVolume",
+                        &message,
+                    ));
+                }
+            }
         }
     }
     Some(plan)

@@ -16,6 +16,7 @@ use crate::model::storage::{
     binding_mismatch_reason, claim_key, claim_uid, is_reserved_for_claim, volume_name,
     waits_for_consumer, with_claim_ref,
 };
+use crate::object::csi_migration;
 use crate::object::well_known::annotation;
 use crate::reconcile::informer::IndexBy;
 use crate::reconcile::{Change, Object, ObjectKey};
@@ -94,7 +95,7 @@ fn bind_or_provision(
         let message = "waiting for first consumer to be created before binding";
         return Some(normal_event(claim, "WaitForFirstConsumer", message));
     }
-    request_provisioning(claim, &class.provisioner)
+    request_provisioning(claim, csi_migration::driver_for(&class.provisioner))
 }
 
 /// Assigns the default StorageClass to a PVC that was created before a default existed.

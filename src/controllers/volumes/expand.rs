@@ -1,4 +1,6 @@
-//! Expands local-path PVs when their PVC requests more storage. CSI drivers bring their own resizer.
+//! Expands local-path and FlexVolume PVs when their PVC requests more storage.
+//!
+//! CSI drivers bring their own resizer.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
@@ -12,8 +14,12 @@ use crate::model::local_path::ENFORCE_SIZE;
 use crate::model::storage::{
     ClaimOrVolume, capacity, claim_key, parse_storage_quantity, requested_storage,
 };
+use crate::object::csi_migration::Plugin;
 use crate::object::time;
 use crate::reconcile::{Change, Object, ObjectKey};
+
+/// The PVC annotation that tells the resizer of a CSI driver to expand an in-tree volume.
+const RESIZER: &str = "volume.kubernetes.io/storage-resizer";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "volume-expand-controller",
@@ -38,10 +44,21 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
     }
 
     let volume = &*state.bound_volume(claim)?;
+    if let Some(plugin) = Plugin::of_persistent(volume)
+        && claim.annotation(RESIZER) != Some(plugin.driver)
+    {
+        // This controller may write only the status, which includes the annotations.
+        let target = claim.target().sub("status");
+        let body = json!({"metadata": {"annotations": {RESIZER: plugin.driver}}});
+        let patch = Change::Patch { target, kind: PatchKind::Merge, body };
+        return Some(ReconcilePlan::from_changes([patch]));
+    }
+
+    let is_flex = volume.spec.as_ref()?.flex_volume.is_some();
     let allocated = parse_storage_quantity(
         status.allocated_resources.as_ref().and_then(|all| all.get("storage")),
     );
-    if local_provision::volume_node_name(volume).is_none() {
+    if !is_flex && local_provision::volume_node_name(volume).is_none() {
         let message = "waiting for an external controller to expand this PVC";
         let waits = capacity(volume) < wanted && allocated < wanted;
         return waits.then(|| {
@@ -58,7 +75,7 @@ fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan>
         )]));
     }
 
-    if local_provision::csi_volume_attribute(volume, ENFORCE_SIZE) != Some("true") {
+    if !is_flex && local_provision::csi_volume_attribute(volume, ENFORCE_SIZE) != Some("true") {
         let done = normal_event(claim, "VolumeResizeSuccessful", "Resize volume succeeded");
         return Some(ReconcilePlan::from_changes([
             patch_status(claim, &json!({"capacity": storage})),

@@ -5,6 +5,7 @@
 //! key, and the next reconcile takes the next step.
 
 mod attach;
+mod attach_requests;
 mod bind;
 mod ephemeral;
 mod expand;
@@ -13,6 +14,7 @@ mod local_delete;
 mod local_provision;
 mod phases;
 mod protection;
+mod recycle;
 mod usage;
 
 use std::collections::HashMap;

@@ -5,16 +5,23 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::recycle::{self, RecycleError, Step};
 use super::{
     ControllerDefinition, PROVISIONED_BY, ReconcilePlan, VolumeControllerState, WritePrecondition,
-    object_keys, object_own_queue_key, usage, warning_event,
+    annotate, normal_event, object_keys, object_own_queue_key, set_finalizer, usage, warning_event,
 };
 use crate::client::Target;
 use crate::model::storage::{
     BOUND_BY_CONTROLLER, ClaimOrVolume, binding_mismatch_reason, claim_key, claim_uid, csi_source,
     volume_name,
 };
+use crate::object::csi_migration::Plugin;
 use crate::reconcile::{CachedPod, Change, Object, ObjectKey};
+
+/// The PV annotation that tells the provisioner of a CSI driver to delete an in-tree volume.
+const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
+/// The finalizer of upstream's in-tree provisioners, which no CSI driver removes.
+const IN_TREE_FINALIZER: &str = "kubernetes.io/pv-controller";
 
 pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
     name: "persistentvolume-phase-controller",
@@ -33,7 +40,7 @@ pub(super) const LOOP: ControllerDefinition = ControllerDefinition {
 
 fn volumes_of_pod(state: &VolumeControllerState, pod: &CachedPod) -> Vec<ObjectKey> {
     let volumes = pod.claim_keys().flat_map(|claim| state.volumes_referencing_claim(&claim));
-    volumes.map(|volume| volume.key()).collect()
+    volumes.map(|volume| volume.key()).chain(recycle::volume_of_recycler(pod)).collect()
 }
 
 /// Returns the PV's `spec.persistentVolumeReclaimPolicy`.
@@ -44,7 +51,10 @@ pub(super) fn reclaim_policy(volume: &PersistentVolume) -> &str {
 
 fn plan(state: &VolumeControllerState, key: &ObjectKey) -> Option<ReconcilePlan> {
     let volume = &*state.volumes.get_by_key(key)?;
-    if let Some(change) = usage::update_record(state, volume) {
+    if let Some(plan) = recycle::remove_stale_recycler(state, volume, reclaim_policy(volume)) {
+        return Some(plan);
+    }
+    if let Some(change) = usage::update_record(state, volume).or_else(|| hand_to_driver(volume)) {
         return Some(ReconcilePlan::from_changes([change]));
     }
 
@@ -100,27 +110,71 @@ fn plan_volume_release(
     state: &VolumeControllerState,
     volume: &PersistentVolume,
 ) -> Option<ReconcilePlan> {
-    let external =
-        volume.annotation(PROVISIONED_BY).is_some_and(|by| !by.starts_with("kubernetes.io/"));
-    let (reason, message) = match reclaim_policy(volume) {
-        "Recycle" => (
-            "VolumeFailedRecycle",
-            "the Recycle policy is not supported: remove the data, then spec.claimRef",
-        ),
-        "Delete" if !external && csi_source(volume).is_none() => (
-            "VolumeFailedDelete",
-            "no provisioner can delete this volume: remove the data, then the volume",
-        ),
-        _ => return set_phase(state, volume, "Released", None),
+    let provisioner = volume.annotation(MIGRATED_TO).or(volume.annotation(PROVISIONED_BY));
+    let is_external = provisioner.is_some_and(|name| !name.starts_with("kubernetes.io/"));
+
+    match reclaim_policy(volume) {
+        "Recycle" => plan_recycling(state, volume),
+        "Delete" if !is_external && csi_source(volume).is_none() => {
+            let message = "no provisioner can delete this volume: remove the data, then the volume";
+            fail(state, volume, "VolumeFailedDelete", message)
+        }
+        _ => set_phase(state, volume, "Released", None),
+    }
+}
+
+fn plan_recycling(
+    state: &VolumeControllerState,
+    volume: &PersistentVolume,
+) -> Option<ReconcilePlan> {
+    let step = match volume.phase() {
+        "Bound" => return set_phase(state, volume, "Released", None),
+        "Released" => recycle::next_step(state, volume),
+        // Releases without recycling have left volumes in this phase, and promised to keep their data.
+        "Failed" => return None,
+        // A volume that is copied from another cluster has the uid of its claim there.
+        _ => Err(RecycleError::NeverBound),
     };
 
+    match step {
+        Ok(Step::Wait) => None,
+        Ok(Step::Start(plan)) => Some(*plan),
+        Ok(Step::Unbind) => {
+            let mut plan = unbind(&recycle::as_unused(volume))?;
+            plan.changes.push(normal_event(volume, "VolumeRecycled", "Volume recycled"));
+            Some(plan)
+        }
+        Err(error) => {
+            let message = format!("{error}: remove the data, then spec.claimRef");
+            fail(state, volume, recycle::FAILURE_REASON, &message)
+        }
+    }
+}
+
+/// Returns the next update that makes a CSI driver responsible for a volume of an in-tree provisioner.
+fn hand_to_driver(volume: &PersistentVolume) -> Option<Change> {
+    let driver = Plugin::of_provisioner(volume.annotation(PROVISIONED_BY)?)?.driver;
+    if volume.annotation(MIGRATED_TO) == Some(driver) {
+        return set_finalizer(volume, IN_TREE_FINALIZER, false);
+    }
+
+    let mut changed = volume.clone();
+    annotate(&mut changed.metadata, MIGRATED_TO, driver);
+    Some(Change::update(&changed))
+}
+
+fn fail(
+    state: &VolumeControllerState,
+    volume: &PersistentVolume,
+    reason: &str,
+    message: &str,
+) -> Option<ReconcilePlan> {
     let mut plan = set_phase(state, volume, "Failed", Some(message))?;
     plan.changes.push(warning_event(volume, reason, message));
     Some(plan)
 }
 
-/// Unbinds a PV whose PVC is bound to another PV. A `claimRef` that a user set to pre-bind the PV is
-/// kept.
+/// Unbinds a PV. A `claimRef` that a user set to pre-bind the PV is kept.
 fn unbind(volume: &PersistentVolume) -> Option<ReconcilePlan> {
     let mut freed = volume.clone();
     let spec = freed.spec.as_mut()?;

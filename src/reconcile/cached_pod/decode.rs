@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::{Result, from_slice};
 
+use super::cloud_volumes::CloudVolume;
 use super::json::Json;
 use super::shared::{Member, SharedPart};
 use super::{CachedPod, CachedStatus, ClaimVolume, Condition, PodClaim, PodMetadata};
@@ -62,6 +63,10 @@ impl CachedPod {
             hostname: text(find(&spec, "hostname"))?,
             node_affinity: node_affinity.map(from_slice).transpose()?.map(Box::new),
             claims: read_claims(&spec, metadata.name.as_deref().unwrap_or(""))?,
+            cloud_volumes: CloudVolume::read_all(
+                find(&spec, "volumes").unwrap_or_default(),
+                metadata.namespace.as_deref().unwrap_or(""),
+            ),
             device_claims: read_device_claims(&spec, &status)?,
             status: summary,
             shared,

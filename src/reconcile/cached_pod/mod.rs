@@ -4,6 +4,7 @@
 //! between replicas, a part that replicas share, and the JSON: a reference to the store's while the pod
 //! changes, and then only its differences from another replica's.
 
+mod cloud_volumes;
 mod decode;
 mod device_claims;
 mod interned;
@@ -22,6 +23,7 @@ use k8s_openapi::api::core::v1::{NodeAffinity, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::cloud_volumes::CloudVolume;
 pub(crate) use self::device_claims::PodClaim;
 use self::json::Json;
 pub(crate) use self::metadata::PodMetadata;
@@ -45,6 +47,7 @@ pub(crate) struct CachedPod {
     pub(crate) node_affinity: Option<Box<NodeAffinity>>,
     /// The volumes that use a PersistentVolumeClaim.
     pub(crate) claims: Box<[ClaimVolume]>,
+    pub(crate) cloud_volumes: Box<[CloudVolume]>,
     /// The ResourceClaims, including the one for extended resources.
     pub(crate) device_claims: Box<[PodClaim]>,
     pub(crate) status: CachedStatus,
@@ -110,7 +113,8 @@ impl CachedPod {
     }
 
     /// Like [`Self::decode`], for callers that hold many pods at once. It leaves out what only a node needs:
-    /// variables, mounts, and volumes other than claims and images. A decoded volume takes several kilobytes.
+    /// variables, mounts, and volumes other than claims, cloud disks and images. A decoded volume takes
+    /// several kilobytes.
     pub(crate) fn decode_without_node_fields(&self) -> Option<Pod> {
         let text = self.json.text();
         let text = without_managed_fields(&text);
@@ -118,12 +122,14 @@ impl CachedPod {
         // Most pods keep none of their volumes, so these need not be decoded.
         let volumes = member(&text, "spec").and_then(|spec| member(spec, "volumes"));
         let has_image = items(volumes.unwrap_or_default()).any(|it| member(it, "image").is_some());
-        let unneeded = volumes.filter(|_| self.claims.is_empty() && !has_image);
+        let has_storage = !self.claims.is_empty() || !self.cloud_volumes.is_empty();
+        let unneeded = volumes.filter(|_| !has_storage && !has_image);
 
         let mut pod = Self::decode_text(&replace_by_null(&text, unneeded))?;
         if let Some(spec) = &mut pod.spec {
             if let Some(volumes) = &mut spec.volumes {
                 volumes.retain(is_claim_or_image);
+                volumes.extend(self.cloud_volumes.iter().filter_map(CloudVolume::decode));
             }
 
             let init_containers = spec.init_containers.iter_mut().flatten();

@@ -264,10 +264,70 @@ fn kubelet_arguments_set_the_flags_with_that_name_or_alias() {
     assert!(refusal("server", "kube-apiserver-arg: max-pods=1").contains("not supported"));
 }
 
+/// Writes a KubeletConfiguration as an editor on Windows saves it. Returns the key that names it.
+fn kubelet_file_key(dir: &tempfile::TempDir, fields: &str) -> String {
+    let path = dir.path().join("kubelet.yaml");
+    let head = "\u{feff}---\napiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration";
+    std::fs::write(&path, format!("{head}\n{fields}").replace('\n', "\r\n")).unwrap();
+
+    format!("kubelet-arg: config={}", path.display())
+}
+
+#[test]
+fn a_kubelet_configuration_sets_what_flags_and_keys_leave_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let fields = "
+maxPods: 200
+failSwapOn: false
+syncFrequency: 0s
+resolvConf: ''
+evictionHard: {memory.available: 1Gi, nodefs.available: 3%}
+systemReserved: {cpu: 1, memory: 1Gi}
+registerWithTaints: [{key: a, effect: NoSchedule}]
+shutdownGracePeriodByPodPriority:
+- {priority: 0, shutdownGracePeriodSeconds: 9}
+- {priority: 5, shutdownGracePeriodSeconds: 3}";
+    let key = kubelet_file_key(&dir, fields);
+    let flags = [
+        "--max-pods=200",
+        "--resolv-conf=",
+        "--system-reserved=cpu=1,memory=1Gi",
+        "--shutdown-grace-period-by-pod-priority=0=9s,5=3s",
+        "--eviction-hard=memory.available<1Gi,nodefs.available<3%",
+    ];
+    // The test scripts set the last one in the environment, which overrides the file.
+    let is_overridden = std::env::var_os("CLUSTERD_EVICTION_HARD").is_some();
+    let expected = server_flags("", &flags[..flags.len() - usize::from(is_overridden)]);
+
+    let mut loaded = server(&key);
+    loaded.kubelet.kubelet_config = None;
+    assert_eq!(format!("{:?}", loaded.kubelet), format!("{:?}", expected.kubelet));
+
+    assert_eq!(server(&format!("{key}\nmax-pods: 7")).kubelet.max_pods, 7);
+    assert_eq!(server_flags(&key, &["--max-pods=8"]).kubelet.max_pods, 8);
+
+    let flag = format!("--{}", key.replace(": ", "="));
+    assert_eq!(server_flags("", &[&flag]).kubelet.max_pods, 200);
+}
+
+#[test]
+fn a_kubelet_configuration_has_no_field_without_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    for (fields, reason) in [
+        ("maxPod: 1", "did you mean maxPods?"),
+        ("maxPods: many", "maxPods (max-pods)"),
+        ("cpuManagerPolicy: static", "cpuManagerPolicy: not supported"),
+        ("---\nkind: Pod", "must hold one KubeletConfiguration"),
+    ] {
+        let error = refusal("server", &kubelet_file_key(&dir, fields));
+        assert!(error.contains("kubelet.yaml") && error.contains(reason), "{error}");
+    }
+}
+
 #[test]
 fn one_message_lists_every_unsupported_key_without_its_value() {
     let file = "token: hidden\ndatastore-endpoint: mysql://a:hidden@b\nflannel-iface: eth1\n\
-                kubelet-arg: [config=hidden, feature-gates=A=true]\nhttps-port: none\nwhatever: hidden";
+                kubelet-arg: [config-dir=hidden, feature-gates=A=true]\nhttps-port: none\nwhatever: hidden";
     let error = refusal("server", file);
     assert!(error.starts_with("the configuration has 7 problems\nin FILE:"), "{error}");
     for words in [

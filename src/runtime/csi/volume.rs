@@ -51,8 +51,8 @@ impl<'a> Volume<'a> {
         self.driver.capabilities.contains(&capability)
     }
 
-    fn is_inline(&self) -> bool {
-        self.record.claim.is_none()
+    fn is_ephemeral(&self) -> bool {
+        self.record.claim.is_none() && !self.record.migrated
     }
 
     fn host_path(&self, path: &Path) -> PathBuf {
@@ -119,7 +119,7 @@ impl<'a> Volume<'a> {
     /// Returns the volume's updated state record.
     pub async fn mount(mut self, model: &PodModel) -> Result<MountRecord> {
         let spec = registry::csi_driver_spec(self.kubelet, &self.driver.name).await?;
-        let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
+        let mode = if self.is_ephemeral() { "Ephemeral" } else { "Persistent" };
         let modes = spec.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
         let modes = modes.unwrap_or_else(|| vec!["Persistent".to_owned()]);
         ensure!(
@@ -128,14 +128,14 @@ impl<'a> Volume<'a> {
             self.driver.name
         );
 
-        self.record.state.in_use = !self.is_inline() && spec.attach_required != Some(false);
+        self.record.state.in_use = !self.is_ephemeral() && spec.attach_required != Some(false);
         let id = self.id();
         let context = match self.record.state.in_use {
             true => attachment::take(self.kubelet, &mut self.record, &id).await?,
             false => StringMap::new(),
         };
 
-        if !self.is_inline() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
+        if !self.is_ephemeral() && self.supports(messages::STAGE_UNSTAGE_VOLUME) {
             self.stage(model, &context).await?;
         }
 
@@ -222,7 +222,7 @@ impl<'a> Volume<'a> {
         };
 
         if spec.pod_info_on_mount == Some(true) {
-            request.volume_context.extend(pod_info_volume_context(model, self.is_inline()));
+            request.volume_context.extend(pod_info_volume_context(model, self.is_ephemeral()));
         }
         let tokens = token_volume_context(self.kubelet, model, spec).await?;
         match spec.service_account_token_in_secrets {

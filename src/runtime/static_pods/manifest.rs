@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::PreparePod;
 use super::annotations::{HASH_ANNOTATION, MIRROR_ANNOTATION, SOURCE_ANNOTATION};
+use crate::object::csi_migration::Plugin;
 use crate::object::schema;
 use crate::object::schema::decode::{self, Validation};
 use crate::object::{Gvk, meta};
@@ -211,7 +212,7 @@ fn find_api_reference(model: &PodModel) -> Option<&'static str> {
         (has_account || has_token, "serviceaccounts"),
         (has_pull_secrets || !referenced_objects(model).is_empty(), "secrets or configmaps"),
         (has_claim, "persistentvolumeclaims"),
-        (has_volume(|one| one.csi.is_some()), "csidrivers"),
+        (has_volume(|one| one.csi.is_some() || Plugin::of_inline(one).is_some()), "csidrivers"),
         (spec.resource_claims.iter().flatten().next().is_some(), "resourceclaims"),
     ]
     .into_iter()

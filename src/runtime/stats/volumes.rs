@@ -125,6 +125,7 @@ async fn measure_volume_usage(kubelet: &Kubelet, record: &MountRecord) -> Result
             .await
         }
         VolumeBackend::HostPath(_) => Ok(None),
+        _ if record.state.flex.as_ref().is_some_and(|flex| !flex.has_metrics) => Ok(None),
         _ if record.block => Ok(None),
         _ => system::run_on_blocking_thread(move || Ok(machine::disk(&path))).await,
     }

@@ -23,6 +23,7 @@ use crate::stdx::tasks::Tasks;
 pub(super) const NAME: &str = "mock.example.com";
 
 pub(super) struct MockCsiDriver {
+    name: &'static str,
     pub socket: PathBuf,
     /// The gRPC status code with which a method fails.
     pub failures: Mutex<BTreeMap<&'static str, u16>>,
@@ -32,10 +33,15 @@ pub(super) struct MockCsiDriver {
 impl MockCsiDriver {
     /// Starts the mock CSI driver, which serves until the test's tokio runtime ends.
     pub fn start(node_dir: &Path) -> Arc<Self> {
+        Self::start_as(NAME, node_dir)
+    }
+
+    pub fn start_as(name: &'static str, node_dir: &Path) -> Arc<Self> {
         let socket = node_dir.join("plugins_registry/mock.sock");
         std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        let driver = Arc::new(Self { socket, failures: Mutex::default(), calls: Mutex::default() });
+        let driver =
+            Arc::new(Self { name, socket, failures: Mutex::default(), calls: Mutex::default() });
         let (shared, tasks) = (driver.clone(), Tasks::new());
         tasks.clone().spawn_once("mock driver", async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -78,17 +84,17 @@ impl MockCsiDriver {
         }
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
-        let body = Full::new(response_for_method(&method))
+        let body = Full::new(response_for_method(self.name, &method))
             .with_trailers(std::future::ready(Some(Ok(trailers))));
         Ok(Response::new(body.boxed()))
     }
 }
 
-fn response_for_method(method: &str) -> Bytes {
+fn response_for_method(name: &str, method: &str) -> Bytes {
     match method {
         "GetInfo" => encode_frame(&PluginInfo {
             kind: "CSIPlugin".into(),
-            name: NAME.into(),
+            name: name.into(),
             endpoint: String::new(),
             supported_versions: vec!["1.0.0".into()],
         }),

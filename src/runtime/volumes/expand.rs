@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 
 use super::copies::space;
+use super::flex;
 use super::local_path::Volume;
 use super::record::{MountRecord, VolumeBackend};
 use super::resolve::{get_api_object, storage_bytes};
@@ -80,6 +81,9 @@ async fn expand_volume(kubelet: &Kubelet, record: &MountRecord, bytes: i64) -> R
             let volume = Volume::new(kubelet, handle);
             space::make_room_for_image(kubelet, &volume.image, bytes).await;
             volume.grow_filesystem(bytes).await
+        }
+        VolumeBackend::Flex(source) => {
+            flex::Volume::new(kubelet, record, source).await?.expand(bytes).await
         }
         VolumeBackend::San(_) => anyhow::bail!("iscsi and fc volumes are not expanded"),
         VolumeBackend::Local(_) if !record.block => {

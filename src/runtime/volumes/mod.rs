@@ -15,6 +15,7 @@ mod data_checks;
 mod data_guard;
 mod deletion;
 mod expand;
+mod flex;
 pub mod host;
 mod huge_pages;
 mod local_path;
@@ -39,6 +40,7 @@ use self::content::ContentError;
 use self::host::HostError;
 use super::pod::env::Snapshot;
 use super::pod::model::PodModel;
+use crate::object::csi_migration::Plugin;
 use crate::stdx::budget::{Charge, Exceeded, MIB, Resource};
 
 /// The limit of the files that are written for one pod. Those of Secrets stay in the host's memory.
@@ -185,7 +187,7 @@ pub fn clean(pod_dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Whether the volume manager handles this volume: a PVC, generic ephemeral, NFS, SAN or CSI volume.
+/// Whether the volume manager handles this volume: a claim, or storage outside the node.
 pub(crate) fn is_managed(volume: &core::Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
@@ -193,6 +195,8 @@ pub(crate) fn is_managed(volume: &core::Volume) -> bool {
         || volume.iscsi.is_some()
         || volume.fc.is_some()
         || volume.csi.is_some()
+        || volume.flex_volume.is_some()
+        || Plugin::of_inline(volume).is_some()
 }
 
 #[cfg(test)]

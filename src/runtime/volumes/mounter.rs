@@ -17,7 +17,7 @@ use super::local_path::Volume;
 use super::presence::Location;
 use super::record::{MountRecord, VolumeBackend};
 use super::state::RETRY;
-use super::{Volumes, builtin, data_guard, expand, is_managed, resolve, san, system, tree};
+use super::{Volumes, builtin, data_guard, expand, flex, is_managed, resolve, san, system, tree};
 use crate::reconcile::informer::Subscription;
 use crate::reconcile::{EventType, Informer, Object};
 use crate::runtime::pod::model::PodModel;
@@ -346,6 +346,12 @@ async fn set_up_storage(
             }
             target
         }
+        VolumeBackend::Flex(source) => {
+            if record.state.path.is_none() || !system::is_mounted(&target).await? {
+                *record = flex::Volume::new(kubelet, record, &source).await?.mount(model).await?;
+            }
+            target
+        }
     };
 
     Ok(path)
@@ -366,7 +372,11 @@ pub(super) async fn unmount(kubelet: &Kubelet, record: &MountRecord) -> Result<(
     let manager = &kubelet.volumes;
     let _lock = manager.acquire_named_lock(&record.id()).await;
     match &record.source {
-        VolumeBackend::Csi(_) if !record.state.staged && !record.state.published => {}
+        VolumeBackend::Csi(_) | VolumeBackend::Flex(_)
+            if !record.state.staged && !record.state.published => {}
+        VolumeBackend::Flex(source) => {
+            flex::Volume::new(kubelet, record, source).await?.unmount().await?
+        }
         VolumeBackend::Csi(source) => {
             csi::Volume::new(kubelet, record, source).await?.unmount().await?
         }

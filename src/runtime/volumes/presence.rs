@@ -62,6 +62,7 @@ impl Location {
             VolumeBackend::Local(_)
             | VolumeBackend::Nfs(_)
             | VolumeBackend::San(_)
+            | VolumeBackend::Flex(_)
             | VolumeBackend::Csi(_) => return None,
         };
 

@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1 as core;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::system::run_on_blocking_thread;
 use crate::model::attachment::VolumeId;
@@ -33,6 +34,7 @@ pub(crate) enum VolumeBackend {
     LocalPath { handle: String, enforce_size: bool },
     Csi(core::CSIPersistentVolumeSource),
     San(SanSource),
+    Flex(core::FlexPersistentVolumeSource),
 }
 
 impl VolumeBackend {
@@ -85,6 +87,9 @@ pub(crate) struct MountRecord {
     /// The claim's name; `None` for an inline volume.
     pub claim: Option<String>,
     pub source: VolumeBackend,
+    /// Whether `source` is the translation of an in-tree cloud volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub migrated: bool,
     pub block: bool,
     pub read_only: bool,
     pub options: Vec<String>,
@@ -108,6 +113,16 @@ pub(crate) struct MountProgress {
     /// Whether the volume's directory was marked as in use (see [`super::presence`]), which earlier releases
     /// did not do.
     pub marked: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flex: Option<FlexProgress>,
+}
+
+/// What a FlexVolume driver has reported for a mount.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FlexProgress {
+    pub device: String,
+    pub is_relabelled: bool,
+    pub has_metrics: bool,
 }
 
 /// The name of a CSI volume in the Node's status.
@@ -124,6 +139,11 @@ impl MountRecord {
             }
             (VolumeBackend::LocalPath { handle, .. }, _) => csi_unique_volume_name(DRIVER, handle),
             (VolumeBackend::San(source), _) => source.id().unique_name(),
+            (VolumeBackend::Flex(_), Some(_)) => VolumeId::of_flex(&self.name).unique_name(),
+            // The name alone, which upstream uses, would let unrelated pods share a device.
+            (VolumeBackend::Flex(source), None) => {
+                format!("flex/{}/{}/{}", source.driver, self.name, json!(source.options))
+            }
             (_, Some(_)) => format!("pv/{}", self.name),
             (_, None) => format!("inline/{}/{}", self.pod, self.name),
         }
@@ -133,7 +153,7 @@ impl MountRecord {
     /// directory.
     pub fn target(&self) -> PathBuf {
         let Self { pod, name, .. } = self;
-        PathBuf::from(match self.source {
+        PathBuf::from(match &self.source {
             VolumeBackend::Csi(_) if self.block => {
                 format!("plugins/kubernetes.io/csi/volumeDevices/publish/{name}/{pod}")
             }
@@ -144,6 +164,9 @@ impl MountRecord {
             }
             VolumeBackend::San(SanSource::FibreChannel(_)) => {
                 format!("pods/{pod}/volumes/kubernetes.io~fc/{name}")
+            }
+            VolumeBackend::Flex(source) => {
+                format!("pods/{pod}/volumes/{}/{name}", source.driver.replace('/', "~"))
             }
             _ => format!("pods/{pod}/volumes/kubernetes.io~local-volume/{name}"),
         })

@@ -6,10 +6,12 @@ use anyhow::{Context, Result, bail, ensure};
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::api::resource;
 
+use super::flex::driver::check_name;
 use super::record::{MountProgress, MountRecord, SanSource, VolumeBackend};
 use crate::client::Target;
 use crate::model::local_path;
-use crate::model::predicates;
+use crate::model::storage::affinity_admits;
+use crate::object::csi_migration::{self, Migrated};
 use crate::object::quantity::Quantity;
 use crate::reconcile::Object;
 use crate::runtime::pod::model::PodModel;
@@ -75,8 +77,15 @@ pub(super) async fn resolve_mount_record(
         Some(claim) => mount_record_from_claim(host, model, volume, &claim)
             .await
             .with_context(|| format!("error processing PVC {}/{claim}", model.pod.namespace()))?,
-        None => new_mount_record(model, volume, inline_volume_source(model, volume)?),
+        None => match csi_migration::inline(volume, model.pod.namespace()) {
+            Some(migrated) => migrated_mount_record(model, volume, migrated?),
+            None => new_mount_record(model, volume, inline_volume_source(model, volume)?),
+        },
     };
+
+    if let VolumeBackend::Flex(source) = &record.source {
+        check_name(&source.driver)?;
+    }
 
     let name = &volume.name;
     for unit in &model.units {
@@ -96,6 +105,7 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
     let read_only = match &source {
         VolumeBackend::Nfs(source) => source.read_only,
         VolumeBackend::Csi(source) => source.read_only,
+        VolumeBackend::Flex(source) => source.read_only,
         VolumeBackend::San(source) => Some(source.is_read_only()),
         _ => None,
     };
@@ -106,6 +116,7 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
         name: volume.name.clone(),
         claim: None,
         source,
+        migrated: false,
         block: false,
         read_only: read_only == Some(true),
         options: Vec::new(),
@@ -113,6 +124,15 @@ fn new_mount_record(model: &PodModel, volume: &core::Volume, source: VolumeBacke
         capacity: 0,
         state: MountProgress::default(),
     }
+}
+
+fn migrated_mount_record(
+    model: &PodModel,
+    volume: &core::Volume,
+    migrated: Migrated,
+) -> MountRecord {
+    let record = new_mount_record(model, volume, VolumeBackend::Csi(migrated.source));
+    MountRecord { migrated: true, access_modes: migrated.access_modes, ..record }
 }
 
 fn inline_volume_source(model: &PodModel, volume: &core::Volume) -> Result<VolumeBackend> {
@@ -124,6 +144,15 @@ fn inline_volume_source(model: &PodModel, volume: &core::Volume) -> Result<Volum
     }
     if let Some(source) = &volume.iscsi {
         return Ok(VolumeBackend::San(inline_iscsi_source(model, source.clone())));
+    }
+    if let Some(source) = volume.flex_volume.clone() {
+        return Ok(VolumeBackend::Flex(core::FlexPersistentVolumeSource {
+            driver: source.driver,
+            fs_type: source.fs_type,
+            options: source.options,
+            read_only: source.read_only,
+            secret_ref: source.secret_ref.map(|secret| secret_of_pod(model, secret)),
+        }));
     }
 
     let source = volume.csi.clone().context("the volume has no source")?;
@@ -184,19 +213,26 @@ async fn mount_record_from_claim(
     let found: core::PersistentVolume = get_api_object(host, "", &bound)
         .await
         .with_context(|| format!("failed to fetch PV {bound} from API server"))?;
-    let spec = found.spec.unwrap_or_default();
+    let spec = found.spec.clone().unwrap_or_default();
     let owner = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_deref());
     ensure!(owner == Some(claim.uid()), "PV {bound} is not bound to this claim");
 
-    if let Some(required) = spec.node_affinity.as_ref().and_then(|all| all.required.as_ref()) {
+    if spec.node_affinity.is_some() {
         let node = host.nodes.get("", &host.config.name).context("the Node is not registered")?;
         ensure!(
-            required.node_selector_terms.iter().any(|term| predicates::term_matches(term, &node)),
+            affinity_admits(&found, &node),
             "NodeAffinity check failed for volume {bound:?} : no matching NodeSelectorTerms"
         );
     }
 
-    let mut record = new_mount_record(model, volume, persistent_volume_source(host, &spec)?);
+    let mut record = match csi_migration::persistent(&found) {
+        Some(migrated) => migrated_mount_record(model, volume, migrated?),
+        None => MountRecord {
+            access_modes: spec.access_modes.clone().unwrap_or_default(),
+            ..new_mount_record(model, volume, persistent_volume_source(host, &spec)?)
+        },
+    };
+
     // A pod that lists the same PVC in two volumes gets one mount, which is writable if either volume is.
     let uses = model.spec().volumes.iter().flatten();
     let mut uses = uses.filter(|one| claim_name(model, one).as_deref() == Some(name));
@@ -214,7 +250,6 @@ async fn mount_record_from_claim(
 
     record.capacity = storage_bytes(status.capacity.as_ref().or(spec.capacity.as_ref()));
     record.options = spec.mount_options.unwrap_or_default();
-    record.access_modes = spec.access_modes.unwrap_or_default();
     record.name = bound;
     record.claim = Some(name.to_owned());
     Ok(record)
@@ -238,6 +273,9 @@ fn persistent_volume_source(
         return Ok(VolumeBackend::LocalPath { handle, enforce_size });
     }
 
+    if let Some(source) = &spec.flex_volume {
+        return Ok(VolumeBackend::Flex(source.clone()));
+    }
     if let Some(source) = &spec.fc {
         return Ok(VolumeBackend::San(SanSource::FibreChannel(source.clone())));
     }

@@ -54,7 +54,10 @@ pub(in crate::runtime) async fn relabel(
 /// As upstream, the host's own files keep their labels. So do volumes of other systems.
 fn is_relabelled(kubelet: &Kubelet, model: &PodModel, volume: &core::Volume) -> bool {
     match kubelet.volumes.records.get(model.pod.uid(), &volume.name) {
-        Some(record) => record.source.has_managed_files() && !record.block,
+        Some(record) => match &record.state.flex {
+            Some(flex) => flex.is_relabelled && !record.read_only,
+            None => record.source.has_managed_files() && !record.block,
+        },
         None => volume.host_path.is_none(),
     }
 }

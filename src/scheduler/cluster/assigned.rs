@@ -2,7 +2,7 @@
 //!
 //! A bound pod is a reference to the informer's object and to a *template*: one [`PodInfo`] for all pods
 //! with the same namespace, labels, claims, requests and affinity. A template has no uid or name, and its
-//! `pod` has only the namespace, the labels and the claims.
+//! `pod` has only the namespace, the labels, the claims and the cloud disks.
 
 use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
@@ -119,6 +119,7 @@ impl TemplateKey {
         for volume in &object.claims {
             text.extend([";", volume.claim_name.as_str()]);
         }
+        text.extend(object.cloud_volumes.iter().map(|volume| &*volume.json));
 
         Self {
             shared: Arc::as_ptr(object.shared()).addr(),
@@ -167,6 +168,7 @@ fn template_of(object: &CachedPod) -> PodInfo {
         }),
         ..Volume::default()
     });
+    let volumes = volumes.chain(object.cloud_volumes.iter().filter_map(|volume| volume.decode()));
     let spec = PodSpec { volumes: Some(volumes.collect()), ..PodSpec::default() };
 
     PodInfo {

@@ -15,6 +15,7 @@ use super::pod_index::PodIndex;
 use super::podset::{NamespaceLabels, PodSet};
 use super::topology::Topology;
 use crate::model::predicates::{self, Amounts, HostPort};
+use crate::model::storage::attachable_volume_count;
 use crate::scheduler::pod::PodInfo;
 use crate::scheduler::sparse::shrink_if_sparse;
 
@@ -147,7 +148,7 @@ impl<'a> NodeRow<'a> {
         self.table.details[self.index].pods.iter()
     }
 
-    /// The number of the pods' volumes that use a PersistentVolumeClaim. A shared claim counts each time.
+    /// The number of the pods' volumes that are claims or cloud disks. A shared one counts each time.
     pub(crate) fn claim_count(&self) -> usize {
         usize::try_from(self.table.details[self.index].claims).unwrap_or(0)
     }
@@ -424,10 +425,7 @@ impl NodeTable {
         self.non_zero_requested[1][row] += sign * info.weighed.1;
         self.pods[row] += sign;
 
-        let volumes = info.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let claims =
-            volumes.filter(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());
-        self.details[row].claims += sign * claims.count() as i64;
+        self.details[row].claims += sign * attachable_volume_count(&info.pod) as i64;
 
         let ports = &mut self.details[row].ports;
         for port in &info.host_ports {

@@ -155,7 +155,7 @@ fn is_ready(pod: &CachedPod) -> bool {
 /// The pod as its ReplicaSet would create it again. `None` if it should not move: a claim may be
 /// attachable to only one node.
 fn replacement(pod: &CachedPod) -> Option<Arc<PodInfo>> {
-    if !pod.claims.is_empty() {
+    if !pod.claims.is_empty() || !pod.cloud_volumes.is_empty() {
         return None;
     }
 

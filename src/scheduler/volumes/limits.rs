@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::PersistentVolume;
-
 use super::VolumePluginState;
+use crate::model::attachment::VolumeId;
 use crate::model::local_path;
-use crate::model::storage::{ClaimOrVolume, csi_source, pod_claim_keys};
+use crate::model::storage::{ClaimOrVolume, pod_claim_keys};
+use crate::object::csi_migration;
 use crate::reconcile::{Object, ObjectKey};
 use crate::scheduler::cluster::Cluster;
 use crate::scheduler::framework::{FilterFailure, PreFilterState};
@@ -58,25 +58,25 @@ impl PreFilterState for ReadWriteOncePod {
     }
 }
 
-/// Identifies a CSI volume: the driver name, and the volume handle or the uid of a PVC that is not bound
-/// yet.
-type VolumeId = (String, String);
-
-fn csi_volume_id(volume: &PersistentVolume) -> Option<VolumeId> {
-    csi_source(volume).map(|source| (source.driver.clone(), source.volume_handle.clone()))
-}
-
 impl VolumePluginState {
+    /// A claim that is not bound yet has its uid as the handle.
     fn csi_volumes(&self, pod: &PodInfo) -> BTreeSet<VolumeId> {
         let ids = pod_claim_keys(&pod.pod).into_iter().filter_map(|(key, _)| {
             let claim = self.caches.claims.get_by_key(&key)?;
             if let Some(volume) = self.caches.bound_volume(&claim) {
-                return csi_volume_id(&volume);
+                return VolumeId::of(&volume);
             }
             let class = self.caches.classes.get("", claim.class())?;
-            Some((class.provisioner.clone(), claim.uid().to_owned()))
+            Some(VolumeId::new(csi_migration::driver_for(&class.provisioner), claim.uid()))
         });
-        ids.filter(|(driver, _)| driver != local_path::DRIVER).collect()
+
+        let volumes = pod.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let inline = volumes.filter_map(|volume| {
+            let source = csi_migration::inline(volume, pod.pod.namespace())?.ok()?.source;
+            Some(VolumeId::new(&source.driver, &source.volume_handle))
+        });
+
+        ids.chain(inline).filter(|id| id.driver != local_path::DRIVER).collect()
     }
 }
 
@@ -119,7 +119,7 @@ impl VolumeLimits {
         }
 
         let attachments = caches.attachments_on_node(node.name());
-        for id in attachments.iter().filter_map(|it| csi_volume_id(&*caches.attached_volume(it)?)) {
+        for id in attachments.iter().filter_map(|it| caches.attached_volume(it)) {
             users.entry(id).or_insert(1);
         }
 
@@ -136,7 +136,7 @@ impl PreFilterState for VolumeLimits {
             return Ok(());
         };
         for driver in &node.spec.drivers {
-            let of_driver = |id: &&VolumeId| id.0 == driver.name;
+            let of_driver = |id: &&VolumeId| id.driver == driver.name;
             let limit = driver.allocatable.as_ref().and_then(|it| usize::try_from(it.count?).ok());
             let Some(limit) = limit.filter(|_| self.own.iter().any(|id| of_driver(&id))) else {
                 continue;

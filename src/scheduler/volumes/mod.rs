@@ -20,7 +20,7 @@ use super::cluster::Cluster;
 use super::cycle::{Decision, Nomination, Unschedulable};
 use super::framework::{ClusterEvent, EventKind, Plugin, PreFilterState};
 use super::pod::PodInfo;
-use crate::model::storage::{StorageInformers, pod_claim_keys};
+use crate::model::storage::{StorageInformers, attachable_volume_count};
 use crate::reconcile::{Informer, Informers};
 pub(super) use bind::{BindError, Reservation};
 pub(super) use needs::Choice;
@@ -109,7 +109,7 @@ impl Plugin for VolumePlugin {
                 old.map(|it| &it.metadata.labels) != new.map(|it| &it.metadata.labels)
             }
             ClusterEvent::Pod { old: Some(deleted), new: None } => {
-                !pod_claim_keys(&deleted.pod).is_empty()
+                attachable_volume_count(&deleted.pod) > 0
             }
             ClusterEvent::Pod { .. } => false,
         }

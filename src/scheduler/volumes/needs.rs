@@ -8,12 +8,13 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::VolumePluginState;
-use crate::model::predicates::term_matches;
 use crate::model::storage::{
-    ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, allows_topology, check_ephemeral_claim_owner,
-    parse_storage_quantity, pod_claim_keys, requested_storage, volume_name, waits_for_consumer,
+    ClaimOrVolume, NO_PROVISIONER, SELECTED_NODE, affinity_admits, allows_topology,
+    check_ephemeral_claim_owner, parse_storage_quantity, pod_claim_keys, requested_storage,
+    volume_name, waits_for_consumer,
 };
 use crate::model::volume_operations::{HELD_MESSAGE, is_held};
+use crate::object::csi_migration::Plugin;
 use crate::object::selector::Selector;
 use crate::object::well_known::label;
 use crate::reconcile::Object;
@@ -209,11 +210,14 @@ pub(super) fn check_volume_reachable(
     node: &Node,
     volume: &PersistentVolume,
 ) -> Result<(), &'static str> {
-    let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
-    if required
-        .is_some_and(|it| !it.node_selector_terms.iter().any(|term| term_matches(term, node)))
-    {
+    if !affinity_admits(volume, node) {
         return Err("node(s) didn't match PersistentVolume's node affinity");
+    }
+
+    let driver_zone = Plugin::of_persistent(volume).and_then(|it| node.label(it.zone_label?));
+    let zones = volume.label(label::ZONE).or(volume.label(label::BETA_ZONE));
+    if zones.zip(driver_zone).is_some_and(|(zones, own)| !zones.split("__").any(|it| it == own)) {
+        return Err("node(s) had no available volume zone");
     }
 
     let elsewhere = ZONE_LABELS.iter().any(|(key, current)| {

@@ -15,6 +15,7 @@ use crate::api::authz::node::{NODE_PREFIX, ReferenceKind, node_of, references};
 use crate::api::authz::{Authorizer, Decision};
 use crate::api::context::Attributes;
 use crate::api::objects::SharedObjects;
+use crate::object::csi_migration;
 use crate::object::ingress::SERVING_LABEL;
 use crate::object::status::Result;
 use crate::object::volume_usage::{ACCEPT_EMPTY, DATA_NODE, HAS_HELD_DATA, Usage};
@@ -279,7 +280,7 @@ impl NodeRestriction {
     }
 
     fn csi_driver_references_audience(&self, pod: &Value, volume: &Value, audience: &str) -> bool {
-        let own = meta::text(volume, &["csi", "driver"]).to_owned();
+        let own = csi_driver(volume).to_owned();
         let claim = match meta::text(volume, &["persistentVolumeClaim", "claimName"]) {
             "" if volume.get("ephemeral").is_some_and(Value::is_object) => {
                 format!("{}-{}", meta::name(pod), meta::text(volume, &["name"]))
@@ -315,8 +316,14 @@ impl NodeRestriction {
         }
         let volume = self.objects.get("persistentvolumes", "", "", volume)?;
 
-        Some(meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
+        Some(csi_driver(&volume["spec"]).to_owned())
     }
+}
+
+/// Returns the driver of a pod's volume or of a PersistentVolume's spec, or "".
+fn csi_driver(volume: &Value) -> &str {
+    let plugin = csi_migration::Plugin::of_json(volume);
+    plugin.map_or(meta::text(volume, &["csi", "driver"]), |plugin| plugin.driver)
 }
 
 /// Returns the name of the target object: from the body for a create, otherwise from the URL.

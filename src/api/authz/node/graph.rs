@@ -11,6 +11,7 @@ use memchr::memmem;
 use crate::api::objects::SharedObjects;
 use crate::api::objects::indexes::PodsByNode;
 use crate::api::storage;
+use crate::object::csi_migration;
 use crate::object::well_known;
 use crate::object::{Value, meta};
 use crate::stdx::tasks::Tasks;
@@ -209,6 +210,7 @@ fn secrets_of_volume(volume: &Value, claim_namespace: &str) -> Vec<NamespacedNam
         }
     }
 
+    names.extend(csi_migration::portworx_secret(volume).and_then(|it| it.namespace.zip(it.name)));
     names
 }
 

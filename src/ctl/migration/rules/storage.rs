@@ -6,6 +6,7 @@ use serde::Deserialize;
 use crate::ctl::view::{self, Metadata, Quantities};
 use crate::model::migration::Verdict::{CannotMove, NeedsStep};
 use crate::model::migration::{Finding, Inventory, ObjectId};
+use crate::object::csi_migration::Plugin;
 use crate::object::storage_class::{BUILT_IN, PROVISIONER};
 use crate::object::well_known::annotation;
 use crate::object::{Value, meta};
@@ -85,13 +86,18 @@ pub(super) fn check_volume(object: &Value) -> Finding {
         NeedsStep.because(format!("its data is in {path} on {}", node_of(&volume)), COPY_HOST_FILES)
     } else if let Some(csi) = &volume.csi {
         NeedsStep.because(format!("it belongs to {}", csi.driver), KEEP_DRIVER)
+    } else if let Some(plugin) = Plugin::of_json(&object["spec"]) {
+        NeedsStep.because(format!("it belongs to {}", plugin.driver), KEEP_DRIVER)
+    } else if let Some(flex) = &volume.flex_volume {
+        let step = "Install the driver on the nodes (docs/legacy-volumes.md).";
+        NeedsStep.because(format!("it belongs to {}", flex.driver), step)
     } else if volume.nfs.is_some() {
         NeedsStep.because("it is an NFS export", NFS_CLIENT)
     } else if volume.iscsi.is_some() || volume.fc.is_some() {
         let step = "Stop its pods in the old cluster first, and prepare the nodes (docs/san.md).";
         NeedsStep.because("it is a disk that only one cluster may mount", step)
     } else {
-        let reason = "nodes mount only local, hostPath, nfs, iscsi, fc and csi volumes";
+        let reason = "Kubernetes has removed the driver of its type";
         CannotMove.because(reason, "Use the storage system's CSI driver (docs/csi.md).")
     }
 }

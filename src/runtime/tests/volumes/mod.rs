@@ -8,6 +8,7 @@ use crate::runtime::engine::Mount;
 use crate::runtime::stats;
 
 mod copies;
+mod legacy;
 mod missing_data;
 
 const CLAIMS: &str = "persistentvolumeclaims";
@@ -182,7 +183,9 @@ async fn a_pod_with_an_unusable_volume_waits_and_can_be_deleted() {
             json!({"local": local, "volumeMode": "Block"}),
             "specified in volumeMounts",
         ),
-        (pod_with_claim(), json!({"flexVolume": {"driver": "a/b"}}), "type is not supported"),
+        (pod_with_claim(), json!({"flocker": {}}), "type is not supported"),
+        (pod_with_claim(), json!({"flexVolume": {"driver": "a/b"}}), "a~b/b\" is missing"),
+        (pod_with_claim(), json!({"flexVolume": {"driver": ".."}}), "must be VENDOR/NAME"),
         (
             pod_with_claim(),
             json!({"csi": {"driver": "x", "volumeHandle": "h"}}),

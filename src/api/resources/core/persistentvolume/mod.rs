@@ -18,6 +18,7 @@ use crate::api::resources::diff::unified_diff;
 use crate::api::resources::field::{Errors, Field};
 use crate::api::resources::podspec::warnings;
 use crate::api::resources::validate;
+use crate::object::csi_migration::Plugin;
 use crate::object::pod_support::ignored_volume_field;
 use crate::object::status::FieldError;
 use crate::object::storage_class::{DATA_CONTROLLER, PROVISIONER};
@@ -28,7 +29,7 @@ use spec::SOURCES;
 pub(in crate::api::resources) struct PersistentVolume;
 
 /// The PersistentVolume source types that clusterd's kubelet can mount.
-const MOUNTED: [&str; 6] = ["csi", "fc", "hostPath", "iscsi", "local", "nfs"];
+const MOUNTED: [&str; 7] = ["csi", "fc", "flexVolume", "hostPath", "iscsi", "local", "nfs"];
 /// Deprecated beta node labels and their GA replacements.
 const BETA_LABELS: [(&str, &str); 5] = [
     (label::BETA_ARCH, label::ARCH),
@@ -118,9 +119,7 @@ impl Strategy for PersistentVolume {
             let deprecation = "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is \
                                deprecated. Instead, the recommended approach is to use dynamic \
                                provisioning.";
-            let text = "spec.persistentVolumeReclaimPolicy: Recycle is deprecated and has no \
-                        effect: a released volume becomes Failed and keeps its data";
-            out.extend([text, deprecation].map(str::to_owned));
+            out.push(deprecation.to_owned());
         }
 
         let root = Field::root(new);
@@ -131,9 +130,9 @@ impl Strategy for PersistentVolume {
         }
 
         warnings::warn_removed_plugins(&root.get("spec"), &mut out);
-        for name in
-            SOURCES.iter().filter(|it| !MOUNTED.contains(it) && new["spec"][**it].is_object())
-        {
+        let is_mounted =
+            |name: &str| MOUNTED.contains(&name) || Plugin::of_field(name.as_bytes()).is_some();
+        for name in SOURCES.iter().filter(|it| !is_mounted(it) && new["spec"][**it].is_object()) {
             out.push(format!("spec.{name}: has no effect: nodes need a CSI driver for this type"));
         }
 

@@ -1,5 +1,7 @@
 //! The volume controllers and the scheduler together, in virtual time.
 
+mod legacy;
+
 use clusterd::object::Value;
 use serde_json::json;
 
