@@ -132,6 +132,15 @@ impl FamilyProxy {
 
         self.pending_conntrack.extend(flows::changed_udp_frontends(&delta, family));
         if let Some(ipvs) = &mut self.ipvs {
+            let masquerading = ipvs.prepare_masquerading(&delta);
+            if self.in_sync
+                && !masquerading.is_empty()
+                && let Err(error) = self.kernel.apply(socket, ipvs.nftables(), &masquerading)
+            {
+                tracing::warn!(%error, %family, "failed to update masquerading; doing a full resync");
+                self.in_sync = false;
+            }
+
             delta = ipvs.sync(&self.table, &delta);
         }
         // IPVS has its own table of connections, so only the endpoints that stay in nftables count.

@@ -112,6 +112,31 @@ fn reload_ruleset(host: &mut Host) {
 }
 
 #[test]
+fn the_first_flow_to_a_new_endpoint_is_masqueraded() {
+    let Some(lan) = lan(Families::V6) else { return };
+    let host = lan.host(1);
+    let old = Pod::start(&host, "old");
+    let new = Pod::start(&host, "new");
+
+    // IPVS changes these after the cluster IP, which leaves time for a flow to start during the sync.
+    let addresses: Vec<String> = (1..=60).map(|number| format!("fd00:88::{number}")).collect();
+    let service = json!({"spec": {"externalIPs": addresses}});
+    let new_flow = || udp_client(&new.space, "[fd00:43::101]:53");
+
+    for _ in 0..3 {
+        put_service(&lan, service.clone(), &[&old]);
+        until(Some("old".to_owned()), || new_flow()());
+
+        put_service(&lan, service.clone(), &[&new]);
+        let mut flows = std::iter::repeat_with(new_flow).take(100_000);
+        let first = flows.find(|flow| flow().as_deref() != Some("old")).unwrap();
+
+        // A pod gets its own packets only if they are masqueraded.
+        until(Some("new".to_owned()), first);
+    }
+}
+
+#[test]
 fn every_frontend_reaches_local_and_remote_endpoints() {
     let Some(lan) = lan(Families::V6) else { return };
     let [first, second] = [lan.host(1), lan.host(2)];

@@ -113,6 +113,20 @@ impl IpvsSync {
         self.full_sync_at = Instant::now();
     }
 
+    /// Returns the changes that nftables needs before [`IpvsSync::sync`] adds endpoints.
+    ///
+    /// Masquerading is decided once for each flow. A UDP flow that reached a new endpoint without it would
+    /// get no answer for as long as it keeps sending.
+    pub(crate) fn prepare_masquerading(&mut self, changes: &Delta) -> Delta {
+        let mut delta = Delta::new();
+        for (element, (_, value)) in changes {
+            if matches!(element.0, Set::Hairpin | Set::Remote) && value.is_some() {
+                self.nftables.set_element(element, value.clone(), &mut delta);
+            }
+        }
+        delta
+    }
+
     /// Applies `changes` of the desired state to IPVS. Returns the changes that nftables needs.
     pub(crate) fn sync(&mut self, desired: &Table, changes: &Delta) -> Delta {
         let family = self.dns.family();
