@@ -100,7 +100,8 @@
 //!   aggregated APIs (`api::aggregation`) are called through `api::backend`.
 //! - **Volumes**: controllers bind, provision and attach, the scheduler selects the node, and
 //!   `runtime::volumes` mounts, through `runtime::csi` for CSI drivers and `runtime::volumes::san` for
-//!   iSCSI and Fibre Channel.
+//!   iSCSI and Fibre Channel. `runtime::volumes::flex` runs FlexVolume drivers, and `object::csi_migration`
+//!   translates in-tree cloud volumes.
 //! - **Devices**: `controllers::device_claims` creates and releases claims, `scheduler::devices` allocates,
 //!   and `runtime::devices::dra` calls the drivers.
 //! - **CNI**: `net::cni` is a second `client::node::PodNetwork`, which runs plug-ins.

@@ -41,6 +41,7 @@ pub(crate) struct KubeletOptions {
     /// Which containers share a containerd shim process, with Docker 24 or later
     #[arg(long, value_name = "SCOPE", value_enum, default_value_t)]
     pub shim_grouping: ShimGrouping,
+
     /// Directory of FlexVolume drivers
     #[arg(long, value_name = "DIR", default_value = DEFAULT_VOLUME_PLUGIN_DIR)]
     pub volume_plugin_dir: PathBuf,
@@ -48,6 +49,7 @@ pub(crate) struct KubeletOptions {
     /// KubeletConfiguration file; flags and configuration keys override its fields
     #[arg(long, value_name = "FILE")]
     pub kubelet_config: Option<PathBuf>,
+
     #[command(flatten)]
     pub cgroups: CgroupOptions,
     #[command(flatten)]

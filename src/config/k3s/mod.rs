@@ -179,6 +179,7 @@ pub(super) fn translate_key(entry: &Entry, role: &RoleFlags, merged: &mut Merged
         }
         // A server has a flag of this name.
         ("disable-kube-proxy", Ok(true)) => merged.refuse(entry, SERVERS_ONLY),
+
         ("debug", Ok(true)) => merged.set(VERBOSITY, verbosity(1), entry, &role.own),
         ("v", _) => match entry.scalar().and_then(|level| level.parse::<u32>().ok()) {
             Some(0) => {}

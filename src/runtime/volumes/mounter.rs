@@ -338,6 +338,7 @@ async fn set_up_storage(
             let dir = Volume::new(kubelet, &handle).directory().await?;
             builtin::set_up_host_directory(record, dir, target).await?
         }
+
         VolumeBackend::Csi(source) => {
             // A volume that is still mounted after a kubelet restart needs no calls to the CSI driver or
             // the API server.
