@@ -74,7 +74,9 @@ GUEST
 
 start_machine() {
   ! is_running || fail "the machine is already running"
-  need qemu-system-x86_64:qemu-system-x86 qemu-img:qemu-utils ssh:openssh-client socat:socat
+  need qemu-system-x86_64:qemu-system-x86 ssh:openssh-client socat:socat
+  # Separately, because installing the emulator removes a qemu-utils of another release.
+  need qemu-img:qemu-utils
   mkdir -p "$CACHE/vm"
   (
     flock 8
