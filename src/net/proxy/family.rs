@@ -133,9 +133,12 @@ impl FamilyProxy {
         self.pending_conntrack.extend(flows::changed_udp_frontends(&delta, family));
         if let Some(ipvs) = &mut self.ipvs {
             let masquerading = ipvs.prepare_masquerading(&delta);
-            if self.in_sync
-                && !masquerading.is_empty()
-                && let Err(error) = self.kernel.apply(socket, ipvs.nftables(), &masquerading)
+
+            // Also before a full resync, because the table that it will repair carries traffic meanwhile.
+            // That table may be missing, so a failure is news only if it was thought to be in sync.
+            if !masquerading.is_empty()
+                && let Err(error) = self.kernel.add_members(socket, &masquerading)
+                && self.in_sync
             {
                 tracing::warn!(%error, %family, "failed to update masquerading; doing a full resync");
                 self.in_sync = false;

@@ -110,6 +110,14 @@ impl KernelTable {
         Ok(())
     }
 
+    /// Adds elements to plain sets, which may have them already. It changes no chain, so the table need not
+    /// be in sync.
+    pub(super) fn add_members(&self, socket: &mut Socket, additions: &Delta) -> Result<()> {
+        let mut transaction = Transaction::of(self.family(), TABLE);
+        merged::write(&mut transaction, additions);
+        transaction.commit(socket, "add members to sets")
+    }
+
     /// Adds the changes of chains and elements, starting from the endpoint selection chains `existing`.
     fn write_changes(
         &self,

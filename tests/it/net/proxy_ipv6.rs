@@ -111,10 +111,11 @@ fn reload_ruleset(host: &mut Host) {
     run(&host.space, &format!("nft -f {}", file.path().display()));
 }
 
-#[test]
-fn the_first_flow_to_a_new_endpoint_is_masqueraded() {
+/// Replaces an endpoint while its successor starts UDP flows to the Service. `change` must call its last
+/// argument, which writes the new endpoint.
+fn assert_first_flow_is_masqueraded(change: impl Fn(&mut Host, &Lan, &dyn Fn())) {
     let Some(lan) = lan(Families::V6) else { return };
-    let host = lan.host(1);
+    let mut host = lan.host(1);
     let old = Pod::start(&host, "old");
     let new = Pod::start(&host, "new");
 
@@ -127,13 +128,32 @@ fn the_first_flow_to_a_new_endpoint_is_masqueraded() {
         put_service(&lan, service.clone(), &[&old]);
         until(Some("old".to_owned()), || new_flow()());
 
-        put_service(&lan, service.clone(), &[&new]);
-        let mut flows = std::iter::repeat_with(new_flow).take(100_000);
-        let first = flows.find(|flow| flow().as_deref() != Some("old")).unwrap();
+        let first = std::thread::scope(|scope| {
+            let client = scope.spawn(|| {
+                let mut flows = std::iter::repeat_with(new_flow).take(100_000);
+                flows.find(|flow| flow().as_deref() != Some("old")).unwrap()
+            });
+            change(&mut host, &lan, &|| put_service(&lan, service.clone(), &[&new]));
+            client.join().unwrap()
+        });
 
         // A pod gets its own packets only if they are masqueraded.
         until(Some("new".to_owned()), first);
     }
+}
+
+#[test]
+fn the_first_flow_to_a_new_endpoint_is_masqueraded() {
+    assert_first_flow_is_masqueraded(|_, _, write_endpoint| write_endpoint());
+}
+
+#[test]
+fn the_first_flow_to_a_new_endpoint_is_masqueraded_after_a_restart() {
+    assert_first_flow_is_masqueraded(|host, lan, write_endpoint| {
+        host.stop();
+        write_endpoint();
+        host.start(lan);
+    });
 }
 
 #[test]
