@@ -8,6 +8,7 @@ mod ipv6;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -39,8 +40,9 @@ struct Cluster {
     name: String,
     dir: tempfile::TempDir,
     machine: Namespace,
-    /// The PID namespaces of the hosts. No process may remain in them after teardown.
-    pid_namespaces: BTreeSet<PathBuf>,
+    /// The PID namespaces of the hosts. No process may remain in them after teardown. Each is kept open,
+    /// because the kernel would give its number to the next container of another test.
+    pid_namespaces: BTreeMap<PathBuf, File>,
 }
 
 impl Cluster {
@@ -59,7 +61,7 @@ impl Cluster {
             name,
             dir: tempfile::tempdir().unwrap(),
             machine,
-            pid_namespaces: BTreeSet::new(),
+            pid_namespaces: BTreeMap::new(),
         })
     }
 
@@ -136,7 +138,7 @@ impl Cluster {
             let line = std::fs::read(process.join("cmdline")).unwrap_or_default();
             let pid_namespace = std::fs::read_link(process.join("ns/pid")).unwrap_or_default();
             String::from_utf8_lossy(&line).contains(&dir)
-                || self.pid_namespaces.contains(&pid_namespace)
+                || self.pid_namespaces.contains_key(&pid_namespace)
         });
         let cgroup_roots = subdirectories(Path::new("/sys/fs/cgroup"));
         // Covers both cgroup v2 (one hierarchy) and v1 (one per controller).
@@ -155,8 +157,9 @@ impl Cluster {
     fn record_pid_namespaces(&mut self) {
         for host in subdirectories(&self.path("hosts")) {
             let pid = std::fs::read_to_string(host.join("pid")).unwrap();
-            let pid_namespace = std::fs::read_link(format!("/proc/{}/ns/pid", pid.trim())).unwrap();
-            self.pid_namespaces.insert(pid_namespace);
+            let link = format!("/proc/{}/ns/pid", pid.trim());
+            let name = std::fs::read_link(&link).unwrap();
+            self.pid_namespaces.insert(name, File::open(link).unwrap());
         }
     }
 
