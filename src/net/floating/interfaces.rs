@@ -10,9 +10,11 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use futures::TryStreamExt as _;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
+use netlink_packet_route::link::LinkFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::election::Mac;
@@ -184,6 +186,19 @@ impl Kernel {
         // A kernel without IPv6 answers with the addresses of all other families.
         let addresses = found.into_iter().filter_map(parse_address);
         Ok(addresses.filter(|own| own.address.family() == family).collect())
+    }
+
+    /// Reads the flag, because some drivers leave the operational state unknown.
+    pub(super) fn has_carrier(&self, link: u32) -> Result<bool> {
+        let mut flags = LinkFlags::empty();
+        let responses = self.0.handle().link().get().match_index(link).execute();
+        let request = responses.try_for_each(|link| {
+            flags = link.header.flags;
+            std::future::ready(Ok(()))
+        });
+
+        self.0.run("read the link's state", request)?;
+        Ok(flags.contains(LinkFlags::LowerUp))
     }
 
     /// Fails if the address exists, so that one which the user has just added never gets a lifetime.

@@ -270,7 +270,16 @@ impl Speaker {
 
     fn step(&mut self, now: Duration) {
         let mut failures = Vec::new();
+        let mut link_problems = BTreeMap::new();
+
         for (address, candidacy) in &mut self.candidacies {
+            let interface = &candidacy.interface;
+            let entry = link_problems.entry(interface.index);
+            if let Some(problem) = entry.or_insert_with(|| link_problem(&self.kernel, interface)) {
+                failures.push((*address, problem.clone()));
+                continue;
+            }
+
             if !candidacy.is_assigned {
                 candidacy.fitness = Fitness::Leaving;
             } else if !self.channels.components_stopped.is_cancelled() {
@@ -312,6 +321,17 @@ impl Speaker {
             is_new
         });
     }
+}
+
+/// An unplugged host must have no address. It would win every election, and when it returned, its kernel
+/// would draw clients away from the real owner.
+fn link_problem(kernel: &Kernel, interface: &Interface) -> Option<Problem> {
+    let message = match kernel.has_carrier(interface.index) {
+        Ok(true) => return None,
+        Ok(false) => format!("{} has no carrier: check its cable and switch", interface.name),
+        Err(error) => error.to_string(),
+    };
+    Some(Problem::Failed { message })
 }
 
 impl Candidacy {

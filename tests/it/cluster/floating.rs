@@ -84,6 +84,29 @@ fn the_api_address_waits_for_a_foreign_owner_and_leaves_a_failed_master() {
     assert_ne!(api_owner(&lan, &[0, 1, 2]), deaf);
 }
 
+#[test]
+fn an_unplugged_master_gives_up_the_address_until_it_has_a_carrier() {
+    let Some(mut lan) = Lan::new(1) else { return };
+    lan.masters[0].start(&format!("--api-vip {API_ADDRESS}"));
+    lan.masters[0].ready();
+    api_owner(&lan, &[0]);
+
+    let master = &lan.masters[0];
+    lan.set_carrier(master, false);
+    eventually("the reason is logged", || {
+        let log = std::fs::read_to_string(master.path("log")).unwrap();
+        log.contains("cable has no carrier").then_some(())
+    });
+    assert!(!has_api_address(master));
+
+    // The client on that host falls back to the master's own address.
+    let get = format!("ctl --kubeconfig {} get --raw /readyz", master.path("kubeconfig").display());
+    assert_eq!(master.must(&get).trim(), "ok");
+
+    lan.set_carrier(master, true);
+    api_owner(&lan, &[0]);
+}
+
 fn has_ipv6_api_address(master: &Master) -> bool {
     master.space.run(|| command("ip -6 -o address").contains(API_IPV6_ADDRESS))
 }

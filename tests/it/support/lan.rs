@@ -254,6 +254,12 @@ impl Lan {
         plug(&self.switch, space, octet);
     }
 
+    /// Turns a master's port on the switch on or off.
+    pub fn set_carrier(&self, master: &Master, has_carrier: bool) {
+        let state = if has_carrier { "up" } else { "down" };
+        self.switch.command(&format!("ip link set port{} {state}", master.number));
+    }
+
     /// Returns the index of the leader, as reported by any reachable master.
     pub fn leader(&self) -> usize {
         eventually("a leader is elected", || {

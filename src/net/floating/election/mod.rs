@@ -112,6 +112,8 @@ pub(super) struct Actions {
 struct Peer {
     hello: Hello,
     heard_at: Duration,
+    /// Since when it is known not to have the address. Before that, it was an owner or out of contact.
+    standby_since: Option<Duration>,
 }
 
 /// The latest sign that another machine has the address.
@@ -213,13 +215,17 @@ impl Election {
 
     /// Records a hello. `now` is the time of the step that follows.
     pub(super) fn hear_peer(&mut self, now: Duration, mac: Mac, hello: Hello) {
-        let is_known = self.peers.contains_key(&mac);
-        if !is_known {
+        let known = self.peers.get(&mac);
+        if known.is_none() {
             self.new_peer_at = Some(now);
         }
-        if is_known || self.peers.len() < PEERS_MAX {
-            self.peers.insert(mac, Peer { hello, heard_at: now });
+
+        if known.is_some() || self.peers.len() < PEERS_MAX {
+            let since = known.and_then(|peer| peer.standby_since).unwrap_or(now);
+            let standby_since = (!hello.is_owner).then_some(since);
+            self.peers.insert(mac, Peer { hello, heard_at: now, standby_since });
         }
+
         if hello.is_owner {
             self.holder = Some(Holder { mac, seen_at: now, unexplained_since: None });
         }
@@ -307,6 +313,17 @@ impl Election {
             && standbys.all(|(mac, peer)| peer.hello.precedence(*mac) < own.precedence(self.mac))
     }
 
+    /// Whether a peer may have released the address to this host since the last step.
+    ///
+    /// Until then, any ARP frame of that peer's kernel could draw clients to it, and they now reach nothing.
+    /// A better peer does not count: this host may be the one that returns, and is about to lose.
+    fn has_peer_given_way(&self, now: Duration, own: &Hello) -> bool {
+        self.peers.iter().any(|(mac, peer)| {
+            peer.standby_since == Some(now)
+                && peer.hello.precedence(*mac) < own.precedence(self.mac)
+        })
+    }
+
     fn step_as_standby(&mut self, now: Duration, mut standby: Standby, own: &Hello) -> Actions {
         let is_silent = self.holder.is_none_or(|holder| now >= holder.seen_at + SILENCE);
         let is_free = is_silent && standby.unanswered_probes >= UNANSWERED_PROBES;
@@ -358,7 +375,8 @@ impl Election {
         // only make them switch back and forth, so they are corrected once it has gone.
         let has_new_peer = self.new_peer_at.is_some_and(|at| now < at + RECENT);
         let is_contested = self.holder.is_some() || has_new_peer;
-        if rival.is_some() || (owner.is_contested && !is_contested) {
+        let has_contest_ended = owner.is_contested && !is_contested;
+        if rival.is_some() || has_contest_ended || self.has_peer_given_way(now, own) {
             owner.announcements_left = ANNOUNCEMENTS;
         }
         owner.is_contested = is_contested;

@@ -260,6 +260,41 @@ fn after_a_partition_the_larger_side_keeps_the_address() {
 }
 
 #[test]
+fn a_client_that_learns_a_returning_host_is_corrected_in_the_next_step() {
+    for isolated in 0..3 {
+        for_seeds(|link, _| {
+            link.hosts[isolated].side = 1;
+            link.run(10.0);
+            let serving = link.announced.unwrap();
+
+            link.hosts[isolated].side = 0;
+            while link.holders().len() == 2 {
+                assert!(link.now < seconds(20.0), "neither host releases the address");
+                link.tick();
+            }
+
+            // Its kernel has named the address in an ARP frame that only the client received.
+            link.announced = Some(isolated);
+            link.run(0.55);
+            assert_eq!(link.owner(), serving);
+        });
+    }
+}
+
+#[test]
+fn a_returning_host_does_not_announce_the_address() {
+    for isolated in 0..3 {
+        for_seeds(|link, _| {
+            link.hosts[isolated].side = 1;
+            link.run(10.0);
+
+            link.hosts[isolated].side = 0;
+            link.run_checking(5.0, |link| link.announced != Some(isolated));
+        });
+    }
+}
+
+#[test]
 fn a_host_that_receives_nothing_does_not_keep_the_clients() {
     for deaf in 0..3 {
         for_seeds(|link, _| {
