@@ -8,13 +8,20 @@ container_cgroup() {
   echo "/sys/fs/cgroup$(cut -d : -f 3 "/proc/$(docker inspect --format '{{.State.Pid}}' "${id#*//}")/cgroup")"
 }
 
+# systemd removes an empty cgroup, sometimes before containerd has read its OOM counter (containerd issue 8893).
+# A process that the OOM killer spares keeps the cgroup until the container is deleted.
+keep_cgroup() {
+  choom --adjust -1000 -- sleep "$TIMEOUT" &>/dev/null &
+  echo $! >"$1/cgroup.procs"
+}
+
 scenario() {
   local cgroup allocatable pods best_effort
   install_server
   create_pod guaranteed "$IDLE" '' 'resources: {limits: {cpu: 500m, memory: 64Mi}}'
   create_pod best-effort "$IDLE"
-  create_pod oom 'sleep 10; dd if=/dev/zero of=/dev/null bs=100M count=1; sleep 5' 'restartPolicy: Never' \
-    'resources: {limits: {memory: 32Mi}}'
+  create_pod oom 'mkfifo /tmp/go; cat /tmp/go; sleep 5; dd if=/dev/zero of=/dev/null bs=100M count=1; sleep 5' \
+    'restartPolicy: Never' 'resources: {limits: {memory: 32Mi}}'
   wait_for_pod guaranteed
   wait_for_pod best-effort
 
@@ -29,6 +36,9 @@ scenario() {
   allocatable=$(cat "$pods/memory.max")
   [[ $allocatable =~ ^[0-9]+$ ]] || fail "all pods together have no memory limit"
 
+  wait_for_pod oom
+  keep_cgroup "$(container_cgroup oom)"
+  eventually "the pod is told to fill its memory" ctl exec oom -- sh -c 'test -p /tmp/go && echo >/tmp/go'
   eventually "an OOM kill fails the pod" has_pod_field oom .status.phase Failed
   expect "its reason" "$(pod_field oom '.status.containerStatuses[0].state.terminated.reason')" OOMKilled
 
