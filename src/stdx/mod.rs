@@ -35,6 +35,8 @@ pub(crate) mod progress;
 pub(crate) mod regex;
 pub(crate) mod relay;
 pub(crate) mod retry;
+#[cfg(test)]
+pub(crate) mod skip;
 pub(crate) mod sockets;
 pub(crate) mod sort;
 pub mod spdy;

@@ -502,7 +502,7 @@ mod tests {
 
     #[tokio::test]
     async fn adding_ipv6_keeps_the_inherited_ipv4_socket_and_its_backlog() {
-        if tcp("[::1]:0").bind(false).is_err() {
+        if crate::stdx::skip::require("IPv6", std::net::TcpListener::bind("[::1]:0")).is_none() {
             return;
         }
 

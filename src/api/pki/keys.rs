@@ -140,15 +140,8 @@ fn to_pem(label: &str, der: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::skip;
     use std::process::Command;
-
-    fn has_openssl() -> bool {
-        let is_installed = Command::new("openssl").arg("version").output().is_ok();
-        if !is_installed {
-            eprintln!("skipped: openssl is not installed");
-        }
-        is_installed
-    }
 
     fn openssl(script: &str, input: &str) -> String {
         let script = format!("printf %s \"$0\" | openssl {script}");
@@ -159,7 +152,7 @@ mod tests {
 
     #[test]
     fn our_keys_are_converted_as_openssl_converts_them() {
-        if !has_openssl() {
+        if !skip::installed("openssl") {
             return;
         }
 
@@ -175,7 +168,7 @@ mod tests {
 
     #[test]
     fn keys_of_other_tools_are_read_in_each_format() {
-        if !has_openssl() {
+        if !skip::installed("openssl") {
             return;
         }
 

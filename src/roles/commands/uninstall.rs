@@ -224,6 +224,7 @@ fn confirm() -> anyhow::Result<bool> {
 mod tests {
     use super::*;
     use crate::roles::commands::inventory::describe_data_dir;
+    use crate::stdx::skip;
 
     #[test]
     fn an_unrelated_directory_is_rejected() {
@@ -316,10 +317,10 @@ mod tests {
         let disk = dir.path().join("disk");
         std::fs::create_dir_all(disk.join("pki")).unwrap();
         std::fs::write(disk.join("pki/ca.key"), "secret").unwrap();
-        // Mounting needs root, and some sandboxes forbid it.
-        if rustix::mount::mount_bind(&disk, &disk).is_err() {
+        if skip::require("mounts", rustix::mount::mount_bind(&disk, &disk)).is_none() {
             return;
         }
+
         let before = describe_data_dir(&disk);
         let removed = remove_data(&disk, &[]);
         let after = describe_data_dir(&disk);

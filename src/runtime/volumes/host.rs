@@ -352,6 +352,7 @@ fn remove_contents_pass(top: &OwnedFd) -> rustix::io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::skip;
 
     #[test]
     fn a_subpath_cannot_escape_its_volume() {
@@ -395,10 +396,14 @@ mod tests {
         fs::create_dir(&path).unwrap();
         let medium = Some("Memory".to_owned());
         let source = core::EmptyDirVolumeSource { medium, ..core::EmptyDirVolumeSource::default() };
-        // Mounting needs privileges. Without them the call must fail, not succeed without a tmpfs.
-        if empty_dir(&path, &source, None).is_err() {
+
+        if skip::require("mounts", rustix::mount::mount_bind(&path, &path)).is_none() {
+            assert!(empty_dir(&path, &source, None).is_err(), "it succeeded without a tmpfs");
             return;
         }
+        rustix::mount::unmount(&path, rustix::mount::UnmountFlags::DETACH).unwrap();
+
+        empty_dir(&path, &source, None).unwrap();
         assert!(is_mount_point(&path).unwrap());
         fs::write(path.join("file"), "").unwrap();
         empty_dir(&path, &source, None).unwrap();
@@ -472,10 +477,10 @@ mod tests {
         fs::create_dir_all(&inner).unwrap();
         fs::create_dir(&user_data).unwrap();
         fs::write(user_data.join("letter"), "").unwrap();
-        // Skip the test without the privileges to mount.
-        if rustix::mount::mount_bind(&user_data, &inner).is_err() {
+        if skip::require("mounts", rustix::mount::mount_bind(&user_data, &inner)).is_none() {
             return;
         }
+
         // Simulate a mount that is created after `mountinfo` was read.
         let opened = rustix::fs::open(data.join("pod"), OFlags::DIRECTORY, Mode::empty()).unwrap();
         assert_eq!(remove_contents(opened), Err(Errno::XDEV));

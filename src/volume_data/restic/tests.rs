@@ -1,6 +1,6 @@
 //! Tests with the real restic.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use super::backup::BackupJob;
 use super::error::{Cause, Error, Result};
 use super::program::Restic;
 use super::*;
+use crate::stdx::skip::skipped;
 use crate::stdx::{aead, ids};
 use crate::volume_data::capture::Baseline;
 use crate::volume_data::channel::Output;
@@ -26,17 +27,6 @@ const ODD_FILES: &str = r#"
     ln -s /etc outside && ln -s "$(printf '\376')" a/odd-link
     truncate -s 16M sparse && echo end >>sparse
     chown -h 1234:5678 . hard outside && chmod 6751 hard && chmod 2750 ."#;
-
-/// Records a test that cannot run here, for the summary of `scripts/test`.
-fn skipped(reason: &str) {
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "skipped with CI=true: {reason}");
-
-    let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
-    io::stderr().write_all(line.as_bytes()).unwrap();
-    if let Some(path) = std::env::var_os("CLUSTERD_TEST_SKIPS") {
-        File::options().append(true).open(path).unwrap().write_all(line.as_bytes()).unwrap();
-    }
-}
 
 /// A volume and a repository.
 struct Fixture {

@@ -100,6 +100,7 @@ fn go_error_text(error: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stdx::skip;
     use tokio::net::TcpListener;
 
     #[tokio::test]
@@ -107,7 +108,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let pid = i64::from(std::process::id());
-        if !rustix::process::geteuid().is_root() {
+        if !skip::is_root() {
             return;
         }
         connect(pid, port).await.unwrap();
