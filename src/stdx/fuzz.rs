@@ -19,8 +19,12 @@ fn env_u64_or_default(name: &str, default: u64) -> u64 {
 /// on a wrong result and returns whether the parser accepted the input. Some inputs must be accepted and
 /// some rejected.
 pub(crate) fn run(corpus: &[impl AsRef<[u8]>], words: &[&str], check: impl Fn(&[u8]) -> bool) {
-    let (seed, cases) =
-        (env_u64_or_default("FUZZ_SEED", 1), env_u64_or_default("FUZZ_CASES", CASES));
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    assert!(test.contains("::fuzz::"), "scripts/fuzz misses {test}: move it into a `mod fuzz`");
+
+    let seed = env_u64_or_default("FUZZ_SEED", 1);
+    let cases = env_u64_or_default("FUZZ_CASES", CASES);
     let mut random = StdRng::seed_from_u64(seed);
     let (mut accepted, mut failures) = (0, Vec::new());
     for _ in 0..cases {

@@ -229,14 +229,18 @@ mod tests {
         }
     }
 
-    #[test]
-    fn fuzz_exposition_lines() {
-        let words = ["\"", "\\", "{", "}", ",", "中", "# HELP "];
-        crate::stdx::fuzz::run(&VALID.map(|(line, _)| line), &words, |input| {
-            let text = String::from_utf8_lossy(input);
-            parse_metadata(&text, None);
-            parse(&text, true).is_ok()
-        });
+    mod fuzz {
+        use super::*;
+
+        #[test]
+        fn exposition_lines() {
+            let words = ["\"", "\\", "{", "}", ",", "中", "# HELP "];
+            crate::stdx::fuzz::run(&VALID.map(|(line, _)| line), &words, |input| {
+                let text = String::from_utf8_lossy(input);
+                parse_metadata(&text, None);
+                parse(&text, true).is_ok()
+            });
+        }
     }
 
     #[test]

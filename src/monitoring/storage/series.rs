@@ -132,13 +132,19 @@ mod tests {
         assert_eq!(merge_series(parts), [series("x", &[(1, 5.0)]), joined]);
     }
 
-    #[test]
-    fn the_wire_encoding_round_trips_and_is_limited() {
-        let all = [series("x", &[(-5, 0.25), (10, 1e300), (i64::MAX, -7.0)]), series("y", &[])];
-        let mut bytes = Vec::new();
-        encode_series(&all, &mut bytes);
-        assert_eq!(decode_series(&bytes, 3).unwrap(), all);
-        assert!(decode_series(&bytes, 2).unwrap_err().to_string().contains("more than 2 samples"));
-        crate::stdx::fuzz::run(&[bytes], &["\u{1}"], |input| decode_series(input, 100).is_ok());
+    mod fuzz {
+        use super::*;
+
+        #[test]
+        fn the_wire_encoding_round_trips_and_is_limited() {
+            let all = [series("x", &[(-5, 0.25), (10, 1e300), (i64::MAX, -7.0)]), series("y", &[])];
+            let mut bytes = Vec::new();
+            encode_series(&all, &mut bytes);
+            assert_eq!(decode_series(&bytes, 3).unwrap(), all);
+            assert!(
+                decode_series(&bytes, 2).unwrap_err().to_string().contains("more than 2 samples")
+            );
+            crate::stdx::fuzz::run(&[bytes], &["\u{1}"], |input| decode_series(input, 100).is_ok());
+        }
     }
 }

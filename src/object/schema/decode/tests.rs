@@ -251,22 +251,31 @@ fn a_patched_object_is_checked_by_the_same_rules() {
     assert_eq!(decoded.unwrap().value, json!({"spec": {"replicas": 1}}));
 }
 
-#[test]
-fn checking_in_place_agrees_with_decoding() {
-    let pod = builtin_root_schema("v1", "Pod");
-    let corpus =
-        [r#"{"metadata": {"labels": {"a": null}, "creationTimestamp": "2026-01-02T04:04:05+01:00",
+mod fuzz {
+    use super::*;
+
+    #[test]
+    fn checking_in_place_agrees_with_decoding() {
+        let pod = builtin_root_schema("v1", "Pod");
+        let corpus = [
+            r#"{"metadata": {"labels": {"a": null}, "creationTimestamp": "2026-01-02T04:04:05+01:00",
         "managedFields": [{"fieldsV1": {"a": [1.0, 9223372036854775808]}}, {"fieldsV1": null}]},
         "spec": {"priority": 214748364, "activeDeadlineSeconds": 922337203685477580, "other": null,
         "hostPID": true, "containers": [null, {"name": "c", "x": 1, "args": [null],
-        "resources": {"limits": {"cpu": 0.5}}, "livenessProbe": {"httpGet": {"port": 80}}}]}}"#];
-    crate::stdx::fuzz::run(&corpus, &["null", "{}", "[]", "9", ".0", "\"\"", "true"], |input| {
-        let Ok(given) = serde_json::from_slice::<Value>(input) else { return false };
-        let expected = decode_typed(to_node(given.clone()), pod, Validation::Warn);
-        assert_eq!(
-            value(given, pod, Validation::Warn),
-            expected.map_err(|error| error.to_string())
+        "resources": {"limits": {"cpu": 0.5}}, "livenessProbe": {"httpGet": {"port": 80}}}]}}"#,
+        ];
+        crate::stdx::fuzz::run(
+            &corpus,
+            &["null", "{}", "[]", "9", ".0", "\"\"", "true"],
+            |input| {
+                let Ok(given) = serde_json::from_slice::<Value>(input) else { return false };
+                let expected = decode_typed(to_node(given.clone()), pod, Validation::Warn);
+                assert_eq!(
+                    value(given, pod, Validation::Warn),
+                    expected.map_err(|error| error.to_string())
+                );
+                true
+            },
         );
-        true
-    });
+    }
 }
