@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::imports::{self, Graph};
-use super::{is_adapter, product_code, report};
+use super::rule::{Sample, Source, enforce};
+use super::{is_adapter, product_code};
 
 const CYCLE_FILES_MAX: usize = 25;
 
@@ -59,17 +60,24 @@ fn cycle_errors(graph: &Graph) -> Vec<String> {
     errors
 }
 
-#[test]
-fn import_cycles_are_small_and_stay_in_one_folder() {
-    let sources = product_code();
-    let files = sources.iter().map(|(path, code)| (path.as_str(), code.as_str()));
+fn forbidden_cycles(sources: &[Source]) -> Vec<String> {
+    let sources = product_code(sources);
+    let files = sources.iter().map(|it| (it.path.as_str(), it.text.as_str()));
 
     // Nothing but an old name leads to an adapter, so it is no part of the design.
     let mut graph = imports::graph(files);
     graph.retain(|file, _| !is_adapter(file));
 
-    assert!(graph["main.rs"].len() + graph["roles/mod.rs"].len() > 1, "no imports were found");
-    report(cycle_errors(&graph));
+    assert!(graph.values().any(|used| !used.is_empty()), "no imports were found");
+    cycle_errors(&graph)
+}
+
+#[test]
+fn import_cycles_are_small_and_stay_in_one_folder() {
+    let sample = Sample::of("a cycle of 2 files")
+        .file("a/mod.rs", "use crate::b::B;")
+        .file("b/mod.rs", "use crate::a::A;");
+    enforce(forbidden_cycles, [sample]);
 }
 
 #[test]

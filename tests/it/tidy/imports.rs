@@ -111,6 +111,23 @@ fn expand_use(tree: &[&str]) -> Vec<(String, ItemPath)> {
     found
 }
 
+/// Returns the names that follow `crate::`, also in groups and in the strings of attributes.
+pub fn top_level_modules(text: &str) -> BTreeSet<String> {
+    let lines = text.lines().filter_map(|line| line.split("//").next());
+    let code = Vec::from_iter(lines).join("\n");
+
+    let mut names = BTreeSet::new();
+    for rest in code.split("crate::").skip(1) {
+        if rest.starts_with('{') {
+            let group = tokens(rest.split(';').next().unwrap());
+            names.extend(expand_use(&group).into_iter().map(|(_, path)| path[0].clone()));
+        } else {
+            names.insert(rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect());
+        }
+    }
+    names
+}
+
 fn parse(file: &str, code: &str) -> Module {
     let mut module = Module { file: file.to_owned(), ..Module::default() };
     let tokens = tokens(code);

@@ -3,9 +3,9 @@
 mod cycles;
 mod imports;
 mod one_of_each;
+mod rule;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use self::rule::{Sample, Source, enforce};
 
 /// The layers, lowest first; a file may use its own folder and lower layers only.
 const LAYERS: &[&[&str]] = &[
@@ -75,30 +75,6 @@ const FUNCTION_LINES_MAX: usize = 70;
 const COLUMNS_MAX: usize = 100;
 const COMMENT_COLUMNS_MAX: usize = 110;
 
-fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// (path below src/, text) of every source file.
-fn sources() -> Vec<(String, String)> {
-    fn walk(dir: &Path, into: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                walk(&path, into);
-            } else if path.extension().is_some_and(|ending| ending == "rs") {
-                into.push(path);
-            }
-        }
-    }
-    let src = root().join("src");
-    let mut paths = Vec::new();
-    walk(&src, &mut paths);
-    paths.sort();
-    let short = |path: &Path| path.strip_prefix(&src).unwrap().to_str().unwrap().to_owned();
-    paths.iter().map(|path| (short(path), fs::read_to_string(path).unwrap())).collect()
-}
-
 /// Whether a file is compiled only for tests.
 fn is_test_file(path: &str) -> bool {
     let mut segments = path.trim_end_matches(".rs").split('/');
@@ -111,10 +87,11 @@ fn without_tests(text: &str) -> &str {
     &text[..found.min().unwrap_or(text.len())]
 }
 
-/// Like [`sources`], without the tests.
-fn product_code() -> Vec<(String, String)> {
-    let files = sources().into_iter().filter(|(path, _)| !is_test_file(path));
-    files.map(|(path, text)| (path, without_tests(&text).to_owned())).collect()
+fn product_code(sources: &[Source]) -> Vec<Source> {
+    let files = sources.iter().filter(|it| !is_test_file(&it.path));
+    files
+        .map(|it| Source { path: it.path.clone(), text: without_tests(&it.text).to_owned() })
+        .collect()
 }
 
 /// Whether a file holds the adapters that keep a folder's released items working.
@@ -122,18 +99,13 @@ fn is_adapter(path: &str) -> bool {
     path.split('/').nth(1).is_some_and(|name| name.trim_end_matches(".rs") == "compat")
 }
 
-fn report(errors: Vec<String>) {
-    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
-}
-
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| layer.contains(&module))
 }
 
-#[test]
-fn imports_go_downward_only() {
+fn forbidden_imports(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
-    for (path, text) in sources() {
+    for Source { path, text } in sources {
         let own = path.split(['/', '.']).next().unwrap();
         let Some(own_layer) = layer(own) else {
             errors.push(format!("{path}: {own} is in no layer"));
@@ -145,36 +117,52 @@ fn imports_go_downward_only() {
             continue;
         }
 
-        for (number, line) in text.lines().enumerate() {
-            let code = line.split("//").next().unwrap_or("");
-            for used in code.split("crate::").skip(1) {
-                let used = used.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-                let Some(used_layer) = layer(used) else { continue };
-                let sibling = used_layer == own_layer && used != own && own_layer < 6;
-                let store = used == "store" && !STORE_USERS.contains(&own);
-                let api = used == "api" && !API_USERS.contains(&own);
-                if used_layer > own_layer || sibling || store || api {
-                    errors.push(format!("{path}:{}: {own} may not use {used}", number + 1));
-                }
+        let is_wiring = LAYERS[own_layer].contains(&"roles");
+        for used in imports::top_level_modules(text) {
+            let Some(used_layer) = layer(&used) else { continue };
+            let sibling = used_layer == own_layer && used != own && !is_wiring;
+            let store = used == "store" && !STORE_USERS.contains(&own);
+            let api = used == "api" && !API_USERS.contains(&own);
+            if used_layer > own_layer || sibling || store || api {
+                errors.push(format!("{path}: {own} may not use {used}"));
             }
         }
     }
-    report(errors);
+    errors
+}
+
+#[test]
+fn imports_go_downward_only() {
+    let samples = [
+        Sample::of("is in no layer").file("new/a.rs", ""),
+        Sample::of("stdx may not use object").file("stdx/a.rs", "crate::object::f()"),
+        Sample::of("net may not use runtime").file("net/a.rs", "use crate::runtime::A;"),
+        Sample::of("ctl may not use net").file("ctl/a.rs", "use crate::{stdx::{a, b},\nnet};"),
+        Sample::of("net may not use store").file("net/a.rs", "use crate::store;"),
+        Sample::of("net may not use api").file("net/a.rs", "use crate::api;"),
+    ];
+    enforce(forbidden_imports, samples);
+}
+
+fn missing_module_docs(sources: &[Source]) -> Vec<String> {
+    let undocumented = sources.iter().filter(|it| !it.text.starts_with("//! "));
+    undocumented.map(|it| format!("{} has no module docs", it.path)).collect()
 }
 
 #[test]
 fn every_file_has_module_docs() {
-    let undocumented = |(path, text): (String, String)| (!text.starts_with("//! ")).then_some(path);
-    report(sources().into_iter().filter_map(undocumented).collect());
+    let sample = Sample::of("no module docs").file("a.rs", "// A comment.");
+    enforce(missing_module_docs, [sample]);
 }
 
-#[test]
-fn modules_have_one_style() {
+fn module_style_errors(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
 
-    for (path, text) in sources() {
+    for Source { path, text } in sources {
+        let folder = path.replace(".rs", "/");
+
         // The top-level layout is fixed, and has `config.rs`.
-        if root().join("src").join(path.trim_end_matches(".rs")).is_dir() && path != "config.rs" {
+        if sources.iter().any(|it| it.path.starts_with(&folder)) && path != "config.rs" {
             errors.push(format!("{path}: a module with a folder is that folder's mod.rs"));
         }
         if text.contains("super::super") {
@@ -182,13 +170,21 @@ fn modules_have_one_style() {
         }
     }
 
-    report(errors);
+    errors
 }
 
 #[test]
-fn each_external_crate_has_one_owner() {
+fn modules_have_one_style() {
+    let samples = [
+        Sample::of("that folder's mod.rs").file("a.rs", "").file("a/b.rs", ""),
+        Sample::of("a path from `crate`").file("a.rs", "use super::super::b;"),
+    ];
+    enforce(module_style_errors, samples);
+}
+
+fn banned_texts(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
-    for (path, text) in sources() {
+    for Source { path, text } in sources {
         for (number, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             for (banned, owners, instead) in OWNED {
@@ -202,7 +198,16 @@ fn each_external_crate_has_one_owner() {
             }
         }
     }
-    report(errors);
+    errors
+}
+
+#[test]
+fn each_external_crate_has_one_owner() {
+    let samples = [
+        Sample::of("use the Engine trait").file("net/a.rs", "use bollard::Docker;"),
+        Sample::of("unresolved marker").file("a.rs", "// FIXME"),
+    ];
+    enforce(banned_texts, samples);
 }
 
 /// Blank lines and comments do not count towards a length limit, so that it is no reason to omit them.
@@ -255,9 +260,18 @@ fn length_errors(path: &str, text: &str) -> Vec<String> {
     errors
 }
 
+fn long_files_and_functions(sources: &[Source]) -> Vec<String> {
+    sources.iter().flat_map(|it| length_errors(&it.path, &it.text)).collect()
+}
+
 #[test]
 fn files_and_functions_stay_short() {
-    report(sources().iter().flat_map(|(path, text)| length_errors(path, text)).collect());
+    let samples = [
+        Sample::of("a.rs has").file("a.rs", &"use a;\n".repeat(LINES_MAX + 1)),
+        Sample::of("a.rs::f has")
+            .file("a.rs", &format!("fn f() {{\n{}}}", "    g();\n".repeat(FUNCTION_LINES_MAX))),
+    ];
+    enforce(long_files_and_functions, samples);
 }
 
 #[test]
@@ -272,10 +286,9 @@ fn length_limits_count_only_code() {
     );
 }
 
-#[test]
-fn lines_fit_the_width_limit() {
+fn wide_lines(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
-    for (path, text) in sources() {
+    for Source { path, text } in sources {
         for (number, line) in text.lines().enumerate() {
             let comment = line.trim_start().starts_with("//");
             let max = if comment { COMMENT_COLUMNS_MAX } else { COLUMNS_MAX };
@@ -284,7 +297,16 @@ fn lines_fit_the_width_limit() {
             }
         }
     }
-    report(errors);
+    errors
+}
+
+#[test]
+fn lines_fit_the_width_limit() {
+    let samples = [
+        Sample::of("columns").file("a.rs", &"a".repeat(COLUMNS_MAX + 1)),
+        Sample::of("columns").file("a.rs", &"/".repeat(COMMENT_COLUMNS_MAX + 1)),
+    ];
+    enforce(wide_lines, samples);
 }
 
 /// String literals may be of any length, so that they stay searchable.
@@ -298,21 +320,31 @@ fn columns_outside_strings(line: &str) -> usize {
 }
 
 /// `scripts/mutants` takes minutes, so a stale list would otherwise go unnoticed.
-#[test]
-fn every_mutant_matches_once_and_names_a_test() {
-    let list = fs::read_to_string(root().join("tests/mutants.txt")).unwrap();
+fn stale_mutants(sources: &[Source]) -> Vec<String> {
+    let list = include_str!("../../mutants.txt");
     let lines = list.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let (sources, mut errors) = (sources(), Vec::new());
+
+    let mut errors = Vec::new();
     for mutant in lines.collect::<Vec<_>>().chunks(4) {
         let [test, file, old, _] = mutant else { panic!("{mutant:?} lacks a line") };
         let old = old.strip_prefix("- ").expect(old);
-        let found = fs::read_to_string(root().join(file)).expect(file).matches(old).count();
+        let source = sources.iter().find(|it| file.strip_prefix("src/") == Some(&it.path));
+        let found = source.map_or(0, |it| it.text.matches(old).count());
         if found != 1 {
             errors.push(format!("{file} has {old:?} {found} times"));
         }
-        if !sources.iter().any(|(_, text)| text.contains(&format!("fn {test}("))) {
+        if !sources.iter().any(|it| it.text.contains(&format!("fn {test}("))) {
             errors.push(format!("there is no test {test}"));
         }
     }
-    report(errors);
+    errors
+}
+
+#[test]
+fn every_mutant_matches_once_and_names_a_test() {
+    let samples = [
+        Sample::of(" 0 times").file("lib.rs", ""),
+        Sample::of("there is no test").file("lib.rs", ""),
+    ];
+    enforce(stale_mutants, samples);
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{is_adapter, product_code, report};
+use super::rule::{Sample, Source, enforce};
+use super::{is_adapter, product_code};
 
 struct Mechanism {
     /// Text that shows an implementation of it.
@@ -29,11 +30,10 @@ fn code_lines(code: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(code.lines()).filter(|(_, line)| super::is_code(line))
 }
 
-#[test]
-fn each_mechanism_has_one_implementation() {
+fn second_implementations(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
 
-    for (path, code) in product_code() {
+    for Source { path, text: code } in product_code(sources) {
         for Mechanism { sign, owners } in MECHANISMS {
             if owners.iter().any(|owner| path.starts_with(owner)) {
                 continue;
@@ -45,7 +45,13 @@ fn each_mechanism_has_one_implementation() {
         }
     }
 
-    report(errors);
+    errors
+}
+
+#[test]
+fn each_mechanism_has_one_implementation() {
+    let sample = Sample::of("use stdx/connector.rs").file("a.rs", "TcpStream::connect(a)");
+    enforce(second_implementations, [sample]);
 }
 
 /// Whether a string is a name such as `kubernetes.io/hostname`, and not an API version or a path.
@@ -58,17 +64,15 @@ fn is_qualified_name(text: &str) -> bool {
         && !(name.is_empty() || name.contains('/') || is_version)
 }
 
-#[test]
-fn each_label_and_annotation_name_is_spelled_once() {
+fn repeated_names(sources: &[Source]) -> Vec<String> {
     let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (path, code) in product_code() {
+    for Source { path, text: code } in product_code(sources) {
         for (number, line) in code_lines(&code) {
             for name in line.split('"').filter(|text| is_qualified_name(text)) {
                 places.entry(name.to_owned()).or_default().push(format!("{path}:{number}"));
             }
         }
     }
-    assert!(places.contains_key("kubernetes.io/hostname"));
 
     let mut errors = Vec::new();
     for (name, places) in places.iter().filter(|(_, places)| places.len() > 1) {
@@ -76,15 +80,24 @@ fn each_label_and_annotation_name_is_spelled_once() {
             errors.push(format!("{place}: {name} is spelled twice; see object::well_known"));
         }
     }
-    report(errors);
+    errors
+}
+
+#[test]
+fn each_label_and_annotation_name_is_spelled_once() {
+    let sample = Sample::of("is spelled twice")
+        .file("a.rs", "\"kubernetes.io/hostname\"")
+        .file("object/well_known.rs", "\"kubernetes.io/hostname\"");
+    enforce(repeated_names, [sample]);
 }
 
 /// An alias of a module or a type has to stay at its released path, so only functions are checked.
-#[test]
-fn adapters_for_released_functions_are_in_compat_files() {
+fn misplaced_adapters(sources: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
 
-    for (path, code) in product_code().iter().filter(|(path, _)| !is_adapter(path)) {
+    for Source { path, text: code } in
+        product_code(sources).iter().filter(|it| !is_adapter(&it.path))
+    {
         for (number, line) in code_lines(code) {
             if line.trim_start().starts_with("#[deprecated") {
                 errors.push(format!("{path}:{number}: move this to the folder's compat.rs"));
@@ -92,5 +105,11 @@ fn adapters_for_released_functions_are_in_compat_files() {
         }
     }
 
-    report(errors);
+    errors
+}
+
+#[test]
+fn adapters_for_released_functions_are_in_compat_files() {
+    let sample = Sample::of("compat.rs").file("net/a.rs", "#[deprecated]\npub fn f() {}");
+    enforce(misplaced_adapters, [sample]);
 }
