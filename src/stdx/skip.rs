@@ -4,7 +4,6 @@
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
-use std::process::Command;
 
 /// Reports that a test, or a part of one, cannot run here.
 pub(crate) fn skipped(reason: &str) {
@@ -27,9 +26,11 @@ pub(crate) fn require<T>(what: &str, probe: Result<T, impl Display>) -> Option<T
     probe.inspect_err(|error| skipped(&format!("it needs {what}: {error}"))).ok()
 }
 
-/// Reports a skip if the program is not on `PATH`.
+/// Reports a skip if the program is neither on `PATH` nor in an `sbin` directory.
 pub(crate) fn installed(program: &str) -> bool {
-    require(program, Command::new(program).arg("--help").output()).is_some()
+    let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
+    let found = std::env::split_paths(&path).find(|directory| directory.join(program).is_file());
+    require(program, found.ok_or("not installed")).is_some()
 }
 
 /// Reports a skip for any other user.
