@@ -2,64 +2,22 @@
 
 import json
 import os
-import signal
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
+import ssl
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-DEV_CLUSTER = Path(__file__).resolve().parent.parent / "dev-cluster"
+from .checks import CheckFailed, require, run, step
+from .web import TIMEOUT_SECONDS, Server
+
+DEV_CLUSTER = Path(__file__).resolve().parents[2] / "scripts/dev-cluster"
 EXECUTABLE = Path(os.environ["CLUSTERD_BIN"])
 LINK = "10.97.0"
 MASTERS = (1, 2, 3)
-WAIT_SECONDS = 120
-
-
-class CheckFailed(Exception):
-    """The cluster did not do what it should, or a command failed."""
-
-
-def require(condition: object, message: str) -> None:
-    if not condition:
-        raise CheckFailed(message)
-
-
-def step(text: str) -> None:
-    print(f"==> {time.strftime('%H:%M:%S')} {text}")
-
-
-def eventually(check: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
-    """Repeats a check until it raises nothing. After the deadline, its error is passed on."""
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            check()
-        except CheckFailed:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.5)
-        else:
-            return
-
-
-def run(*command: str | Path, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
-    output = (done.stdout[-2000:] + done.stderr).strip()
-    require(done.returncode == 0, f"{' '.join(map(str, command))}: {output}")
-    return done.stdout
-
-
-def run_main(main: Callable[[], None]) -> None:
-    """Runs a program so that SIGTERM cleans up, and a failed check prints no traceback."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        main()
-    except CheckFailed as error:
-        sys.exit(f"FAILED: {error}")
+API_PORT = 6443
 
 
 @dataclass(frozen=True)
@@ -93,6 +51,16 @@ class Host:
         file = written_by_clusterd if written_by_clusterd.exists() else self.directory / "clusterd.pid"
         return self.proc / file.read_text().strip()
 
+    def status(self, field: str) -> int:
+        """A number from clusterd's /proc/PID/status. Sizes are in KB."""
+        try:
+            return int((self.clusterd / "status").read_text().split(f"\n{field}:")[1].split()[0])
+        except FileNotFoundError as error:
+            raise CheckFailed(f"clusterd has ended on {self.name}") from error
+
+    def log(self) -> list[str]:
+        return (self.directory / "clusterd.log").read_text(errors="replace").splitlines()
+
     def sample_processes(self) -> list[Path]:
         """The /proc directories of the containers that run the sample server."""
         found = []
@@ -109,12 +77,12 @@ class Host:
 
 
 class Cluster:
-    """Three masters and any number of agents, seen from the client outside them."""
+    """The hosts, of which the first ones are the masters."""
 
-    def __init__(self, name: str, agents: int) -> None:
+    def __init__(self, name: str, hosts: int) -> None:
         self.name = name
         self.directory = Path(os.environ["DEV_CLUSTER_DIR"]) / name
-        numbers = range(1, len(MASTERS) + agents + 1)
+        numbers = range(1, hosts + 1)
         self.hosts = {number: Host(number, self.directory / f"hosts/host{number}") for number in numbers}
 
     @property
@@ -125,9 +93,31 @@ class Cluster:
     def kubeconfig(self) -> Path:
         return self.hosts[1].directory / "kubeconfig.yaml"
 
-    def do(self, *arguments: object, stdin: str = "") -> str:
-        """Runs a subcommand of scripts/dev-cluster."""
-        return run(DEV_CLUSTER, "--name", self.name, *map(str, arguments), stdin=stdin)
+    @property
+    def pki(self) -> Path:
+        return self.hosts[1].directory / "data/pki"
+
+    def anonymous_tls(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(self.pki / "ca.crt")
+        return context
+
+    @cached_property
+    def admin_tls(self) -> ssl.SSLContext:
+        context = self.anonymous_tls()
+        context.load_cert_chain(self.pki / "admin.crt", self.pki / "admin.key")
+        return context
+
+    def server(self, host: int = 1, port: int = API_PORT, timeout: float = TIMEOUT_SECONDS) -> Server:
+        """A host's API or kubelet, for the administrator. Only a host's network namespace reaches it."""
+        return Server(self.hosts[host].address, port, self.admin_tls, timeout)
+
+    def api(self, path: str, body: object = None) -> Any:
+        return json.loads(self.server().fetch(path, body))
+
+    def do(self, *arguments: object, stdin: str = "", wrapper: tuple[str, ...] = ()) -> str:
+        """Runs a subcommand of scripts/dev-cluster, through a wrapper such as `env`."""
+        return run(*wrapper, DEV_CLUSTER, "--name", self.name, *map(str, arguments), stdin=stdin)
 
     def clusterd(self, host: int, *arguments: object) -> str:
         return self.do("exec", host, EXECUTABLE, *arguments)
@@ -135,7 +125,7 @@ class Cluster:
     def kubectl_at(self, address: str, *arguments: str, stdin: str = "") -> str:
         """Runs kubectl on the client. It verifies that the certificate names the address."""
         command = ["nsenter", f"--net={self.client_namespace}", "kubectl", f"--kubeconfig={self.kubeconfig}"]
-        command += [f"--cache-dir={self.directory}/kubectl", f"--server=https://{address}:6443"]
+        command += [f"--cache-dir={self.directory}/kubectl", f"--server=https://{address}:{API_PORT}"]
         return run(*command, "--request-timeout=10s", *arguments, stdin=stdin)
 
     def kubectl(self, *arguments: str, stdin: str = "", avoid: frozenset[int] = frozenset()) -> str:
@@ -164,8 +154,8 @@ class Cluster:
 
 @contextmanager
 def running_cluster(name: str, config: dict[str, str], agents: int = 0, keep: bool = False) -> Iterator[Cluster]:
-    """Creates a cluster whose masters have this configuration, and removes it."""
-    cluster = Cluster(f"{name}-{os.getpid()}", agents)
+    """Creates a cluster whose three masters have this configuration, and removes it."""
+    cluster = Cluster(f"{name}-{os.getpid()}", len(MASTERS) + agents)
     step(f"Creating the cluster {cluster.name}")
     lines = "".join(f"{key}: {value}\n" for key, value in config.items())
     command = [str(DEV_CLUSTER), "--name", cluster.name, str(len(cluster.hosts)), "--masters", str(len(MASTERS))]

@@ -11,17 +11,9 @@ from contextlib import ExitStack
 from typing import Any
 
 from clients import Http, Load, api_request
-from cluster import (
-    MASTERS,
-    CheckFailed,
-    Host,
-    eventually,
-    require,
-    run_main,
-    running_cluster,
-    step,
-)
 from faults import KINDS, NO_FAULT, Fault, schedule
+from harness.checks import CheckFailed, eventually, require, run_main, step
+from harness.cluster import MASTERS, Host, running_cluster
 from owners import Owners
 from workload import (
     API_ADDRESS,

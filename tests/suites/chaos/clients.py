@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from cluster import require
+from harness.checks import require
 
 CLONE_NEWNET = 0x4000_0000
 MAX_LAG_SECONDS = 0.5

@@ -12,16 +12,8 @@ from dataclasses import dataclass
 
 import peer
 from clients import Http, Load, Summary
-from cluster import (
-    CheckFailed,
-    Cluster,
-    Host,
-    eventually,
-    require,
-    run_main,
-    running_cluster,
-    step,
-)
+from harness.checks import CheckFailed, eventually, require, run_main, step
+from harness.cluster import Cluster, Host, running_cluster
 from owners import Owners
 from workload import CONFIG, INGRESS_ADDRESS, Site, ingress_request
 

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster import MASTERS
+from harness.cluster import MASTERS
 from workload import FAILOVER_AFTER_SECONDS
 
 # A subcommand of scripts/dev-cluster.

@@ -11,19 +11,8 @@ from contextlib import ExitStack
 from functools import partial
 
 from clients import Load, Summary, api_request
-from cluster import (
-    EXECUTABLE,
-    MASTERS,
-    CheckFailed,
-    Cluster,
-    Host,
-    eventually,
-    require,
-    run,
-    run_main,
-    running_cluster,
-    step,
-)
+from harness.checks import CheckFailed, eventually, require, run, run_main, step
+from harness.cluster import EXECUTABLE, MASTERS, Cluster, Host, running_cluster
 from http2 import Http2
 from release import Release, make_release
 from workload import (

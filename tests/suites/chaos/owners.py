@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Self
 
 from clients import NamespaceThread
-from cluster import LINK, require
+from harness.checks import require
+from harness.cluster import LINK
 
 ETHERTYPE_ARP = 0x0806
 ARP_REPLY = b"\0\2"

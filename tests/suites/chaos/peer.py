@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cluster import LINK, Cluster, Host
+from harness.cluster import LINK, Cluster, Host
 from workload import POD_PORT
 
 ADDRESS = f"{LINK}.203"

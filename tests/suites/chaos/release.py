@@ -7,7 +7,7 @@ import tarfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import run
+from harness.checks import run
 
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 

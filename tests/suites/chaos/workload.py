@@ -4,7 +4,8 @@ import json
 from typing import Any
 
 from clients import Dns, Http
-from cluster import LINK, Cluster, eventually, require
+from harness.checks import eventually, require
+from harness.cluster import LINK, Cluster
 
 API_ADDRESS = f"{LINK}.201"
 INGRESS_ADDRESS = f"{LINK}.202"

@@ -1,7 +1,7 @@
 # Runs one scenario of scripts/shim-test, as the first process of new namespaces: scenarios.sh GROUPING NAME
 # shellcheck shell=bash
 set -euo pipefail
-# shellcheck source=scripts/shim-test.d/host.sh
+# shellcheck source=tests/suites/shim-test/host.sh
 . "$(dirname "$0")/host.sh"
 GROUPING=$1
 

@@ -1,9 +1,10 @@
-"""The soak test's checks. Run by scripts/soak as: check.py STATE_DIRECTORY MINUTES.
+"""The soak test's checks. Run by scripts/soak as: check.py CLUSTER MINUTES.
 
 Limits are counts that a slow machine only lowers; the one lower limit, on probes, is generous.
 """
 
 import contextlib
+import os
 import re
 import string
 import sys
@@ -12,8 +13,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from cluster import HOSTS, NAMESPACE, Cluster, RequestError, request
+from harness.checks import CheckFailed
+from harness.cluster import EXECUTABLE, Cluster, Host
+from harness.web import TIMEOUT_SECONDS, Server
+from webhook import start_webhook
 
+NAMESPACE = "soak"
 KUBELET_PORT = 10250
 SAMPLES_PER_MINUTE = 12
 WAIT_SECONDS = 600
@@ -44,10 +49,6 @@ RATE_MAX = {
 Sample = dict[tuple[str, str], float]
 
 
-class CheckError(Exception):
-    """A limit was exceeded."""
-
-
 class Probes(NamedTuple):
     """What one container has counted."""
 
@@ -57,6 +58,34 @@ class Probes(NamedTuple):
     readiness: float
     liveness: float
     hooks: float
+
+
+def ctl(cluster: Cluster, *arguments: str, stdin: str = "") -> str:
+    command = ["timeout", TIMEOUT_SECONDS, EXECUTABLE, "ctl", "-n", NAMESPACE]
+    return cluster.do("exec", 1, *command, *arguments, stdin=stdin)
+
+
+def all_pods(cluster: Cluster) -> list[Any]:
+    return list(cluster.api("/api/v1/pods")["items"])
+
+
+def metrics(server: Server) -> dict[str, float]:
+    """Values by series, for metrics without timestamps."""
+    lines = server.fetch("/metrics").splitlines()
+    pairs = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
+    return {series: float(value) for series, value in pairs}
+
+
+def usage(host: Host) -> dict[str, float]:
+    """What the kernel reports about clusterd on a host."""
+    user, system = (host.clusterd / "stat").read_text().rsplit(")", 1)[1].split()[11:13]
+    return {
+        "descriptors": len(os.listdir(host.clusterd / "fd")),
+        "threads": host.status("Threads"),
+        # Without pages of the executable, which come and go with the machine's page cache.
+        "memory MB": host.status("RssAnon") / 1024,
+        "CPU seconds": (int(user) + int(system)) / os.sysconf("SC_CLK_TCK"),
+    }
 
 
 def label(pod: Any, name: str) -> str:
@@ -76,9 +105,9 @@ def count_probes(pods: list[Any]) -> dict[str, Probes]:
             continue
         for container in spec["initContainers"] + spec["containers"]:
             if probe := container.get("livenessProbe"):
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(CheckFailed):
                     values = map(
-                        float, request(address, int(container["args"][1]), "/").split()
+                        float, Server(address, int(container["args"][1])).fetch("/").split()
                     )
                     name = f"{spec['nodeName']}/{container['name']}"
                     counts[name] = Probes(probe["periodSeconds"], *values)
@@ -87,7 +116,7 @@ def count_probes(pods: list[Any]) -> dict[str, Probes]:
 
 def violations(cluster: Cluster) -> Iterator[str]:
     """Breaches of what must hold at any time."""
-    pods = cluster.pods()
+    pods = all_pods(cluster)
     if len(pods) > PODS_MAX:
         yield f"{len(pods)} pods, limit {PODS_MAX}"
     for name, seen in count_probes(pods).items():
@@ -103,19 +132,19 @@ def violations(cluster: Cluster) -> Iterator[str]:
         )
         if any(container["restartCount"] for container in containers):
             yield f"healthy pod {pod['metadata']['name']} was restarted"
-    for host in HOSTS:
-        if (memory := cluster.process(host)["memory MB"]) > MEMORY_MB_MAX:
-            yield f"{host} uses {memory:.0f} MB, limit {MEMORY_MB_MAX}"
+    for host in cluster.hosts.values():
+        if (memory := usage(host)["memory MB"]) > MEMORY_MB_MAX:
+            yield f"{host.name} uses {memory:.0f} MB, limit {MEMORY_MB_MAX}"
         yield from (
-            f"{host}: {line}"
-            for line in cluster.log(host)
+            f"{host.name}: {line}"
+            for line in host.log()
             if re.search(" ERROR |panicked", line)
         )
 
 
 def require(problems: Iterator[str]) -> None:
     if found := list(problems):
-        raise CheckError("\n".join(found))
+        raise CheckFailed("\n".join(found))
 
 
 def wait(cluster: Cluster, what: str, problems: Callable[[], Iterator[str]]) -> None:
@@ -127,16 +156,16 @@ def wait(cluster: Cluster, what: str, problems: Callable[[], Iterator[str]]) -> 
         try:
             require(problems())
             return
-        except (OSError, CheckError) as error:
+        except (OSError, CheckFailed) as error:
             if time.monotonic() > deadline:
-                raise CheckError(f"timed out waiting for {what}: {error}") from error
+                raise CheckFailed(f"timed out waiting for {what}: {error}") from error
         time.sleep(1)
 
 
 def unready(cluster: Cluster, **replicas: int) -> Iterator[str]:
     ready = [
         label(pod, "app")
-        for pod in cluster.pods()
+        for pod in all_pods(cluster)
         for condition in pod["status"].get("conditions", [])
         if (condition["type"], condition["status"]) == ("Ready", "True")
     ]
@@ -149,8 +178,8 @@ def unready(cluster: Cluster, **replicas: int) -> Iterator[str]:
 
 def wrong_statuses(cluster: Cluster, seen: set[str]) -> Iterator[str]:
     """Broken pods that have not yet shown the expected STATUS. `seen` collects those that have."""
-    expected = {pod["metadata"]["name"]: label(pod, "expect") for pod in cluster.pods()}
-    for row in cluster.ctl("get", "pods", "-l", "expect", "--no-headers").splitlines():
+    expected = {pod["metadata"]["name"]: label(pod, "expect") for pod in all_pods(cluster)}
+    for row in ctl(cluster, "get", "pods", "-l", "expect", "--no-headers").splitlines():
         name, _, status, *_ = row.split()
         if status == expected.get(name):
             seen.add(name)
@@ -172,7 +201,7 @@ def admission_problems(cluster: Cluster) -> Iterator[str]:
     ]:
         try:
             response = str(cluster.api(f"{WIDGETS}?dryRun=All", body))
-        except RequestError as error:
+        except CheckFailed as error:
             response = str(error)
         if expected not in response:
             yield f"expected {expected} in {response}"
@@ -180,15 +209,15 @@ def admission_problems(cluster: Cluster) -> Iterator[str]:
 
 def node_problems(cluster: Cluster) -> Iterator[str]:
     """Scrapes the kubelets as a collector does, verifying their certificates."""
-    for host, address in HOSTS.items():
+    for host in cluster.hosts.values():
         for path in (
             "/metrics/cadvisor",
             "/metrics/resource",
             "/metrics/probes",
             "/stats/summary",
         ):
-            if "probed-" not in request(address, KUBELET_PORT, path, cluster.tls):
-                yield f"{path} of {host} lacks the probed pod"
+            if "probed-" not in cluster.server(host.number, KUBELET_PORT).fetch(path):
+                yield f"{path} of {host.name} lacks the probed pod"
 
 
 def sample(cluster: Cluster) -> Sample:
@@ -209,20 +238,20 @@ def sample(cluster: Cluster) -> Sample:
         # Includes requests that fail or change nothing, but not those that this test causes.
         ("cluster", "write requests"): sum(
             value
-            for series, value in cluster.metrics("host1", 6443).items()
+            for series, value in metrics(cluster.server()).items()
             if re.match(
                 'apiserver_request_total.*verb="(POST|PUT|PATCH|DELETE)', series
             )
             and not re.search("widgets|subjectaccessreviews", series)
         ),
     }
-    for host in HOSTS:
+    for host in cluster.hosts.values():
         values.update(
-            {(host, name): value for name, value in cluster.process(host).items()}
+            {(host.name, name): value for name, value in usage(host).items()}
         )
-        values[host, "tasks"] = cluster.metrics(host, KUBELET_PORT)["clusterd_tasks"]
-        values[host, "log warnings"] = sum(
-            " WARN " in line for line in cluster.log(host)
+        values[host.name, "tasks"] = metrics(cluster.server(host.number, KUBELET_PORT))["clusterd_tasks"]
+        values[host.name, "log warnings"] = sum(
+            " WARN " in line for line in host.log()
         )
     return values
 
@@ -248,11 +277,11 @@ def growth_problems(samples: list[Sample], minutes: float) -> Iterator[str]:
 
 
 def probe_problems(
-    before: dict[str, Probes], after: dict[str, Probes]
+    cluster: Cluster, before: dict[str, Probes], after: dict[str, Probes]
 ) -> Iterator[str]:
     for name in (
-        f"{host}/{handler}"
-        for host in HOSTS
+        f"{host.name}/{handler}"
+        for host in cluster.hosts.values()
         for handler in ("http", "tcp", "grpc", "exec")
     ):
         if name not in before or name not in after:
@@ -288,24 +317,24 @@ def leftovers(cluster: Cluster) -> Iterator[str]:
         "log/pods",
         "log/containers",
     ):
-        for host in HOSTS:
+        for host in cluster.hosts.values():
             yield from (
                 f"{path} is left"
-                for path in (cluster.hosts / host / directory).iterdir()
+                for path in (host.directory / directory).iterdir()
             )
 
 
 def apply(cluster: Cluster, file: str, **values: str) -> None:
     manifest = string.Template(Path(__file__).with_name(file).read_text())
-    cluster.ctl("apply", "-f", "-", stdin=manifest.substitute(values))
+    ctl(cluster, "apply", "-f", "-", stdin=manifest.substitute(values))
 
 
 def set_up(cluster: Cluster) -> None:
-    cluster.ctl("create", "namespace", NAMESPACE)
+    ctl(cluster, "create", "namespace", NAMESPACE)
     apply(cluster, "healthy.yaml")
     wait(cluster, "healthy workloads", lambda: unready(cluster, probed=2))
     apply(cluster, "broken.yaml")
-    apply(cluster, "features.yaml", **cluster.start_webhook())
+    apply(cluster, "features.yaml", **start_webhook(cluster.pki))
     seen: set[str] = set()
     wait(cluster, "broken workloads", lambda: wrong_statuses(cluster, seen))
     wait(cluster, "volumes", lambda: unready(cluster, database=1, collector=1))
@@ -317,14 +346,14 @@ def set_up(cluster: Cluster) -> None:
         "/config/nested/password",
     ]
     wait(cluster, "kubelet ports", lambda: node_problems(cluster))
-    cluster.ctl("exec", "collector", "--", "/workload", "read", *files)
+    ctl(cluster, "exec", "collector", "--", "/workload", "read", *files)
     wait(cluster, "custom resources and admission", lambda: admission_problems(cluster))
     cluster.api(WIDGETS, widget("stored", 1))
 
 
 def measure(cluster: Cluster, minutes: int) -> None:
     print(f"==> Measuring for {minutes} min")
-    began, probes, samples = time.monotonic(), count_probes(cluster.pods()), []
+    began, probes, samples = time.monotonic(), count_probes(all_pods(cluster)), []
     for number in range(minutes * SAMPLES_PER_MINUTE + 1):
         time.sleep(max(0, began + number * 60 / SAMPLES_PER_MINUTE - time.monotonic()))
         samples.append(sample(cluster))
@@ -332,24 +361,24 @@ def measure(cluster: Cluster, minutes: int) -> None:
         require(unready(cluster, probed=2, database=1, collector=1))
         require(node_problems(cluster))
         require(admission_problems(cluster))
-    require(probe_problems(probes, count_probes(cluster.pods())))
+    require(probe_problems(cluster, probes, count_probes(all_pods(cluster))))
     require(growth_problems(samples, (time.monotonic() - began) / 60))
 
 
 def main() -> int:
-    cluster = Cluster(Path(sys.argv[1]))
+    cluster = Cluster(sys.argv[1], hosts=2)
     try:
         set_up(cluster)
         measure(cluster, int(sys.argv[2]))
         wait(cluster, "the CronJob", lambda: cron_problems(cluster))
-        cluster.ctl("delete", "namespace", NAMESPACE, "--wait=false")
+        ctl(cluster, "delete", "namespace", NAMESPACE, "--wait=false")
         wait(cluster, "cleanup", lambda: leftovers(cluster))
-    except (CheckError, OSError) as error:
-        for host in HOSTS:
-            print(f"--- log of {host}", *cluster.log(host)[-15:], sep="\n")
-        with contextlib.suppress(OSError):
+    except (CheckFailed, OSError) as error:
+        for host in cluster.hosts.values():
+            print(f"--- log of {host.name}", *host.log()[-15:], sep="\n")
+        with contextlib.suppress(CheckFailed):
             print(
-                *cluster.ctl("get", "pods", "-o", "wide").splitlines()[:PODS_MAX],
+                *ctl(cluster, "get", "pods", "-o", "wide").splitlines()[:PODS_MAX],
                 sep="\n",
             )
         print(f"FAILED: {error}", file=sys.stderr)

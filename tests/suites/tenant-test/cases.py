@@ -9,16 +9,10 @@ from dataclasses import dataclass, field
 from urllib.parse import quote
 
 import exporter
-from host import (
-    ADDRESS,
-    API_PORT,
-    QUERY_PATH,
-    CheckFailed,
-    Host,
-    Response,
-    visit,
-    wait_until,
-)
+from harness.checks import CheckFailed, wait_until
+from harness.cluster import API_PORT
+from harness.web import Response
+from host import ADDRESS, QUERY_PATH, Host, visit
 from manifests import (
     IMAGE,
     Manifest,

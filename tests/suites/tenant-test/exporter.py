@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator
 from urllib.parse import parse_qs, urlparse
 
-from host import ADDRESS, TIMEOUT_SECONDS
+from harness.web import TIMEOUT_SECONDS
+from host import ADDRESS
 from manifests import Manifest, pod, pod_monitor
 
 TENANT_PORT = 9400

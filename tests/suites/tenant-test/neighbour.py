@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterator
 
 import exporter
-from host import CheckFailed, Host, visit, wait_until
+from harness.checks import CheckFailed, wait_until
+from host import Host, visit
 from manifests import ingress, manifest, pod, role_binding, rules, service
 
 NAMESPACE = "neighbour"

@@ -5,13 +5,14 @@ import contextlib
 import random
 import resource
 import shutil
-import sys
 from pathlib import Path
 
 import exporter
 import neighbour
 from cases import CASES, NAMESPACE, USER, Tenant
-from host import CheckFailed, Host, wait_until
+from harness.checks import CheckFailed, run_main, wait_until
+from harness.cluster import Cluster
+from host import Host
 from manifests import manifest, role_binding
 
 SCALES = [0.1, 1, 10]
@@ -81,7 +82,7 @@ def measure(host: Host, name: str, size: int) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/tenant-test")
-    parser.add_argument("state", type=Path)
+    parser.add_argument("cluster")
     parser.add_argument("cgroup", type=Path)
     parser.add_argument("--seed", type=int)
     parser.add_argument("cases", nargs="*")
@@ -93,7 +94,7 @@ def main() -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
-    host = Host(options.state, options.cgroup)
+    host = Host(Cluster(options.cluster, hosts=1), options.cgroup)
     exporter.start()
     allow_monitors(host)
     neighbour.create(host)
@@ -111,7 +112,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except CheckFailed as problem:
-        sys.exit(f"error: {problem}")
+    run_main(main)

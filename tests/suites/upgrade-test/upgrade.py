@@ -1,22 +1,24 @@
 """The steps and checks of scripts/upgrade-test. Runs as root in the first host's network namespace."""
 
-import http.client
 import itertools
 import json
-import os
 import re
-import ssl
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-STATE, OLD, NEW = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
+from harness import checks
+from harness.checks import CheckFailed, require, run_main, step
+from harness.cluster import EXECUTABLE, Cluster
+from harness.web import Server
+
+CLUSTER = Cluster(sys.argv[1], hosts=5)
+OLD, NEW = sys.argv[2], str(EXECUTABLE)
 # The first release had no persistent volumes, metrics or log search, and another layout of its nftables table.
-IS_FIRST_RELEASE = sys.argv[4] == "d591c38"
+IS_FIRST_RELEASE = sys.argv[3] == "d591c38"
 HAS_VOLUMES = not IS_FIRST_RELEASE
 HERE = Path(__file__).parent
 MASTERS, AGENTS = [1, 2, 3], [4, 5]
@@ -28,78 +30,23 @@ VOLUME_HOST = 4
 WAIT_SECONDS = 180
 READY_LOG_LINE = re.compile(rb"(server|agent) is ready|ready after")
 
-
-class CheckFailed(Exception):
-    """A check or a command failed."""
-
-
-def step(text: str) -> None:
-    print(f"\033[1m==> {text}\033[0m")
-
-
-def require(condition: object, message: str) -> None:
-    if not condition:
-        raise CheckFailed(message)
-
-
-def address(host: int) -> str:
-    return f"10.97.0.{host}"
+wait_until = partial(checks.wait_until, seconds=WAIT_SECONDS)
 
 
 def host_dir(host: int) -> Path:
-    return STATE / "hosts" / f"host{host}"
-
-
-def dev_cluster(*arguments: str, executable: str = OLD, stdin: str = "") -> str:
-    command = [str(HERE.parent / "dev-cluster"), "--name", STATE.name, *arguments]
-    environment = os.environ | {"CLUSTERD_BIN": executable, "DEV_CLUSTER_DIR": str(STATE.parent)}
-    done = subprocess.run(command, env=environment, input=stdin, capture_output=True, text=True, check=False)
-    require(done.returncode == 0, f"{' '.join(arguments)}: {done.stderr}")
-    return done.stdout
+    return CLUSTER.hosts[host].directory
 
 
 def on_host(host: int, *command: str, stdin: str = "") -> str:
-    return dev_cluster("exec", str(host), *command, stdin=stdin)
+    return CLUSTER.do("exec", host, *command, stdin=stdin)
 
 
 def ctl(line: str, stdin: str = "") -> str:
     return on_host(1, NEW, "ctl", *line.split(), stdin=stdin)
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline, error = time.monotonic() + WAIT_SECONDS, ""
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except (CheckFailed, OSError, http.client.HTTPException) as failure:
-            error = f": {failure}"
-        time.sleep(0.5)
-    raise CheckFailed(f"timed out waiting until {what}{error}")
-
-
-def admin_tls_context() -> ssl.SSLContext:
-    pki = host_dir(1) / "data/pki"
-    context = ssl.create_default_context(cafile=pki / "ca.crt")
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.load_cert_chain(pki / "admin.crt", pki / "admin.key")
-    return context
-
-
-TLS = admin_tls_context()
-
-
-def api(master: int, method: str, path: str, body: object = None) -> Any:
-    connection = http.client.HTTPSConnection(address(master), 6443, context=TLS, timeout=30)
-    try:
-        content = None if body is None else json.dumps(body)
-        connection.request(method, path, content, {"Content-Type": "application/json"})
-        response = connection.getresponse()
-        text = response.read()
-        require(response.status < 300, f"{method} {path}: {response.status} {text!r}")
-        return json.loads(text)
-    finally:
-        connection.close()
+def api(master: int, path: str, body: object = None) -> Any:
+    return json.loads(CLUSTER.server(master, timeout=30).fetch(path, body))
 
 
 class Load:
@@ -124,8 +71,8 @@ class Load:
             name = f"write-{master}-{number}"
             body = {"metadata": {"name": name, "labels": {"load": "true"}}, "data": {"value": name}}
             try:
-                api(master, "POST", f"{NAMESPACE}/configmaps", body)
-            except (CheckFailed, OSError, http.client.HTTPException):
+                api(master, f"{NAMESPACE}/configmaps", body)
+            except CheckFailed:
                 continue  # The write may or may not have happened.
             self.acknowledged[master].append(name)
 
@@ -133,17 +80,12 @@ class Load:
         for host in itertools.cycle(HOSTS):
             if self.stopping.wait(0.02):
                 return
-            connection = http.client.HTTPConnection(address(host), NODE_PORT, timeout=10)
-            try:
-                connection.request("GET", "/")
-                connection.getresponse().read()
+
+            response = Server(CLUSTER.hosts[host].address, NODE_PORT, timeout=10).send("GET", "/")
+            if response.status:
                 self.responses += 1
-            except (OSError, http.client.HTTPException) as error:
-                if host == self.exempt_host:
-                    continue
-                self.failed_requests.append(f"{time.strftime('%T', time.gmtime())} host{host}: {error}")
-            finally:
-                connection.close()
+            elif host != self.exempt_host:
+                self.failed_requests.append(f"{time.strftime('%T', time.gmtime())} host{host}: {response.text}")
 
     def names(self) -> set[str]:
         return set().union(*self.acknowledged.values())
@@ -171,12 +113,12 @@ class Load:
 
 
 def stored_writes(master: int) -> set[str]:
-    items = api(master, "GET", f"{NAMESPACE}/configmaps?labelSelector=load")["items"]
+    items = api(master, f"{NAMESPACE}/configmaps?labelSelector=load")["items"]
     return {item["data"]["value"] for item in items}
 
 
 def pods(namespace: str = NAMESPACE) -> Any:
-    return api(1, "GET", f"{namespace}/pods")["items"]
+    return api(1, f"{namespace}/pods")["items"]
 
 
 def running_containers() -> set[str]:
@@ -203,7 +145,7 @@ def container_roots(namespace: str = NAMESPACE) -> list[Path]:
         host = int(pod["spec"]["nodeName"].removeprefix("host"))
         container = pod["status"]["containerStatuses"][0]["containerID"].split("//")[1]
         pid = on_host(host, "docker", "inspect", "--format", "{{.State.Pid}}", container).strip()
-        roots.append(Path(f"/proc/{(host_dir(host) / 'pid').read_text().strip()}/root/proc/{pid}/root"))
+        roots.append(CLUSTER.hosts[host].proc / pid / "root")
     return roots
 
 
@@ -291,7 +233,7 @@ class Telemetry:
     @staticmethod
     def read_samples(until: float) -> dict[str, object]:
         path = f"/clusterd/v1/prometheus/api/v1/query?query=node_load1%5B1h%5D&time={until:.3f}"
-        return {series["metric"]["instance"]: series["values"] for series in api(1, "GET", path)["data"]["result"]}
+        return {series["metric"]["instance"]: series["values"] for series in api(1, path)["data"]["result"]}
 
     def check(self) -> None:
         wait_until("the old samples are all there", lambda: self.read_samples(self.until) == self.samples)
@@ -306,7 +248,7 @@ def stored_database_log() -> set[str]:
 def start(host: int, executable: str) -> None:
     log = host_dir(host) / "clusterd.log"
     offset = log.stat().st_size
-    dev_cluster("start", str(host), executable=executable)
+    CLUSTER.do("start", host, wrapper=("env", f"CLUSTERD_BIN={executable}"))
     wait_until(f"host{host} is ready", lambda: READY_LOG_LINE.search(log.read_bytes()[offset:]))
 
 
@@ -314,7 +256,7 @@ def replace_executable(hosts: list[int], executable: str, load: Load) -> None:
     before = running_containers()
     for host in hosts:
         print(f"host{host}")
-        dev_cluster("stop", str(host))
+        CLUSTER.do("stop", host)
         # The first release empties an nftables table of another layout until it has read the Services.
         load.exempt_host = host if executable == OLD and IS_FIRST_RELEASE else None
         start(host, executable)
@@ -330,7 +272,7 @@ def restore_upgrade_snapshot() -> None:
     # Releases after the first save another one when they start for the rollback.
     require(len(snapshots) == (1 if IS_FIRST_RELEASE else 2), f"unexpected upgrade snapshots: {snapshots}")
     for master in MASTERS:
-        dev_cluster("stop", str(master))
+        CLUSTER.do("stop", master)
         (host_dir(master) / "data/store").rename(host_dir(master) / "old-store")
     passphrase = str(data / "pki/snapshot-passphrase")
     on_host(1, OLD, "snapshot", "restore", str(snapshots[0]), "--passphrase-file", passphrase)
@@ -392,7 +334,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except CheckFailed as problem:
-        sys.exit(f"error: {problem}\nUPGRADE_TEST_KEEP=1 keeps the logs in {STATE}/hosts/*/clusterd.log")
+    run_main(main)

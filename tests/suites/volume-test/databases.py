@@ -6,7 +6,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from cluster import Cluster, eventually, require
+from harness.checks import eventually, require
+from harness.cluster import Cluster
 
 IMAGE = "databases:1"
 PLAIN_CLASS = "plain"

@@ -10,8 +10,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import eventually, require
 from databases import Database
+from harness.checks import eventually, require
 
 # The image's files, so that this machine needs no PostgreSQL.
 CLIENT_ROOT = Path(os.environ["WORK"]) / "client"

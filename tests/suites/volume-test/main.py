@@ -9,16 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cluster import (
-    Cluster,
-    Host,
-    eventually,
-    require,
-    run,
-    run_main,
-    running_cluster,
-    step,
-)
 from databases import (
     IMAGE,
     PLAIN_CLASS,
@@ -29,6 +19,8 @@ from databases import (
     Database,
     create_classes,
 )
+from harness.checks import eventually, require, run, run_main, step
+from harness.cluster import Cluster, Host, running_cluster
 from load import CLIENT_ROOT, under_load
 
 REPOSITORY = Path(os.environ["WORK"]) / "repository"
@@ -46,7 +38,7 @@ class Backup:
 
 
 def anonymous_megabytes(host: Host) -> float:
-    return int((host.clusterd / "status").read_text().split("RssAnon:")[1].split()[0]) / 1024
+    return host.status("RssAnon") / 1024
 
 
 def back_up(database: Database, earlier_commits: set[int]) -> Backup:
