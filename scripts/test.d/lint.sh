@@ -6,23 +6,19 @@ check_types() { mypy --strict --cache-dir "$CACHE/mypy-cache" "$@"; }
 # What Cargo does not see: Python, the newer shell scripts and the programs that rustc compiles directly.
 lint_scripts() {
   local program
-  ruff check --no-cache benches scripts scripts/compose-compare
-  check_types benches/*.py scripts/soak.d/*.py
-  check_types scripts/upgrade-test.d/*.py scripts/compose-compare
-  check_types scripts/tenant-test.d/*.py scripts/package.d/*.py
+  ruff check --no-cache benches scripts tests/{harness,suites} tests/suites/compose-compare/run
+  check_types benches/*.py scripts/package.d/*.py tests/suites/compose-compare/run
   check_types scripts/public-api.d/*.py
   check_types benches/node/*.py
-  check_types scripts/traffic.d/*.py scripts/volume-test.d/*.py
+  check_types tests/harness tests/suites/*/*.py
 
-  shellcheck --external-sources scripts/{audit,browser-test,build-rocksdb,cargo,e2e,federation-test,fuzz} \
-    scripts/{install.sh,minimum-rust,package,release,soak,stack-test,tenant-test,test,up,upgrade-test,vm-test} \
-    scripts/{public-api,public-api.d/rustdoc-json,stack-test.d/*.sh,tutorial-test,tutorial-test.d/entrypoint} \
-    scripts/bench.d/* scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/test.d/* scripts/up.d/* \
-    scripts/dev-cluster{,.d/*} scripts/shim-test{,.d/*} scripts/traffic.d/run scripts/volume-test benches/node/boot.sh \
-    scripts/vm-test.d/{,scenarios/}*.sh tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh \
-    src/runtime/volumes/san/login.sh
+  shellcheck --external-sources scripts/{audit,build-rocksdb,cargo,install.sh,minimum-rust,package,release} \
+    scripts/{public-api,public-api.d/rustdoc-json,test,up,verify} scripts/{bench,lib,test,up}.d/* \
+    scripts/package.d/{*.sh,deb/{postinst,prerm,postrm}} scripts/dev-cluster{,.d/*} benches/node/boot.sh \
+    tests/fixtures/upgrade/make.sh tests/it/scripts/*.sh src/runtime/volumes/san/login.sh
+  grep -rlE '^#!.*sh$|^# shellcheck' tests/{harness,suites} | xargs shellcheck --external-sources
 
-  for program in scripts/soak.d/workload.rs embedded/sample/main.rs; do
+  for program in tests/suites/soak/workload.rs embedded/sample/main.rs; do
     rustfmt --check --edition 2024 $program
     clippy-driver --edition 2024 --emit metadata --out-dir "$WORK" -D warnings $program
   done

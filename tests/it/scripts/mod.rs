@@ -211,3 +211,18 @@ fn rocksdb_is_compiled_in_units() {
 fn rocksdb_is_compiled_file_by_file_if_memory_is_short_or_a_unit_fails() {
     case_succeeds("rocksdb.sh", "falls_back_to_the_plain_build", &[]);
 }
+
+#[test]
+fn verify_succeeds_only_if_every_suite_ran_and_passed() {
+    case_succeeds("verify.sh", "reports_each_outcome", &[]);
+}
+
+#[test]
+fn verify_repeats_a_passed_suite_only_for_another_executable_or_source() {
+    case_succeeds("verify.sh", "repeats_only_after_a_change", &[]);
+}
+
+#[test]
+fn verify_cleans_up_and_resumes_after_a_signal() {
+    case_succeeds("verify.sh", "resumes_after_a_signal", &[]);
+}

@@ -1,0 +1,103 @@
+# The cases of tests/it/scripts/mod.rs for scripts/verify, with stand-ins for the suites and the executable.
+# shellcheck shell=bash
+set -euo pipefail
+
+# A copy of the scripts, in a repository whose source the cases can change.
+set_up() {
+  mkdir bin docs embedded src tests
+  touch Cargo.toml build.rs docs/{tutorial.md,crds.yaml}
+  cp -a "$SCRIPTS" scripts
+  cp -a "$SCRIPTS"/../tests/{harness,suites} tests/
+
+  printf '#!/bin/sh\necho 0\n' | install /dev/stdin bin/id
+  printf '#!/bin/sh\necho clusterd 1\n' | install /dev/stdin bin/clusterd
+  export PATH=$PWD/bin:$PATH CLUSTERD_BIN=bin/clusterd XDG_CACHE_HOME=$PWD/cache DEV_CLUSTER_DIR=$PWD/clusters
+  unset VERIFY_WAIVE
+
+  cat >tests/suites/table.txt <<'TABLE'
+good     1m    echo >>runs
+bad      1m    echo 'error: a write was lost'; echo cleaning up; exit 124
+lacking  1m    need_path NO_SUCH_TREE 'a tree'
+partial  1m    echo 'skipped one: no helm' >>"$CLUSTERD_TEST_SKIPS"
+empty    1m    prepare_build() { :; }; cargo() { echo 'test result: ok. 0 passed'; }; cargo_test --lib
+slow     0.5s  mkdir -p "$DEV_CLUSTER_DIR/stand-in"; sleep 60
+waiting  1m    [ ! -e started ] || exit 0; \
+               note() { touch cleaned; }; at_exit note; mkdir -p "$DEV_CLUSTER_DIR/stand-in"; touch started; sleep 60
+rebuild  1m    echo 'exit 1' >>bin/clusterd; "$CLUSTERD_BIN"
+TABLE
+}
+
+# exits_with STATUS COMMAND...
+exits_with() {
+  local status=0
+  "${@:2}" || status=$?
+  [ $status = "$1" ]
+}
+
+verify() { scripts/verify "$@" >table; }
+# row SUITE RESULT REASON
+row() { grep -E "^$1 +$2 +[0-9:]{8}  $3" table; }
+await_file() { timeout 60 sh -c "until [ -e $1 ]; do sleep 0.1; done"; }
+
+reports_each_outcome() {
+  set_up
+  exits_with 1 verify bad lacking partial empty slow good
+  row bad failed 'status 124: error: a write was lost'
+  row lacking 'not run' 'set NO_SUCH_TREE to a tree'
+  row partial 'not run' 'in part: skipped one: no helm'
+  row empty failed '.*no test ran'
+  row slow failed 'exceeded its limit'
+  row good passed '$'
+  [ ! -e clusters-verify ]
+
+  exits_with 3 verify good lacking
+  exits_with 3 verify partial
+  CLUSTERD_BIN=missing exits_with 3 verify good
+  exits_with 1 verify misspelt
+  exits_with 2 scripts/soak never
+
+  VERIFY_WAIVE=bad verify good bad
+  row bad 'not run' waived
+}
+
+repeats_only_after_a_change() {
+  set_up
+  verify good
+  verify good
+  row good passed 'in an earlier run'
+  [ "$(wc -l <runs)" = 1 ]
+
+  verify --fresh good
+  touch src/new.rs
+  verify good rebuild
+  verify good
+  [ "$(wc -l <runs)" = 4 ]
+}
+
+resumes_after_a_signal() {
+  local signal
+  set_up
+
+  for signal in INT TERM KILL; do
+    rm -f runs started cleaned
+    env --default-signal scripts/verify --fresh good waiting bad >table &
+    await_file started
+    exits_with 1 scripts/verify good
+    kill -$signal $!
+
+    if [ $signal = KILL ]; then
+      exits_with 137 wait $!
+    else
+      exits_with 3 wait $!
+      row waiting 'not run' interrupted
+      row bad 'not run' 'the run ended before it'
+      [ ! -e clusters-verify ]
+    fi
+    await_file cleaned
+
+    verify good
+    [ ! -e clusters-verify ]
+    verify good waiting
+    [ "$(wc -l <runs)" = 1 ]
+  done
+}
