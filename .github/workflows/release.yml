@@ -1,4 +1,5 @@
-# Builds and signs the release of a version tag, and uploads it as a draft. CONTRIBUTING.md lists the settings.
+# Builds and signs the release of a version tag, verifies it, and uploads it as a draft.
+# CONTRIBUTING.md lists the settings.
 name: Release
 
 on:
@@ -6,10 +7,10 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
 
 jobs:
-  release:
+  build:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     # The environment holds the signing key, and can require an approval.
@@ -20,9 +21,35 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: ./scripts/audit
-      - run: ./scripts/release "$GITHUB_REF_NAME"
+      - run: ./scripts/release build "$GITHUB_REF_NAME"
         env:
-          GH_TOKEN: ${{ github.token }}
           CLUSTERD_SECRET_KEY: ${{ secrets.CLUSTERD_SECRET_KEY }}
           CLUSTERD_PUBLIC_KEY: ${{ vars.CLUSTERD_PUBLIC_KEY }}
           CLUSTERD_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: release
+          retention-days: 7
+
+  verify:
+    needs: build
+    uses: ./.github/workflows/verify.yml
+
+  upload:
+    needs: verify
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: release
+      - run: ./scripts/release upload "$GITHUB_REF_NAME"
+        env:
+          GH_TOKEN: ${{ github.token }}
